@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::attempt::OnRefusal;
-use super::registry::Record;
+use super::registry::CallerState;
 use super::{CoordinatedStore, Entry, Service};
 use crate::store::{Acquired, Grant, Lock, Refusal, StoreError};
 use crate::stores::Result;
@@ -36,9 +36,9 @@ impl<S: Service> CoordinatedStore<S> {
             acquired = Box::pin(self.acquire_or_undo(&again)).await;
         }
         // A reservation needs no release: the background task removes it when it expires.
-        let needs_release = |record: Record| {
-            record.unanswered_since.is_some()
-                || !record.node.is_some_and(|node| node.entry.reserves())
+        let needs_release = |caller: CallerState| {
+            caller.unanswered_since.is_some()
+                || !caller.node.is_some_and(|node| node.entry.reserves())
         };
         let is_unsettled = || {
             locks

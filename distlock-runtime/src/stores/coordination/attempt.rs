@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 
-use super::registry::Record;
+use super::registry::CallerState;
 use super::{CoordinatedStore, Entry, EntryState, First, Node, Service, View, rules};
 use crate::clock::Time;
 use crate::store::{Acquired, Grant, Lock, StoreError};
@@ -133,7 +133,7 @@ impl<S: Service> CoordinatedStore<S> {
         let own = own.or_else(|| self.usable_reservation(lock, &view.nodes));
         let position = own.map_or(view.nodes.len(), |(position, _)| position);
         let own = own.map(|(_, node)| node);
-        self.registry.change(lock, |record| record.found(own));
+        self.registry.change(lock, |caller| caller.found(own));
         if let Some(result) = view.result.take() {
             return self
                 .leave(lock, own, (Acquired::Done(result), Duration::ZERO))
@@ -219,7 +219,7 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Returns the time since the caller's node was last written.
     fn age(&self, lock: &Lock<'_>) -> Option<Duration> {
-        self.registry.get(lock).map(|record| record.written.age())
+        self.registry.get(lock).map(|caller| caller.written.age())
     }
 
     /// Takes a lock that the view admits the caller to. The write proves that the caller's node
@@ -267,7 +267,7 @@ impl<S: Service> CoordinatedStore<S> {
             let Some(node) = self.service.update(lock, node, entry).await? else {
                 return self.read_again(lock).await;
             };
-            self.registry.change(lock, |record| record.wrote(node));
+            self.registry.change(lock, |caller| caller.wrote(node));
         }
         Ok(Step::End(end))
     }
@@ -278,7 +278,7 @@ impl<S: Service> CoordinatedStore<S> {
             if !self.service.remove(lock, node).await? {
                 return self.read_again(lock).await;
             }
-            self.registry.change(lock, Record::clear_node);
+            self.registry.change(lock, CallerState::clear_node);
         }
         Ok(Step::End(end))
     }
@@ -290,7 +290,7 @@ impl<S: Service> CoordinatedStore<S> {
             .await?;
         if let Some(node) = view.nodes.iter().find(|node| node.entry.is_of(lock)) {
             self.registry
-                .change(lock, |record| record.wrote(node.clone()));
+                .change(lock, |caller| caller.wrote(node.clone()));
         }
         Ok(Step::Again(view, is_created && !entry.waits()))
     }
@@ -299,7 +299,7 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(Step::Again(self.service.read(lock).await?, false))
     }
 
-    /// Sends a request that creates a node. The caller's record counts it as unanswered until the
+    /// Sends a request that creates a node. The caller's state counts it as unanswered until the
     /// reply arrives.
     async fn create<T>(
         &self,
@@ -313,16 +313,16 @@ impl<S: Service> CoordinatedStore<S> {
         // The reply answers only this request. An earlier one stays unanswered.
         if !answer.as_ref().is_err_and(StoreError::is_unanswered) {
             self.registry
-                .change(lock, |record| record.unanswered_since = earlier);
+                .change(lock, |caller| caller.unanswered_since = earlier);
         }
         answer
     }
 
     /// Records that the caller holds the lock by `node`.
     fn grant(&self, lock: &Lock<'_>, node: Node, contended: bool) -> Decision {
-        self.registry.change(lock, |record| {
-            record.wrote(node);
-            record.is_granted = true;
+        self.registry.change(lock, |caller| {
+            caller.wrote(node);
+            caller.is_granted = true;
         });
         (
             Acquired::Granted(Grant {

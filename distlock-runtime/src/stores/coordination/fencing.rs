@@ -78,7 +78,7 @@ impl<S: Service> CoordinatedStore<S> {
         let Some(revision) = self
             .registry
             .get(lock)
-            .and_then(|record| Some(record.granted()?.revision))
+            .and_then(|caller| Some(caller.granted()?.revision))
         else {
             return Ok(None);
         };

@@ -11,7 +11,7 @@
 use futures_util::future::try_join_all;
 
 use super::attempt::{MAX_ROUNDS, OnRefusal, lost_races};
-use super::registry::Record;
+use super::registry::CallerState;
 use super::{CoordinatedStore, Node, Service};
 use crate::clock::Time;
 use crate::store::{Acquired, Lock, LockMode, Released, Renewed, StoreError};
@@ -46,13 +46,13 @@ impl<S: Service> CoordinatedStore<S> {
         let Some(granted) = self
             .registry
             .get(lock)
-            .and_then(|record| record.granted().cloned())
+            .and_then(|caller| caller.granted().cloned())
         else {
             return Ok(None);
         };
         let renewed = self.rewrite_node(lock, granted.clone(), must_write).await?;
         self.registry
-            .change(lock, |record| record.renewed(&granted, renewed.clone()));
+            .change(lock, |caller| caller.renewed(&granted, renewed.clone()));
         Ok(renewed)
     }
 
@@ -73,8 +73,8 @@ impl<S: Service> CoordinatedStore<S> {
             }
             // The server may apply the write long before the reply arrives. Meanwhile, the
             // background task must not remove the node as expired.
-            self.registry.change(lock, |record| {
-                record.keep_until = record.keep_until.max(Time::after(lock.ttl));
+            self.registry.change(lock, |caller| {
+                caller.keep_until = caller.keep_until.max(Time::after(lock.ttl));
             });
             if let Some(node) = self
                 .service
@@ -97,27 +97,27 @@ impl<S: Service> CoordinatedStore<S> {
     /// Releases one lock or leaves its queue. Saves the result if the caller still holds the lock.
     pub(super) async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
         self.keep_for_result(lock);
-        let record = self.registry.get(lock).unwrap_or_default();
-        let held = match &record.node {
-            None if record.unanswered_since.is_none() => false,
+        let caller = self.registry.get(lock).unwrap_or_default();
+        let held = match &caller.node {
+            None if caller.unanswered_since.is_none() => false,
             Some(node)
-                if record.unanswered_since.is_none()
-                    && self.remove_own(lock, node, &record).await? =>
+                if caller.unanswered_since.is_none()
+                    && self.remove_own(lock, node, &caller).await? =>
             {
-                self.holds_by(node, &record)
+                self.holds_by(node, &caller)
             }
             // The cached version is outdated, or an unanswered request may have created unknown
             // nodes.
-            _ => Box::pin(self.remove_all(lock, &record)).await?,
+            _ => Box::pin(self.remove_all(lock, &caller)).await?,
         };
-        let settled = record
+        let settled = caller
             .unanswered_since
             .is_none_or(|since| self.service.is_settled(since));
-        // If a request can still create a node, the record stays for up to one ttl. The background
-        // task then looks for that node.
-        self.registry.remove_if(lock, |record| {
-            record.clear_node();
-            record.keep_until = record.keep_until.min(Time::after(lock.ttl));
+        // If a request can still create a node, the caller stays registered for up to one ttl. The
+        // background task then looks for that node.
+        self.registry.remove_if(lock, |caller| {
+            caller.clear_node();
+            caller.keep_until = caller.keep_until.min(Time::after(lock.ttl));
             settled
         });
         Ok(Released {
@@ -128,13 +128,13 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Removes every node with the caller's token. Returns whether one of them was the granted
     /// node.
-    async fn remove_all(&self, lock: &Lock<'_>, record: &Record) -> Result<bool> {
+    async fn remove_all(&self, lock: &Lock<'_>, caller: &CallerState) -> Result<bool> {
         let mut held = false;
         for _ in 0..MAX_ROUNDS {
             let mut is_complete = true;
             for node in self.nodes_of(lock).await? {
-                let is_removed = self.remove_own(lock, &node, record).await?;
-                held |= is_removed && self.holds_by(&node, record);
+                let is_removed = self.remove_own(lock, &node, caller).await?;
+                held |= is_removed && self.holds_by(&node, caller);
                 is_complete &= is_removed;
             }
             if is_complete {
@@ -145,14 +145,14 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     /// Removes one of the caller's nodes. Saves the result only if this is the granted node.
-    async fn remove_own(&self, lock: &Lock<'_>, node: &Node, record: &Record) -> Result<bool> {
-        let save = lock.save.filter(|_| self.holds_by(node, record));
+    async fn remove_own(&self, lock: &Lock<'_>, node: &Node, caller: &CallerState) -> Result<bool> {
+        let save = lock.save.filter(|_| self.holds_by(node, caller));
         self.service.remove(&Lock { save, ..*lock }, node).await
     }
 
     /// Returns `true` if `node` is the granted node, and its session hasn't ended.
-    fn holds_by(&self, node: &Node, record: &Record) -> bool {
-        record
+    fn holds_by(&self, node: &Node, caller: &CallerState) -> bool {
+        caller
             .granted()
             .is_some_and(|granted| granted.is_same(node))
             && !self.service.is_orphaned(node)
@@ -234,7 +234,7 @@ impl<S: Service> CoordinatedStore<S> {
     fn keep_for_result(&self, lock: &Lock<'_>) {
         if let Some(save) = lock.save {
             self.registry
-                .change(lock, |record| record.keep_until = Time::after(save.keep));
+                .change(lock, |caller| caller.keep_until = Time::after(save.keep));
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Tracks the nodes that this store has created for its callers, or may have created.
 //!
-//! There is one [`Record`] per key and token. It caches the caller's node, so that a renewal or
-//! release is one compare-and-swap without a read. It also lets the background task find and remove
-//! the nodes of callers that are gone.
+//! There is one [`CallerState`] per key and token. It caches the caller's node, so that a renewal
+//! or release is one compare-and-swap without a read. It also lets the background task find and
+//! remove the nodes of callers that are gone.
 //!
 //! # Invariants
 //!
@@ -11,8 +11,8 @@
 //!   search the key for nodes with the caller's token.
 //! - A grant belongs to one node. A later node with the same token doesn't inherit the grant,
 //!   because somebody else may have held the lock in between.
-//! - No record is removed while an attempt for it exists. A stalled attempt may resume and create a
-//!   node, which would otherwise have no record.
+//! - No caller is removed while one of its attempts exists. A stalled attempt may resume and create
+//!   a node, which the registry would otherwise not know.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -23,22 +23,22 @@ use crate::store::{Lock, OwnedLock};
 use crate::stores::Result;
 use crate::sync::Mutex;
 
-/// The records of all callers of one store.
+/// The state of all callers of one store.
 #[derive(Default)]
-pub(super) struct Registry(Mutex<Records>);
+pub(super) struct Registry(Mutex<Callers>);
 
 /// The data behind the registry's mutex.
 #[derive(Default)]
-struct Records {
-    /// The records by key and token.
-    records: HashMap<(String, String), Record>,
-    /// The sum of the records' charges. See [`Service::charge`](super::Service::charge).
+struct Callers {
+    /// The callers by key and token.
+    callers: HashMap<(String, String), CallerState>,
+    /// The sum of the callers' charges. See [`Service::charge`](super::Service::charge).
     used: usize,
 }
 
 /// The local state of one caller of one key.
 #[derive(Clone, Default)]
-pub(super) struct Record {
+pub(super) struct CallerState {
     /// The caller's node, as it was last seen.
     pub(super) node: Option<Node>,
     /// Whether the caller was told that it holds the lock by that node.
@@ -47,7 +47,7 @@ pub(super) struct Record {
     pub(super) unanswered_since: Option<Time>,
     /// When the last write of `node` was confirmed.
     pub(super) written: Time,
-    /// The record doesn't expire before this time, even if the node's ttl has passed. This covers
+    /// The caller doesn't expire before this time, even if the node's ttl has passed. This covers
     /// writes in flight, and a result that is still unsaved.
     pub(super) keep_until: Time,
     /// The caller's request timeout, for the requests of the background task.
@@ -56,11 +56,11 @@ pub(super) struct Record {
     ttl: Duration,
     /// The number of live [`AttemptGuard`]s.
     attempts: usize,
-    /// The record's share of [`Records::used`]. It is set before the first node is created.
+    /// The caller's share of [`Callers::used`]. It is set before the first node is created.
     charge: Option<usize>,
 }
 
-/// Keeps a record from being removed while an attempt runs.
+/// Keeps a caller from being removed while an attempt runs.
 pub(super) struct AttemptGuard<'a> {
     registry: &'a Registry,
     lock: &'a Lock<'a>,
@@ -69,11 +69,11 @@ pub(super) struct AttemptGuard<'a> {
 impl Drop for AttemptGuard<'_> {
     fn drop(&mut self) {
         self.registry
-            .change(self.lock, |record| record.attempts -= 1);
+            .change(self.lock, |caller| caller.attempts -= 1);
     }
 }
 
-impl Record {
+impl CallerState {
     /// Returns `true` if the caller can no longer rely on its node, so that the node may be
     /// removed.
     pub(super) fn is_expired(&self, now: Time) -> bool {
@@ -120,8 +120,8 @@ impl Record {
         }
     }
 
-    /// Records that the nodes of this expired record were removed. If an attempt keeps the record
-    /// alive, it expires again after one ttl.
+    /// Records that the nodes of this expired caller were removed. If an attempt keeps the caller
+    /// registered, it expires again after one ttl.
     pub(super) fn cleaned(&mut self, now: Time) {
         self.keep_until = now.saturating_add(self.ttl);
     }
@@ -133,40 +133,40 @@ impl Record {
 }
 
 impl Registry {
-    pub(super) fn get(&self, lock: &Lock<'_>) -> Option<Record> {
-        self.0.lock().records.get(&id(lock)).cloned()
+    pub(super) fn get(&self, lock: &Lock<'_>) -> Option<CallerState> {
+        self.0.lock().callers.get(&id(lock)).cloned()
     }
 
-    /// Begins an attempt. Returns its guard, and a copy of the record.
+    /// Begins an attempt. Returns its guard, and a copy of the caller's state.
     ///
     /// The background task leaves the caller's node alone for one ttl, which outlasts any lease
     /// that begins now.
-    pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (AttemptGuard<'a>, Record) {
-        let mut state = self.0.lock();
-        let record = state.records.entry(id(lock)).or_default();
-        record.keep_until = Time::after(lock.ttl);
-        record.timeout = lock.timeout;
-        record.ttl = lock.ttl;
-        record.attempts += 1;
+    pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (AttemptGuard<'a>, CallerState) {
+        let mut registry = self.0.lock();
+        let caller = registry.callers.entry(id(lock)).or_default();
+        caller.keep_until = Time::after(lock.ttl);
+        caller.timeout = lock.timeout;
+        caller.ttl = lock.ttl;
+        caller.attempts += 1;
         (
             AttemptGuard {
                 registry: self,
                 lock,
             },
-            record.clone(),
+            caller.clone(),
         )
     }
 
-    /// Ends an attempt. Removes the record if the caller has no node and no unanswered request.
+    /// Ends an attempt. Removes the caller if it has no node and no unanswered request.
     pub(super) fn end(&self, attempt: AttemptGuard<'_>) {
         let lock = attempt.lock;
         drop(attempt);
-        self.remove_if(lock, |record| {
+        self.remove_if(lock, |caller| {
             // No creation is outstanding, so from here on only the node's own ttl counts.
-            if record.unanswered_since.is_none() {
-                record.keep_until = Time::default();
+            if caller.unanswered_since.is_none() {
+                caller.keep_until = Time::default();
             }
-            record.unanswered_since.is_none() && record.node.is_none()
+            caller.unanswered_since.is_none() && caller.node.is_none()
         });
     }
 
@@ -174,63 +174,71 @@ impl Registry {
     /// `unanswered_since`, which the caller restores when the reply arrives.
     ///
     /// `charge` gets the used part of the session's budget, and returns the cost of the node. A
-    /// record is charged only once.
+    /// caller is charged only once.
     pub(super) fn begin_create(
         &self,
         lock: &Lock<'_>,
         charge: impl FnOnce(usize) -> Result<usize>,
     ) -> Result<Option<Time>> {
-        let Records { records, used } = &mut *self.0.lock();
+        let Callers { callers, used } = &mut *self.0.lock();
         let now = Time::now();
-        let record = records.entry(id(lock)).or_default();
-        if record.charge.is_none() {
-            *used += *record.charge.insert(charge(*used)?);
+        let caller = callers.entry(id(lock)).or_default();
+        if caller.charge.is_none() {
+            *used += *caller.charge.insert(charge(*used)?);
         }
-        record.keep_until = now.saturating_add(lock.ttl);
-        record.timeout = lock.timeout;
-        let before = record.unanswered_since;
-        record.unanswered_since = before.or(Some(now));
+        caller.keep_until = now.saturating_add(lock.ttl);
+        caller.timeout = lock.timeout;
+        let before = caller.unanswered_since;
+        caller.unanswered_since = before.or(Some(now));
         Ok(before)
     }
 
-    /// Changes a record. Does nothing if a release has removed the record meanwhile.
-    pub(super) fn change(&self, lock: &Lock<'_>, change: impl FnOnce(&mut Record)) {
-        if let Some(record) = self.0.lock().records.get_mut(&id(lock)) {
-            change(record);
+    /// Changes a caller's state. Does nothing if a release has removed the caller meanwhile.
+    pub(super) fn change(&self, lock: &Lock<'_>, change: impl FnOnce(&mut CallerState)) {
+        if let Some(caller) = self.0.lock().callers.get_mut(&id(lock)) {
+            change(caller);
         }
     }
 
-    /// Calls `is_over`, which may change the record. Removes the record if that returns `true` and
-    /// no attempt is running.
-    pub(super) fn remove_if(&self, lock: &Lock<'_>, is_over: impl FnOnce(&mut Record) -> bool) {
-        let mut state = self.0.lock();
+    /// Calls `is_over`, which may change the caller's state. Removes the caller if that returns
+    /// `true` and no attempt is running.
+    pub(super) fn remove_if(
+        &self,
+        lock: &Lock<'_>,
+        is_over: impl FnOnce(&mut CallerState) -> bool,
+    ) {
+        let mut registry = self.0.lock();
         let id = id(lock);
-        let may_go = |record: &mut Record| is_over(record) && record.attempts == 0;
-        if state.records.get_mut(&id).is_some_and(may_go)
-            && let Some(record) = state.records.remove(&id)
+        let may_go = |caller: &mut CallerState| is_over(caller) && caller.attempts == 0;
+        if registry.callers.get_mut(&id).is_some_and(may_go)
+            && let Some(caller) = registry.callers.remove(&id)
         {
-            state.used -= record.charge.unwrap_or(0);
+            registry.used -= caller.charge.unwrap_or(0);
         }
     }
 
-    /// Returns the key, token and timeout of each matching record, as a lock.
-    pub(super) fn select(&self, is_wanted: impl Fn(&Record) -> bool) -> Vec<OwnedLock> {
-        let state = self.0.lock();
-        let wanted = state.records.iter().filter(|(_, record)| is_wanted(record));
+    /// Returns the key, token and timeout of each matching caller, as a lock.
+    pub(super) fn select(&self, is_wanted: impl Fn(&CallerState) -> bool) -> Vec<OwnedLock> {
+        let registry = self.0.lock();
+        let wanted = registry
+            .callers
+            .iter()
+            .filter(|(_, caller)| is_wanted(caller));
         wanted
-            .map(|((key, token), record)| OwnedLock::new(&bare_lock(key, token, record.timeout)))
+            .map(|((key, token), caller)| OwnedLock::new(&bare_lock(key, token, caller.timeout)))
             .collect()
     }
 
     /// Returns the request timeout of any caller with a waiting node, or `None` if there is none.
     pub(super) fn timeout_of_a_waiter(&self) -> Option<Duration> {
-        let waits = |record: &&Record| record.node.as_ref().is_some_and(|node| node.entry.waits());
+        let waits =
+            |caller: &&CallerState| caller.node.as_ref().is_some_and(|node| node.entry.waits());
         self.0
             .lock()
-            .records
+            .callers
             .values()
             .find(waits)
-            .map(|record| record.timeout)
+            .map(|caller| caller.timeout)
     }
 }
 
@@ -254,16 +262,16 @@ mod tests {
                 created,
             )
         };
-        let mut record = Record {
+        let mut caller = CallerState {
             node: Some(node(2)),
             is_granted: true,
-            ..Record::default()
+            ..CallerState::default()
         };
-        record.found(Some(&node(2)));
-        record.renewed(&node(1), None);
-        record.renewed(&node(1), Some(node(1)));
-        assert_eq!(record.granted().map(|node| node.created), Some(2));
-        record.found(Some(&node(3)));
-        assert!(record.granted().is_none());
+        caller.found(Some(&node(2)));
+        caller.renewed(&node(1), None);
+        caller.renewed(&node(1), Some(node(1)));
+        assert_eq!(caller.granted().map(|node| node.created), Some(2));
+        caller.found(Some(&node(3)));
+        assert!(caller.granted().is_none());
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::Service;
 use super::expiry::Observations;
-use super::registry::{Record, Registry};
+use super::registry::{CallerState, Registry};
 use super::service::Replaced;
 use crate::FencingToken;
 use crate::clock::Time;
@@ -64,15 +64,15 @@ impl<S: Service> CoordinatedStore<S> {
     async fn report_lost_and_clean(&self, lost: Lost) {
         loop {
             sleep(TICK).await;
-            let is_lost = |record: &Record| {
-                record
+            let is_lost = |caller: &CallerState| {
+                caller
                     .granted()
                     .is_some_and(|node| self.service.is_orphaned(node))
             };
             for lock in self.registry.select(is_lost) {
                 // Check again: since `select`, a new attempt may have been granted another node.
                 self.registry
-                    .change(&lock.get(), |record| record.is_granted &= !is_lost(record));
+                    .change(&lock.get(), |caller| caller.is_granted &= !is_lost(caller));
                 lost(lock.get().token);
             }
             let now = Time::now();
@@ -83,13 +83,13 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
-    /// Removes the nodes of all expired records. Returns `false` after an error.
+    /// Removes the nodes of all expired callers. Returns `false` after an error.
     async fn clean(&self, now: Time) -> bool {
-        let mut expired = self.registry.select(|record| record.is_expired(now));
-        // In a fixed order, a record that always fails could keep all others from their turn.
+        let mut expired = self.registry.select(|caller| caller.is_expired(now));
+        // In a fixed order, a caller that always fails could keep all others from their turn.
         fastrand::shuffle(&mut expired);
         let mut is_clean = true;
-        // Clean one record first, so that an outage costs one request and not a whole chunk.
+        // Clean one caller first, so that an outage costs one request and not a whole chunk.
         let (first, rest) = expired.split_at(expired.len().min(1));
         for chunk in [first].into_iter().chain(rest.chunks(S::MAX_IN_FLIGHT / 4)) {
             for removed in join_all(chunk.iter().map(|lock| self.remove_expired(lock.get()))).await
@@ -115,14 +115,14 @@ impl<S: Service> CoordinatedStore<S> {
         if self
             .registry
             .get(lock)
-            .is_some_and(|record| record.is_expired(Time::now()))
+            .is_some_and(|caller| caller.is_expired(Time::now()))
         {
             let removed =
                 try_join_all(nodes.iter().map(|node| self.service.remove(lock, node))).await?;
-            self.registry.remove_if(lock, |record| {
-                let is_clean = !removed.contains(&false) && record.is_expired(Time::now());
+            self.registry.remove_if(lock, |caller| {
+                let is_clean = !removed.contains(&false) && caller.is_expired(Time::now());
                 if is_clean {
-                    record.cleaned(Time::now());
+                    caller.cleaned(Time::now());
                 }
                 is_clean
             });
@@ -160,8 +160,8 @@ impl<S: Service> Store for CoordinatedStore<S> {
     /// Removes this store's reservations, and ends its session. A reservation outlives its call,
     /// but must not outlive its process.
     fn disconnect(&self) -> Boxed<'_, ()> {
-        let reserves = |record: &Record| {
-            record
+        let reserves = |caller: &CallerState| {
+            caller
                 .node
                 .as_ref()
                 .is_some_and(|node| node.entry.reserves())

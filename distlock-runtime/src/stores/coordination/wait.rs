@@ -96,7 +96,7 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Returns the time after which the waiter has to write its node again, or zero if it has none.
     fn until_heartbeat(&self, lock: &Lock<'_>) -> Duration {
-        let node = self.registry.get(lock).and_then(|record| record.node);
+        let node = self.registry.get(lock).and_then(|caller| caller.node);
         node.map(|node| node.entry.ttl / 3).unwrap_or_default()
     }
 }
