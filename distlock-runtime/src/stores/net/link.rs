@@ -76,7 +76,7 @@ pub(crate) struct Connection<C> {
     /// The send time of the first request since the last reply, in nanoseconds. `u64::MAX` if there
     /// is no such request.
     silent_since: AtomicU64,
-    phase: watch::Sender<Phase>,
+    phase: watch::Sender<ConnectionPhase>,
     /// Counts the requests in flight.
     requests: Gauge,
     /// Counts the requests that pin the connection. While there is one, a timeout doesn't retire
@@ -86,7 +86,7 @@ pub(crate) struct Connection<C> {
 
 /// The phases in the module's documentation, in their order.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Phase {
+enum ConnectionPhase {
     #[default]
     Open,
     Retired,
@@ -173,7 +173,7 @@ impl<C> Deref for Connection<C> {
 
 impl<C> Usable for Connection<C> {
     fn is_usable(&self) -> bool {
-        *self.phase.borrow() == Phase::Open
+        *self.phase.borrow() == ConnectionPhase::Open
     }
 }
 
@@ -231,7 +231,7 @@ impl<C> Connection<C> {
     /// Makes new requests use a new connection, and lets those in flight finish.
     pub(crate) fn retire(&self) {
         self.phase
-            .send_modify(|phase| *phase = Phase::Retired.max(*phase));
+            .send_modify(|phase| *phase = ConnectionPhase::Retired.max(*phase));
     }
 
     /// Retires the connection once its host name has moved. Never returns.
@@ -243,7 +243,7 @@ impl<C> Connection<C> {
 
     /// Ends the connection, and fails the requests in flight.
     pub(crate) fn close(&self) {
-        self.phase.send_replace(Phase::Closed);
+        self.phase.send_replace(ConnectionPhase::Closed);
     }
 
     /// Waits until the connection is retired or closed.
@@ -251,7 +251,7 @@ impl<C> Connection<C> {
         let _ = self
             .phase
             .subscribe()
-            .wait_for(|phase| *phase >= Phase::Retired)
+            .wait_for(|phase| *phase >= ConnectionPhase::Retired)
             .await;
     }
 
@@ -260,7 +260,7 @@ impl<C> Connection<C> {
         let _ = self
             .phase
             .subscribe()
-            .wait_for(|phase| *phase == Phase::Closed)
+            .wait_for(|phase| *phase == ConnectionPhase::Closed)
             .await;
     }
 
