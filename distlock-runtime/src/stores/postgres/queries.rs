@@ -6,6 +6,11 @@
 //! - `<answer>` and `<result>`: lists of columns, see [`with_answer`].
 //! - `<members>`: the members of a batch as a table, from `sql/batch.sql`.
 //! - `<release>`: the release of one member, see [`release`].
+//!
+//! `queries/snapshot.sql` has each statement as it is sent.
+
+#[cfg(test)]
+mod tests;
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -343,14 +348,4 @@ fn release_several() -> String {
          ORDER BY l.key) released ORDER BY index",
         release("l.key", "l.token", "NULL, NULL", "l.unanswered")
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{PREPARED, Queries};
-
-    #[test]
-    fn a_connection_has_a_place_for_each_prepared_query() {
-        assert_eq!(Queries::new("public").forget.index, Some(PREPARED - 1));
-    }
 }
