@@ -1,23 +1,22 @@
 //! The SQL statements of the store. `schema.sql` has the functions that they call. `sql/revoke.sql`
 //! explains the token suffix `.revoked`.
 //!
-//! The SQL has placeholders, which are expanded when the store is made:
-//!
-//! - `<answer>` and `<result>`: lists of columns, see [`with_answer`].
-//! - `<members>`: the members of a batch as a table, from `sql/batch.sql`.
-//! - `<release>`: the release of one member, see [`release`].
-//!
-//! `queries/snapshot.sql` has each statement as it is sent.
+//! The SQL has `placeholders`, which are expanded when the store is made. `queries/snapshot.sql`
+//! has each statement as it is sent.
 
+mod placeholders;
 #[cfg(test)]
 mod tests;
 
-use std::fmt::Display;
+use std::ops::Range;
 use std::sync::Arc;
 
 use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
+use self::placeholders::{
+    ReleaseArguments, fill, for_batch, is_comment, with_answer, with_release,
+};
 use crate::store::SHORT_RESULT;
 use crate::stores::Result;
 
@@ -28,6 +27,9 @@ const NUMBERS: Type = Type::INT8_ARRAY;
 const FLAG: Type = Type::BOOL;
 /// The parameter types of `distlock_acquire_or_queue`.
 const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMBER];
+/// The parameter types of a replacement: the key, the old and the new result, and how long to keep
+/// the new one.
+const REPLACE: &[Type] = &[TEXT, TEXT, TEXT, NUMBER];
 
 /// The fields of a member in a batch of acquisitions, and in a batch of releases.
 const ACQUIRE_COLUMNS: &str = "key text, token text, owner text, ttl bigint, idempotent boolean";
@@ -88,23 +90,9 @@ pub(crate) fn expand_sql(sql: &str, schema: &str) -> String {
     let code: Vec<_> = sql
         .lines()
         .map(str::trim)
-        .filter(|line| !line.starts_with("--"))
+        .filter(|line| !is_comment(line))
         .collect();
     in_schema(&with_answer(&code.join(" "), SHORT_RESULT), schema)
-}
-
-/// Expands `<answer>` to the columns of `distlock_acquire_or_queue`, and `<result>` to two columns:
-/// the result if it has at most `longest` bytes, and its length in any case.
-fn with_answer(sql: &str, longest: impl Display) -> String {
-    let result = format!(
-        "CASE WHEN octet_length(result) <= {longest} THEN result END AS result, \
-         octet_length(result) AS result_bytes"
-    );
-    sql.replace(
-        "<answer>",
-        "fence, contended, refused, holder, remaining, is_first, <result>",
-    )
-    .replace("<result>", &result)
 }
 
 /// Replaces `public` with `schema` in the names of our tables and functions.
@@ -174,178 +162,196 @@ pub(super) struct Queries {
 }
 
 impl Queries {
-    #[allow(
-        clippy::too_many_lines,
-        reason = "a table with an entry for each query"
-    )]
     pub(super) fn new(schema: &str) -> Queries {
-        let mut indexes = 0..PREPARED;
-        // Makes a prepared query.
-        let mut query = |sql: &str, types| Query {
-            index: indexes.next(),
-            ..Query::new(sql, schema, types)
+        let mut builder = Builder {
+            schema,
+            free_slots: 0..PREPARED,
         };
-        // Makes a prepared query with a batched form. `columns` declares the fields of a member's
-        // JSON object.
-        let mut batched = |sql: &str, types, batch: &str, columns: &str| {
-            let members =
-                include_str!("sql/batch.sql").replace("(<columns>)", &format!("({columns})"));
-            let batch = with_answer(batch, "$2").replace("<members>", &format!("\n{members}"));
-            Query {
-                batched: Some(Arc::new(query(&batch, &[TEXT, NUMBER]))),
-                ..query(sql, types)
-            }
-        };
-        let alone = release("$1", "$2", "$3, $4", "$5");
-        let member = release("key", "token", "result, keep", "unanswered");
-        let [release, release_saving, release_share] = [
-            ("SELECT <release>", include_str!("sql/batch_release.sql")),
-            (
-                "SELECT <release>",
-                "SELECT <release>, ordinality FROM (<members>) m",
-            ),
-            (
-                include_str!("sql/release_share.sql"),
-                include_str!("sql/batch_release_shares.sql"),
-            ),
-        ]
-        .map(|(single, batch)| {
-            batched(
-                &single.replace("<release>", &alone),
-                &[TEXT, TEXT, TEXT, NUMBER, FLAG],
-                &batch.replace("<release>", &member),
-                RELEASE_COLUMNS,
-            )
-        });
-        let unmarking = include_str!("sql/release_unmarking.sql").replace("<release>", &member);
-        let replace = include_str!("sql/batch_replace.sql");
-        let ask = batched(
-            "SELECT <answer> FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)",
-            ASK,
-            include_str!("sql/batch_ask.sql"),
-            "keys text[], tokens text[], owner text, mode integer, ttl bigint, \
-             idempotent text[], waits boolean, patience bigint, is_plain_share boolean",
-        );
+        let unprepared = |sql, types| Query::new(sql, schema, types);
+        let ask = builder.ask();
         Queries {
-            acquire: batched(
-                "SELECT fence, <result> FROM public.distlock_acquire_free($1, $2, $3, $4, $5)",
-                &[TEXT, TEXT, TEXT, NUMBER, FLAG],
-                &batch_acquire("SELECT fence, <result>, ordinality FROM answers"),
-                ACQUIRE_COLUMNS,
-            ),
-            acquire_marking: batched(
-                include_str!("sql/acquire_marking.sql"),
-                &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT, TEXT, NUMBER],
-                &batch_acquire(include_str!("sql/batch_acquire_marking.sql")),
-                &format!("{ACQUIRE_COLUMNS}, mark_key text, mark text, keep bigint"),
-            ),
-            release,
-            release_saving: release_saving.saving(),
-            release_unmarking: batched(
-                &unmarking.replace(
-                    "(<members>) m",
-                    "(VALUES ($1, $2, $3, $4, $5, $6, 1)) \
-                     m (key, token, result, keep, unanswered, mark_key, ordinality)",
-                ),
-                &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT],
-                &unmarking,
-                &format!("{RELEASE_COLUMNS}, mark_key text"),
-            )
-            .saving(),
-            release_share,
-            replace: batched(
-                &replace.replace(
-                    "<members>",
-                    "SELECT $1 AS key, $2 AS old, $3 AS new, $4 AS keep, 1 AS ordinality",
-                ),
-                &[TEXT, TEXT, TEXT, NUMBER],
-                replace,
-                "key text, old text, new text, keep bigint",
-            ),
-            download: batched(
-                "SELECT public.distlock_result($1) AS result",
-                &[TEXT],
-                "SELECT public.distlock_result(key) AS result, ordinality FROM (<members>) m",
-                "key text",
-            ),
+            acquire: builder.acquire(),
+            acquire_marking: builder.acquire_marking(),
             ask_share: Query {
                 batched: ask.batched.clone(),
-                ..query(include_str!("sql/ask_share.sql"), ASK)
+                ..builder.prepared(include_str!("sql/ask_share.sql"), ASK)
             },
             ask,
-            renew: query(
+            renew: builder.prepared(
                 include_str!("sql/renew.sql"),
                 &[TEXTS, TEXTS, NUMBERS, FLAG],
             ),
-            renew_saving: query(
-                "SELECT CASE WHEN public.distlock_renew_saving($1, $2, $3, $4, $5, $6) THEN true \
-                 ELSE public.distlock_renew_saving($1, $2 || '.revoked', $3, $4, $5, false) END",
-                &[TEXT, TEXT, NUMBER, TEXT, NUMBER, FLAG],
-            )
-            .saving(),
-            release_several: query(&release_several(), &[TEXTS, TEXTS, Type::BOOL_ARRAY]),
-            fence: query(
-                "UPDATE public.distlock_locks SET fence = public.distlock_fence(fence) \
-                 WHERE key = $1 AND token IN ($2, $2 || '.revoked') \
-                 AND expires > clock_timestamp() RETURNING fence",
-                &[TEXT, TEXT],
+            renew_saving: builder.renew_saving(),
+            release: builder.release("SELECT <release>", include_str!("sql/batch_release.sql")),
+            release_saving: builder.release_saving(),
+            release_unmarking: builder.release_unmarking(),
+            release_share: builder.release(
+                include_str!("sql/release_share.sql"),
+                include_str!("sql/batch_release_shares.sql"),
             ),
-            result: query(
+            release_several: builder.release_several(),
+            fence: builder.fence(),
+            result: builder.prepared(
                 "SELECT <result> FROM public.distlock_result($1) result",
                 &[TEXT],
             ),
-            transactions_ended: query(include_str!("sql/transactions_ended.sql"), &[TEXTS]),
-            forget: query(
-                "DELETE FROM public.distlock_results WHERE key = $1 \
-                 RETURNING expires > clock_timestamp()",
-                &[TEXT],
-            ),
-            poll: Query::new(include_str!("sql/poll.sql"), schema, ASK),
-            blocked: Query::new(include_str!("sql/blocked.sql"), schema, &[TEXTS, TEXTS]),
-            heartbeat: Query::new(
+            download: builder.download(),
+            transactions_ended: builder
+                .prepared(include_str!("sql/transactions_ended.sql"), &[TEXTS]),
+            forget: builder.forget(),
+            poll: unprepared(include_str!("sql/poll.sql"), ASK),
+            blocked: unprepared(include_str!("sql/blocked.sql"), &[TEXTS, TEXTS]),
+            heartbeat: unprepared(
                 include_str!("sql/heartbeat.sql"),
-                schema,
                 &[TEXTS, TEXTS, TEXTS, NUMBER],
             ),
-            status: Query::new(include_str!("sql/status.sql"), schema, &[TEXTS]),
-            keys: Query::new(include_str!("sql/keys.sql"), schema, &[TEXT, TEXT]),
-            result_keys: Query::new(
-                include_str!("sql/result_keys.sql"),
-                schema,
-                &[TEXT, TEXT, TEXT],
-            ),
-            replace_held: Query::new(
-                include_str!("sql/replace_held.sql"),
-                schema,
-                &[TEXT, TEXT, TEXT, NUMBER],
-            )
-            .saving(),
-            revoke: Query::new(include_str!("sql/revoke.sql"), schema, &[TEXT, TEXTS]),
+            status: unprepared(include_str!("sql/status.sql"), &[TEXTS]),
+            keys: unprepared(include_str!("sql/keys.sql"), &[TEXT, TEXT]),
+            result_keys: unprepared(include_str!("sql/result_keys.sql"), &[TEXT, TEXT, TEXT]),
+            replace: builder.replace(),
+            replace_held: unprepared(include_str!("sql/replace_held.sql"), REPLACE).saving(),
+            revoke: unprepared(include_str!("sql/revoke.sql"), &[TEXT, TEXTS]),
         }
     }
 }
 
-/// Returns `sql/batch_acquire.sql` with this end.
-fn batch_acquire(select: &str) -> String {
-    include_str!("sql/batch_acquire.sql").replace("\n<select>", &format!("\n{select}"))
+/// Makes the prepared queries of [`Queries`], and gives each statement a slot of its own.
+struct Builder<'a> {
+    schema: &'a str,
+    free_slots: Range<usize>,
 }
 
-/// Returns an SQL expression that releases a lock, whether it is revoked or not. `result` is two
-/// arguments: the result, and how long to keep it.
-fn release(key: &str, token: &str, result: &str, unanswered: &str) -> String {
-    format!(
-        "CASE WHEN public.distlock_release({key}, {token}, {result}, {unanswered}) THEN true \
-         ELSE public.distlock_release({key}, {token} || '.revoked', {result}, false) END"
-    )
-}
+impl Builder<'_> {
+    fn acquire(&mut self) -> Query {
+        let sql = "SELECT fence, <result> FROM public.distlock_acquire_free($1, $2, $3, $4, $5)";
+        let end = "SELECT fence, <result>, ordinality FROM answers";
+        let batch = fill(include_str!("sql/batch_acquire.sql"), "<select>", end);
+        Query {
+            batched: Some(self.batch(&batch, ACQUIRE_COLUMNS)),
+            ..self.prepared(sql, &[TEXT, TEXT, TEXT, NUMBER, FLAG])
+        }
+    }
 
-/// Returns a statement that releases several locks in key order, and returns whether each was held
-/// in the order of the parameters.
-fn release_several() -> String {
-    format!(
-        "SELECT held FROM (SELECT l.index, {} held \
-         FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, unanswered, index) \
-         ORDER BY l.key) released ORDER BY index",
-        release("l.key", "l.token", "NULL, NULL", "l.unanswered")
-    )
+    fn acquire_marking(&mut self) -> Query {
+        let sql = include_str!("sql/acquire_marking.sql");
+        let end = include_str!("sql/batch_acquire_marking.sql");
+        let batch = fill(include_str!("sql/batch_acquire.sql"), "<select>", end);
+        let columns = format!("{ACQUIRE_COLUMNS}, mark_key text, mark text, keep bigint");
+        Query {
+            batched: Some(self.batch(&batch, &columns)),
+            ..self.prepared(sql, &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT, TEXT, NUMBER])
+        }
+    }
+
+    fn ask(&mut self) -> Query {
+        let sql =
+            "SELECT <answer> FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)";
+        let columns = "keys text[], tokens text[], owner text, mode integer, ttl bigint, \
+                       idempotent text[], waits boolean, patience bigint, is_plain_share boolean";
+        Query {
+            batched: Some(self.batch(include_str!("sql/batch_ask.sql"), columns)),
+            ..self.prepared(sql, ASK)
+        }
+    }
+
+    fn renew_saving(&mut self) -> Query {
+        // A revoked holder may still save its result, or the next caller would repeat the work.
+        let sql = "SELECT CASE WHEN public.distlock_renew_saving($1, $2, $3, $4, $5, $6) THEN true \
+                   ELSE public.distlock_renew_saving($1, $2 || '.revoked', $3, $4, $5, false) END";
+        self.prepared(sql, &[TEXT, TEXT, NUMBER, TEXT, NUMBER, FLAG])
+            .saving()
+    }
+
+    /// Makes a release from its templates for one lock and for a batch.
+    fn release(&mut self, sql: &str, batch: &str) -> Query {
+        let sql = with_release(sql, &ReleaseArguments::PARAMETERS);
+        let batch = with_release(batch, &ReleaseArguments::COLUMNS);
+        Query {
+            batched: Some(self.batch(&batch, RELEASE_COLUMNS)),
+            ..self.prepared(&sql, &[TEXT, TEXT, TEXT, NUMBER, FLAG])
+        }
+    }
+
+    fn release_saving(&mut self) -> Query {
+        let batch = "SELECT <release>, ordinality FROM (<members>) m";
+        self.release("SELECT <release>", batch).saving()
+    }
+
+    fn release_unmarking(&mut self) -> Query {
+        let template = include_str!("sql/release_unmarking.sql");
+        let template = with_release(template, &ReleaseArguments::COLUMNS);
+        let batch = fill(&template, "<alias>", "m");
+        let columns = format!("{RELEASE_COLUMNS}, mark_key text");
+        // A lone request is a batch of one row, so that one file has the rule for both. The columns
+        // of `VALUES` have no names of their own, so the alias names them.
+        let sql = fill(&template, "<members>", "VALUES ($1, $2, $3, $4, $5, $6, 1)");
+        let alias = "m (key, token, result, keep, unanswered, mark_key, ordinality)";
+        let sql = fill(&sql, "<alias>", alias);
+        Query {
+            batched: Some(self.batch(&batch, &columns)),
+            ..self.prepared(&sql, &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT])
+        }
+        .saving()
+    }
+
+    fn release_several(&mut self) -> Query {
+        // The inner order is that in which all statements lock rows, which prevents deadlocks. The
+        // outer one restores the order of the parameters, by which the caller reads the rows.
+        let template = "SELECT held FROM (SELECT l.index, <release> held \
+                        FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, unanswered, index) \
+                        ORDER BY l.key) released ORDER BY index";
+        let arguments = ReleaseArguments {
+            key: "l.key",
+            token: "l.token",
+            result: "NULL",
+            keep: "NULL",
+            unanswered: "l.unanswered",
+        };
+        let sql = with_release(template, &arguments);
+        self.prepared(&sql, &[TEXTS, TEXTS, Type::BOOL_ARRAY])
+    }
+
+    fn fence(&mut self) -> Query {
+        let sql = "UPDATE public.distlock_locks SET fence = public.distlock_fence(fence) \
+                   WHERE key = $1 AND token IN ($2, $2 || '.revoked') \
+                   AND expires > clock_timestamp() RETURNING fence";
+        self.prepared(sql, &[TEXT, TEXT])
+    }
+
+    fn download(&mut self) -> Query {
+        let batch = "SELECT public.distlock_result(key) AS result, ordinality FROM (<members>) m";
+        Query {
+            batched: Some(self.batch(batch, "key text")),
+            ..self.prepared("SELECT public.distlock_result($1) AS result", &[TEXT])
+        }
+    }
+
+    fn forget(&mut self) -> Query {
+        // An expired row stays until the cleaning reaches it, and must not count as a result.
+        let sql = "DELETE FROM public.distlock_results WHERE key = $1 \
+                   RETURNING expires > clock_timestamp()";
+        self.prepared(sql, &[TEXT])
+    }
+
+    fn replace(&mut self) -> Query {
+        let template = include_str!("sql/batch_replace.sql");
+        // A lone request is a batch of one row, so that one file has the rule for both.
+        let member = "SELECT $1 AS key, $2 AS old, $3 AS new, $4 AS keep, 1 AS ordinality";
+        Query {
+            batched: Some(self.batch(template, "key text, old text, new text, keep bigint")),
+            ..self.prepared(&fill(template, "<members>", member), REPLACE)
+        }
+    }
+
+    /// Makes the batched form of a query. `columns` declares the fields of a member's JSON object.
+    fn batch(&mut self, sql: &str, columns: &str) -> Arc<Query> {
+        Arc::new(self.prepared(&for_batch(sql, columns), &[TEXT, NUMBER]))
+    }
+
+    fn prepared(&mut self, sql: &str, types: &'static [Type]) -> Query {
+        Query {
+            index: self.free_slots.next(),
+            ..Query::new(sql, self.schema, types)
+        }
+    }
 }

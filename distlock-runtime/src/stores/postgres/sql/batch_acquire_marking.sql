@@ -1,5 +1,5 @@
 -- The end of `batch_acquire.sql` for calls with `at_most_once`. It does for each member what
--- `acquire_marking.sql` does.
+-- `acquire_marking.sql` does. The first comma continues the `WITH` of `batch_acquire.sql`.
 , marked AS (
     INSERT INTO public.distlock_results
         SELECT mark_key, mark, clock_timestamp() + keep * interval '1 ms' FROM members m

@@ -1,0 +1,103 @@
+//! Expands the placeholders in the store's SQL. `snapshot.sql` has the outcome.
+//!
+//! | Placeholder | Stands for | Expanded by |
+//! |---|---|---|
+//! | `<select>` | the end of `sql/batch_acquire.sql` | [`fill`] |
+//! | `<release>` | the release of one lock | [`with_release`] |
+//! | `<members>` | a query with a row for each request | [`for_batch`], or [`fill`] for one request |
+//! | `<alias>` | the name of that table, and maybe of its columns | [`fill`] |
+//! | `<answer>`, `<result>` | lists of columns | [`with_answer`] |
+//!
+//! The text for one placeholder may contain a later one of this table, so the expansion goes from
+//! top to bottom.
+
+use std::fmt::Display;
+
+/// The SQL expressions that a statement passes to `distlock_release`.
+pub(super) struct ReleaseArguments {
+    pub(super) key: &'static str,
+    pub(super) token: &'static str,
+    pub(super) result: &'static str,
+    pub(super) keep: &'static str,
+    pub(super) unanswered: &'static str,
+}
+
+impl ReleaseArguments {
+    /// The parameters of a statement for one lock.
+    pub(super) const PARAMETERS: ReleaseArguments = ReleaseArguments {
+        key: "$1",
+        token: "$2",
+        result: "$3",
+        keep: "$4",
+        unanswered: "$5",
+    };
+
+    /// The columns of `<members>`.
+    pub(super) const COLUMNS: ReleaseArguments = ReleaseArguments {
+        key: "key",
+        token: "token",
+        result: "result",
+        keep: "keep",
+        unanswered: "unanswered",
+    };
+}
+
+/// Expands `<release>` to an expression that releases a lock, whether it is revoked or not.
+pub(super) fn with_release(sql: &str, arguments: &ReleaseArguments) -> String {
+    let ReleaseArguments {
+        key,
+        token,
+        result,
+        keep,
+        unanswered,
+    } = arguments;
+    // No acquisition has a token with the suffix, so the second call needs no tombstone against a
+    // late one.
+    let release = format!(
+        "CASE WHEN public.distlock_release({key}, {token}, {result}, {keep}, {unanswered}) \
+         THEN true \
+         ELSE public.distlock_release({key}, {token} || '.revoked', {result}, {keep}, false) END"
+    );
+    fill(sql, "<release>", &release)
+}
+
+/// Expands the statement for a batch. Its `$1` is a JSON array of the members, whose fields
+/// `columns` declares. Its `$2` is the length of the longest result that a row may have.
+pub(super) fn for_batch(sql: &str, columns: &str) -> String {
+    let members = fill(include_str!("../sql/batch.sql"), "<columns>", columns);
+    // The file begins with a comment, which is stripped only if it starts a line. Otherwise it
+    // would swallow the rest of the statement, once the lines are joined.
+    let sql = fill(sql, "<members>", &format!("\n{members}"));
+    with_answer(&sql, "$2")
+}
+
+/// Expands `<answer>` to the columns of `distlock_acquire_or_queue`, and `<result>` to two columns:
+/// the result if it has at most `longest` bytes, and its length in any case.
+pub(super) fn with_answer(sql: &str, longest: impl Display) -> String {
+    let answer = "fence, contended, refused, holder, remaining, is_first, <result>";
+    // A reply must fit into the socket's buffers. Otherwise, a client that doesn't read would keep
+    // the statement's rows locked.
+    let result = format!(
+        "CASE WHEN octet_length(result) <= {longest} THEN result END AS result, \
+         octet_length(result) AS result_bytes"
+    );
+    fill(&fill(sql, "<answer>", answer), "<result>", &result)
+}
+
+/// Replaces a placeholder with `text`, except in comments.
+pub(super) fn fill(sql: &str, placeholder: &str, text: &str) -> String {
+    let mut filled = String::new();
+    for line in sql.split_inclusive('\n') {
+        // A comment may explain the placeholder. A text of several lines would break out of it.
+        if is_comment(line) {
+            filled.push_str(line);
+        } else {
+            filled.push_str(&line.replace(placeholder, text));
+        }
+    }
+    filled
+}
+
+pub(super) fn is_comment(line: &str) -> bool {
+    line.trim_start().starts_with("--")
+}
