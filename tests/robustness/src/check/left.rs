@@ -98,104 +98,126 @@ impl Calls<'_> {
 /// Checks each entry that the watcher has seen. Reports each token, and each `endless` text, at
 /// most once.
 pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Left {
-    let mut clients: BTreeMap<String, Calls<'_>> = BTreeMap::new();
-    let mut violations = BTreeMap::<&str, Violation>::new();
-    let mut by_excuse = BTreeMap::<&str, BTreeSet<(&str, &str)>>::new();
-    // For each key and token: the lock's `Leftover::first`, and the stamp of its first sighting.
-    let mut first = BTreeMap::<(&str, &str), (u64, u64)>::new();
-    let (mut looked, mut new_since) = (0, 0);
+    let mut check = Check::default();
     for event in events {
-        let mut report = |id, key: &str, what| {
-            violations.entry(id).or_insert(Violation {
-                promise: Promise::Left,
-                what,
-                key: key.to_owned(),
-                at: event.at,
-            });
-        };
+        check.follow(event);
+        if let Some(lock) = check.leftover(event, failed) {
+            check.judge(&lock, events, failed);
+        }
+    }
+    for (excuse, locks) in &check.by_excuse {
+        excuses.add(excuse, locks.len());
+    }
+    Left {
+        slow: check.by_excuse.get(SLOW_RELEASE).map_or(0, BTreeSet::len),
+        seen: check.first.len(),
+        violations: check.violations.into_values().collect(),
+    }
+}
+
+/// What the check knows of the events so far.
+#[derive(Default)]
+struct Check<'a> {
+    clients: BTreeMap<String, Calls<'a>>,
+    /// The violations, by token or by the name of an endless entry.
+    violations: BTreeMap<&'a str, Violation>,
+    /// The keys and tokens that each excuse has covered.
+    by_excuse: BTreeMap<&'static str, BTreeSet<(&'a str, &'a str)>>,
+    /// For each key and token: the lock's `Leftover::first`, and the stamp of its first sighting.
+    first: BTreeMap<(&'a str, &'a str), (u64, u64)>,
+    /// When the watcher sent its latest request.
+    looked: u64,
+    /// The time from which a lock counts that this request is the first to show.
+    new_since: u64,
+}
+
+impl<'a> Check<'a> {
+    /// Keeps track of the clients' calls and of the watcher's requests.
+    fn follow(&mut self, event: &'a Event) {
         if event.who != "-" {
-            clients.entry(owner_of(&event.who)).or_default().heard = event.at;
+            self.calls_of(event).heard = event.at;
         }
         match &event.what {
-            What::Call(what) => drop(
-                clients
-                    .entry(owner_of(&event.who))
-                    .or_default()
-                    .open
-                    .insert(&event.who, what),
-            ),
+            What::Call(what) => _ = self.calls_of(event).open.insert(&event.who, what),
             What::Done(_) => {
-                let calls = clients.entry(owner_of(&event.who)).or_default();
-                calls
-                    .done
-                    .extend(calls.open.remove(&*event.who).map(|what| (event.at, what)));
+                let calls = self.calls_of(event);
+                let ended = calls.open.remove(&*event.who);
+                calls.done.extend(ended.map(|what| (event.at, what)));
             }
-            What::Looked(sent) => (new_since, looked) = (*sent, *sent),
+            What::Looked(sent) => (self.new_since, self.looked) = (*sent, *sent),
             // Lists may fail for some time after a fault, so a lock that the fault left behind is
             // first seen much later. So a new lock counts from the previous list.
-            What::Listed(sent) => (new_since, looked) = (looked, *sent),
+            What::Listed(sent) => (self.new_since, self.looked) = (self.looked, *sent),
             What::Endless(name) => {
-                report(
-                    name,
-                    key_of(name),
-                    format!("on the server stands {name}, which expires too late or never"),
-                );
-            }
-            What::Stands {
-                key,
-                token,
-                owner,
-                until,
-            } => {
-                let (first, seen) = *first.entry((key, token)).or_insert((new_since, event.at));
-                let Some(calls) = clients.get(owner) else {
-                    report(
-                        token,
-                        key,
-                        format!(
-                            "`{key}` is held for `{owner}` ({token}), which is no client of this run"
-                        ),
-                    );
-                    continue;
-                };
-                // Under contention, the coordination stores lock a mark to change it. The watchdog
-                // may do that long after the call, so the age of such a lock counts.
-                let recently = failed.before(looked, scaled_nanos(FREED));
-                if key.ends_with(MARK) && recently <= seen || calls.needs(key, recently) {
-                    continue;
-                }
-                let lock = Leftover {
-                    key,
-                    token,
-                    owner,
-                    first,
-                    looked,
-                    at: event.at,
-                    until: *until,
-                };
-                if let Some(excuse) = lock.excuse(calls, events, failed) {
-                    by_excuse.entry(excuse).or_default().insert((key, token));
-                } else {
-                    report(
-                        token,
-                        key,
-                        format!(
-                            "`{key}` is held for {owner} ({token}), which has had no call for it for a while"
-                        ),
-                    );
-                }
+                let what = format!("on the server stands {name}, which expires too late or never");
+                self.report(name, key_of(name), event.at, what);
             }
             _ => {}
         }
     }
-    for (excuse, locks) in &by_excuse {
-        excuses.add(excuse, locks.len());
+
+    fn calls_of(&mut self, event: &Event) -> &mut Calls<'a> {
+        self.clients.entry(owner_of(&event.who)).or_default()
     }
-    let slow = by_excuse.get(SLOW_RELEASE).map_or(0, BTreeSet::len);
-    Left {
-        violations: violations.into_values().collect(),
-        seen: first.len(),
-        slow,
+
+    /// Returns the lock that `event` shows, unless a recent call of its client needs it.
+    fn leftover(&mut self, event: &'a Event, failed: &Failed) -> Option<Leftover<'a>> {
+        let What::Stands {
+            key,
+            token,
+            owner,
+            until,
+        } = &event.what
+        else {
+            return None;
+        };
+        let sighting = self.first.entry((key, token));
+        let (first, seen) = *sighting.or_insert((self.new_since, event.at));
+        let recently = failed.before(self.looked, scaled_nanos(FREED));
+        // Under contention, the coordination stores lock a mark to change it. The watchdog may do
+        // that long after the call, so the age of such a lock counts.
+        let is_new_mark = key.ends_with(MARK) && recently <= seen;
+        let calls = self.clients.get(owner);
+        let is_needed = calls.is_some_and(|calls| is_new_mark || calls.needs(key, recently));
+        (!is_needed).then_some(Leftover {
+            key,
+            token,
+            owner,
+            first,
+            looked: self.looked,
+            at: event.at,
+            until: *until,
+        })
+    }
+
+    /// Records the excuse for a leftover lock, or else a violation.
+    fn judge(&mut self, lock: &Leftover<'a>, events: &[Event], failed: &Failed) {
+        let Leftover {
+            key, token, owner, ..
+        } = *lock;
+        let Some(calls) = self.clients.get(owner) else {
+            let what =
+                format!("`{key}` is held for `{owner}` ({token}), which is no client of this run");
+            return self.report(token, key, lock.at, what);
+        };
+        if let Some(excuse) = lock.excuse(calls, events, failed) {
+            let locks = self.by_excuse.entry(excuse).or_default();
+            locks.insert((key, token));
+        } else {
+            let what = format!(
+                "`{key}` is held for {owner} ({token}), which has had no call for it for a while"
+            );
+            self.report(token, key, lock.at, what);
+        }
+    }
+
+    fn report(&mut self, id: &'a str, key: &str, at: u64, what: String) {
+        self.violations.entry(id).or_insert(Violation {
+            promise: Promise::Left,
+            what,
+            key: key.to_owned(),
+            at,
+        });
     }
 }
 

@@ -1,0 +1,271 @@
+//! All faults of a run together, and what the checks ask about them.
+
+use std::time::Duration;
+
+use super::{Ahead, Broken, Loss, Stall};
+use crate::client::calls::KEYS;
+use crate::history::{Event, What};
+
+/// All faults of a run.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Failed {
+    pub(crate) losses: Vec<Loss>,
+    pub(crate) broken: Vec<Broken>,
+    pub(crate) ahead: Vec<Ahead>,
+    /// The stalls in the order of time. They don't overlap.
+    pub(crate) stalls: Vec<Stall>,
+}
+
+impl Failed {
+    /// Collects the `lost`, `broken`, `ahead` and `stall` lines.
+    pub(crate) fn of(events: &[Event]) -> Failed {
+        let mut failed = Failed::default();
+        for event in events {
+            match &event.what {
+                What::Lost(loss) => failed.losses.push(loss.clone()),
+                What::Broken(broken) => failed.broken.push(broken.clone()),
+                What::Ahead(ahead) => failed.ahead.push(ahead.clone()),
+                What::Stall(stall) => failed.stalls.push(*stall),
+                _ => {}
+            }
+        }
+        failed
+    }
+
+    /// Returns whether a fault, including the recovery from it, may have delayed `client` at any
+    /// time from `from` to `to`.
+    pub(crate) fn hindered(&self, client: &str, from: u64, to: u64) -> bool {
+        self.broken
+            .iter()
+            .any(|broken| broken.hits(client) && broken.from <= to && from <= broken.mended())
+    }
+
+    /// Returns for how long the machine has stalled between `from` and `to`.
+    pub(crate) fn stalled(&self, from: u64, to: u64) -> u64 {
+        self.stalls.iter().map(|stall| stall.within(from, to)).sum()
+    }
+
+    /// Returns the end of a time limit that begins at `from`, and stands still during stalls.
+    pub(crate) fn deadline(&self, from: u64, limit: u64) -> u64 {
+        let mut deadline = from.saturating_add(limit);
+        for stall in &self.stalls {
+            if stall.from < deadline {
+                deadline = deadline.saturating_add(stall.within(from, u64::MAX));
+            }
+        }
+        deadline
+    }
+
+    /// Returns the start of a time limit that ends at `to`, and stands still during stalls.
+    pub(crate) fn before(&self, to: u64, limit: u64) -> u64 {
+        let mut start = to.saturating_sub(limit);
+        for stall in self.stalls.iter().rev() {
+            if stall.to > start {
+                start = start.saturating_sub(stall.within(0, to));
+            }
+        }
+        start
+    }
+
+    /// Returns the share of the time in which a loss could excuse two holders, averaged over the
+    /// fixed keys (`x:`, `rw:` and `p:`).
+    ///
+    /// A loss counts from [`Loss::from`] to [`Loss::ends`] for a renewed lock, and overlapping
+    /// losses count once. Faults of single clients don't extend it here. The whole time lasts from
+    /// the first event to the last `fault` line.
+    pub(crate) fn share_of_time(&self, events: &[Event]) -> f64 {
+        let (Some(begin), Some(end)) =
+            (events.first(), events.iter().rfind(|event| is_fault(event)))
+        else {
+            return 0.0;
+        };
+        let (mut exempt, mut whole) = (Duration::ZERO, Duration::ZERO);
+        for key in ["x", "rw", "p"]
+            .iter()
+            .flat_map(|kind| (0..KEYS).map(move |key| format!("{kind}:{key}")))
+        {
+            let mut last = begin.at;
+            let mut losses: Vec<_> = self
+                .losses
+                .iter()
+                .filter(|loss| loss.concerns(&key))
+                .collect();
+            losses.sort_by_key(|loss| loss.from);
+            for loss in losses {
+                let to = loss.ends("", true, self).min(end.at);
+                exempt += Duration::from_nanos(to.saturating_sub(loss.from.max(last)));
+                last = last.max(to);
+            }
+            whole += Duration::from_nanos(end.at.saturating_sub(begin.at));
+        }
+        exempt.as_secs_f64() / whole.as_secs_f64().max(f64::MIN_POSITIVE)
+    }
+
+    /// Returns the losses that may have destroyed an entry of `key` that was requested at `since`,
+    /// so that it was missing at `next`.
+    pub(crate) fn forgetting<'a>(
+        &'a self,
+        key: &'a str,
+        since: u64,
+        next: u64,
+    ) -> impl Iterator<Item = &'a Loss> {
+        // A loss that was over before the request can't affect the entry. A loss that began after
+        // `next` can't explain what was seen then.
+        let straddled =
+            move |loss: &&Loss| loss.concerns(key) && since < loss.to && loss.from <= next;
+        self.losses.iter().filter(straddled)
+    }
+}
+
+fn is_fault(event: &Event) -> bool {
+    matches!(event.what, What::Fault(_))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::read;
+
+    const MILLI: u64 = 1_000_000;
+
+    fn loss() -> Loss {
+        Loss {
+            why: "flush".to_owned(),
+            from: 200 * MILLI,
+            to: 210 * MILLI,
+            back: 210 * MILLI,
+            keys: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn fault_lines_round_trip() {
+        let loss = Loss {
+            keys: vec!["x:1".to_owned(), "p:2".to_owned()],
+            ..loss()
+        };
+        let broken = Broken {
+            who: "7".to_owned(),
+            from: 1,
+            to: 9,
+        };
+        let ahead = Ahead {
+            from: 3,
+            to: 4,
+            by: Duration::from_secs(5),
+        };
+        let failed = Failed::of(&read(&format!(
+            "1 - {}\n2 - {}\n3 - {}\n",
+            loss.line(),
+            broken.line(),
+            ahead.line()
+        )));
+        assert_eq!(
+            (failed.losses, failed.broken, failed.ahead),
+            (vec![loss], vec![broken], vec![ahead])
+        );
+    }
+
+    #[test]
+    fn overlapping_losses_count_once_in_the_exempt_share() {
+        let failed = |losses| {
+            Failed {
+                losses,
+                ..Failed::default()
+            }
+            .share_of_time(&read("0 - fault a\n2000000000 - fault b\n"))
+        };
+        assert!(
+            (failed(vec![loss()]) - 0.3635).abs() < 0.001,
+            "{}",
+            failed(vec![loss()])
+        );
+        assert!((failed(vec![loss(), loss()]) - 0.3635).abs() < 0.001);
+        let of_one = Loss {
+            keys: vec!["x:1".to_owned()],
+            ..loss()
+        };
+        assert!((failed(vec![of_one]) - 0.3635 / 15.0).abs() < 0.001);
+        assert!(failed(Vec::new()).abs() < f64::EPSILON);
+    }
+
+    #[test]
+    fn a_loss_affects_only_earlier_requests_for_its_keys() {
+        let failed = |keys: &[&str]| {
+            let keys = keys.iter().map(|key| (*key).to_owned()).collect();
+            Failed {
+                losses: vec![Loss { keys, ..loss() }],
+                ..Failed::default()
+            }
+        };
+        let is_forgotten = |failed: Failed, since, next| {
+            failed.forgetting("k", since * MILLI, next * MILLI).count() > 0
+        };
+        assert!(is_forgotten(failed(&[]), 190, 200) && is_forgotten(failed(&["j", "k"]), 190, 200));
+        assert!(!is_forgotten(failed(&["j"]), 190, 200));
+        assert!(!is_forgotten(failed(&[]), 210, 300) && !is_forgotten(failed(&[]), 100, 199));
+    }
+
+    /// The slots were measured with `CLUSTER KEYSLOT`.
+    #[test]
+    fn a_charge_is_lost_only_with_the_slot_of_its_key_or_of_its_mark() {
+        let concerns = |slots: &str| {
+            let keys = vec!["x:1".to_owned(), slots.to_owned()];
+            Loss { keys, ..loss() }.concerns("charge:1")
+        };
+        assert!(concerns("4751") && concerns("13303") && concerns("0-16383"));
+        assert!(!concerns("0-100"));
+    }
+
+    #[test]
+    fn the_next_renewal_notices_a_loss_unless_another_fault_delays_it() {
+        let ends = |broken: &[Broken]| {
+            let failed = Failed {
+                broken: broken.to_vec(),
+                ..Failed::default()
+            };
+            loss().ends("7", true, &failed) / MILLI
+        };
+        let broken = |who: &str, from: u64, to: u64| {
+            [Broken {
+                who: who.to_owned(),
+                from: from * MILLI,
+                to: to * MILLI,
+            }]
+        };
+        assert_eq!(ends(&[]), 210 + 267 + 400 + 50);
+        assert_eq!(ends(&broken("8", 300, 400)), 210 + 267 + 400 + 50);
+        assert_eq!(ends(&broken("7", 300, 400)), 210 + 800 + 50);
+        // An earlier server fault delays the renewal. The fault that caused the loss doesn't.
+        assert_eq!(ends(&broken("server", 10, 20)), 210 + 800 + 50);
+        assert_eq!(ends(&broken("server", 200, 220)), 210 + 267 + 400 + 50);
+        let unrenewed = loss().ends("7", false, &Failed::default());
+        assert_eq!(unrenewed / MILLI, 210 + 800 + 50);
+    }
+
+    #[test]
+    fn a_time_limit_stands_still_during_stalls() {
+        let failed = Failed::of(&read("20 - stall 10 20\n70 - stall 40 70\n"));
+        let deadlines = [(0, 10), (0, 11), (15, 10), (0, 31), (70, 5)];
+        assert_eq!(
+            deadlines.map(|(from, limit)| failed.deadline(from, limit)),
+            [10, 21, 30, 71, 75]
+        );
+        let starts = [(80, 10), (80, 11), (50, 10), (80, 31), (10, 5)];
+        assert_eq!(
+            starts.map(|(to, limit)| failed.before(to, limit)),
+            [70, 39, 30, 9, 5]
+        );
+        assert_eq!(failed.stalled(15, 50), 15);
+    }
+
+    #[test]
+    fn a_stall_delays_the_notice_of_a_loss_by_its_length_up_to_the_lease() {
+        let ends = |millis: u64| {
+            let line = format!("1 - stall {} {}\n", 300 * MILLI, (300 + millis) * MILLI);
+            loss().ends("7", true, &Failed::of(&read(&line))) / MILLI
+        };
+        assert_eq!(ends(60), 210 + 267 + 400 + 50 + 60);
+        assert_eq!(ends(5_000), 210 + 800 + 50);
+    }
+}

@@ -1,0 +1,59 @@
+//! The times that the machine has lost.
+
+/// An interval in which the machine gave no processor to a thread that needed one, or in which
+/// Kubernetes was too slow with a plain write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Stall {
+    pub(crate) from: u64,
+    pub(crate) to: u64,
+}
+
+impl Stall {
+    /// Formats the stall as a journal line, without the stamp and the writer.
+    pub(crate) fn line(self) -> String {
+        format!("stall {} {}", self.from, self.to)
+    }
+
+    /// Parses the fields of a `stall` line.
+    pub(crate) fn read(text: &str) -> Option<Stall> {
+        let (from, to) = text.split_once(' ')?;
+        Some(Stall {
+            from: from.parse().ok()?,
+            to: to.parse().ok()?,
+        })
+    }
+
+    /// Sorts stalls, and joins those that overlap, so that no time counts twice.
+    pub(crate) fn merge(mut stalls: Vec<Stall>) -> Vec<Stall> {
+        stalls.sort_by_key(|stall| stall.from);
+        stalls.dedup_by(|next, merged| {
+            let overlaps = next.from <= merged.to;
+            if overlaps {
+                merged.to = merged.to.max(next.to);
+            }
+            overlaps
+        });
+        stalls
+    }
+
+    pub(crate) fn length(self) -> u64 {
+        self.to - self.from
+    }
+
+    /// Returns how much of the stall lies between `from` and `to`.
+    pub(crate) fn within(self, from: u64, to: u64) -> u64 {
+        self.to.min(to).saturating_sub(self.from.max(from))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Stall;
+
+    #[test]
+    fn overlapping_stalls_count_once() {
+        let stall = |(from, to)| Stall { from, to };
+        let stalls = [(40, 50), (10, 30), (15, 20), (25, 35)].map(stall);
+        assert_eq!(Stall::merge(stalls.into()), [(10, 35), (40, 50)].map(stall));
+    }
+}
