@@ -61,12 +61,13 @@ impl Connection {
     /// Acquires a lock by a plain `SET`, which costs as much as in hand-written code.
     async fn set(&self, lock: &Lock<'_>) -> Result<AcquireReply> {
         let name = self.identity().name_of(lock);
-        let set = Command::new("SET")
+        let mut set = Command::new("SET")
             .name(&name, "")
             .value(lock)
             .arg("NX")
             .arg("PX")
             .number(millis(lock.ttl));
+        set.is_deferrable = true;
         match self.send(&set, lock.timeout).await {
             Ok(Value::Okay) => Ok(AcquireReply::Granted(Grant::default())),
             // The caller joins the queue next, so it doesn't need the holder's name.

@@ -14,6 +14,8 @@ pub(crate) struct Command {
     text: Vec<u8>,
     /// Set for a script that may be sent in a batch.
     pub(crate) batch: Option<&'static BatchScript>,
+    /// Set for a plain acquisition, which batches may overtake.
+    pub(crate) is_deferrable: bool,
 }
 
 /// A script that does the work of another script for each member of a batch.
@@ -76,6 +78,7 @@ impl Command {
             arguments: 0,
             text: Vec::with_capacity(bytes),
             batch: None,
+            is_deferrable: false,
         }
         .arg(name)
     }

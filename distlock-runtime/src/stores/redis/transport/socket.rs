@@ -208,7 +208,7 @@ impl Shared {
     /// Writes the unsent commands now (step 2), or leaves them to the reader (step 3). `is_alone`
     /// says that the connection was idle.
     fn send(&self, mut state: MutexGuard<'_, SocketState>, is_alone: bool) {
-        if !state.is_full && (is_alone || state.queue.unsent.len() >= FLUSH_BYTES) {
+        if !state.is_full && (is_alone || state.queue.encoded_bytes() >= FLUSH_BYTES) {
             self.write(state, &mut Context::from_waker(Waker::noop()));
         } else if !mem::replace(&mut state.reader_writes, true) {
             let reader = state.reader.clone();

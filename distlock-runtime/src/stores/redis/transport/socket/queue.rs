@@ -4,14 +4,17 @@
 //! # Data
 //!
 //! [`Queue`] has the encoded commands that are still unsent, a FIFO with the [`Callers`] of each
-//! encoded command, and the open batches, which are not encoded yet.
+//! encoded command, and the open batches, which are not encoded yet. Behind those wait the
+//! *deferred* commands.
 //!
 //! # Steps
 //!
 //! 1. A batchable command joins the open batch with the same script, number of keys and common
 //!    arguments, or opens a new one.
 //! 2. All open batches close at the next write, when one of them is full, and before any command
-//!    that is not batchable. So no command waits for a batch to fill.
+//!    that is not batchable. So no command waits for a batch to fill. A plain `SET` doesn't close
+//!    them, but is deferred until they close. Busy callers alternate between `SET` and release, so
+//!    batches of releases would otherwise have only about two members.
 //! 3. A batch with one member is sent as that member's own command. A larger one is sent as its
 //!    batch script, which returns an array with a reply for each member.
 //! 4. A member whose reply is nil is resent alone. If the whole batch fails, all members are.
@@ -20,8 +23,8 @@
 //! # Invariants
 //!
 //! - `callers` has one entry for each encoded command without a reply, in the order of the wire.
-//! - Of the batches that close together, releases go first. So a batched acquisition doesn't
-//!   overtake a release.
+//! - Of the batches that close together, releases go first, and the deferred commands follow
+//!   the last one. So no acquisition overtakes a release.
 //! - A member whose caller has gone is not resent.
 
 use std::collections::VecDeque;
@@ -53,6 +56,10 @@ pub(super) struct Queue {
     callers: VecDeque<Callers>,
     /// The batches that still accept members, releases first.
     open: Vec<Batch>,
+    /// The encoded commands that follow the open batches.
+    deferred: Vec<u8>,
+    /// The caller of each deferred command.
+    deferred_callers: Vec<Sender<Value>>,
     /// The batch scripts that were sent by `EVAL`, so that `EVALSHA` should work.
     loaded: Vec<&'static BatchScript>,
     /// The time at which a whole batch last failed with another error than `NOSCRIPT`.
@@ -96,15 +103,24 @@ pub(super) struct Retries {
 impl Queue {
     /// Returns `true` if no command is queued or in flight.
     pub(super) fn is_idle(&self) -> bool {
-        self.callers.is_empty() && self.open.is_empty()
+        self.callers.is_empty() && self.open.is_empty() && self.deferred.is_empty()
     }
 
     pub(super) fn has_unsent(&self) -> bool {
-        !self.unsent.is_empty() || !self.open.is_empty()
+        self.encoded_bytes() > 0 || !self.open.is_empty()
+    }
+
+    /// Returns the size of the unsent commands, without the open batches.
+    pub(super) fn encoded_bytes(&self) -> usize {
+        self.unsent.len() + self.deferred.len()
     }
 
     /// Queues a command, or adds it to a batch. `caller` gets the reply.
     pub(super) fn add(&mut self, command: &Command, caller: Sender<Value>) {
+        if command.is_deferrable {
+            command.write_to(&mut self.deferred);
+            return self.deferred_callers.push(caller);
+        }
         let Some(script) = command
             .batch
             .filter(|_| command.bytes() <= MAX_MEMBER_BYTES && !self.is_paused())
@@ -168,7 +184,7 @@ impl Queue {
         self.refused_at.is_some_and(|time| time.age() < PAUSE)
     }
 
-    /// Encodes all open batches, and appends them to the unsent commands.
+    /// Encodes all open batches, and appends them and the deferred commands to the unsent ones.
     pub(super) fn close_batches(&mut self) {
         for mut batch in std::mem::take(&mut self.open) {
             if batch.members.len() > 1 {
@@ -185,6 +201,10 @@ impl Queue {
                 self.add_alone(&command, caller, None);
             }
         }
+        self.unsent.append(&mut self.deferred);
+        let callers = self.deferred_callers.drain(..);
+        self.callers
+            .extend(callers.map(|caller| Callers::One(caller, None)));
     }
 
     /// Removes and returns the recipients of the next reply.
@@ -361,6 +381,29 @@ mod tests {
         assert_eq!(
             written(&mut queue),
             "EVALSHA one 1 b v EVAL text 2 a c 1 v v EVALSHA one 1 d v EVALSHA one 1 e v"
+        );
+    }
+
+    #[test]
+    fn releases_share_a_batch_across_a_plain_acquisition() {
+        let (mut queue, release) = (Queue::default(), Some(script(true)));
+        let mut set = Command::new("SET").arg("b");
+        set.is_deferrable = true;
+        let (caller, acquired) = channel();
+        let first = add(&mut queue, release, "a");
+        queue.add(&set, caller);
+        let [second, other] = [(release, "c"), (None, "d")].map(|(s, key)| add(&mut queue, s, key));
+        assert_eq!(
+            written(&mut queue),
+            "EVAL text 2 a c 1 v v SET b EVALSHA one 1 d v"
+        );
+        let released = Value::Array(vec![Value::Int(1), Value::Int(2)]);
+        for reply in [released, Value::Int(3), Value::Int(4)] {
+            queue.next_callers().unwrap().deliver(reply);
+        }
+        assert_eq!(
+            [first, second, acquired, other].map(|mut reply| reply.try_recv().unwrap()),
+            [1, 2, 3, 4].map(Value::Int)
         );
     }
 
