@@ -2,6 +2,7 @@
 
 use futures_util::future::try_join_all;
 
+use super::waiter_flag::until_flagged;
 use super::*;
 
 async fn pay(manager: &LockManager, key: &str, amount: usize) -> Result<usize, LockError> {
@@ -142,14 +143,10 @@ async fn plain_releases_share_scripts() {
         .unwrap();
     let other = connect(&server.url()).await;
     let waiter = tokio::spawn(other.lock("60").wait(LONG).acquire());
-    eventually("the waiter's flag", async || {
-        let value = server.get(&redis_key("60")).await;
-        value.is_some_and(|value| value.ends_with('+'))
-    })
-    .await;
+    until_flagged(&server, "60").await;
 
     let before = scripts(&server).await;
-    let outcomes = join_all(guards.into_iter().map(distlock::LockGuard::release)).await;
+    let outcomes = join_all(guards.into_iter().map(LockGuard::release)).await;
     assert!(scripts(&server).await - before < 75);
     let is_lost = |id: &usize| outcomes[*id].as_ref().is_err_and(LockError::is_lost);
     assert_eq!((0..100).filter(is_lost).collect::<Vec<_>>(), [40, 50]);
@@ -158,4 +155,28 @@ async fn plain_releases_share_scripts() {
     let mut left = server.keys().await;
     left.sort();
     assert_eq!(left, [redis_key("40"), redis_key("50")]);
+}
+
+/// The batch fails as a whole, because its user has lost the right to one of the keys.
+#[tokio::test]
+async fn a_failed_batch_still_hands_a_lock_to_its_waiter() {
+    let server = Server::options()
+        .user("locks on >password ~* &* +@all")
+        .start()
+        .await;
+    let manager = connect(&format!("redis://locks:password@{}", server.address())).await;
+    let keys = ["one", "other", "bad", "onward"];
+    let guards = join_all(keys.map(|key| hold(manager.lock(key).ttl(10 * LONG)))).await;
+    let other = connect(&server.url()).await;
+    let waiter = tokio::spawn(other.lock("onward").wait(LONG).acquire());
+    until_flagged(&server, "onward").await;
+    let rights = ["SETUSER", "locks", "resetkeys", "~lock:{o*"];
+    server.query::<()>(cmd("ACL").arg(&rights)).await.unwrap();
+
+    let outcomes = join_all(guards.into_iter().map(LockGuard::release)).await;
+    assert!(
+        matches!(&outcomes[..], [Ok(()), Ok(()), Err(_), Ok(())]),
+        "{outcomes:?}"
+    );
+    waiter.await.unwrap().unwrap();
 }

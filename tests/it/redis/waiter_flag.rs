@@ -6,7 +6,7 @@ async fn value(server: &Server, key: &str) -> String {
     server.get(&redis_key(key)).await.unwrap_or_default()
 }
 
-async fn until_flagged(server: &Server, key: &str) {
+pub(super) async fn until_flagged(server: &Server, key: &str) {
     eventually("the waiter flag", async || {
         value(server, key).await.ends_with("/+")
     })

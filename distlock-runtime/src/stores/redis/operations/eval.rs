@@ -21,7 +21,7 @@ use crate::stores::redis::transport::connection::{Connection, left, since, timeo
 impl Connection {
     /// Releases a lock, ordered after every command that was sent over this connection before.
     pub(crate) async fn release_behind(&self, lock: &Lock<'_>) -> Result<i64> {
-        // A batched release would overtake an acquisition that is still in an open batch.
+        // A batched release would overtake an acquisition that is deferred, or in an open batch.
         self.link.close_batches();
         match &self.endpoint.primary {
             // Writes to a former primary are lost, so there is nothing to release.

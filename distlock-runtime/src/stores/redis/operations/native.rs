@@ -14,8 +14,8 @@ use crate::stores::redis::protocol::scripts::{FREE_UNWAITED, millis};
 use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 
 impl Connection {
-    /// Releases an exclusive lock that nobody waits for. Returns 0 if the lock isn't ours, or if
-    /// others wait: they have added a flag to the value.
+    /// Releases an exclusive lock that nobody waits for. Returns 1 if it has. Nothing is released
+    /// if the lock isn't ours, or if others wait: they have added a flag to the value.
     pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Result<i64> {
         let name = self.identity().name_of(lock);
         if !self.refuses_native.load(Ordering::Relaxed)

@@ -10,7 +10,8 @@
 //! # Invariant
 //!
 //! Redis runs the commands of a connection in order. So a reply to a later command on the same
-//! connection proves that the request has run, or never will.
+//! connection proves that the request has run, or never will. Only a batched release can be written
+//! before an earlier acquisition, so step 4 first closes the open batches.
 //!
 //! # Steps
 //!

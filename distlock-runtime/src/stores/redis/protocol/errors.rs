@@ -293,10 +293,12 @@ pub(crate) fn is_cross_slot(error: &StoreError) -> bool {
     let error = error
         .source()
         .and_then(|source| source.downcast_ref::<RedisError>());
-    error.is_some_and(|error| {
-        error.kind() == ErrorKind::Server(ServerErrorKind::CrossSlot)
-            || mentions(error, "CROSSSLOT")
-    })
+    error.is_some_and(has_several_slots)
+}
+
+/// Like [`is_cross_slot`], for an error that hasn't been explained yet.
+pub(crate) fn has_several_slots(error: &RedisError) -> bool {
+    error.kind() == ErrorKind::Server(ServerErrorKind::CrossSlot) || mentions(error, "CROSSSLOT")
 }
 
 pub(crate) fn is_noscript(error: &RedisError) -> bool {

@@ -83,7 +83,7 @@ pub(super) async fn establish(
 }
 
 impl Link {
-    /// Keeps later commands from overtaking those in an open batch.
+    /// Keeps later commands from overtaking those that are deferred, or in an open batch.
     pub(crate) fn close_batches(&self) {
         if let Transport::Socket(socket) = &self.transport {
             socket.close_batches();

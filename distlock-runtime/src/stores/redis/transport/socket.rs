@@ -168,7 +168,7 @@ impl Socket {
         in_time(timeout, try_join_all(replies)).await
     }
 
-    /// Keeps later commands from overtaking those in an open batch.
+    /// Keeps later commands from overtaking those that are deferred, or in an open batch.
     pub(crate) fn close_batches(&self) {
         self.shared.state.lock().queue.close_batches();
     }

@@ -24,7 +24,7 @@
 //!
 //! - `callers` has one entry for each encoded command without a reply, in the order of the wire.
 //! - Of the batches that close together, releases go first, and the deferred commands follow
-//!   the last one. So no acquisition overtakes a release.
+//!   all of them. So an acquisition overtakes a release only if that has to be resent.
 //! - A member whose caller has gone is not resent.
 
 use std::collections::VecDeque;
@@ -35,7 +35,7 @@ use tokio::sync::oneshot::Sender;
 
 use crate::clock::Time;
 use crate::stores::redis::protocol::command::{BatchScript, Command};
-use crate::stores::redis::protocol::errors::is_noscript;
+use crate::stores::redis::protocol::errors::{has_several_slots, is_noscript};
 
 /// The most members in a batch. With more, the server would idle while a batch fills.
 const MAX_BATCH_LEN: usize = 16;
@@ -218,9 +218,11 @@ impl Queue {
         match failed.refusal.clone().map(Value::extract_error) {
             // The server has lost its scripts. The batch hasn't run, and the next one uses `EVAL`.
             Some(Err(error)) if is_noscript(&error) => self.loaded.clear(),
-            Some(_) => {
+            Some(refusal) => {
                 self.refused_at = Some(Time::now());
-                if failed.are_releases {
+                // A server checks the slots before it runs a script, so that batch has freed nothing.
+                let may_have_run = !refusal.is_err_and(|error| has_several_slots(&error));
+                if failed.are_releases && may_have_run {
                     batch_error = failed.refusal;
                 }
             }

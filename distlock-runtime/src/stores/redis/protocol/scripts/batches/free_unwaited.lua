@@ -10,6 +10,8 @@ for i = 1, #keys do
   local value = call('GET', keys[i])
   if value == arguments[i + 1] then
     freed[#freed + 1], answers[i] = keys[i], 1
+  elseif value == arguments[i + 1] .. '+' then
+    answers[i] = 2
   else
     -- A table is an error, which the member gets when it is sent by itself.
     answers[i] = type(value) ~= 'table' and 0
