@@ -286,7 +286,8 @@ impl MarkedAttempt {
         let last_renewal = deadline(horizon.from, horizon.length).saturating_sub(ttl);
         // After `postgres::save`, the work is done, and the open transaction may lock the mark.
         let may_renew = now <= last_renewal || self.lease.is_saved_in_transaction();
-        // While its lease is held, a horizon only moves later, so this time can't become too late.
+        // While the lease is held, a horizon is only ever extended. So no check is needed before
+        // this time, whatever happens to the mark meanwhile.
         may_renew.then(|| next_move.min(last_renewal))
     }
 

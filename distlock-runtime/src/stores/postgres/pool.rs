@@ -129,13 +129,16 @@ impl Pool {
 
     /// Waits until a connection returns and a slot is free for it, and takes both.
     pub(super) async fn next_returned(self: &Arc<Self>) -> Pooled {
+        self.returned.notified().await;
         loop {
-            self.returned.notified().await;
+            // Register first, so that a return during the check of another connection counts.
+            let returned = self.returned.notified();
             if let Ok(slot) = self.slots.clone().try_acquire_owned()
                 && let Some(open) = self.reuse().await
             {
                 return self.lend(open, slot);
             }
+            returned.await;
         }
     }
 

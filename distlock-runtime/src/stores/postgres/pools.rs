@@ -173,7 +173,8 @@ impl Pools {
     async fn get_from(&self, pool: &Arc<Pool>, purpose: Purpose) -> Result<Pooled> {
         let deadline = Instant::now() + self.target.connect_timeout;
         // A task that sends one request after another, such as the cleaning, would take its
-        // connection back before a waiting renewal could run.
+        // connection back before a waiting renewal could run. The return has already woken that
+        // renewal on the watchdog's only thread, so one yield lets it go first.
         if purpose != Purpose::Renewal && pool.has_waiting_renewals() {
             yield_now().await;
         }
