@@ -178,5 +178,5 @@ async fn a_failed_batch_still_hands_a_lock_to_its_waiter() {
         matches!(&outcomes[..], [Ok(()), Ok(()), Err(_), Ok(())]),
         "{outcomes:?}"
     );
-    waiter.await.unwrap().unwrap();
+    waiter.await.unwrap().unwrap().release().await.unwrap();
 }
