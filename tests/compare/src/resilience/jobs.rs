@@ -56,7 +56,7 @@ impl Starts {
         starts.entry(due).or_default().push((job, delay));
     }
 
-    /// Returns the runs of each of `rounds` due times, up to `last`. None may have run twice.
+    /// Returns the runs of each of `rounds` due times, up to `last`, by job and then by their start.
     fn rounds(&self, last: SystemTime, period: Duration, rounds: u32) -> Vec<Vec<(usize, f64)>> {
         let starts = self.0.lock().unwrap();
         let round = |round| {
@@ -65,7 +65,6 @@ impl Starts {
                 .cloned()
                 .unwrap_or_default();
             runs.sort_by_key(|(job, _)| *job);
-            assert!(runs.is_sorted_by(|a, b| a.0 < b.0), "a job has run twice");
             runs
         };
         (0..rounds).map(round).collect()
@@ -108,8 +107,19 @@ async fn run(case: &str) -> String {
     let last = next_due(period, Duration::ZERO) + period * rounds;
     sleep_until(last + period).await;
     assert!(tasks.try_join_next().is_none(), "a job has ended");
-    let theirs = theirs.rounds(last + period / 2, period, rounds);
+    let mut theirs = theirs.rounds(last + period / 2, period, rounds);
     let ours = ours.rounds(last, period, rounds);
+    for runs in &ours {
+        assert!(
+            runs.is_sorted_by(|a, b| a.0 < b.0),
+            "distlock has run a job twice"
+        );
+    }
+    // A hand-written replica that is late by a period finds the lock expired, and runs the job
+    // again. Only the first start counts.
+    for runs in &mut theirs {
+        runs.dedup_by_key(|(job, _)| *job);
+    }
     let started = 100 * ours.iter().map(Vec::len).sum::<usize>() / (jobs * ours.len());
     let longest = |runs: &Vec<(usize, f64)>| runs.iter().map(|run| run.1).fold(0.0, f64::max);
     let [theirs, ours] =
