@@ -17,7 +17,8 @@ struct Broken(Arc<AtomicU64>);
 impl Broken {
     fn panic(&self) -> ! {
         self.0.fetch_add(1, Ordering::Relaxed);
-        panic!("as it should");
+        // This skips the panic hook, whose backtrace can take a whole ttl on a slow machine.
+        std::panic::resume_unwind(Box::new("as it should"));
     }
 }
 

@@ -26,8 +26,12 @@ async fn until_one_is_swept(server: &ZooKeeper) {
         let (names, stat) = client.get_children(&folder).await.unwrap();
         stat.data_length == 0 && !names.contains(&"expired".to_owned())
     };
+    let begin = Instant::now();
     eventually("the sweep", async || {
-        connect(server.url()).await.shutdown(LONG).await;
+        let locks = connect(server.url()).await;
+        // A shutdown waits only 250 ms for a sweep, so on a slow machine the processes live longer.
+        tokio::time::sleep(begin.elapsed() / 4).await;
+        locks.shutdown(LONG).await;
         join_all((0..=u8::MAX).map(&is_swept)).await.contains(&true)
     })
     .await;
