@@ -115,7 +115,7 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
     }
 }
 
-/// What the check knows of the events so far.
+/// The state of the check for leftover locks, while it reads the events in their order.
 #[derive(Default)]
 struct Check<'a> {
     clients: BTreeMap<String, Calls<'a>>,
