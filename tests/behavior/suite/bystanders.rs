@@ -5,7 +5,9 @@ use std::sync::mpsc;
 use std::task::Poll;
 
 use distlock::LockGuard;
+use futures_util::StreamExt;
 use futures_util::future::FusedFuture;
+use futures_util::stream::FuturesUnordered;
 use harness::proxy::Way;
 use tokio::time::timeout;
 
@@ -41,7 +43,7 @@ async fn plain_call(locks: &LockManager) {
 
 /// Makes an idempotent call whose result has half a megabyte. Only the first call of a key returns
 /// `letter`.
-async fn long_call(locks: &LockManager, key: usize, letter: &str) -> String {
+async fn long_call(locks: &LockManager, key: usize, letter: &str) -> Result<String, LockError> {
     let work = async { Ok::<_, LockError>(letter.repeat(500_000)) };
     locks
         .lock(key.to_string())
@@ -49,7 +51,6 @@ async fn long_call(locks: &LockManager, key: usize, letter: &str) -> String {
         .run(work)
         .boxed()
         .await
-        .unwrap()
 }
 
 /// Each call stalls after some polls, for longer than its ttl. Then it ends, or stalls for good
@@ -111,10 +112,13 @@ async fn blocked_runtime_keeps_no_key(cx: &Context) {
             .unwrap()
             .block_on(async {
                 let calls = || join_all((0..16).map(|key| long_call(&locks, key, "a")));
-                calls().await;
+                for result in calls().await {
+                    result.unwrap();
+                }
                 let new_key = locks.lock("new").ttl(SECOND).watchdog(false).acquire();
                 // The requests have time to go out. On a slow machine they may not, and then the
-                // test proves less.
+                // test proves less. There a replay may also end, and on Kubernetes it ends with an
+                // error, because its result was too long to save.
                 let mut calls = Box::pin(futures_util::future::join(calls(), new_key));
                 let _ = timeout(Duration::from_millis(2), &mut calls).await;
                 is_blocked.send(()).unwrap();
@@ -151,9 +155,16 @@ async fn long_results_over_a_slow_link(cx: &Context) {
             proxy.throttle(way, if is_sharded { 1_000_000 } else { 3_000_000 });
         }
         let ended = Cell::new(0);
-        let call = async |key| {
-            assert!(long_call(&cx.locks, key, letter).await.starts_with('a'));
-            ended.set(ended.get() + 1);
+        let long_calls = async {
+            let call = |key| long_call(&cx.locks, key, letter);
+            let mut calls: FuturesUnordered<_> = (0..CALLS).map(call).collect();
+            while let Some(result) = calls.next().await {
+                assert!(result.unwrap().starts_with('a'));
+                ended.set(ended.get() + 1);
+                // On a slow machine, results arrive faster than this thread parses them. The plain
+                // call must not wait behind that backlog, which is the test's own.
+                yield_now().await;
+            }
         };
         let other_call = async {
             until("the first result", async || ended.get() > 0).await;
@@ -165,7 +176,7 @@ async fn long_results_over_a_slow_link(cx: &Context) {
             );
         };
         beside(cx, async {
-            drop(tokio::join!(join_all((0..CALLS).map(call)), other_call));
+            tokio::join!(long_calls, other_call);
         })
         .await;
     }
