@@ -101,26 +101,33 @@ pub(crate) struct Scenario {
     run: fn(&str) -> LocalBoxFuture<'_, String>,
 }
 
+/// Runs the chosen scenarios. A case that fails costs only its row, since a full run is long.
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    PAGES.iter().try_for_each(|(file, about, scenarios)| {
+    let mut failed = Vec::new();
+    for (file, about, scenarios) in PAGES {
         let chosen: Vec<_> = scenarios
             .iter()
             .filter(|scenario| options.has(scenario))
             .collect();
-        if chosen.is_empty() {
-            Ok(())
-        } else {
-            run_page(options, file, about, &chosen)
+        if !chosen.is_empty() {
+            failed.extend(run_page(options, file, about, &chosen)?);
         }
-    })
+    }
+    if failed.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("these cases have failed: {}", failed.join("; ")).into())
+    }
 }
 
+/// Returns the names of the cases that have failed.
 fn run_page(
     options: &Options,
     file: &str,
     about: &str,
     scenarios: &[&Scenario],
-) -> Result<(), Failure> {
+) -> Result<Vec<String>, Failure> {
+    let mut failed = Vec::new();
     let mut page = format!(
         "{about}\n\n`cargo xtask compare` wrote this page:\n\n{}\n",
         machine::platform()
@@ -133,14 +140,13 @@ fn run_page(
                 .args([ROLE, scenario.name, case])
                 .stderr(Stdio::inherit())
                 .output()?;
-            if !output.status.success() {
-                return Err(format!(
-                    "`{}` fails for {case}, so nothing is written",
-                    scenario.name
-                )
-                .into());
-            }
-            lines.push(row(case, String::from_utf8(output.stdout)?.split('|')));
+            let cells = if output.status.success() {
+                String::from_utf8(output.stdout)?
+            } else {
+                failed.push(format!("{}: {case}", scenario.name));
+                vec!["failed"; scenario.columns.len()].join("|")
+            };
+            lines.push(row(case, cells.split('|')));
         }
         write!(
             page,
@@ -154,7 +160,7 @@ fn run_page(
     if options.writes() {
         write_report(file, &page)?;
     }
-    Ok(())
+    Ok(failed)
 }
 
 fn row<'a>(name: &'a str, cells: impl Iterator<Item = &'a str>) -> Vec<String> {

@@ -4,16 +4,19 @@ mod by_hand;
 mod overload;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use distlock::{LockError, LockManager, Schedule};
 use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
+use tracing::{Event, Subscriber};
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-use self::by_hand::ByHand;
 pub(super) use self::overload::OVERLOAD;
 use super::Scenario;
 use super::service::{Store, seconds};
@@ -25,8 +28,15 @@ pub(super) const SCENARIO: Scenario = Scenario {
     about: "The replicas are lock managers in one process. They have the same empty jobs, which are all due together and have a full \
             history. The figures are the time from a due time until its last job starts, as the median of five due times, or of two with \
             20,000 jobs. The hand-written code takes a lock before a run, and shortens that lock after it, as ShedLock does. It keeps no \
-            state, so it repeats no interrupted run, and has no history.",
-    columns: &["hand-written, ms", "distlock, ms", "speed", "started"],
+            state, so it repeats no interrupted run, and has no history. It is measured first, and distlock after it. The start-up lasts \
+            until every replica has registered all its jobs.",
+    columns: &[
+        "hand-written, ms",
+        "distlock, ms",
+        "speed",
+        "started",
+        "start-up, s",
+    ],
     cases: &[
         "Redis, 1 job, 2 replicas",
         "Redis, 200 jobs, 2 replicas",
@@ -45,9 +55,12 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run: |case| Box::pin(run(case)),
 };
 
-/// The runs by their due time, each with its job and its delay in milliseconds.
+/// The runs of one due time, each with its job and its delay in milliseconds.
+type Round = Vec<(usize, f64)>;
+
+/// The runs by their due time.
 #[derive(Clone, Default)]
-struct Starts(Arc<Mutex<BTreeMap<SystemTime, Vec<(usize, f64)>>>>);
+struct Starts(Arc<Mutex<BTreeMap<SystemTime, Round>>>);
 
 impl Starts {
     fn note(&self, job: usize, due: SystemTime) {
@@ -56,18 +69,49 @@ impl Starts {
         starts.entry(due).or_default().push((job, delay));
     }
 
-    /// Returns the runs of each of `rounds` due times, up to `last`, by job and then by their start.
-    fn rounds(&self, last: SystemTime, period: Duration, rounds: u32) -> Vec<Vec<(usize, f64)>> {
+    /// Returns the runs of one due time, sorted by their job.
+    fn round(&self, due: SystemTime) -> Round {
         let starts = self.0.lock().unwrap();
-        let round = |round| {
-            let mut runs = starts
-                .get(&(last - period * round))
-                .cloned()
-                .unwrap_or_default();
-            runs.sort_by_key(|(job, _)| *job);
-            runs
-        };
-        (0..rounds).map(round).collect()
+        let mut runs = starts.get(&due).cloned().unwrap_or_default();
+        runs.sort_by_key(|(job, _)| *job);
+        assert!(runs.is_sorted_by(|a, b| a.0 < b.0), "a job has run twice");
+        runs
+    }
+
+    /// Returns the runs of each of `rounds` due times, up to `last`.
+    fn rounds(&self, last: SystemTime, period: Duration, rounds: u32) -> Vec<Round> {
+        let dues = (0..rounds).rev().map(|round| last - period * round);
+        dues.map(|due| self.round(due)).collect()
+    }
+}
+
+/// Counts the jobs that have registered, by their log line "job is scheduled".
+#[derive(Clone, Default)]
+struct Registered(Arc<AtomicUsize>);
+
+impl Registered {
+    fn install() -> Registered {
+        let registered = Registered::default();
+        // Only that line has this field. All other lines stay disabled, and cost nothing.
+        let filter = filter_fn(|line| line.fields().field("next_due").is_some());
+        let subscriber =
+            tracing_subscriber::registry().with(registered.clone().with_filter(filter));
+        tracing::subscriber::set_global_default(subscriber).unwrap();
+        registered
+    }
+
+    async fn reach(&self, jobs: usize) {
+        let begin = Instant::now();
+        while self.0.load(Ordering::Relaxed) < jobs {
+            assert!(begin.elapsed() < seconds(600), "the jobs don't register");
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
+}
+
+impl<S: Subscriber> Layer<S> for Registered {
+    fn on_event(&self, _: &Event<'_>, _: Context<'_, S>) {
+        self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -81,47 +125,35 @@ async fn run(case: &str) -> String {
     let [jobs, replicas] = numbers(case)[..] else {
         panic!("`{case}` doesn't name its jobs and replicas");
     };
-    // Each side has half of a period to itself.
     let (period, rounds) = match jobs {
         ..=200 => (seconds(4), 5),
         ..=2_000 => (seconds(10), 5),
         _ => (seconds(40), 2),
     };
     let store = Store::start(case).await;
+    let url = store.url_at(&store.address());
+    // Either side can keep the processors busy for most of a period, so one follows the other.
+    let theirs = by_hand::measure(&url, jobs, replicas, rounds).await;
+    assert!(theirs.iter().all(|runs| runs.len() == jobs));
     fill_histories(&store.connect().await, jobs, period).await;
-    let (theirs, ours) = (Starts::default(), Starts::default());
-    let mut tasks = JoinSet::new();
+    let (registered, begin) = (Registered::install(), Instant::now());
+    let (starts, mut tasks) = (Starts::default(), JoinSet::new());
     for replica in 0..replicas {
-        let url = store.url_at(&store.address());
         let builder = LockManager::builder()
             .url(&url)
             .owner(format!("web-{replica}/3121"));
         let locks = builder.build().await.unwrap();
-        schedule(&locks, jobs, period, &ours, &mut tasks);
-        let by_hand = ByHand::connect(&url, jobs, replicas).await;
-        for job in 0..jobs {
-            tasks.spawn(by_hand.clone().run(job, period, theirs.clone()));
-        }
+        schedule(&locks, jobs, period, &starts, &mut tasks);
     }
-    // The first round warms up. The hand-written code comes last.
-    let last = next_due(period, Duration::ZERO) + period * rounds;
+    registered.reach(jobs * replicas).await;
+    let start_up = begin.elapsed().as_secs_f64();
+    // The first round warms up.
+    let last = next_due(period) + period * rounds;
     sleep_until(last + period).await;
     assert!(tasks.try_join_next().is_none(), "a job has ended");
-    let mut theirs = theirs.rounds(last + period / 2, period, rounds);
-    let ours = ours.rounds(last, period, rounds);
-    for runs in &ours {
-        assert!(
-            runs.is_sorted_by(|a, b| a.0 < b.0),
-            "distlock has run a job twice"
-        );
-    }
-    // A hand-written replica that is late by a period finds the lock expired, and runs the job
-    // again. Only the first start counts.
-    for runs in &mut theirs {
-        runs.dedup_by_key(|(job, _)| *job);
-    }
+    let ours = starts.rounds(last, period, rounds);
     let started = 100 * ours.iter().map(Vec::len).sum::<usize>() / (jobs * ours.len());
-    let longest = |runs: &Vec<(usize, f64)>| runs.iter().map(|run| run.1).fold(0.0, f64::max);
+    let longest = |runs: &Round| runs.iter().map(|run| run.1).fold(0.0, f64::max);
     let [theirs, ours] =
         [theirs, ours].map(|rounds| rounds.iter().map(longest).collect::<Vec<_>>());
     let speed = Spread::of_ratios(&theirs, &ours).filter(|_| started == 100);
@@ -129,7 +161,7 @@ async fn run(case: &str) -> String {
         format!("**{median:.3}** ({low:.3} to {high:.3})")
     });
     let [theirs, ours] = [theirs, ours].map(|delays| Spread::of(delays).unwrap().median);
-    format!("{theirs:.1} | {ours:.1} | {speed} | {started} %")
+    format!("{theirs:.1} | {ours:.1} | {speed} | {started} % | {start_up:.1}")
 }
 
 /// Starts one replica of each job.
@@ -173,10 +205,10 @@ async fn fill_histories(locks: &LockManager, jobs: usize, period: Duration) {
     stream::iter(0..jobs).for_each_concurrent(64, save).await;
 }
 
-/// Returns the next time that is `offset` after a multiple of the period.
-fn next_due(period: Duration, offset: Duration) -> SystemTime {
-    let now = (UNIX_EPOCH + offset).elapsed().unwrap().as_secs();
-    UNIX_EPOCH + offset + seconds((now / period.as_secs() + 1) * period.as_secs())
+/// Returns the next multiple of the period.
+fn next_due(period: Duration) -> SystemTime {
+    let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
+    UNIX_EPOCH + seconds((now / period.as_secs() + 1) * period.as_secs())
 }
 
 async fn sleep_until(time: SystemTime) {

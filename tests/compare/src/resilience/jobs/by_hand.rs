@@ -1,27 +1,59 @@
 //! Jobs as ShedLock runs them: one request takes a lock, and one shortens it after the run.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use redis::aio::MultiplexedConnection;
 use redis::{Client, cmd};
 use sqlx::postgres::{PgPool, PgPoolOptions};
+use tokio::task::JoinSet;
 
-use super::{Starts, next_due, sleep_until};
+use super::{Round, Starts, sleep_until};
 
 /// The connections to PostgreSQL that all replicas have together.
 const MAX_CONNECTIONS: usize = 20;
 
-const LOCK_AT_MOST: Duration = Duration::from_secs(30);
+const LOCK_AT_MOST: Duration = Duration::from_secs(600);
+
+/// How long a lock lasts after its run. That is longer than any round, so a replica that is late
+/// doesn't run the job again.
+const LOCK_AT_LEAST: Duration = Duration::from_secs(300);
+
+/// Returns the runs of `rounds` due times, after one that warms up. Each due time follows when the
+/// replicas have finished the one before. This deletes all keys in Redis.
+pub(super) async fn measure(url: &str, jobs: usize, replicas: usize, rounds: u32) -> Vec<Round> {
+    let mut connections = Vec::new();
+    for _ in 0..replicas {
+        connections.push(ByHand::connect(url, jobs, replicas).await);
+    }
+    let mut measured = Vec::new();
+    for _ in 0..=rounds {
+        // All tasks have time to start and to fall asleep.
+        let lead =
+            Duration::from_millis(200) + Duration::from_micros(10 * (jobs * replicas) as u64);
+        let due = SystemTime::now() + lead;
+        let (starts, mut tasks) = (Starts::default(), JoinSet::new());
+        for replica in &connections {
+            for job in 0..jobs {
+                tasks.spawn(replica.clone().run(job, due, starts.clone()));
+            }
+        }
+        assert!(SystemTime::now() < due, "the tasks have started too late");
+        tasks.join_all().await;
+        connections[0].unlock_all().await;
+        measured.push(starts.round(due));
+    }
+    measured.split_off(1)
+}
 
 /// The connection of one replica.
 #[derive(Clone)]
-pub(super) enum ByHand {
+enum ByHand {
     Redis(MultiplexedConnection),
     Postgres(PgPool),
 }
 
 impl ByHand {
-    pub(super) async fn connect(url: &str, jobs: usize, replicas: usize) -> ByHand {
+    async fn connect(url: &str, jobs: usize, replicas: usize) -> ByHand {
         if url.starts_with("redis") {
             let client = Client::open(url).unwrap();
             let config = redis::AsyncConnectionConfig::new().set_response_timeout(None);
@@ -32,7 +64,7 @@ impl ByHand {
         let options = PgPoolOptions::new().max_connections(connections);
         let options = options
             .test_before_acquire(false)
-            .acquire_timeout(10 * LOCK_AT_MOST);
+            .acquire_timeout(LOCK_AT_LEAST);
         let pool = options.connect(url).await.unwrap();
         let table =
             "CREATE TABLE IF NOT EXISTS by_hand (job bigint PRIMARY KEY, until timestamptz)";
@@ -44,17 +76,24 @@ impl ByHand {
         ByHand::Postgres(pool)
     }
 
-    /// Runs one job. Its due times are halfway between distlock's, so the two take turns.
-    pub(super) async fn run(mut self, job: usize, period: Duration, starts: Starts) {
-        loop {
-            let due = next_due(period, period / 2);
-            sleep_until(due).await;
-            if self.set(job, true, LOCK_AT_MOST).await {
-                starts.note(job, due);
-                // The lock lasts until shortly before the next due time.
-                let left = (period * 9 / 10).saturating_sub(due.elapsed().unwrap_or_default());
-                self.set(job, false, left.max(Duration::from_millis(1)))
-                    .await;
+    /// Runs one job at `due`, unless another replica does.
+    async fn run(mut self, job: usize, due: SystemTime, starts: Starts) {
+        sleep_until(due).await;
+        if self.set(job, true, LOCK_AT_MOST).await {
+            starts.note(job, due);
+            self.set(job, false, LOCK_AT_LEAST).await;
+        }
+    }
+
+    /// Ends all locks, so that the next round needn't wait for their expiry.
+    async fn unlock_all(&mut self) {
+        match self {
+            ByHand::Redis(connection) => cmd("FLUSHDB").exec_async(connection).await.unwrap(),
+            ByHand::Postgres(pool) => {
+                // Autovacuum would have time for this between real due times.
+                for statement in ["UPDATE by_hand SET until = now()", "VACUUM by_hand"] {
+                    sqlx::raw_sql(statement).execute(&*pool).await.unwrap();
+                }
             }
         }
     }

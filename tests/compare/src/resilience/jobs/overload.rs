@@ -58,7 +58,7 @@ async fn run(case: &str) -> String {
     let (starts, mut tasks) = (Starts::default(), JoinSet::new());
     schedule(&locks, jobs, PERIOD, &starts, &mut tasks);
     sleep(WARM_UP).await;
-    let last = next_due(PERIOD, Duration::ZERO) + PERIOD * (ROUNDS - 1);
+    let last = next_due(PERIOD) + PERIOD * (ROUNDS - 1);
     let (failures, slowest) = lock_until(&locks, last + PERIOD).await;
     assert!(tasks.try_join_next().is_none(), "a job has ended");
     let mut ran: Vec<_> = starts.rounds(last, PERIOD, ROUNDS).concat();
