@@ -159,11 +159,11 @@ fn cargo_program() -> PathBuf {
 /// plain `cargo test` has built.
 fn without_own_variables(program: PathBuf) -> Command {
     let mut command = Command::new(program);
-    // A first build is quicker and far smaller without incremental compilation.
-    command.env(
-        "CARGO_INCREMENTAL",
-        std::env::var_os("CARGO_INCREMENTAL").unwrap_or_else(|| "0".into()),
-    );
+    // A first build is quicker and far smaller without incremental compilation and debug
+    // information. A panic still names its file and line.
+    for name in ["CARGO_INCREMENTAL", "CARGO_PROFILE_DEV_DEBUG"] {
+        command.env(name, std::env::var_os(name).unwrap_or_else(|| "0".into()));
+    }
     for (name, _) in std::env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"]
             .iter()

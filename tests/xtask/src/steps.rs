@@ -18,17 +18,21 @@ macro_rules! cargo {
 }
 
 /// The tests of the quick tier. It leaves three kinds to `test all`: those that compare the
-/// messages of the pinned compiler, that need the repository's history, and the longest simulations.
+/// messages of the pinned compiler, that need the repository's history, and the longest ones.
 const QUICK: &str = "cargo test --features api --quiet --no-fail-fast --tests --test macro_parity -- \
                      --skip messages::every_mistake --skip errors::errors_are_at --skip suggestions::no_template \
                      --skip lints::the_lints_are --skip released::old_programs \
                      --skip sim::schedules::each_planted_flaw --skip sim::scenarios::outages::overload_costs \
                      --skip sim::at_most_once::a_crash_at_each_step_charges_once_if \
+                     --skip sim::at_most_once::a_crash_at_each_step_of_call_and_recovery \
+                     --skip sim::scenarios::leases::a_lease_is_not_renewed_for_a_cleanup \
+                     --skip sim::jobs::traps::one_run_at_most_queues --skip sim::jobs::takeover::revoke_starts_no_stale_run \
                      --skip sim::scenarios::marks::a_burst --skip sim::scenarios::marks::an_hour \
                      --skip sim::scenarios::marks::many_long_calls --skip sim::jobs::five_replicas \
                      --skip sim::jobs::operating --skip sim::jobs::load --skip sim::jobs::losses \
                      --skip sim::jobs::turns --skip sim::jobs::traps::attempts_count \
-                     --skip sim::jobs::takeover::a_repeat_that_is_too_late --skip memory_and_tasks_do_not_grow";
+                     --skip sim::jobs::takeover::a_repeat_that_is_too_late --skip memory_and_tasks_do_not_grow \
+                     --skip opens_by_url_and_passes_the_conformance_rules";
 
 /// These tests have further cases with all features, so both tiers run them.
 const DEPEND_ON_FEATURES: &[&str] = &[
