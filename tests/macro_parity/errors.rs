@@ -30,11 +30,13 @@ fn send<T: Send>(_: T) {}
 ";
 
 /// A shape has the parameters `id: u64` and `text: String`, and returns a `Result<u64, Failure>`.
-/// `call` is a call of it.
+/// `call` is a call of it. `skip` has the parameters of which `#[once]` would warn, because its
+/// fingerprint leaves them out.
 struct Shape {
     name: &'static str,
     code: &'static str,
     call: &'static str,
+    skip: &'static str,
 }
 
 const SHAPES: &[Shape] = &[
@@ -42,24 +44,28 @@ const SHAPES: &[Shape] = &[
         name: "free_function",
         code: "#[distributed_lock(key = \"k:<id>\")]\nasync fn f(id: u64, text: String) -> Result<u64, Failure> {\nBODY\n}",
         call: "f(1, String::new())",
+        skip: "",
     },
     Shape {
         name: "returns_an_alias",
         code: "type Answer<T> = Result<T, Failure>;\n#[distributed_lock(key = \"k:<id>\", ttl = \"3s\", lease = lease)]\n\
                async fn f(id: u64, text: String) -> Answer<u64> {\nBODY\n}",
         call: "f(1, String::new())",
+        skip: "",
     },
     Shape {
         name: "method",
         code: "struct Shop(u64);\nimpl Shop {\n#[distributed_lock(key = \"k:<self.0>:<id>\")]\n\
                async fn f(&self, id: u64, text: String) -> Result<u64, Failure> {\nBODY\n}\n}",
         call: "Shop(1).f(1, String::new())",
+        skip: "skip(self), ",
     },
     Shape {
         name: "method_by_value",
         code: "struct Shop(u64);\nimpl Shop {\n#[distributed_lock(key = \"k:<id>\")]\n\
                async fn f(mut self, id: u64, text: String) -> Result<u64, Failure> {\nBODY\n}\n}",
         call: "Shop(1).f(1, String::new())",
+        skip: "skip(self), ",
     },
     Shape {
         name: "trait_method",
@@ -67,6 +73,7 @@ const SHAPES: &[Shape] = &[
                impl Pay for Shop {\n#[distributed_lock(key = \"k:<id>\")]\n\
                async fn f(&self, id: u64, text: String) -> Result<u64, Failure> {\nBODY\n}\n}",
         call: "Shop.f(1, String::new())",
+        skip: "",
     },
     Shape {
         name: "default_method",
@@ -74,6 +81,7 @@ const SHAPES: &[Shape] = &[
                async fn f(&self, id: u64, text: String) -> Result<u64, Failure> {\nBODY\n}\n}\n\
                struct Shop;\nimpl Pay for Shop {}",
         call: "Shop.f(1, String::new())",
+        skip: "",
     },
     Shape {
         name: "generic",
@@ -81,18 +89,21 @@ const SHAPES: &[Shape] = &[
                async fn f<'a, T, const N: usize>(id: u64, text: String, more: [&'a T; N]) -> Result<u64, Failure>\n\
                where\nT: Display + ?Sized,\n{\nBODY\n}",
         call: "f(1, String::new(), [\"\"])",
+        skip: "skip(more), ",
     },
     Shape {
         name: "impl_argument",
         code: "#[distributed_lock(key = \"k:<id>\")]\n\
                async fn f(id: u64, text: String, more: impl Display) -> Result<u64, Failure> {\nBODY\n}",
         call: "f(1, String::new(), 3)",
+        skip: "skip(more), ",
     },
     Shape {
         name: "patterns",
         code: "#[distributed_lock(key = \"k:<id>\")]\n\
                async fn f((id, text): (u64, String), _: u8, _more: String) -> Result<u64, Failure> {\nBODY\n}",
         call: "f((1, String::new()), 1, String::new())",
+        skip: "",
     },
 ];
 
@@ -160,19 +171,20 @@ const NOT_SEND: &[&str] = &[
 #[test]
 fn errors_are_at_the_tokens_of_the_plain_function() {
     let files = [
-        ("unresolved", code(UNRESOLVED, false)),
-        ("wrong", code(WRONG, false)),
-        ("not-send", code(NOT_SEND, true)),
+        ("unresolved", UNRESOLVED, false),
+        ("wrong", WRONG, false),
+        ("not-send", NOT_SEND, true),
     ];
     let mut differences = String::new();
-    for (name, code) in &files {
-        let without = RUSTC.library(&plain(code)).findings();
+    for (name, mistakes, called) in files {
+        let locked = code(mistakes, called, |shape| shape.code.to_owned());
+        let without = RUSTC.library(&plain(&locked)).findings();
         assert!(
             without.len() >= SHAPES.len(),
             "the cases of `{name}` have {} errors alone",
             without.len()
         );
-        for code in [code, &with_once(code)] {
+        for code in [&locked, &code(mistakes, called, with_once)] {
             let with = RUSTC.library(code).findings();
             describe(&without, &with, "missing", code, &mut differences);
             describe(&with, &without, "added", code, &mut differences);
@@ -186,14 +198,15 @@ fn errors_are_at_the_tokens_of_the_plain_function() {
 
 /// Replaces the attribute by `#[once]`. Some shapes borrow, and have parameters that can't be
 /// serialized.
-fn with_once(code: &str) -> String {
-    code.replace(
+fn with_once(shape: &Shape) -> String {
+    let skip = shape.skip;
+    shape.code.replace(
         "#[distributed_lock(",
-        "#[distlock::once(on_drop = cancel, fingerprint = text, ",
+        &format!("#[distlock::once(on_drop = cancel, fingerprint = text, {skip}"),
     )
 }
 
-fn code(mistakes: &[&str], called: bool) -> String {
+fn code(mistakes: &[&str], called: bool, function_of: fn(&Shape) -> String) -> String {
     let mut code = String::from(HEADER);
     for shape in SHAPES {
         for (number, mistake) in mistakes.iter().enumerate() {
@@ -202,7 +215,7 @@ fn code(mistakes: &[&str], called: bool) -> String {
             } else {
                 String::new()
             };
-            let (name, function) = (shape.name, shape.code.replace("BODY", mistake));
+            let (name, function) = (shape.name, function_of(shape).replace("BODY", mistake));
             writeln!(
                 code,
                 "\nmod {name}_{number} {{\nuse super::*;\n\n{function}{call}\n}}"

@@ -72,7 +72,7 @@ async fn generic<T: Serialize + Send + 'static>(id: u64, item: T, note: impl Ser
 
 #[once(
     key = "order:<id>", idempotent = "7d", keep_doubt = "30d", wait = Duration::from_secs(1), on_drop = cancel,
-    fingerprint = currency, skip(cents), name = "pay", at_most_once, or_else = |_| 0, lease = lease,
+    fingerprint = currency, skip(database, cents), name = "pay", at_most_once, or_else = |_| 0, lease = lease,
 )]
 async fn with_other_defaults(database: &Database, id: &str, currency: &str, cents: u64) -> u64 {
     let _: (&Database, bool) = (database, lease.is_held());
