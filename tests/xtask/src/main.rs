@@ -36,7 +36,7 @@ Usage: cargo xtask <command>
             makes faults at random on every store, for a minute, and checks what happened; `--minutes`, `--seed`, `--topology`,
             `--plant`; `--help` says more
   compare   measures distlock against hand-written code and other locks, and writes its reports to
-            target/benchmarks: about an hour; `--quick`: two, without writing; `--only <workload>`: a part; `--help` says more
+            target/benchmarks: more than an hour; `--quick`: two minutes, without writing; `--only <workload>`: a part; `--help` says more
   needs     only installs the servers
   help      this text
 

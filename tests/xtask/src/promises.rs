@@ -1,11 +1,12 @@
-//! Checks that distlock builds where it promises to, and keeps the API of its last release.
+//! Checks that distlock builds where it promises to, keeps the API of its last release, and
+//! still compiles the programs of all releases.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 use crate::needs::{self, MACOS_RUST, OLDEST_RUST};
-use crate::run::{ROOT, TARGET, cargo, quietly, succeed, timed};
+use crate::run::{ROOT, TARGET, cargo, in_background, quietly, succeed, timed};
 
 /// The last commit that counts as released.
 pub(crate) const RELEASED: &str = "2e3d392";
@@ -40,7 +41,11 @@ pub(crate) fn all() -> Result<(), String> {
     timed("macOS", || {
         old_cargo(MACOS_RUST, root, &format!("{CHECK} --target {MACOS}"))
     })?;
-    timed("semver", semver)
+    timed("semver", semver)?;
+    in_background(&[(
+        "the macros and released programs",
+        "cargo test --features api --quiet --test macro_parity",
+    )])
 }
 
 /// Compares rustdoc's descriptions of the API. They are made here, so that both reuse the

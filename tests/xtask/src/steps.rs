@@ -1,6 +1,7 @@
 //! The tiers of tests: `cargo xtask test`, `test all`, `test <store>` and `full`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::needs::STORES;
 use crate::run::{
@@ -17,22 +18,32 @@ macro_rules! cargo {
     };
 }
 
-/// The tests of the quick tier. It leaves three kinds to `test all`: those that compare the
-/// messages of the pinned compiler, that need the repository's history, and the longest ones.
-const QUICK: &str = "cargo test --features api --quiet --no-fail-fast --tests --test macro_parity -- \
-                     --skip messages::every_mistake --skip errors::errors_are_at --skip suggestions::no_template \
-                     --skip lints::the_lints_are --skip released::old_programs \
-                     --skip sim::schedules::each_planted_flaw --skip sim::scenarios::outages::overload_costs \
-                     --skip sim::at_most_once::a_crash_at_each_step_charges_once_if \
-                     --skip sim::at_most_once::a_crash_at_each_step_of_call_and_recovery \
-                     --skip sim::scenarios::leases::a_lease_is_not_renewed_for_a_cleanup \
-                     --skip sim::jobs::traps::one_run_at_most_queues --skip sim::jobs::takeover::revoke_starts_no_stale_run \
-                     --skip sim::scenarios::marks::a_burst --skip sim::scenarios::marks::an_hour \
-                     --skip sim::scenarios::marks::many_long_calls --skip sim::jobs::five_replicas \
-                     --skip sim::jobs::operating --skip sim::jobs::load --skip sim::jobs::losses \
-                     --skip sim::jobs::turns --skip sim::jobs::traps::attempts_count \
-                     --skip sim::jobs::takeover::a_repeat_that_is_too_late --skip memory_and_tasks_do_not_grow \
-                     --skip opens_by_url_and_passes_the_conformance_rules";
+/// The test programs of the quick tier that use servers, files and real time.
+const QUICK_PROGRAMS: &str = "--test behavior --test it --test portable";
+
+/// The unit tests of the quick tier.
+const QUICK_UNITS: &str = "--lib --bins";
+
+/// The longest simulations, which the quick tier leaves to `test all`.
+const LONG_TESTS: &[&str] = &[
+    "sim::at_most_once::a_crash_at_each_step_charges_once_if",
+    "sim::at_most_once::a_crash_at_each_step_of_call_and_recovery",
+    "sim::jobs::five_replicas",
+    "sim::jobs::load",
+    "sim::jobs::losses",
+    "sim::jobs::operating",
+    "sim::jobs::takeover::a_repeat_that_is_too_late",
+    "sim::jobs::takeover::revoke_starts_no_stale_run",
+    "sim::jobs::traps::attempts_count",
+    "sim::jobs::traps::one_run_at_most_queues",
+    "sim::jobs::turns",
+    "sim::scenarios::leases::a_lease_is_not_renewed_for_a_cleanup",
+    "sim::scenarios::marks::a_burst",
+    "sim::scenarios::marks::an_hour",
+    "sim::scenarios::marks::many_long_calls",
+    "sim::scenarios::outages::overload_costs",
+    "sim::schedules::each_planted_flaw",
+];
 
 /// These tests have further cases with all features, so both tiers run them.
 const DEPEND_ON_FEATURES: &[&str] = &[
@@ -44,7 +55,7 @@ const LEFT_OUT: &str = "\
 This was the quick tier. It left out:
   PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, TLS, Sentinel, Cluster and Redlock    cargo xtask test <store>
   all of those, the command, the example service, clock faults, doc tests,
-  long simulations, compiler messages, lints, older Rust, other systems
+  the longest tests, the macros' shapes and messages, lints, older Rust, other systems
   and released programs                                                                 cargo xtask test all";
 
 const LINTS: &[Step<'_>] = &[
@@ -199,17 +210,32 @@ const FIXED_SEED: &str = "--minutes 0.25 --seed 1";
 /// Runs the default members, without the features that need further servers.
 pub(crate) fn quick() -> Result<(), String> {
     needs::install(&["quick"])?;
-    in_order(&[
-        (
-            "build",
-            "cargo build --features api --bins --tests --test macro_parity",
-        ),
-        ("tests", QUICK),
-    ])?;
+    // With a test among the targets, the programs get the same features as in `cargo test`.
+    let build = format!("cargo build --features api --bins {QUICK_PROGRAMS}");
+    in_order(&[("build", &build)])?;
+    // These tests mostly wait, so the unit tests are built meanwhile.
+    side_by_side(
+        || in_order(&[("tests", &quick_tests(QUICK_PROGRAMS))]),
+        || {
+            // Cargo locks the build folder. The tests need it only for a moment, so they go first.
+            std::thread::sleep(Duration::from_secs(2));
+            let build = format!("cargo test --features api --no-run {QUICK_UNITS}");
+            in_background(&[("build of the unit tests", &build)])
+        },
+    )?;
+    in_order(&[("unit tests", &quick_tests(QUICK_UNITS))])?;
     at_once(&[(
         "random faults",
         "distlock-robustness --topology single --no-clock-faults --minutes 0.25 --seed 1",
     )])
+}
+
+/// Returns the command that runs these targets of the quick tier.
+fn quick_tests(targets: &str) -> String {
+    let run = format!("cargo test --features api --quiet --no-fail-fast {targets} --");
+    LONG_TESTS
+        .iter()
+        .fold(run, |line, test| format!("{line} --skip {test}"))
 }
 
 pub(crate) fn report_left_out() {
@@ -248,13 +274,10 @@ pub(crate) fn part(part: &str) -> Result<(), String> {
 /// Builds the workspace with all features. Returns the command for the tests that the quick tier
 /// doesn't have.
 fn build_stores(is_sample: bool) -> Result<String, String> {
-    let mut quick = list(QUICK)?;
+    let mut quick = list(&quick_tests(&format!("{QUICK_PROGRAMS} {QUICK_UNITS}")))?;
     quick.retain(|name, _| !DEPEND_ON_FEATURES.contains(&name.as_str()));
-    in_order(&[(
-        "build",
-        cargo!(build "--bins --examples --tests --test macro_parity"),
-    )])?;
-    let run = cargo!(test "--quiet --no-fail-fast --tests --test macro_parity --");
+    in_order(&[("build", cargo!(build "--bins --examples --tests"))])?;
+    let run = cargo!(test "--quiet --no-fail-fast --tests --");
     let run = format!("BEHAVIOR_SAMPLE={is_sample} {run}");
     let wanted = remaining(list(&skip_missing(run.clone(), STORES))?, &quick);
     // The behaviour suite takes only one filter, but any number of tests to skip.
