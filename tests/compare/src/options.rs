@@ -6,7 +6,7 @@ use crate::workloads::Workload;
 pub(crate) const HELP: &str = "\
 Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
 
-  --quick            a first look, in about two minutes; a full run takes about an hour
+  --quick            a first look, in about two minutes; a full run takes more than an hour
   --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, apart, network,
                      contended, held, redlock, frozen, postgres, postgresheld;
                      for resilience.md: outage, overload, waiters, poolers, transactions, cleaning;

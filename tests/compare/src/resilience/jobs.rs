@@ -28,7 +28,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
     about: "The replicas are lock managers in one process. They have the same empty jobs, which are all due together and have a full \
             history. The figures are the time from a due time until its last job starts, as the median of five due times, or of two with \
             20,000 jobs. The hand-written code takes a lock before a run, and shortens that lock after it, as ShedLock does. It keeps no \
-            state, so it repeats no interrupted run, and has no history. It is measured first, and distlock after it. The start-up lasts \
+            state, so it repeats no interrupted run, and has no history. It is measured first, and distlock after it. The speed is the median of the ratios of \
+            their first rounds, their second rounds, and so on. The start-up lasts \
             until every replica has registered all its jobs.",
     columns: &[
         "hand-written, ms",
