@@ -117,8 +117,8 @@ async fn blocked_runtime_keeps_no_key(cx: &Context) {
                 }
                 let new_key = locks.lock("new").ttl(SECOND).watchdog(false).acquire();
                 // The requests have time to go out. On a slow machine they may not, and then the
-                // test proves less. There a replay may also end, and on Kubernetes it ends with an
-                // error, because its result was too long to save.
+                // test proves less. A replay may also finish early, on Kubernetes with an error,
+                // because its result was too long to save. So these results aren't checked.
                 let mut calls = Box::pin(futures_util::future::join(calls(), new_key));
                 let _ = timeout(Duration::from_millis(2), &mut calls).await;
                 is_blocked.send(()).unwrap();
@@ -162,7 +162,8 @@ async fn long_results_over_a_slow_link(cx: &Context) {
                 assert!(result.unwrap().starts_with('a'));
                 ended.set(ended.get() + 1);
                 // On a slow machine, results arrive faster than this thread parses them. The plain
-                // call must not wait behind that backlog, which is the test's own.
+                // call must not wait behind that backlog, which is the test's own. There the test
+                // proves less.
                 yield_now().await;
             }
         };
