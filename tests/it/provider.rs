@@ -1,4 +1,4 @@
-//! When distlock installs a crypto provider for the process. `tests/xtask/host` has the builds
+//! When distlock installs a crypto provider for the process. `tests/applications/own_tls` has the builds
 //! without ring.
 
 use harness::certificates::Certificates;

@@ -1,4 +1,4 @@
-//! Entry points for `tests/fuzz`. A function panics if its check fails.
+//! Entry points for `fuzz/`. A function panics if its check fails.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The check of envelopes for `tests/fuzz`.
+//! The check of envelopes for `fuzz/`.
 
 use super::envelope::{MAX_HEAD_BYTES, head, unwrap, wrap};
 use crate::stores::record::backend::Change;

@@ -1,4 +1,4 @@
-//! The check of records for `tests/fuzz`.
+//! The check of records for `fuzz/`.
 
 use super::format::{read, time, write};
 use super::rules::{Caller, Now, Record, Role, Saved};

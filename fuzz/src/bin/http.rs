@@ -4,15 +4,15 @@
 
 #[allow(dead_code)]
 #[rustfmt::skip]
-#[path = "../../../../src/http/problem.rs"]
+#[path = "../../../src/http/problem.rs"]
 mod problem;
 #[allow(dead_code)]
 #[rustfmt::skip]
-#[path = "../../../../src/http/request.rs"]
+#[path = "../../../src/http/request.rs"]
 mod request;
 #[allow(dead_code)]
 #[rustfmt::skip]
-#[path = "../../../../src/http/saved.rs"]
+#[path = "../../../src/http/saved.rs"]
 mod saved;
 
 use bytes::Bytes;

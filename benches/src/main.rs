@@ -32,7 +32,7 @@ use self::report::Section;
 type Failure = Box<dyn std::error::Error>;
 
 /// Where the reports go. `docs/benchmarks.md` sums them up.
-const REPORTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/benchmarks");
+const REPORTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/benchmarks");
 
 /// What holds for all tables.
 const ABOUT: &str = "\

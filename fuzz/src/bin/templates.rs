@@ -4,11 +4,11 @@
 
 #[allow(dead_code)]
 #[rustfmt::skip]
-#[path = "../../../../distlock-macros/src/hygiene.rs"]
+#[path = "../../../distlock-macros/src/hygiene.rs"]
 mod hygiene;
 #[allow(dead_code)]
 #[rustfmt::skip]
-#[path = "../../../../distlock-macros/src/template.rs"]
+#[path = "../../../distlock-macros/src/template.rs"]
 mod template;
 
 use proc_macro2::Span;

@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use crate::needs;
 
-pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-pub(crate) const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target");
+pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+pub(crate) const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
 
 /// A name, and a command as a shell would have it: variables, then `cargo`, a program that cargo
 /// has built, or a tool of `needs`.

@@ -62,11 +62,11 @@ const LINTS: &[Step<'_>] = &[
     ("formatting", "cargo fmt --all --check"),
     (
         "formatting of the comparison",
-        "cargo fmt --all --manifest-path tests/compare/Cargo.toml --check",
+        "cargo fmt --all --manifest-path benches/Cargo.toml --check",
     ),
     (
         "formatting of the fuzz targets",
-        "cargo fmt --manifest-path tests/fuzz/Cargo.toml --check",
+        "cargo fmt --manifest-path fuzz/Cargo.toml --check",
     ),
     (
         "formatting of the ORM examples",
@@ -74,7 +74,7 @@ const LINTS: &[Step<'_>] = &[
     ),
     (
         "formatting of the application with its own TLS",
-        "cargo fmt --manifest-path tests/xtask/host/Cargo.toml --check",
+        "cargo fmt --manifest-path tests/applications/own_tls/Cargo.toml --check",
     ),
     (
         "clippy",
@@ -82,7 +82,7 @@ const LINTS: &[Step<'_>] = &[
     ),
     (
         "links",
-        "lychee --offline --include-fragments --no-progress *.md docs distlock-*/**/*.md examples/**/*.md tests/*/*.md",
+        "lychee --offline --include-fragments --no-progress *.md docs distlock-*/**/*.md examples/**/*.md fuzz/*.md tests/*/*.md",
     ),
     (
         "licences and sources",
@@ -114,7 +114,7 @@ const FULL: &[Step<'_>] = &[
     ),
     (
         "fuzz targets",
-        "RUSTFLAGS=--cfg=fuzzing cargo clippy --manifest-path tests/fuzz/Cargo.toml --no-default-features -- --deny warnings",
+        "RUSTFLAGS=--cfg=fuzzing cargo clippy --manifest-path fuzz/Cargo.toml --no-default-features -- --deny warnings",
     ),
     ("dashboard and alerts", cargo!(test "--test prometheus")),
     (
@@ -123,11 +123,11 @@ const FULL: &[Step<'_>] = &[
     ),
     (
         "clippy on the comparison",
-        "cargo clippy --manifest-path tests/compare/Cargo.toml --target-dir target --workspace --all-targets -- --deny warnings",
+        "cargo clippy --manifest-path benches/Cargo.toml --target-dir target --workspace --all-targets -- --deny warnings",
     ),
     (
         "tests of the comparison",
-        "cargo test --manifest-path tests/compare/Cargo.toml --target-dir target",
+        "cargo test --manifest-path benches/Cargo.toml --target-dir target",
     ),
     (
         "clippy on the ORM examples",
@@ -139,7 +139,7 @@ const FULL: &[Step<'_>] = &[
     ),
     (
         "an application with its own TLS",
-        "cargo run --manifest-path tests/xtask/host/Cargo.toml --target-dir target",
+        "cargo run --manifest-path tests/applications/own_tls/Cargo.toml --target-dir target",
     ),
     (
         "kills on files",
@@ -486,7 +486,7 @@ pub(crate) fn robustness(options: &[&str]) -> Result<(), String> {
 
 /// Builds and runs the comparison.
 pub(crate) fn compare(options: &[&str]) -> Result<(), String> {
-    const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../compare/Cargo.toml");
+    const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../benches/Cargo.toml");
     needs::install(&[STORES, &["compare"]].concat())?;
     succeed(
         cargo()

@@ -29,7 +29,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run: |case| Box::pin(async move { run(case) }),
 };
 
-const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const FUNCTIONS: usize = 200;
 const COMMANDS: [&[&str]; 3] = [&["build", "--release"], &["build"], &["check"]];
 

@@ -141,15 +141,15 @@ fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), Str
 /// Runs an application that depends on `redis` itself: on the version in our lock file, and on the
 /// oldest one that we allow.
 pub(crate) fn oldest_redis() -> Result<(), String> {
-    const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/application/Cargo.toml");
+    const MANIFEST: &str = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../tests/applications/own_redis/Cargo.toml"
+    );
     let newest = version_after(
         "name = \"redis\"\nversion = ",
-        include_str!("../../../Cargo.lock"),
+        include_str!("../../Cargo.lock"),
     )?;
-    let oldest = version_after(
-        "\nredis = { version = ",
-        include_str!("../../../Cargo.toml"),
-    )?;
+    let oldest = version_after("\nredis = { version = ", include_str!("../../Cargo.toml"))?;
     for version in [newest, oldest] {
         println!("\n==> an application with redis {version}");
         succeed(cargo().args([
