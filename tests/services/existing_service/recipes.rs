@@ -17,13 +17,13 @@ use crate::{BARE, LONG, connect};
 fn the_guide_quotes_this_package() {
     let trimmed = |code: &str| code.lines().map(str::trim).collect::<Vec<_>>().join("\n");
     let sources = [
-        include_str!("../../src/after.rs"),
-        include_str!("../../src/error.rs"),
-        include_str!("../../src/main.rs"),
-        include_str!("../../src/recipes.rs"),
+        include_str!("../../../examples/existing_service/src/after.rs"),
+        include_str!("../../../examples/existing_service/src/error.rs"),
+        include_str!("../../../examples/existing_service/src/main.rs"),
+        include_str!("../../../examples/existing_service/src/recipes.rs"),
     ];
     let sources = trimmed(&sources.concat());
-    let guide = include_str!("../../../../docs/guides/existing-service.md");
+    let guide = include_str!("../../../docs/guides/existing-service.md");
     let blocks: Vec<_> = guide.split("```rust\n").skip(1).collect();
     assert!(!blocks.is_empty());
     for block in blocks {

@@ -1,6 +1,6 @@
 //! The example that pays in one transaction.
 
-#[path = "../../examples/transaction.rs"]
+#[path = "../../../examples/order_service/examples/transaction.rs"]
 mod example;
 
 use harness::postgres::Database;
