@@ -4,12 +4,13 @@ use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote};
 use syn::{Attribute, Meta, Path};
 
-use crate::args::Args;
-use crate::check::{self, Spec};
+use crate::check::{self, Spec, blocking, detach, once};
 use crate::errors::Errors;
-use crate::function::{self, Function, is_called};
+use crate::expand;
+use crate::expand::neighbours;
 use crate::kind::Kind;
-use crate::{blocking, detach, expand, neighbours, once};
+use crate::parse::args::Args;
+use crate::parse::function::{self, Function, is_called};
 
 /// A lock attribute below the one that is being expanded.
 pub(crate) struct Lower {

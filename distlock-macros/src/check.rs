@@ -1,24 +1,33 @@
 //! Validates the arguments, and builds a [`Spec`]. Literals are checked here, and expressions are
 //! left to the compiler.
 
+pub(crate) mod once;
+pub(crate) mod key;
+mod unfilled;
+mod varying;
+pub(crate) mod options;
+pub(crate) mod fingerprint;
+pub(crate) mod at_most_once;
+pub(crate) mod blocking;
+pub(crate) mod detach;
+
 use quote::ToTokens;
 use syn::{Expr, Ident, Lit, Path, parse_quote};
 
-use crate::args::Args;
-use crate::at_most_once::{self, AtMostOnce};
-use crate::duration::millis;
+use self::at_most_once::AtMostOnce;
+use self::fingerprint::Fingerprint;
+use self::key::Keys;
+use self::options::Value;
 use crate::errors::Errors;
-use crate::fingerprint::{self, Fingerprint};
-use crate::function::Function;
-use crate::key::{self, Keys};
 use crate::kind::Kind;
-use crate::literal::Literal;
-use crate::mentions::Mentions;
-use crate::names::example;
-use crate::options::{self, Value};
-use crate::returning;
-use crate::types;
-use crate::words::{MODE, ON_DROP, ON_LOST, RELEASE, Word};
+use crate::parse::args::Args;
+use crate::parse::duration::millis;
+use crate::parse::function::Function;
+use crate::parse::literal::Literal;
+use crate::parse::names::example;
+use crate::parse::words::{MODE, ON_DROP, ON_LOST, RELEASE, Word};
+use crate::syntax::mentions::Mentions;
+use crate::syntax::{returning, types};
 
 /// The options that take a literal or an expression, in the order in which they are set.
 const OPTIONS: &[&str] = &[

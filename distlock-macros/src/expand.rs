@@ -13,20 +13,25 @@
 //! generated tokens. `tests/ui` tests those errors, and `tests/macro_parity` that a locked function
 //! behaves as the plain one does.
 
+pub(crate) mod call;
+mod gate;
+pub(crate) mod warnings;
+pub(crate) mod neighbours;
+
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
 use syn::ext::IdentExt;
 use syn::spanned::Spanned;
 use syn::{Path, ReturnType, Type};
 
-use crate::call::{self, private};
-use crate::check::Spec;
-use crate::function::Function;
-use crate::gate::{self, Gated};
-use crate::mentions::Mentions;
-use crate::params::{self, Param};
-use crate::returning::{self, Shape};
-use crate::{detach, neighbours, types, warnings};
+use self::call::private;
+use self::gate::Gated;
+use crate::check::{Spec, detach};
+use crate::parse::function::Function;
+use crate::syntax::mentions::Mentions;
+use crate::syntax::params::{self, Param};
+use crate::syntax::returning::{self, Shape};
+use crate::syntax::types;
 
 // Input:
 //     #[distributed_lock(key = "order:<id>", ttl = "30s", lease = lease)]

@@ -5,10 +5,11 @@ use quote::ToTokens;
 use syn::parse::{ParseStream, Parser};
 use syn::{Error, LitStr, Path, Token};
 
+use crate::check::key::Key;
 use crate::errors::Errors;
-use crate::key::Key;
-use crate::template::{self, Piece};
-use crate::{call, hygiene};
+use crate::expand::call;
+use crate::parse::template::{self, Piece};
+use crate::syntax::hygiene;
 
 // Input:
 //     $crate, "order:<id>"

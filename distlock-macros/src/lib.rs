@@ -3,7 +3,7 @@
 //!
 //! An attribute is expanded in three stages, each of which passes a plain value to the next:
 //!
-//! 1. `args` parses the arguments, and `function` the annotated item.
+//! 1. `parse` reads the arguments and the annotated item.
 //! 2. `check` validates both, and builds a `Spec`. All errors are collected and reported at once.
 //! 3. `expand` generates the function. This stage can't fail.
 
@@ -16,38 +16,16 @@ macro_rules! quote_mixed {
 }
 
 mod attribute;
-mod kind;
-mod args;
-mod names;
-mod suggest;
-mod errors;
-mod function;
-mod returning;
-mod check;
-mod once;
-mod fingerprint;
-mod at_most_once;
-mod blocking;
-mod gate;
-mod detach;
-mod key;
-mod key_macro;
-mod template;
-mod unfilled;
-mod varying;
-mod hygiene;
-mod options;
-mod words;
-mod literal;
-mod duration;
-mod expand;
-mod call;
-mod warnings;
 mod scheduled;
-mod params;
-mod neighbours;
-mod mentions;
-mod types;
+mod key_macro;
+
+mod parse;
+mod check;
+mod expand;
+
+mod syntax;
+mod errors;
+mod kind;
 
 use crate::attribute::attribute;
 use crate::kind::Kind;

@@ -8,14 +8,15 @@ use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, quote};
 use syn::{Error, Expr, ItemFn, Signature, parse_quote};
 
-use crate::args::Args;
 use crate::attribute::take_locks;
+use crate::check::options::{self, Value};
 use crate::check::{self, Spec};
-use crate::function::{Function, is_called};
+use crate::expand::neighbours;
 use crate::kind::Kind;
-use crate::names::JOB;
-use crate::options::{self, Value};
-use crate::{neighbours, params};
+use crate::parse::args::Args;
+use crate::parse::function::{Function, is_called};
+use crate::parse::names::JOB;
+use crate::syntax::params;
 
 /// The validated arguments that only a job has.
 struct Schedule {

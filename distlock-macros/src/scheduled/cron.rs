@@ -2,8 +2,8 @@
 
 use syn::Expr;
 
-use crate::args::Args;
-use crate::literal::Literal;
+use crate::parse::args::Args;
+use crate::parse::literal::Literal;
 
 #[cfg(not(feature = "cron"))]
 pub(super) fn check(args: &mut Args) {
@@ -59,7 +59,9 @@ fn zone(name: &str) -> Result<(), String> {
         .map(String::as_str)
         .find(|known| known.ends_with(&format!("/{name}")));
     Err(
-        match city.or_else(|| crate::suggest::nearest(name, names.iter().map(String::as_str))) {
+        match city
+            .or_else(|| crate::parse::suggest::nearest(name, names.iter().map(String::as_str)))
+        {
             Some(meant) => format!("`tz` names no time zone; did you mean `{meant}`?"),
             None => "`tz` names no time zone; write one such as `\"Europe/Berlin\"`".to_owned(),
         },

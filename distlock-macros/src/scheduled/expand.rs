@@ -6,14 +6,14 @@ use syn::Path;
 use syn::spanned::Spanned;
 
 use super::{Schedule, Times, cron};
-use crate::call::{self, operand, option_value, private};
 use crate::check::Spec;
-use crate::expand::{braces, output_span, return_type_hint, two_statements};
-use crate::function::Function;
-use crate::hygiene::map_group;
-use crate::mentions::Mentions;
-use crate::params::{self, Param};
-use crate::{neighbours, returning, warnings};
+use crate::expand::call::{self, operand, option_value, private};
+use crate::expand::{braces, neighbours, output_span, return_type_hint, two_statements, warnings};
+use crate::parse::function::Function;
+use crate::syntax::hygiene::map_group;
+use crate::syntax::mentions::Mentions;
+use crate::syntax::params::{self, Param};
+use crate::syntax::returning;
 
 // Input:
 //     #[scheduled(key = "report", every = "1h", due = due)]

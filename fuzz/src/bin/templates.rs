@@ -4,12 +4,17 @@
 
 #[allow(dead_code)]
 #[rustfmt::skip]
-#[path = "../../../distlock-macros/src/hygiene.rs"]
-mod hygiene;
+#[path = "../../../distlock-macros/src/syntax/hygiene.rs"]
+pub(crate) mod hygiene;
 #[allow(dead_code)]
 #[rustfmt::skip]
-#[path = "../../../distlock-macros/src/template.rs"]
+#[path = "../../../distlock-macros/src/parse/template.rs"]
 mod template;
+
+/// The path by which `template` imports `hygiene`.
+mod syntax {
+    pub(crate) use crate::hygiene;
+}
 
 use proc_macro2::Span;
 

@@ -16,8 +16,8 @@ use quote::{ToTokens, format_ident, quote};
 use syn::spanned::Spanned;
 use syn::{Attribute, FnArg, Pat, PatIdent, PatType, Signature, parse_quote};
 
-use crate::mentions::Mentions;
-use crate::types::last_segment;
+use crate::syntax::mentions::Mentions;
+use crate::syntax::types::last_segment;
 
 /// A parameter other than `self`.
 #[derive(Clone)]

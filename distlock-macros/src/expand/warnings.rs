@@ -8,16 +8,16 @@ use quote::{ToTokens, quote_spanned};
 use syn::spanned::Spanned;
 use syn::{Attribute, Expr, Pat, Path};
 
-use crate::call::private;
 use crate::check::Spec;
-use crate::fingerprint::Fingerprint;
-use crate::function::{Binding, Function};
-use crate::key::{Key, Keys};
+use crate::check::fingerprint::Fingerprint;
+use crate::check::key::{Key, Keys};
+use crate::check::options::Value;
+use crate::expand::call::private;
 use crate::kind::Kind;
-use crate::mentions::Mentions;
-use crate::options::Value;
-use crate::template::placeholders;
-use crate::{params, returning, types};
+use crate::parse::function::{Binding, Function};
+use crate::parse::template::placeholders;
+use crate::syntax::mentions::Mentions;
+use crate::syntax::{params, returning, types};
 
 /// A `settle` below this is more likely a wrong unit than a provider's delay.
 const MIN_SETTLE_MILLIS: u64 = 1_000;

@@ -5,16 +5,16 @@ use proc_macro2::{Ident, Span};
 use quote::ToTokens;
 use syn::{Expr, ExprArray};
 
-use crate::args::Args;
+use crate::check::unfilled;
+use crate::check::varying::Varying;
 use crate::errors::Errors;
-use crate::function::Function;
-use crate::literal::Literal;
-use crate::mentions::Mentions;
-use crate::names::example;
-use crate::suggest;
-use crate::template::{self, Piece, Placeholder, placeholders};
-use crate::unfilled;
-use crate::varying::Varying;
+use crate::parse::args::Args;
+use crate::parse::function::Function;
+use crate::parse::literal::Literal;
+use crate::parse::names::example;
+use crate::parse::suggest;
+use crate::parse::template::{self, Piece, Placeholder, placeholders};
+use crate::syntax::mentions::Mentions;
 
 /// The maximum length of a key. Only the literal parts of a template can be checked here.
 const MAX_KEY_BYTES: usize = 1024;

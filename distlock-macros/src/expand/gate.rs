@@ -6,12 +6,12 @@ use quote::{format_ident, quote_spanned};
 use syn::Expr;
 use syn::spanned::Spanned;
 
-use crate::args::Definite;
-use crate::at_most_once::AtMostOnce;
-use crate::call::{operand, private};
 use crate::check::Spec;
-use crate::mentions::Mentions;
-use crate::params::{self, Param};
+use crate::check::at_most_once::AtMostOnce;
+use crate::expand::call::{operand, private};
+use crate::parse::args::Definite;
+use crate::syntax::mentions::Mentions;
+use crate::syntax::params::{self, Param};
 
 /// The properties of the function that its gates need.
 pub(crate) struct Gated<'a> {

@@ -4,16 +4,16 @@ use proc_macro2::{Ident, Span};
 use syn::ext::IdentExt;
 use syn::{Expr, parse_quote};
 
-use crate::args::Args;
+use crate::check::fingerprint::{Comparison, Fingerprint, Parameter};
+use crate::check::key::Key;
 use crate::check::{self, Spec};
-use crate::fingerprint::{Comparison, Fingerprint, Parameter};
-use crate::function::{Binding, Function};
-use crate::key::Key;
 use crate::kind::Kind;
-use crate::returning::Shape;
-use crate::template::placeholders;
-use crate::types;
-use crate::words::{MODE, Word};
+use crate::parse::args::Args;
+use crate::parse::function::{Binding, Function};
+use crate::parse::template::placeholders;
+use crate::parse::words::{MODE, Word};
+use crate::syntax::returning::Shape;
+use crate::syntax::types;
 
 /// Validates the arguments of `#[once]`, after it has added those that the user has left out.
 pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {

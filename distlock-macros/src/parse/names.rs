@@ -1,7 +1,7 @@
 //! The names of the arguments, and the tables for suggestions after an unknown name.
 
-use crate::suggest;
-use crate::words::MODE;
+use crate::parse::suggest;
+use crate::parse::words::MODE;
 
 /// The arguments of `#[distributed_lock]` and `#[once]`, each with an example value, in the order
 /// of the documentation.

@@ -12,9 +12,9 @@ use syn::ext::IdentExt;
 use syn::parse::{Parse, ParseStream, Parser};
 use syn::{Error, Expr, Ident, Lit, Pat, Token, parenthesized, token};
 
-use crate::duration::{millis, seems_cron};
 use crate::errors::Errors;
-use crate::names::{LOCK, Names, example};
+use crate::parse::duration::{millis, seems_cron};
+use crate::parse::names::{LOCK, Names, example};
 
 /// The arguments of one attribute, each under its name in `names.rs`.
 #[derive(Default)]

@@ -11,11 +11,10 @@ use quote::{TokenStreamExt, quote};
 use syn::spanned::Spanned;
 use syn::{Attribute, Pat, Path};
 
-use crate::check::Spec;
-use crate::detach;
-use crate::function::{Function, is_called};
-use crate::params::{self, Param};
-use crate::warnings::warning;
+use crate::check::{Spec, detach};
+use crate::expand::warnings::warning;
+use crate::parse::function::{Function, is_called};
+use crate::syntax::params::{self, Param};
 
 /// A predicate that says whether a pattern's whole argument has to move into the body, and not only
 /// its bindings.

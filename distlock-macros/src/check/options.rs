@@ -4,11 +4,11 @@ use std::ops::RangeInclusive;
 
 use syn::{Expr, Ident, Lit, LitInt};
 
-use crate::args::Args;
-use crate::duration::{DAY_MILLIS, delays, millis, seems_cron};
 use crate::errors::Errors;
-use crate::literal::Literal;
-use crate::words::Word;
+use crate::parse::args::Args;
+use crate::parse::duration::{DAY_MILLIS, delays, millis, seems_cron};
+use crate::parse::literal::Literal;
+use crate::parse::words::Word;
 
 const MIN_TTL_MILLIS: u64 = 100;
 const MAX_PERMITS: u32 = 10_000;

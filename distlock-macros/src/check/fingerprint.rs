@@ -5,10 +5,11 @@ use proc_macro2::{Ident, TokenStream};
 use quote::{ToTokens, quote};
 use syn::Expr;
 
-use crate::args::Args;
-use crate::function::{Binding, Function};
-use crate::mentions::Mentions;
-use crate::{key, suggest};
+use crate::check::key;
+use crate::parse::args::Args;
+use crate::parse::function::{Binding, Function};
+use crate::parse::suggest;
+use crate::syntax::mentions::Mentions;
 
 /// Words in the names of card data and of other short secrets.
 const SECRETS: &[&str] = &[

@@ -11,7 +11,7 @@ use syn::ext::IdentExt;
 use syn::parse::Parser as _;
 use syn::{Expr, Ident, LitStr};
 
-use crate::hygiene;
+use crate::syntax::hygiene;
 
 /// A part of a template.
 pub(crate) enum Piece {

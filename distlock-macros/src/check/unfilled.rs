@@ -5,11 +5,11 @@ use proc_macro2::{Delimiter, TokenTree};
 use quote::ToTokens;
 use syn::{Expr, Ident, LitStr};
 
+use crate::check::varying::Varying;
 use crate::errors::Errors;
-use crate::function::Function;
-use crate::mentions::{flat, macro_name};
-use crate::template::{self, Piece, Placeholder, placeholders};
-use crate::varying::Varying;
+use crate::parse::function::Function;
+use crate::parse::template::{self, Piece, Placeholder, placeholders};
+use crate::syntax::mentions::{flat, macro_name};
 
 /// Reports an error at each string literal whose placeholder names a parameter and isn't filled in.
 /// Returns whether there was one.

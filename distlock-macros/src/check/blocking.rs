@@ -4,11 +4,11 @@
 use quote::ToTokens;
 use syn::ReturnType;
 
-use crate::args::Args;
-use crate::function::Function;
 use crate::kind::Kind;
-use crate::returning::Shape;
-use crate::words::{ON_LOST, Word};
+use crate::parse::args::Args;
+use crate::parse::function::Function;
+use crate::parse::words::{ON_LOST, Word};
+use crate::syntax::returning::Shape;
 
 /// Checks that `blocking` is given if and only if the function is synchronous.
 pub(crate) fn check(args: &mut Args, function: &Function, kind: Kind) {

@@ -8,10 +8,8 @@ use syn::{
     AttrStyle, Attribute, Error, LitStr, Pat, Signature, Token, Type, Visibility, braced, token,
 };
 
-use crate::hygiene;
-use crate::params;
-use crate::returning::{self, Shape};
-use crate::types;
+use crate::syntax::returning::{self, Shape};
+use crate::syntax::{hygiene, params, types};
 
 /// The annotated function.
 pub(crate) struct Function {

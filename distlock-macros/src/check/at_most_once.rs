@@ -2,10 +2,10 @@
 
 use syn::{Expr, Pat};
 
-use crate::args::{Args, Definite};
 use crate::errors::Errors;
-use crate::literal::Literal;
-use crate::params::is_capital;
+use crate::parse::args::{Args, Definite};
+use crate::parse::literal::Literal;
+use crate::syntax::params::is_capital;
 
 /// The checked arguments that decide how a function with `at_most_once` handles doubt.
 pub(crate) struct AtMostOnce {

@@ -4,10 +4,10 @@
 use quote::ToTokens;
 use syn::{Expr, Pat, PatType, Type};
 
-use crate::function::Function;
-use crate::mentions::Mentions;
-use crate::params;
-use crate::types::bare;
+use crate::parse::function::Function;
+use crate::syntax::mentions::Mentions;
+use crate::syntax::params;
+use crate::syntax::types::bare;
 
 /// How much a key varies, from least to most.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,10 +5,10 @@ use quote::ToTokens;
 
 use crate::check::Spec;
 use crate::errors::Errors;
-use crate::function::Function;
 use crate::kind::Kind;
-use crate::returning::Shape;
-use crate::{params, types};
+use crate::parse::function::Function;
+use crate::syntax::returning::Shape;
+use crate::syntax::{params, types};
 
 const WHY: &str = "with `on_drop = finish` the function may outlive its caller, so it can't borrow";
 const WHY_ONCE: &str = "a function with `#[once]` finishes even if its caller leaves, unless it has \

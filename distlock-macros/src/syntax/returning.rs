@@ -13,10 +13,10 @@ use syn::{
     Signature, Stmt, Type,
 };
 
-use crate::hygiene::map_group;
-use crate::mentions::Mentions;
-use crate::params;
-use crate::types::{arguments, bare, last_segment, traits};
+use crate::syntax::hygiene::map_group;
+use crate::syntax::mentions::Mentions;
+use crate::syntax::params;
+use crate::syntax::types::{arguments, bare, last_segment, traits};
 
 /// The kind of a function, by how it makes its future.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

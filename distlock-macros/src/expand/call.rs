@@ -6,15 +6,15 @@ use syn::spanned::Spanned;
 use syn::{Expr, Pat, PatIdent, Path};
 
 use crate::check::Spec;
-use crate::fingerprint::{Comparison, Fingerprint, Parameter};
-use crate::function::{Binding, Function};
-use crate::key::{Key, Keys};
+use crate::check::fingerprint::{Comparison, Fingerprint, Parameter};
+use crate::check::key::{Key, Keys};
+use crate::check::options::Value;
 use crate::kind::Kind;
-use crate::options::Value;
-use crate::params::{self, Param};
-use crate::template::{Piece, Placeholder};
-use crate::types;
-use crate::words::Word;
+use crate::parse::function::{Binding, Function};
+use crate::parse::template::{Piece, Placeholder};
+use crate::parse::words::Word;
+use crate::syntax::params::{self, Param};
+use crate::syntax::types;
 
 // Input:
 //     key = "order:<id>", retry = self.retry

@@ -3,8 +3,8 @@
 
 use syn::Expr;
 
-use crate::literal::Literal;
-use crate::suggest;
+use crate::parse::literal::Literal;
+use crate::parse::suggest;
 
 /// A keyword. It stands for a variant of `OnLost`, `OnDrop`, `Release` or `Mode`.
 #[derive(Clone, Copy, PartialEq)]
