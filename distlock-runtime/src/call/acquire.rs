@@ -1,20 +1,29 @@
 //! The entry points for acquiring locks. They choose the strategy: reentry, retries, or a queue.
 
+mod wait_all;
+mod wait;
+mod attempts;
+mod front;
+mod acquiring;
+mod result_poll;
+pub(super) mod claim;
+pub(super) mod own_transaction;
+
 use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, select};
 
-use super::acquiring::Acquiring;
+use self::acquiring::Acquiring;
+use self::claim::NoLock;
+use self::own_transaction::Kept;
+use self::result_poll::look_for_result;
 use super::at_most_once::{MarkedAttempt, UnreadableResult};
-use super::claim::NoLock;
 use super::engine::Engine;
-use super::frames;
-use super::guard::LockGuard;
 use super::nested::NestedCall;
-use super::own_transaction::{self, Kept};
-use super::result_poll::look_for_result;
+use super::nested::frames;
+use super::release::guard::LockGuard;
 use crate::clock::Time;
 use crate::events::Search;
 use crate::request::Acquisition;

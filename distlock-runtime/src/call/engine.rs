@@ -11,6 +11,10 @@
 //! A call is counted before it checks the flags, and a shutdown sets a flag before it reads the
 //! count. So either the call is refused, or the shutdown waits for it.
 
+#[cfg(feature = "idempotent")]
+mod conflicts;
+pub(super) mod holders;
+
 use std::any::Any;
 use std::fmt;
 use std::future::poll_fn;
@@ -23,9 +27,9 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::holders::Guards;
-use super::order::LockOrder;
-use super::own_transaction::KeptLocks;
+use self::holders::Guards;
+use super::acquire::own_transaction::KeptLocks;
+use super::nested::order::LockOrder;
 use crate::admission::{Admission, Lane};
 use crate::clock::Time;
 use crate::error::invalid;
@@ -69,7 +73,7 @@ pub(crate) struct Engine {
     pub(crate) order: LockOrder,
     pub(super) kept_locks: KeptLocks,
     #[cfg(feature = "idempotent")]
-    conflicts: super::conflicts::Conflicts,
+    conflicts: conflicts::Conflicts,
     /// For the text of each mark in doubt, when this lock manager first read it.
     #[cfg(feature = "idempotent")]
     pub(super) seen_marks: crate::sync::Mutex<std::collections::HashMap<String, Time>>,
@@ -111,7 +115,7 @@ impl Engine {
             order: LockOrder::default(),
             kept_locks: KeptLocks::default(),
             #[cfg(feature = "idempotent")]
-            conflicts: super::conflicts::Conflicts::default(),
+            conflicts: conflicts::Conflicts::default(),
             #[cfg(feature = "idempotent")]
             seen_marks: crate::sync::Mutex::default(),
             blocking_thread: OnceLock::new(),

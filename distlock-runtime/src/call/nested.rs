@@ -9,14 +9,17 @@
 //! 4. [`NestedCall::enter`] joins all leases into one. The store sees no acquisition of the held
 //!    keys, so this step looks up the saved result and gets the fencing token itself.
 
+pub(super) mod frames;
+pub(super) mod order;
+mod fencing;
+
 use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::claim::{NoLock, Refused};
+use super::acquire::claim::{NoLock, Refused};
 use super::engine::Engine;
-use super::guard::LockGuard;
-use super::{fencing, frames};
+use super::release::guard::LockGuard;
 use crate::LockError;
 use crate::clock::Time;
 use crate::error::invalid;

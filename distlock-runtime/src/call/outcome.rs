@@ -1,8 +1,9 @@
 //! Converts a lock error or a saved result into the return type of a locked function.
 
+pub(super) mod replay;
+
 use std::sync::Arc;
 
-use super::replay;
 use crate::LockError;
 use crate::lease::Lease;
 use crate::request::{Request, ResultType};

@@ -1,5 +1,7 @@
 //! Handles the reply to a call's release, and implements `release = background`.
 
+pub(super) mod guard;
+
 use std::time::Duration;
 
 use futures_util::FutureExt;

@@ -1,6 +1,10 @@
 //! The part of a call that is compiled for each function: it polls the body, and converts the
 //! result. `lifecycle.rs` has the rest.
 
+pub(super) mod lifecycle;
+pub(super) mod blocking;
+pub(super) mod started;
+
 use std::panic::UnwindSafe;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -8,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::MaybeDone;
 use pin_project_lite::pin_project;
 
-use super::lifecycle::{Body, Ended, Ending, Lifecycle};
+use self::lifecycle::{Body, Ended, Ending, Lifecycle};
 use super::outcome::Fallback;
 use crate::lease::Lease;
 

@@ -16,10 +16,10 @@ use futures_util::future::select;
 
 use super::acquiring::Acquiring;
 use super::claim::{NoLock, Refused};
-use super::engine::RETRY_PAUSE;
-use super::guard::LockGuard;
 use super::result_poll::poll_for_result;
 use crate::admission::Lane;
+use crate::call::engine::RETRY_PAUSE;
+use crate::call::release::guard::LockGuard;
 use crate::clock::Time;
 use crate::lease::Lease;
 use crate::request::Acquisition;

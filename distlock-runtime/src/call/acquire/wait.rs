@@ -29,7 +29,7 @@ use futures_util::FutureExt;
 
 use super::acquiring::{Acquiring, MIN_WAIT};
 use super::claim::{NoLock, Refused, accept, granted};
-use super::engine::{Engine, RETRY_PAUSE};
+use crate::call::engine::{Engine, RETRY_PAUSE};
 use crate::lease::Lease;
 use crate::queue::{Front, HandOver, HandOvers, LocalQueue, PassedLock, StoreWait};
 use crate::request::{Acquisition, Request};

@@ -1,6 +1,6 @@
 //! Issues the fencing token of a nested call, if no outer call has one for all of its keys.
 
-use super::engine::Engine;
+use crate::call::engine::Engine;
 use crate::clock::Time;
 use crate::lease::Lease;
 use crate::store::{Lock, StoreError};

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::at_most_once::FirstWrite;
-use super::engine::Engine;
-use super::frames;
 use crate::LockError;
 use crate::admission::Permit;
+use crate::call::at_most_once::FirstWrite;
+use crate::call::engine::Engine;
+use crate::call::nested::frames;
 use crate::clock::Time;
 use crate::lease::{Lease, deadline};
 use crate::request::{Acquisition, Request};
@@ -24,21 +24,21 @@ use crate::store::{Acquired, Grant, MarkChange, Refusal, StoreError, WILL_QUEUE}
 
 /// The permit for an attempt, or the error with which the attempt fails unsent. The box keeps the
 /// futures small.
-pub(super) type Admitted = Result<Permit, Box<StoreError>>;
+pub(in crate::call) type Admitted = Result<Permit, Box<StoreError>>;
 
 /// The locks that a call is asking for. Dropping it releases what a request may have left in the
 /// store.
-pub(super) struct Claim {
-    pub(super) engine: Arc<Engine>,
-    pub(super) acquisition: Acquisition,
+pub(in crate::call) struct Claim {
+    pub(in crate::call) engine: Arc<Engine>,
+    pub(in crate::call) acquisition: Acquisition,
     /// Whether a request may have set a lock that no lease is responsible for.
-    pub(super) is_unsettled: bool,
+    pub(in crate::call) is_unsettled: bool,
     /// The mark that the first request with this token has carried.
-    pub(super) first_write: Option<Box<FirstWrite>>,
+    pub(in crate::call) first_write: Option<Box<FirstWrite>>,
 }
 
 /// The reason why one attempt didn't get the locks.
-pub(super) enum Refused {
+pub(in crate::call) enum Refused {
     /// Somebody else holds one of the locks.
     Held(Refusal),
     /// The grant arrived after its lease had already ended.
@@ -70,7 +70,7 @@ impl Claim {
     /// # Cancel safety
     ///
     /// If the future is dropped while a request is in flight, the claim stays unsettled.
-    pub(super) fn ask(
+    pub(in crate::call) fn ask(
         &mut self,
         admitted: Admitted,
         timeout: Duration,
@@ -203,7 +203,7 @@ impl Claim {
     }
 
     /// Has the watchdog release what a request may have left. The token must not be used again.
-    pub(super) fn undo(&mut self) {
+    pub(in crate::call) fn undo(&mut self) {
         let is_unsettled = std::mem::take(&mut self.is_unsettled);
         // A mark that stayed would put the key in doubt, although no body has started.
         if let Some(first) = self.first_write.take()
@@ -218,7 +218,7 @@ impl Claim {
     }
 
     /// Releases what the old token may have left, and continues with `acquisition`.
-    pub(super) fn replace(&mut self, acquisition: Acquisition) {
+    pub(in crate::call) fn replace(&mut self, acquisition: Acquisition) {
         self.undo();
         self.acquisition = acquisition;
     }
@@ -231,7 +231,7 @@ impl Drop for Claim {
 }
 
 /// Splits the store's reply into a grant or a refusal.
-pub(super) fn granted(answer: Result<Acquired, StoreError>) -> Result<Grant, Refused> {
+pub(in crate::call) fn granted(answer: Result<Acquired, StoreError>) -> Result<Grant, Refused> {
     Err(match answer {
         Ok(Acquired::Granted(grant)) => return Ok(grant),
         Ok(Acquired::Refused(refusal)) => Refused::Held(refusal),
@@ -242,7 +242,7 @@ pub(super) fn granted(answer: Result<Acquired, StoreError>) -> Result<Grant, Ref
 
 /// Starts the lease of locks that were granted to a request sent at `sent`. Fails if the lease is
 /// already over, or if the fencing token is missing. The caller then has to release the locks.
-pub(super) fn accept(
+pub(in crate::call) fn accept(
     engine: &Engine,
     acquisition: Acquisition,
     grant: Grant,
@@ -264,14 +264,14 @@ pub(super) fn accept(
 
 impl Refused {
     /// Returns the refusal of a call whose `wait` has ended without any reply.
-    pub(super) fn out_of_time() -> Refused {
+    pub(in crate::call) fn out_of_time() -> Refused {
         Refused::Failed(StoreError::unanswered(
             "the server did not answer within the time to wait",
         ))
     }
 
     /// Returns whether a retry is pointless.
-    pub(super) fn is_permanent(&self) -> bool {
+    pub(in crate::call) fn is_permanent(&self) -> bool {
         match self {
             Refused::Held(_) | Refused::Late => false,
             Refused::Done(_) => true,
@@ -280,7 +280,7 @@ impl Refused {
     }
 
     /// Returns the time that the other holder's lease has left, if known.
-    pub(super) fn remaining(&self) -> Option<Duration> {
+    pub(in crate::call) fn remaining(&self) -> Option<Duration> {
         if let Refused::Held(refusal) = self {
             Some(refusal.remaining)
         } else {
@@ -289,7 +289,7 @@ impl Refused {
     }
 
     /// Reports the refusal. `last` says whether the call gives up.
-    pub(super) fn report(&self, acquisition: &Acquisition, last: bool) {
+    pub(in crate::call) fn report(&self, acquisition: &Acquisition, last: bool) {
         let reporter = acquisition.reporter();
         match self {
             Refused::Held(refusal) => reporter.refused(refusal, last),
@@ -300,7 +300,7 @@ impl Refused {
     }
 
     /// Converts the last refusal into the call's outcome.
-    pub(super) fn into_no_lock(self, request: &Request, started: Time) -> NoLock {
+    pub(in crate::call) fn into_no_lock(self, request: &Request, started: Time) -> NoLock {
         let key = |index| request.keys.at(index).to_string();
         // A caller that has only waited in the local queue has sent no request itself.
         let attempts = request.context.attempts().max(1);

@@ -15,13 +15,13 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::unconstrained;
 
-use super::acquire::acquire;
-use super::claim::NoLock;
-use super::engine::Engine;
-use super::guard::LockGuard;
+use super::Function;
 use super::lifecycle::{Body, Ended, Prepared, free, with_steps};
-use super::outcome::Fallback;
-use super::run::Function;
+use crate::call::acquire::acquire;
+use crate::call::acquire::claim::NoLock;
+use crate::call::engine::Engine;
+use crate::call::outcome::Fallback;
+use crate::call::release::guard::LockGuard;
 use crate::error::invalid;
 use crate::request::Acquisition;
 use crate::sync::Mutex;
@@ -88,7 +88,10 @@ impl Engine {
 
     /// Polls `future` inside the runtime context of the I/O thread, so that its sockets and timers
     /// register there. If that thread is unavailable, the future is dropped without a poll.
-    pub(super) async fn with_io<F: Future>(&self, future: F) -> Result<F::Output, LockError> {
+    pub(in crate::call) async fn with_io<F: Future>(
+        &self,
+        future: F,
+    ) -> Result<F::Output, LockError> {
         let runtime = self.blocking_runtime()?;
         // Inside a task, Tokio's cooperative budget would run out. Only a return to the scheduler
         // refills it.

@@ -45,7 +45,7 @@ impl Started {
     }
 
     #[cfg(feature = "idempotent")]
-    pub(super) fn set_recovering(&self, is_recovering: bool) {
+    pub(in crate::call) fn set_recovering(&self, is_recovering: bool) {
         self.0.is_recovering.store(is_recovering, Ordering::Relaxed);
     }
 
@@ -54,7 +54,7 @@ impl Started {
     }
 
     #[cfg(feature = "idempotent")]
-    pub(super) fn is_detached(&self) -> bool {
+    pub(in crate::call) fn is_detached(&self) -> bool {
         self.0.is_detached.load(Ordering::Relaxed)
     }
 

@@ -29,24 +29,24 @@ use crate::sync::Mutex;
 
 /// How long a call waits before it asks who keeps its lock. A driver rolls a dropped transaction
 /// back in the background, which takes a moment.
-pub(super) const GRACE: Duration = Duration::from_millis(250);
+pub(in crate::call) const GRACE: Duration = Duration::from_millis(250);
 
 /// How many calls are remembered. After so many others, a second call only waits.
 const MAX_CALLS: usize = 1_024;
 
 /// The latest calls that have left their locks to their caller's transaction, oldest first.
 #[derive(Default)]
-pub(super) struct KeptLocks(Mutex<VecDeque<(Caller, Vec<Kept>)>>);
+pub(in crate::call) struct KeptLocks(Mutex<VecDeque<(Caller, Vec<Kept>)>>);
 
 /// A task, and the address of the transaction that it lends to a call.
 type Caller = (NonZeroUsize, Option<task::Id>);
 
 /// The key and the token of a lock.
-pub(super) type Kept = (String, String);
+pub(in crate::call) type Kept = (String, String);
 
 impl KeptLocks {
     /// Remembers the locks of a function that has returned after `hold`.
-    pub(super) fn record(&self, acquisition: &Acquisition) {
+    pub(in crate::call) fn record(&self, acquisition: &Acquisition) {
         let Some(caller) = caller(&acquisition.request) else {
             return;
         };
@@ -60,7 +60,7 @@ impl KeptLocks {
     }
 
     /// Returns the latest lock on a key of `request` that its caller's transaction may keep.
-    pub(super) fn find(&self, request: &Request) -> Option<Kept> {
+    pub(in crate::call) fn find(&self, request: &Request) -> Option<Kept> {
         let caller = caller(request)?;
         let calls = self.0.lock();
         let own = calls.iter().rev().filter(|(other, _)| *other == caller);
@@ -76,7 +76,7 @@ fn caller(request: &Request) -> Option<Caller> {
 
 /// Returns the error of a call whose caller's transaction still keeps the lock. Otherwise never
 /// returns.
-pub(super) async fn deadlock(
+pub(in crate::call) async fn deadlock(
     store: &dyn Store,
     request: &Request,
     (key, token): Kept,

@@ -13,9 +13,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 
 use super::claim::{Admitted, Claim, NoLock, Refused};
-use super::engine::ActiveCall;
 use crate::LockError;
 use crate::admission::Lane;
+use crate::call::engine::ActiveCall;
 use crate::clock::Time;
 use crate::lease::Lease;
 use crate::queue::{LocalQueue, MAX_SILENCE};

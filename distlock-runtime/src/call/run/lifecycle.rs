@@ -22,13 +22,13 @@ use std::task::{Context, Poll, ready};
 use pin_project_lite::pin_project;
 use tracing::Span;
 
-use super::acquire::acquire;
-use super::at_most_once::MarkedAttempt;
-use super::claim::NoLock;
-use super::engine::Engine;
-use super::frames::Polling;
-use super::guard::LockGuard;
-use super::release::NotReleased;
+use crate::call::acquire::acquire;
+use crate::call::acquire::claim::NoLock;
+use crate::call::at_most_once::MarkedAttempt;
+use crate::call::engine::Engine;
+use crate::call::nested::frames::Polling;
+use crate::call::release::NotReleased;
+use crate::call::release::guard::LockGuard;
 use crate::lease::Lease;
 use crate::request::Acquisition;
 use crate::{LockError, OnLost, events};
@@ -65,14 +65,14 @@ pub(crate) trait Body {
 }
 
 /// The output of a [`Lifecycle`].
-pub(super) struct Ended {
-    pub(super) how: Ending,
+pub(in crate::call) struct Ended {
+    pub(in crate::call) how: Ending,
     /// The call's span.
-    pub(super) span: Span,
+    pub(in crate::call) span: Span,
 }
 
 /// The way in which a call has ended.
-pub(super) enum Ending {
+pub(in crate::call) enum Ending {
     /// The call went through its release. The error says that the lock had been lost.
     Returned(Result<(), LockError>),
     /// The call has found this saved result, so the body didn't run.
@@ -92,7 +92,7 @@ pin_project! {
 }
 
 impl<S> Lifecycle<S> {
-    pub(super) fn poll(
+    pub(in crate::call) fn poll(
         self: Pin<&mut Self>,
         body: Pin<&mut dyn Body>,
         cx: &mut Context<'_>,
@@ -121,7 +121,7 @@ pub(crate) fn lifecycle(
 
 /// Returns a lifecycle with custom steps to acquire and release. Blocking calls use that to enter
 /// their I/O runtime.
-pub(super) fn with_steps<
+pub(in crate::call) fn with_steps<
     A: Future<Output = Result<LockGuard, NoLock>>,
     R: Future<Output = Result<(), LockError>>,
 >(
@@ -147,7 +147,7 @@ pub(super) fn with_steps<
 
 /// Releases the lock of a function that has ended. Fails if the lock was lost and the call has
 /// `on_lost = cancel`. A failed release is no error, because the watchdog retries it.
-pub(super) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
+pub(in crate::call) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
     if guard.lease().settings().transaction.is_some() && guard.lease().is_held_in_transaction() {
         guard
             .engine()

@@ -28,11 +28,11 @@ use futures_util::FutureExt;
 use futures_util::future::select;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::at_most_once::MarkedAttempt;
-use super::engine::{ActiveCall, Engine};
-use super::holders::CountedGuard;
-use super::release::{NotReleased, release_in_background, report};
+use super::{NotReleased, release_in_background, report};
 use crate::admission::Lane;
+use crate::call::at_most_once::MarkedAttempt;
+use crate::call::engine::holders::CountedGuard;
+use crate::call::engine::{ActiveCall, Engine};
 use crate::clock::Time;
 use crate::lease::{Lease, Parked, Progress, ReleaseOutcome, release};
 use crate::queue::{Front, HandOver, HandOvers, MAX_SILENCE, PassedLock};
@@ -73,7 +73,7 @@ pub struct LockGuard {
     /// The parked cleanup that takes over if this call doesn't manage to save its result.
     backup: Option<Parked>,
     /// Set for a call with `at_most_once`, until its result takes care of the mark.
-    pub(super) attempt: Option<Arc<MarkedAttempt>>,
+    pub(in crate::call) attempt: Option<Arc<MarkedAttempt>>,
     /// The front of the local queue in which this call has waited, and the lock's hand-over budget.
     front: Option<(Front, HandOvers)>,
     /// The permits with which a nested call excludes its siblings.
@@ -86,7 +86,7 @@ pub struct LockGuard {
 }
 
 impl LockGuard {
-    pub(super) fn new(
+    pub(in crate::call) fn new(
         mut call: ActiveCall,
         lease: Lease,
         front: Option<(Front, HandOvers)>,
@@ -110,7 +110,7 @@ impl LockGuard {
 
     /// Reports the acquisition. Fails, and releases the lock, if a shutdown refuses the caller by
     /// now.
-    pub(super) fn reported(mut self) -> Result<LockGuard, LockError> {
+    pub(in crate::call) fn reported(mut self) -> Result<LockGuard, LockError> {
         self.is_reported = true;
         // The application's log may panic. Then this guard releases the lock.
         self.lease
@@ -121,13 +121,13 @@ impl LockGuard {
     }
 
     /// Lets the calling task take further locks during a shutdown, until this guard is dropped.
-    pub(super) fn counted(mut self) -> LockGuard {
+    pub(in crate::call) fn counted(mut self) -> LockGuard {
         self.counted = Some(Box::new(self.call.engine.guards.count()));
         self
     }
 
     /// Creates the guard of a nested call. The outer calls keep their locks when it ends.
-    pub(super) fn nested(
+    pub(in crate::call) fn nested(
         call: ActiveCall,
         lease: Lease,
         nested_locks: Vec<OwnedSemaphorePermit>,
@@ -141,7 +141,7 @@ impl LockGuard {
     }
 
     /// Sets the result that the release saves, and tells the mark that the call has returned.
-    pub(super) fn save(&mut self, result: Option<String>) {
+    pub(in crate::call) fn save(&mut self, result: Option<String>) {
         let mark = self.mark_for(result.is_some());
         let request = self.lease.request();
         if let (Some(text), Some(keep), Some(key)) =
@@ -173,7 +173,7 @@ impl LockGuard {
         self.lease.acquisition().saving(self.result.clone())
     }
 
-    pub(super) fn engine(&self) -> &Arc<Engine> {
+    pub(in crate::call) fn engine(&self) -> &Arc<Engine> {
         &self.call.engine
     }
 
@@ -215,7 +215,7 @@ impl LockGuard {
 
     /// Releases the locks, in one of the ways that the module lists. `Drop` finishes what this
     /// leaves undone.
-    pub(super) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
+    pub(in crate::call) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
         if self.attempt.is_some() && !self.close_mark().boxed().await {
             return self.lease.check().map_err(NotReleased::Lost);
         }
@@ -467,7 +467,7 @@ impl LockGuard {
 
     /// Drops the guard without a release, because another guard now holds this lock as one of
     /// several.
-    pub(super) fn merge(mut self) {
+    pub(in crate::call) fn merge(mut self) {
         self.call.engine.watchdog.unwatch(&self.lease);
         self.is_released = true;
     }

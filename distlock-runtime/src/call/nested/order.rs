@@ -48,7 +48,7 @@ enum Edge {
 impl LockOrder {
     /// Records the order in which a call with `wait` takes its keys, after those that its task
     /// holds.
-    pub(super) fn record(&self, request: &Request) {
+    pub(in crate::call) fn record(&self, request: &Request) {
         let Some(site) = request.site.filter(|_| request.settings.wait.is_some()) else {
             return;
         };

@@ -36,10 +36,10 @@ impl Frame {
 }
 
 /// A frame on the stack. The calling task counts as the holder of its lease until this is dropped.
-pub(super) struct Polling(());
+pub(in crate::call) struct Polling(());
 
 impl Polling {
-    pub(super) fn begin(lease: &Lease) -> Polling {
+    pub(in crate::call) fn begin(lease: &Lease) -> Polling {
         let frame = Frame {
             lease: lease.clone(),
             task: task::try_id(),
@@ -106,12 +106,12 @@ impl HeldLocks {
 }
 
 /// Returns whether this thread is polling a locked function.
-pub(super) fn any() -> bool {
+pub(in crate::call) fn any() -> bool {
     read(|frames| !frames.is_empty())
 }
 
 /// Returns the leases of the calling task, from the outermost to the innermost.
-pub(super) fn leases() -> Vec<Lease> {
+pub(in crate::call) fn leases() -> Vec<Lease> {
     read(|frames| frames.iter().filter_map(Frame::own_lease).collect())
 }
 
@@ -123,7 +123,7 @@ fn read<T: Default>(look: impl FnOnce(&[Frame]) -> T) -> T {
 }
 
 /// Returns the innermost lease of the calling task that belongs to `engine` and passes `is_wanted`.
-pub(super) fn find(engine: u64, is_wanted: impl Fn(&Lease) -> bool) -> Option<Lease> {
+pub(in crate::call) fn find(engine: u64, is_wanted: impl Fn(&Lease) -> bool) -> Option<Lease> {
     let matches = |Frame { lease, task }: &&Frame| {
         lease.request().engine == engine && *task == task::try_id() && is_wanted(lease)
     };

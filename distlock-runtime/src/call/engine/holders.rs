@@ -6,25 +6,25 @@ use std::thread::{self, ThreadId};
 
 use tokio::task;
 
-use super::frames;
+use crate::call::nested::frames;
 use crate::lease::Lease;
 use crate::sync::Mutex;
 
 /// The number of live guards that each task or thread has acquired. A guard can't tell when it
 /// moves to another task, so it counts for the one that acquired it.
 #[derive(Default)]
-pub(super) struct Guards(Mutex<HashMap<Caller, usize>>);
+pub(in crate::call) struct Guards(Mutex<HashMap<Caller, usize>>);
 
 impl Guards {
     /// Returns whether the caller is a function under a lock of `engine`, a closure of
     /// `Lease::spawn_blocking`, or a task with a guard.
-    pub(super) fn is_holder(&self, engine: u64) -> bool {
+    pub(in crate::call) fn is_holder(&self, engine: u64) -> bool {
         frames::find(engine, Lease::is_held).is_some()
             || self.0.lock().contains_key(&Caller::current())
     }
 
     /// Counts a guard for the calling task or thread.
-    pub(super) fn count(self: &Arc<Self>) -> CountedGuard {
+    pub(in crate::call) fn count(self: &Arc<Self>) -> CountedGuard {
         let caller = Caller::current();
         *self.0.lock().entry(caller).or_default() += 1;
         CountedGuard {
@@ -35,7 +35,7 @@ impl Guards {
 }
 
 /// Counts a guard until this is dropped.
-pub(super) struct CountedGuard {
+pub(in crate::call) struct CountedGuard {
     guards: Arc<Guards>,
     caller: Caller,
 }

@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures_util::future::select;
 
 use super::claim::NoLock;
-use super::engine::Engine;
 use crate::admission::Lane;
+use crate::call::engine::Engine;
 use crate::clock::Time;
 use crate::queue::LocalQueue;
 use crate::request::Request;

@@ -46,6 +46,6 @@ pub async fn track_replay<F: Future>(future: F) -> (F::Output, bool) {
 }
 
 /// Records whether an idempotent call was a replay, if it runs inside `track_replay`.
-pub(super) fn note(replayed: bool) {
+pub(in crate::call) fn note(replayed: bool) {
     let _ = REPLAYED.try_with(|last| last.set(Some(replayed)));
 }

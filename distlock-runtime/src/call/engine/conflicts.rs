@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use super::saved::is_same_source;
+use crate::call::saved::is_same_source;
 use crate::events;
 use crate::request::Request;
 use crate::sync::RwLock;

@@ -8,8 +8,8 @@ use futures_util::FutureExt;
 
 use super::acquiring::{Acquiring, MIN_WAIT};
 use super::claim::{NoLock, Refused};
-use super::engine::RETRY_PAUSE;
 use crate::admission::Lane;
+use crate::call::engine::RETRY_PAUSE;
 use crate::clock::Time;
 use crate::lease::Lease;
 use crate::queue::{LocalQueue, MAX_SILENCE};
