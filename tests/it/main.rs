@@ -13,50 +13,22 @@
 )]
 
 mod calls;
-mod clock_steps;
 mod events;
 mod fixture;
 mod roles;
 
-mod at_most_once;
-mod blocking;
+mod locking;
+mod idempotency;
+mod jobs;
+mod http;
+mod manager;
+mod observing;
+mod test_util;
+mod stores;
+
 mod compat;
-mod config;
-#[cfg(feature = "redis")]
-mod credentials;
-mod file;
+// The stored records of the fixtures contain this module's path.
 #[cfg(feature = "redis")]
 mod format1;
-mod http;
-mod idempotent;
-mod jobs;
-mod keys;
-mod lock_order;
-mod misuse;
-mod observing;
-mod on_drop;
-mod once;
-mod own_manager;
-mod process_exit;
-mod records;
-mod reentrancy;
-mod runtimes;
-mod shapes;
-mod spawn_blocking;
-mod test_util;
-mod wrong_successes;
-
-#[cfg(feature = "mysql")]
-mod mysql;
-#[cfg(feature = "postgres")]
-mod postgres;
-#[cfg(all(feature = "postgres", feature = "mysql"))]
-mod provider;
-#[cfg(feature = "redis")]
-mod redis;
-#[cfg(any(feature = "etcd", feature = "zookeeper", feature = "kubernetes"))]
-mod coordination;
 
 mod project;
-#[cfg(feature = "redis")]
-mod selftest;

@@ -1,5 +1,8 @@
 //! Rules for the repository itself.
 
+#[cfg(feature = "redis")]
+mod selftest;
+
 mod cycles;
 #[cfg(feature = "tls")]
 mod features;

@@ -1,10 +1,13 @@
 //! What child processes do, by name: see `harness::process`.
 
+use crate::http;
+use crate::locking::{blocking, process_exit};
+use crate::manager::misuse;
+use crate::stores::file;
 #[cfg(feature = "postgres")]
-use crate::postgres;
+use crate::stores::postgres;
 #[cfg(feature = "redis")]
-use crate::redis;
-use crate::{blocking, file, http, misuse, process_exit};
+use crate::stores::redis;
 
 type Role = fn(&[&str]);
 
@@ -31,7 +34,7 @@ const ROLES: &[(&str, Role)] = &[
     #[cfg(all(feature = "postgres", feature = "mysql"))]
     (
         "provider: lock and report",
-        crate::provider::lock_and_report,
+        crate::manager::provider::lock_and_report,
     ),
     ("process exit", process_exit::exit),
     #[cfg(feature = "redis")]

@@ -8,7 +8,7 @@ use harness::postgres::Database;
 use super::records::assert_refused;
 use super::shop::{self, Receipt, Runs};
 use super::{DAY, Fixture, HOUR, time_shift};
-use crate::postgres::client;
+use crate::stores::postgres::client;
 
 const SCHEMA: &str = include_str!("../../fixtures/format-1/postgres-schema.sql");
 const ROWS: &str = include_str!("../../fixtures/format-1/postgres-rows.sql");

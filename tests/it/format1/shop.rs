@@ -153,7 +153,7 @@ pub(super) async fn bill(
     url: &str,
     runs: &Runs,
 ) -> Result<Receipt, LockError> {
-    let mut client = crate::postgres::client(url).await;
+    let mut client = crate::stores::postgres::client(url).await;
     let transaction = client.transaction().await.unwrap();
     let receipt = runs.add(Receipt { order, cents });
     distlock::postgres::save(&transaction, &lease, &receipt).await?;

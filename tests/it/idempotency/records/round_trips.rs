@@ -154,7 +154,7 @@ mod postgres {
     #[distlock::distributed_lock(key = "k", global, idempotent = "1h", lease = lease, manager = store.locks)]
     async fn pay(store: &Fixture) -> Result<State, LockError> {
         let (mut client, paid) = (
-            crate::postgres::client(&store.url).await,
+            crate::stores::postgres::client(&store.url).await,
             State::Paid { id: 1, cents: 2 },
         );
         let transaction = client.transaction().await.unwrap();
@@ -172,7 +172,7 @@ mod postgres {
             Err(LockError::UnreadableResult { .. })
         ));
         assert_eq!(
-            crate::records::stored(&store.locks, "k").await["result"]["cents"],
+            crate::idempotency::records::stored(&store.locks, "k").await["result"]["cents"],
             2,
             "the operator can read it"
         );

@@ -10,8 +10,8 @@ use harness::eventually::eventually;
 use harness::mysql::Mysql;
 
 use crate::calls::{cycle, hold};
-use crate::file::{has_the_records_of_format_1, pay};
 use crate::fixture::{LONG, TIMEOUT, builder, connect};
+use crate::stores::file::{has_the_records_of_format_1, pay};
 
 async fn refusal(url: String) -> String {
     builder(url).build().await.unwrap_err().to_string()
@@ -46,7 +46,7 @@ async fn the_table_is_made_once_and_keeps_keys_apart() {
             [value; 2]
         );
     }
-    crate::config::prefixes_are_apart(&server.url()).await;
+    crate::manager::config::prefixes_are_apart(&server.url()).await;
 
     // A user who may only read can look at locks. One who could acquire a lock and not release it
     // is refused.
@@ -94,7 +94,7 @@ async fn format_1_is_read_and_what_has_expired_is_swept() {
     server
         .run(concat!(
             "USE shop;",
-            include_str!("../fixtures/mysql-1.sql")
+            include_str!("../../fixtures/mysql-1.sql")
         ))
         .await;
     let rows: Vec<_> = (0..2_500)

@@ -77,7 +77,7 @@ async fn a_copy_on_a_refund_is_refused_and_a_move_is_told_its_name() {
     async fn refund(id: u64, cents: u64) -> Result<u32, LockError> {
         panic!("the refund has run under the key of the charge")
     }
-    #[once(key = "order:<id>", name = "it::once::pay")]
+    #[once(key = "order:<id>", name = "it::idempotency::once::pay")]
     async fn moved(id: u64, cents: u64) -> Result<u32, LockError> {
         panic!("the moved function has run again")
     }
@@ -87,7 +87,10 @@ async fn a_copy_on_a_refund_is_refused_and_a_move_is_told_its_name() {
     let refused = locks.scope(refund(1, 100)).await;
     assert!(is_other_request(&refused));
     let text = refused.unwrap_err().to_string();
-    assert!(text.contains(r#"`name = "it::once::pay"`"#), "{text}");
+    assert!(
+        text.contains(r#"`name = "it::idempotency::once::pay"`"#),
+        "{text}"
+    );
     assert_eq!(locks.scope(moved(1, 100)).await.unwrap(), 1);
 }
 

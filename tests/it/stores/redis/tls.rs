@@ -446,5 +446,5 @@ async fn the_files_of_a_url_may_have_a_bom_and_are_rotated() {
         locks.ping().await.is_ok()
     })
     .await;
-    crate::config::prefixes_are_apart(&url).await;
+    crate::manager::config::prefixes_are_apart(&url).await;
 }

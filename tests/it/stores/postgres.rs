@@ -65,5 +65,5 @@ async fn nobody_listens_behind_a_pooler() {
 
 #[tokio::test]
 async fn the_prefix_of_a_url_is_a_schema() {
-    crate::config::prefixes_are_apart(&Database::create().await.url()).await;
+    crate::manager::config::prefixes_are_apart(&Database::create().await.url()).await;
 }

@@ -55,7 +55,7 @@ async fn warnings(calls: impl IntoIterator<Item = Work>) -> Vec<String> {
         .map(Box::<dyn std::any::Any + Send>::downcast::<String>);
     text.map_or(Vec::new(), |text| {
         text.unwrap()
-            .replace("it::lock_order::", "")
+            .replace("it::locking::lock_order::", "")
             .lines()
             .map(str::to_owned)
             .collect()

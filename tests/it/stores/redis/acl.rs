@@ -9,7 +9,7 @@ pub(crate) fn documented_acl() -> String {
 
 /// The documentation's line that has a certain right.
 fn documented_acl_with(right: &str) -> String {
-    let text = include_str!("../../../docs/stores/redis.md");
+    let text = include_str!("../../../../docs/stores/redis.md");
     let mut users = text.lines().filter_map(|line| line.strip_prefix("user "));
     users
         .find(|rights| rights.contains(right))

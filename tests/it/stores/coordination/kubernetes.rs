@@ -29,7 +29,7 @@ async fn on_one_server() {
         a_deleted_lease_stays_deleted(&cluster, &locks),
         odd_leases_do_not_block_their_key(&cluster, &locks),
         a_role_may_name_its_leases(&cluster),
-        Box::pin(async { crate::config::prefixes_are_apart(&cluster.url("shop")).await }),
+        Box::pin(async { crate::manager::config::prefixes_are_apart(&cluster.url("shop")).await }),
         Box::pin(limited::a_full_namespace_is_read_and_cleaned(&cluster)),
         limited::a_reader_lists_locks_and_gets_none(&cluster),
         polite::a_standby_sends_few_requests(&cluster),

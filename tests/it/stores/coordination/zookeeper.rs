@@ -42,7 +42,10 @@ async fn curators_mutex_is_excluded() {
         "curator-recipes",
         "guava",
     ]);
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/it/coordination/Curator.java");
+    let source = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/it/stores/coordination/Curator.java"
+    );
     peer.args(words(JAVA))
         .args(["-cp", &jars, source, &server.addresses[0], "/distlock/job"]);
     excludes_both_ways(&locks, peer, async || nodes(&server, "job").await).await;

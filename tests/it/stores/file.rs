@@ -168,7 +168,7 @@ async fn a_wrong_folder_is_named() {
     fs::create_dir(folder.root()).unwrap();
     fs::set_permissions(folder.root(), Permissions::from_mode(0o777)).unwrap();
     assert!(refusal("").await.contains("not every user may write"));
-    crate::config::prefixes_are_apart(&(folder.url() + "/below")).await;
+    crate::manager::config::prefixes_are_apart(&(folder.url() + "/below")).await;
 }
 
 #[tokio::test]

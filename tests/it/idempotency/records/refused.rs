@@ -9,7 +9,7 @@ use tracing::Level;
 use crate::calls::FOR_EVER;
 use crate::events::{listen, tells};
 use crate::fixture::{LONG, connect};
-use crate::redis::redis_key;
+use crate::stores::redis::redis_key;
 
 async fn pay(
     locks: &LockManager,
@@ -48,7 +48,7 @@ async fn the_lock_is_given_up_and_that_is_reported() {
         report.contains("lacks the right") && report.contains("runs the function again"),
         "{report}"
     );
-    crate::redis::is_freed(&server, key).await;
+    crate::stores::redis::is_freed(&server, key).await;
 }
 
 #[cfg(feature = "postgres")]
@@ -87,7 +87,7 @@ mod postgres {
             .await
             .unwrap();
         locks.shutdown(LONG).await;
-        assert!(crate::records::stored(&other, "k").await["error"].is_string());
+        assert!(crate::idempotency::records::stored(&other, "k").await["error"].is_string());
     }
 
     #[tokio::test]

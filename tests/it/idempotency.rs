@@ -1,0 +1,13 @@
+//! Calls that don't repeat their work. Each module builds on those before it:
+//!
+//! - `idempotent`: the function runs once, and later calls get its result.
+//! - `records`: what a saved result contains, and which calls may replay it.
+//! - `at_most_once`: the mark of an attempt, doubts and `recover`.
+//! - `once`: the defaults of `#[once]`.
+//! - `wrong_successes`: the warnings about a replay that is probably wrong.
+
+mod idempotent;
+mod records;
+mod at_most_once;
+mod once;
+mod wrong_successes;

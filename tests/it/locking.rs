@@ -1,0 +1,11 @@
+//! Locked functions: their shapes, their keys, nested calls, and the ways in which a call ends.
+
+mod shapes;
+mod keys;
+pub(crate) mod blocking;
+mod on_drop;
+mod reentrancy;
+mod lock_order;
+mod runtimes;
+mod spawn_blocking;
+pub(crate) mod process_exit;

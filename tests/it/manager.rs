@@ -1,0 +1,9 @@
+//! How an application configures, connects and installs its lock manager.
+
+pub(crate) mod config;
+#[cfg(feature = "redis")]
+mod credentials;
+mod own_manager;
+pub(crate) mod misuse;
+#[cfg(all(feature = "postgres", feature = "mysql"))]
+pub(crate) mod provider;

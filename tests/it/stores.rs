@@ -1,0 +1,12 @@
+//! What only some stores have: their data, protocols, topologies and faults.
+
+pub(crate) mod file;
+#[cfg(feature = "redis")]
+pub(crate) mod redis;
+#[cfg(feature = "postgres")]
+pub(crate) mod postgres;
+#[cfg(feature = "mysql")]
+mod mysql;
+#[cfg(any(feature = "etcd", feature = "zookeeper", feature = "kubernetes"))]
+mod coordination;
+mod clock_steps;
