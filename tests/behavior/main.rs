@@ -305,7 +305,6 @@ impl Store {
         // The thread's name tells whose panic is in the output.
         let thread = std::thread::Builder::new().name(name.clone());
         let run = move || {
-            let _admitted = admission::admit();
             thread
                 .spawn(move || self.run(test))?
                 .join()
@@ -321,6 +320,8 @@ impl Store {
             !self.is_missing,
             "the server is missing; `cargo xtask needs` installs it"
         );
+        admission::admit();
+
         let fixture = if test.needs.contains(&Servers) {
             (self.start)(Route::Proxied).await
         } else {

@@ -3,15 +3,19 @@
 //! Some tests wait for seconds and others compute, so no fixed number of threads is right. With too
 //! many, a server that several tests share gets a twentieth of a core, and misses the renewals of
 //! all of them.
+//!
+//! Each function of the harness that gives a test a server calls [`admit`], so no test can forget
+//! it. The load is that of the whole machine, so test programs that run side by side share the room.
 
+use std::cell::OnceCell;
 use std::num::NonZero;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// So many tests run at once whatever the load, which may be somebody else's.
-const MIN_TESTS: usize = 4;
+/// So many tests of a program run at once whatever the load, which may be somebody else's.
+const MIN_TESTS: usize = 3;
 
 /// The longest run queue, for each core, at which another test starts.
 const MAX_RUNNABLE: usize = 4;
@@ -23,21 +27,37 @@ const POLL: Duration = Duration::from_millis(20);
 
 static RUNNING: AtomicUsize = AtomicUsize::new(0);
 
-/// Counts as a running test until it is dropped.
-pub struct Admitted(());
+/// Blocks until there is room for the calling test. Further calls of that test return at once.
+///
+/// Each test has a thread of its own, and counts as running until that thread ends.
+pub fn admit() {
+    thread_local!(static ADMITTED: OnceCell<Admitted> = const { OnceCell::new() });
 
-pub fn admit() -> Admitted {
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock().unwrap();
-    while RUNNING.load(Ordering::Relaxed) >= MIN_TESTS {
-        // The test before needs a moment to show in the load.
-        thread::sleep(POLL);
-        if has_room() {
-            break;
-        }
+    // A spawned task belongs to a test that is already running, and its thread serves other tasks.
+    if tokio::task::try_id().is_none() {
+        ADMITTED.with(|admitted| _ = admitted.get_or_init(Admitted::wait));
     }
-    RUNNING.fetch_add(1, Ordering::Relaxed);
-    Admitted(())
+}
+
+/// Counts as a running test until it is dropped.
+struct Admitted;
+
+impl Admitted {
+    fn wait() -> Admitted {
+        static TURN: Mutex<()> = Mutex::new(());
+        let _turn = TURN.lock().unwrap();
+
+        while RUNNING.load(Ordering::Relaxed) >= MIN_TESTS {
+            // The test before needs a moment to show in the load.
+            thread::sleep(POLL);
+            if has_room() {
+                break;
+            }
+        }
+
+        RUNNING.fetch_add(1, Ordering::Relaxed);
+        Admitted
+    }
 }
 
 impl Drop for Admitted {
@@ -49,6 +69,8 @@ impl Drop for Admitted {
 /// JVMs and API servers start one after the other, or they would starve the tests that are running.
 pub(crate) async fn heavy_start() -> tokio::sync::MutexGuard<'static, ()> {
     static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    admit();
+
     let (turn, begin) = (TURN.lock().await, Instant::now());
     while !has_room() && begin.elapsed() < MAX_DELAY {
         // The pause between two polls.

@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
+use crate::admission::admit;
 use crate::daemon::{Daemon, words};
 use crate::eventually::soon;
 use crate::proxy::Proxy;
@@ -65,6 +66,8 @@ impl Options {
     }
 
     pub async fn start(self) -> Etcd {
+        admit();
+
         let (folder, address) = (tempfile::tempdir().unwrap(), |_| {
             format!("127.0.0.1:{}", free_port())
         });

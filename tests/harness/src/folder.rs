@@ -7,6 +7,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use percent_encoding::percent_decode_str;
 use tempfile::TempDir;
 
+use crate::admission::admit;
+
 /// The room that shared memory must have. A server takes 61 MB, and many start at the same time.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 
@@ -27,6 +29,8 @@ impl Folder {
     /// It is in memory where that is possible, so that no test waits for the disk.
     #[allow(clippy::new_without_default, reason = "it creates a folder")]
     pub fn new() -> Folder {
+        admit();
+
         Folder(in_memory())
     }
 

@@ -18,6 +18,7 @@ pub use database::Database;
 pub use pooler::Pooler;
 pub use sql::{Rows, Session, query_at};
 
+use crate::admission::admit;
 use crate::eventually::SOON;
 use crate::faketime::FakeClock;
 use crate::server::free_port;
@@ -82,6 +83,8 @@ impl Options {
 
     /// Starts a server with these options.
     pub async fn start(self) -> Postgres {
+        admit();
+
         let folder = Folder::create().await;
         folder.fill_from_template().await;
         let password = self.password.clone();

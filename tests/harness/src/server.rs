@@ -4,13 +4,17 @@
 //! servers are daemons, which outlive a test process that is killed, and stopping one takes half a
 //! second.
 
+use std::fs::File;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Stdio};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
+use rustix::fs::{FlockOperation, flock};
+use rustix::process::geteuid;
+
+use crate::admission::admit;
 use crate::eventually::{SOON, eventually};
 use crate::faketime::FakeClock;
 use crate::proxy::Proxy;
@@ -120,6 +124,8 @@ impl Options {
 
     /// Starts a server with these options.
     pub async fn start(self) -> Server {
+        admit();
+
         // Somebody may take the port between our look and the server's. Five times in a row is
         // another fault.
         for _ in 0..5 {
@@ -337,21 +343,38 @@ impl Drop for Server {
     }
 }
 
-/// A port that nobody listens on, and that no server or proxy of this process had before. Clients
+/// A port that nobody listens on, and that no server or proxy of any test had recently. Clients
 /// of ended tests still release locks and save results at the old ports.
 ///
 /// From below the range of ephemeral ports (32768 and up): there, an outgoing connection could take
 /// the port of a server that is being restarted, and a client that tries to reach a dead server
 /// could connect to itself.
 pub fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
     loop {
-        // Test processes that run side by side begin far from each other.
-        let offset =
-            std::process::id() % 20_000 * 12_361 + u32::from(NEXT.fetch_add(1, Ordering::Relaxed));
-        let port = 12_000 + u16::try_from(offset % 20_000).unwrap();
+        let port = 12_000 + next_port_offset();
         if TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return port;
         }
     }
+}
+
+/// Advances a counter that all test processes of this user share. So a test program doesn't take
+/// the port of a server that another program is restarting.
+fn next_port_offset() -> u16 {
+    let name = format!("distlock-ports-{}", geteuid().as_raw());
+    let counter = File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(std::env::temp_dir().join(name))
+        .unwrap();
+
+    // The file's length is the counter.
+    flock(&counter, FlockOperation::LockExclusive).unwrap();
+    let offset = (counter.metadata().unwrap().len() + 1) % 20_000;
+    counter.set_len(offset).unwrap();
+
+    // A child that was forked meanwhile would keep the lock after the file is closed.
+    flock(&counter, FlockOperation::Unlock).unwrap();
+    offset.try_into().unwrap()
 }

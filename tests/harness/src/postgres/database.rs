@@ -6,6 +6,7 @@ use uuid::Uuid;
 use super::pooler::Pooler;
 use super::sql::Session;
 use super::{Postgres, Rows};
+use crate::admission::admit;
 
 /// A database of its own.
 pub struct Database {
@@ -23,6 +24,8 @@ struct Shared {
 impl Database {
     pub async fn create() -> Database {
         static SHARED: OnceCell<Shared> = OnceCell::const_new();
+        admit();
+
         let shared = SHARED.get_or_init(Shared::start).await;
         let name = format!("test_{}", Uuid::new_v4().simple());
         shared.server.run(&format!("CREATE DATABASE {name}")).await;
