@@ -8,7 +8,7 @@ use distlock::{Backoff, LockManager, LockManagerBuilder};
 use futures_util::future::join_all;
 
 use crate::call::Mode;
-use crate::fixture::{Capability, Entry, Fixture, Route, Servers, Start};
+use crate::fixture::{Capability, Entry, Fixture, Route, Servers, Start, unshared};
 use crate::spy::Spy;
 
 /// The default ttl. It outlasts every test, so a lock that is free was released.
@@ -151,12 +151,7 @@ impl Context {
     }
 
     pub(crate) fn servers(&self) -> &dyn Servers {
-        assert_eq!(
-            Arc::strong_count(&self.fixture),
-            1,
-            "other tests share the servers; declare `Servers`"
-        );
-        self.fixture.servers().unwrap()
+        unshared(&self.fixture).servers().unwrap()
     }
 
     pub(crate) async fn expire(&self, key: &str) {

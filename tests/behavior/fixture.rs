@@ -40,6 +40,9 @@ pub(crate) enum Capability {
     Results,
     /// See [`Servers`]. A test that needs them gets its own.
     Servers,
+    /// The part of [`Servers`] that other tests don't notice: faults of the network, and changes
+    /// within the namespace. A test that needs no more may share its servers.
+    Proxies,
     /// Other processes can reach it.
     Url,
 }
@@ -101,6 +104,22 @@ pub(crate) trait Fixture: Send + Sync + 'static {
     async fn inventory(&self, namespace: &str) -> Vec<Object>;
 
     fn servers(&self) -> Option<&dyn Servers>;
+
+    /// Returns the same servers behind new proxies. Returns `None` if a test with proxies needs
+    /// servers of its own, because those announce their addresses or count the connections.
+    async fn behind_new_proxies(&self) -> Option<Arc<dyn Fixture>> {
+        None
+    }
+}
+
+/// Returns `servers` for a fault, and panics if that would hit other tests.
+pub(crate) fn unshared<T: ?Sized>(servers: &Arc<T>) -> &T {
+    assert_eq!(
+        Arc::strong_count(servers),
+        1,
+        "other tests share the servers; declare `Servers`"
+    );
+    servers
 }
 
 /// The time that [`Fixture::age`] lets pass. It outlasts fencing tokens and the runs of a job.

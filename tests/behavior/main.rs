@@ -32,11 +32,11 @@ use libtest_mimic::{Arguments, Trial};
 use tokio::sync::OnceCell;
 
 use crate::context::Context;
-use crate::fixture::Capability::{self, Fencing, Queue, Results, Servers, Shared, Url};
+use crate::fixture::Capability::{self, Fencing, Proxies, Queue, Results, Servers, Shared, Url};
 use crate::fixture::{Files, Fixture, Memory, Redis, Route, Start};
 use crate::suite::Test;
 
-const ALL: &[Capability] = &[Queue, Shared, Fencing, Results, Servers, Url];
+const ALL: &[Capability] = &[Queue, Shared, Fencing, Results, Servers, Proxies, Url];
 
 fn stores() -> Vec<Store> {
     let mut stores = vec![
@@ -54,7 +54,8 @@ fn stores() -> Vec<Store> {
         stores.extend([
             Store::new("sentinel", ALL, Redis::sentinel).variant_of("redis"),
             Store::new("cluster", ALL, Redis::cluster).variant_of("redis"),
-            Store::new("redlock", &[Fencing, Servers, Url], Redis::redlock).variant_of("redis"),
+            Store::new("redlock", &[Fencing, Servers, Proxies, Url], Redis::redlock)
+                .variant_of("redis"),
             Store::redis("valkey", ALL, Options::default().valkey()).variant_of("redis"),
             Store::redis("redis8", ALL, Options::default().redis_8()).variant_of("redis"),
         ]);
@@ -79,7 +80,7 @@ fn stores() -> Vec<Store> {
         is_missing: harness::kubernetes::is_missing(),
         ..Store::new(
             "kubernetes",
-            &[Fencing, Results, Servers, Url],
+            &[Fencing, Results, Servers, Proxies, Url],
             fixture::kubernetes::Kubernetes::start,
         )
     });
@@ -322,14 +323,7 @@ impl Store {
         );
         admission::admit();
 
-        let fixture = if test.needs.contains(&Servers) {
-            (self.start)(Route::Proxied).await
-        } else {
-            self.shared
-                .get_or_init(|| (self.start)(Route::Direct))
-                .await
-                .clone()
-        };
+        let fixture = self.fixture_for(test).await;
         let cx = Context::new(fixture, self.capabilities, self.start.clone()).await;
         tokio::select! {
             biased;
@@ -337,5 +331,24 @@ impl Store {
             () = cx.hangs() => panic!("the test hangs"),
         }
         cx.assert_nothing_is_left().await;
+    }
+
+    async fn fixture_for(&self, test: &Test) -> Arc<dyn Fixture> {
+        if test.needs.contains(&Servers) {
+            return (self.start)(Route::Proxied).await;
+        }
+
+        let shared = self
+            .shared
+            .get_or_init(|| (self.start)(Route::Direct))
+            .await;
+        if !test.needs.contains(&Proxies) {
+            return shared.clone();
+        }
+
+        match shared.behind_new_proxies().await {
+            Some(fixture) => fixture,
+            None => (self.start)(Route::Proxied).await,
+        }
     }
 }

@@ -26,7 +26,7 @@ tests![
     recover_replaces_an_unreadable_result(Results),
     recover_outlives_its_caller(Results),
     many_calls_keep_their_locks(Results, Servers),
-    slow_link_keeps_the_lock(Results, Servers),
+    slow_link_keeps_the_lock(Results, Proxies),
     refused_retry_spares_a_late_result(Results),
     default_replacement_works(Results),
     other_fingerprint_is_refused_in_doubt(Results),

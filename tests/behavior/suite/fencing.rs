@@ -11,7 +11,7 @@ tests![
     hand_over_hides_an_unrequested_token(Fencing),
     nested_call_has_the_outer_token(Fencing),
     lease_is_that_of_the_last_attempt(Fencing),
-    above_the_counter_of_every_key(Fencing, Servers)
+    above_the_counter_of_every_key(Fencing, Proxies)
 ];
 
 /// Acquires and releases locks, and returns their fencing token.

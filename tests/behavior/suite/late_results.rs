@@ -10,7 +10,7 @@ tests![
     overtaken_release_is_no_loss(Results),
     result_is_saved_after_a_loss(Results),
     late_result_yields_to_a_rival(Results),
-    slow_link_keeps_the_result(Results, Servers)
+    slow_link_keeps_the_result(Results, Proxies)
 ];
 
 /// The function has returned, and its release isn't sent yet when the runtime is blocked.

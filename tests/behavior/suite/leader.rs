@@ -9,7 +9,7 @@ use crate::context::connect_to;
 
 tests![
     one_of_five_leads_through_faults(Url),
-    campaigns_again_after_an_outage(Servers),
+    campaigns_again_after_an_outage(Proxies),
     a_blocking_closure_may_outlast_the_task
 ];
 

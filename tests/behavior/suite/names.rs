@@ -5,16 +5,17 @@ use std::net::Ipv4Addr;
 
 use harness::proxy::{Proxy, Way};
 use harness::server::free_port;
+use tempfile::NamedTempFile;
 
 use super::*;
 use crate::resolver::Name;
 
 tests![
-    a_process_follows_its_name(Servers),
-    a_process_stays_while_its_name_swings_to_a_replica(Servers),
-    a_process_finds_the_new_primary_while_its_name_swings(Servers),
-    a_move_to_the_same_server_fails_no_call(Servers, Results),
-    rotating_answers_and_a_failing_resolver_cost_no_lock(Servers)
+    a_process_follows_its_name(Proxies),
+    a_process_stays_while_its_name_swings_to_a_replica(Proxies),
+    a_process_finds_the_new_primary_while_its_name_swings(Proxies),
+    a_move_to_the_same_server_fails_no_call(Proxies, Results),
+    rotating_answers_and_a_failing_resolver_cost_no_lock(Proxies)
 ];
 
 const ADDRESSES: [Ipv4Addr; 4] = [
@@ -49,21 +50,25 @@ async fn by_name(name: &Name, urls: &[String]) -> (String, Vec<Proxy>) {
     (named, proxies)
 }
 
-/// Lets the first URL trust the certificate authority of the second, if they have any.
-fn share_trust(urls: &[String; 2]) {
-    if let [Some((_, ours)), Some((_, theirs))] =
-        urls.each_ref().map(|url| url.split_once("cacert="))
-    {
-        let both = [ours, theirs].map(|path| std::fs::read(path).unwrap());
-        std::fs::write(ours, both.concat()).unwrap();
-    }
+/// Lets the first URL also trust the certificate authority of the second, if they have any. Returns
+/// the file with both. Other tests may be reading the original files.
+fn share_trust(urls: &mut [String; 2]) -> Option<NamedTempFile> {
+    let (start, ours) = urls[0].split_once("cacert=")?;
+    let (_, theirs) = urls[1].split_once("cacert=")?;
+
+    let both = [ours, theirs].map(|path| std::fs::read(path).unwrap());
+    let file = NamedTempFile::new().unwrap();
+    std::fs::write(&file, both.concat()).unwrap();
+
+    urls[0] = format!("{start}cacert={}", file.path().display());
+    Some(file)
 }
 
 /// The old servers keep running, and keep their connections.
 async fn a_process_follows_its_name(cx: &Context) {
     let new = cx.on_other_servers().await;
-    let (name, urls) = (Name::new(ADDRESSES[0]), [cx.url(), new.url()]);
-    share_trust(&urls);
+    let (name, mut urls) = (Name::new(ADDRESSES[0]), [cx.url(), new.url()]);
+    let _authorities = share_trust(&mut urls);
     let (url, _proxies) = by_name(&name, &urls).await;
     let locks = cx.builder_at(&url).owner("old").build().await.unwrap();
     let call = Call::start(locks.lock("k").ttl(SHORT_TTL)).await;
@@ -116,8 +121,8 @@ async fn call_during(locks: &LockManager, event: impl Future<Output = ()>) {
 
 async fn a_process_stays_while_its_name_swings_to_a_replica(cx: &Context) {
     let replica = cx.on_other_servers().await;
-    let (name, urls) = (Name::new(ADDRESSES[0]), [cx.url(), replica.url()]);
-    share_trust(&urls);
+    let (name, mut urls) = (Name::new(ADDRESSES[0]), [cx.url(), replica.url()]);
+    let _authorities = share_trust(&mut urls);
     let (url, _proxies) = by_name(&name, &urls).await;
     let locks = cx.builder_at(&url).build().await.unwrap();
     let call = Call::start(locks.lock("k").ttl(SHORT_TTL)).await;
@@ -138,8 +143,8 @@ async fn a_process_stays_while_its_name_swings_to_a_replica(cx: &Context) {
 
 async fn a_process_finds_the_new_primary_while_its_name_swings(cx: &Context) {
     let old = cx.on_other_servers().await;
-    let (name, urls) = (Name::new(ADDRESSES[0]), [old.url(), cx.url()]);
-    share_trust(&urls);
+    let (name, mut urls) = (Name::new(ADDRESSES[0]), [old.url(), cx.url()]);
+    let _authorities = share_trust(&mut urls);
     let (url, _proxies) = by_name(&name, &urls).await;
     let builder = cx.builder_at(&url).owner("moved");
     let locks = builder

@@ -14,7 +14,7 @@ tests![
     manager_outlives_its_runtime,
     threads_do_not_own_locks,
     blocked_waiter_is_overtaken(Queue),
-    many_runtimes_share_few_connections(Servers)
+    many_runtimes_share_few_connections(Proxies)
 ];
 
 /// Runs work on a new runtime, which ends with it.

@@ -71,6 +71,7 @@ async fn capabilities(cx: &Context) {
             .is_some(),
     );
     assert_declared(cx, Capability::Servers, cx.fixture.servers().is_some());
+    assert_declared(cx, Capability::Proxies, cx.fixture.servers().is_some());
     assert_declared(
         cx,
         Capability::Url,

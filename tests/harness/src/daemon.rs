@@ -45,6 +45,8 @@ impl Daemon {
         let mut command = tied::tied(&self.program);
         command
             .args(&self.arguments)
+            // etcd and the API server otherwise spend much of their start on garbage collection.
+            .env("GOGC", "400")
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log);

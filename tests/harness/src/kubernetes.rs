@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 
 use serde_json::{Value, json};
 
@@ -10,6 +9,8 @@ use crate::admission::heavy_start;
 use crate::certificates::Certificates;
 use crate::daemon::{Daemon, words};
 use crate::etcd::{self, Etcd};
+use crate::eventually::SOON;
+use crate::quorum::exchange;
 use crate::server::free_port;
 
 /// The user `app` has no rights but those of [`Kubernetes::create_namespace`].
@@ -22,6 +23,9 @@ pub const VERBS: [&str; 6] = ["get", "list", "watch", "create", "patch", "delete
 pub struct Kubernetes {
     pub server: Daemon,
     pub address: String,
+    /// `kubectl proxy`, which passes plain HTTP on as the administrator, over one connection.
+    _admin_proxy: Daemon,
+    pub admin_address: String,
     /// Also has the file `token`, with that of `app`.
     pub files: Certificates,
     pub etcd: Etcd,
@@ -41,7 +45,7 @@ pub fn program(name: &str) -> PathBuf {
 }
 
 pub fn is_missing() -> bool {
-    !program("kube-apiserver").exists()
+    !program("kube-apiserver").exists() || !program("kubectl").exists()
 }
 
 impl Kubernetes {
@@ -75,8 +79,19 @@ impl Kubernetes {
             files.path("server.log").into(),
         )
         .await;
+
+        let admin_port = free_port();
+        let line = format!(
+            "proxy --address=127.0.0.1 --port={admin_port} --kubeconfig=/dev/null \
+             --server=https://127.0.0.1:{port} --certificate-authority={authority} --token={ADMIN_TOKEN}"
+        );
+        let log = files.path("proxy.log").into();
+        let admin_proxy = Daemon::start(program("kubectl"), words(&line), log).await;
+
         let kubernetes = Kubernetes {
             server,
+            _admin_proxy: admin_proxy,
+            admin_address: format!("127.0.0.1:{admin_port}"),
             address: format!("127.0.0.1:{port}"),
             files,
             etcd,
@@ -171,14 +186,14 @@ impl Kubernetes {
 
     /// Sends a request as the administrator. Returns `None` if it fails.
     pub async fn request(&self, method: &str, path: &str, body: Option<Value>) -> Option<Value> {
-        self.curl(method, path, body)
+        self.send(method, path, body)
             .await
-            .map(|answer| serde_json::from_slice(&answer).unwrap_or_default())
+            .map(|answer| serde_json::from_str(&answer).unwrap_or_default())
     }
 
     /// The sum of the server's metrics whose lines contain all these texts.
     pub async fn count(&self, texts: &[&str]) -> u64 {
-        let metrics = String::from_utf8(self.curl("GET", "/metrics", None).await.unwrap()).unwrap();
+        let metrics = self.send("GET", "/metrics", None).await.unwrap();
         let lines = metrics
             .lines()
             .filter(|line| texts.iter().all(|text| line.contains(text)));
@@ -187,33 +202,19 @@ impl Kubernetes {
             .sum()
     }
 
-    async fn curl(&self, method: &str, path: &str, body: Option<Value>) -> Option<Vec<u8>> {
-        let mut curl = Command::new("curl");
-        curl.args([
-            "--silent",
-            "--fail",
-            "--max-time",
-            "60",
-            "--noproxy",
-            "*",
-            "--cacert",
-            &self.files.path("ca.pem"),
-            "-X",
-            method,
-        ]);
-        curl.args([
-            "--oauth2-bearer",
-            ADMIN_TOKEN,
-            &format!("https://{}{path}", self.address),
-        ]);
-        curl.args(
-            body.into_iter()
-                .flat_map(|body| ["--json".to_owned(), body.to_string()]),
+    /// Returns the body of the response, if its status is a success.
+    async fn send(&self, method: &str, path: &str, body: Option<Value>) -> Option<String> {
+        let body = body.map(|body| body.to_string()).unwrap_or_default();
+        let request = format!(
+            "{method} {path} HTTP/1.0\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n\
+             Content-Length: {}\r\n\r\n{body}",
+            body.len()
         );
-        let output = tokio::task::spawn_blocking(move || curl.output().unwrap())
-            .await
-            .unwrap();
-        output.status.success().then_some(output.stdout)
+        let response = exchange(&self.admin_address, &request);
+        let response = tokio::time::timeout(SOON, response).await.ok()??;
+
+        let (head, body) = response.split_once("\r\n\r\n")?;
+        head.starts_with("HTTP/1.0 2").then(|| body.to_owned())
     }
 
     /// The Leases of a namespace, as etcd has them.

@@ -31,6 +31,7 @@ pub mod proxy;
 pub mod quorum;
 pub mod sentinel;
 pub mod server;
+pub mod shared;
 pub mod tied;
 pub mod tmpfs;
 #[cfg(feature = "zookeeper")]

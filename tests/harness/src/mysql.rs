@@ -1,16 +1,22 @@
-//! A real MariaDB. With `DISTLOCK_MYSQLD`, it is the MySQL at that path.
+//! A real MariaDB. With `DISTLOCK_MYSQLD`, it is the MySQL at that path. A relative path begins at
+//! the repository's root.
 
 use std::ops::Deref;
-use std::process::{Command, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, OptsBuilder, Row};
+use rustix::process::geteuid;
 use tempfile::TempDir;
+use tokio::sync::OnceCell;
 
+use crate::admission::admit;
 use crate::daemon::{Daemon, words};
 use crate::eventually::soon;
 use crate::folder::{in_memory, kinds};
 use crate::server::free_port;
+use crate::tied::{finish, on_path};
 
 /// It has the database `shop`, and the user `app` with all rights there.
 pub struct Mysql {
@@ -34,54 +40,28 @@ impl Mysql {
     }
 
     async fn start_in(folder: TempDir, flags: &str) -> Mysql {
-        let (path, port) = (folder.path().display(), free_port());
-        let user = if rustix::process::geteuid().is_root() {
-            "--user=root"
-        } else {
-            ""
-        };
-        let common = format!(
-            "--no-defaults --datadir={path}/data --tmpdir={path} {user} --innodb-use-native-aio=0"
-        );
-        let (program, installer, install, own) = match std::env::var("DISTLOCK_MYSQLD") {
-            Ok(mysqld) => (
-                mysqld.clone(),
-                mysqld,
-                "--initialize-insecure",
-                "--mysqlx=0",
-            ),
-            Err(_) => (
-                ["/usr/sbin/mariadbd", "mariadbd"]
-                    .into_iter()
-                    .find(|name| runs(name))
-                    .unwrap()
-                    .to_owned(),
-                "mariadb-install-db".to_owned(),
-                "--auth-root-authentication-method=normal --skip-test-db --skip-name-resolve --innodb-log-file-size=32M",
-                "--innodb-log-file-size=32M",
-            ),
-        };
-        let mut command = Command::new(&installer);
-        command
-            .args(words(&format!("{common} {install}")))
-            .stdin(Stdio::null());
-        let output = tokio::task::spawn_blocking(move || command.output())
-            .await
-            .unwrap();
-        let output = output.unwrap_or_else(|error| {
-            panic!("`{installer}` can't be started: {error}; check DISTLOCK_MYSQLD")
-        });
-        assert!(output.status.success(), "{output:?}");
+        static TEMPLATE: OnceCell<PathBuf> = OnceCell::const_new();
+        admit();
+
+        let template = TEMPLATE.get_or_init(template).await;
+        let mut copy = Command::new("cp");
+        copy.arg("-r").arg(template).arg(folder.path().join("data"));
+        finish(copy).await;
+
+        let (program, port) = (Program::find(), free_port());
         let line = format!(
-            "{common} {own} --bind-address=127.0.0.1 --port={port} --socket={path}/socket --skip-name-resolve \
-             --performance-schema=0 --default-time-zone=+05:30 {flags}"
+            "{} --bind-address=127.0.0.1 --port={port} --socket={}/socket --skip-name-resolve \
+             --performance-schema=0 --default-time-zone=+05:30 {flags}",
+            program.flags_in(folder.path()),
+            folder.path().display()
         );
-        let daemon = Daemon::start(program, words(&line), folder.path().join("log")).await;
+        let daemon = Daemon::start(program.server, words(&line), folder.path().join("log")).await;
         let server = Mysql {
             daemon,
             port,
             folder,
         };
+
         server.ready().await;
         server.run("CREATE DATABASE shop; CREATE USER app IDENTIFIED BY 'secret'; GRANT ALL ON shop.* TO app").await;
         server
@@ -184,6 +164,71 @@ impl Deref for Mysql {
     }
 }
 
-fn runs(program: &str) -> bool {
-    Command::new(program).arg("--version").output().is_ok()
+/// The programs and flags in which MariaDB and MySQL differ.
+struct Program {
+    server: PathBuf,
+    flags: &'static str,
+    installer: PathBuf,
+    installer_flags: &'static str,
+}
+
+impl Program {
+    fn find() -> Program {
+        let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
+        match std::env::var_os("DISTLOCK_MYSQLD") {
+            Some(mysqld) => Program {
+                server: root.join(&mysqld),
+                flags: "--loose-mysqlx=0",
+                installer: root.join(&mysqld),
+                installer_flags: "--initialize-insecure",
+            },
+            None => Program {
+                server: on_path("mariadbd").unwrap_or_else(|| "/usr/sbin/mariadbd".into()),
+                flags: "--innodb-log-file-size=32M",
+                installer: "mariadb-install-db".into(),
+                installer_flags: "--auth-root-authentication-method=normal --skip-test-db --skip-name-resolve",
+            },
+        }
+    }
+
+    /// Returns the flags that both the installer and the server need.
+    fn flags_in(&self, folder: &Path) -> String {
+        let user = if geteuid().is_root() {
+            "--user=root"
+        } else {
+            ""
+        };
+        let (folder, flags) = (folder.display(), self.flags);
+        format!(
+            "--no-defaults --datadir={folder}/data --tmpdir={folder} {user} --innodb-use-native-aio=0 {flags}"
+        )
+    }
+}
+
+/// Returns a folder with the data of a new server. The first test on a machine makes it, because a
+/// copy is far quicker than an installation.
+async fn template() -> PathBuf {
+    let program = Program::find();
+    let mut version = Command::new(&program.server);
+    version.arg("--version");
+    let version = finish(version).await;
+    let version = version.split_whitespace().nth(2).unwrap();
+
+    let name = format!("distlock-mysql-{version}-{}", geteuid().as_raw());
+    let template = std::env::temp_dir().join(name);
+    if template.exists() {
+        return template;
+    }
+
+    let folder = tempfile::tempdir().unwrap();
+    let mut install = Command::new(&program.installer);
+    install.args(words(&program.flags_in(folder.path())));
+    install.args(words(program.installer_flags));
+    finish(install).await;
+
+    // MySQL keeps its UUID in this file, and each server needs its own.
+    let _ = std::fs::remove_file(folder.path().join("data/auto.cnf"));
+    // This fails if another process was faster.
+    let _ = std::fs::rename(folder.path().join("data"), &template);
+    template
 }

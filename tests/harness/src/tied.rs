@@ -1,11 +1,11 @@
 //! Processes that can't outlive the test process.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process, waitid};
 
-use crate::runtime::on_runtime;
+use crate::runtime::{on_runtime, runtime};
 
 /// A command whose process the kernel kills when the test process ends, however that ends.
 ///
@@ -68,6 +68,26 @@ pub async fn spawn(mut command: Command) -> Child {
         })
     })
     .await
+}
+
+/// Runs a program to its end, and returns what it printed.
+pub async fn finish(mut command: Command) -> String {
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let what = format!("{command:?}");
+    let process = spawn(command).await;
+    let output = runtime()
+        .spawn_blocking(|| process.wait_with_output().unwrap())
+        .await
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{what} fails: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8(output.stdout).unwrap()
 }
 
 /// Stops a process: SIGSTOP. Returns when all its threads stand still.

@@ -10,8 +10,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::geteuid;
 use tokio::sync::OnceCell;
 
-use crate::runtime::runtime;
-use crate::tied;
+use crate::tied::{self, finish};
 
 /// Waits for the end of its input, which comes when the folder is dropped or the test process ends.
 /// Then it ends all processes that work in the folder, also those that are frozen, and removes what
@@ -136,26 +135,6 @@ async fn create() -> String {
         &format!("distlock-it-pg-{}", "X".repeat(6)),
     ]);
     finish(make).await.trim().to_owned()
-}
-
-/// Runs a program to its end, and returns what it printed.
-pub(super) async fn finish(mut command: Command) -> String {
-    command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let what = format!("{command:?}");
-    let process = tied::spawn(command).await;
-    let output = runtime()
-        .spawn_blocking(|| process.wait_with_output().unwrap())
-        .await
-        .unwrap();
-    assert!(
-        output.status.success(),
-        "{what} fails: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    String::from_utf8(output.stdout).unwrap()
 }
 
 /// A program of the PostgreSQL on the PATH, or else of Debian's newest.

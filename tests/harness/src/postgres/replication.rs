@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use super::Postgres;
-use super::folder::{Folder, finish, program};
+use super::folder::{Folder, program};
 use crate::eventually::eventually;
 use crate::tied;
 
@@ -28,7 +28,7 @@ impl Postgres {
             "--pgdata",
         ]);
         copy.arg(folder.path().join("data")).current_dir("/");
-        finish(copy).await;
+        tied::finish(copy).await;
         let standby = self.options.clone().start_in(folder).await;
         if synchronous {
             self.wait_for(&name).await;

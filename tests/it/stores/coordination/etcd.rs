@@ -1,18 +1,28 @@
 mod leases;
 
 use std::future::ready;
+use std::sync::Arc;
 
 use distlock::{Credentials, LostReason};
 use futures_util::future::join_all;
 use harness::certificates::Certificates;
 use harness::etcd::{Etcd, Options};
 use harness::proxy::Trip;
+use harness::shared::Shared;
 use serde_json::json;
 
 use super::*;
 
 async fn single() -> (Etcd, LockManager) {
     let etcd = Options::single("").start().await;
+    let locks = connect(etcd.url()).await;
+    (etcd, locks)
+}
+
+/// The same on a server that other tests use, too.
+async fn shared() -> (Arc<Etcd>, LockManager) {
+    static SERVER: Shared<Etcd> = Shared::new();
+    let etcd = SERVER.get_or_start(Options::single("").start()).await;
     let locks = connect(etcd.url()).await;
     (etcd, locks)
 }
@@ -35,7 +45,7 @@ async fn revision(etcd: &Etcd) -> u64 {
 
 #[tokio::test]
 async fn etcdctl_lock_is_excluded() {
-    let (etcd, locks) = single().await;
+    let (etcd, locks) = shared().await;
     let mut peer = etcd.etcdctl("lock --ttl 600 lock:job -- sh -c");
     // `etcdctl` gives its command no input.
     peer.arg("echo acquired; read line < /proc/$PPID/fd/0");
@@ -44,7 +54,7 @@ async fn etcdctl_lock_is_excluded() {
 
 #[tokio::test]
 async fn nested_names_are_separate_locks() {
-    let (_etcd, locks) = single().await;
+    let (_etcd, locks) = shared().await;
     let _guards = (
         hold(locks.lock("a/b")).await,
         hold(locks.lock("a")).await,
@@ -71,7 +81,7 @@ async fn a_failover_loses_nothing() {
 
 #[tokio::test]
 async fn a_frozen_member_is_passed_over() {
-    let etcd = Options::single("").start().await;
+    let (etcd, _) = shared().await;
     let silent = Proxy::start_before(etcd.addresses[0].clone(), free_port()).await;
     silent.blackhole();
     // Each lock manager begins at a random member.

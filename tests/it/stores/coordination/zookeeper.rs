@@ -2,11 +2,13 @@ mod batches;
 mod sweeps;
 
 use std::future::pending;
+use std::sync::Arc;
 
 use distlock::{Finding, LostReason};
 use harness::certificates::Certificates;
 use harness::daemon::words;
 use harness::proxy::Trip;
+use harness::shared::Shared;
 use harness::zookeeper::client::{
     Acl, Acls, AuthId, Client, CreateMode, CreateOptions, Error, Permission,
 };
@@ -23,6 +25,16 @@ async fn single() -> (ZooKeeper, LockManager) {
     (server, locks)
 }
 
+/// The same on a server that other tests use, too.
+async fn shared() -> (Arc<ZooKeeper>, LockManager) {
+    static SERVER: Shared<ZooKeeper> = Shared::new();
+    let server = SERVER
+        .get_or_start(Options::single("maxSessionTimeout=600000").start())
+        .await;
+    let locks = connect(format!("{}?session_timeout=600", server.url())).await;
+    (server, locks)
+}
+
 async fn nodes(server: &ZooKeeper, key: &str) -> usize {
     server
         .list(&format!("/distlock/{key}"))
@@ -34,7 +46,7 @@ async fn nodes(server: &ZooKeeper, key: &str) -> usize {
 
 #[tokio::test]
 async fn curators_mutex_is_excluded() {
-    let (server, locks) = single().await;
+    let (server, locks) = shared().await;
     let mut peer = tied::tied("java");
     let jars = class_path(&[
         "curator-client",
@@ -53,8 +65,8 @@ async fn curators_mutex_is_excluded() {
 
 #[tokio::test]
 async fn tokens_and_silent_holders() {
-    let server = Options::single("maxSessionTimeout=600000").start().await;
-    tokens_are_above_the_time(&connect(server.url()).await).await;
+    let (server, locks) = shared().await;
+    tokens_are_above_the_time(&locks).await;
     a_silent_holder_is_evicted_after_its_ttl(&server.addresses[0], |address| {
         format!("zookeeper://{address}?session_timeout=600")
     })
@@ -129,7 +141,7 @@ async fn limits_are_errors_that_name_their_fix() {
 
 #[tokio::test]
 async fn a_session_stays_within_one_packet() {
-    let (server, locks) = single().await;
+    let (_server, locks) = shared().await;
     let call = |call: usize| {
         locks
             .lock_all((0..256).map(move |key| format!("{call:03}{key:-<197}")))
@@ -149,12 +161,11 @@ async fn a_session_stays_within_one_packet() {
     );
     release(guards.pop().unwrap()).await;
     drop(call(99).await.unwrap());
-    drop(server);
 }
 
 #[tokio::test]
 async fn a_lost_answer_leaves_no_second_node() {
-    let (server, _) = single().await;
+    let (server, _) = shared().await;
     let proxy = Proxy::start_before(server.addresses[0].clone(), free_port()).await;
     let locks = connect(format!("zookeeper://{}", proxy.address())).await;
     proxy.arm("-lock-", 0, Trip::LoseReply(TIMEOUT));
