@@ -5,12 +5,14 @@ mod postgres;
 #[cfg(feature = "mysql")]
 mod mysql;
 mod consensus;
+mod kubernetes;
 #[cfg(feature = "zookeeper")]
 mod zookeeper;
 
 use async_trait::async_trait;
 use harness::folder::Folder;
 
+use crate::loss::Stall;
 use crate::plan::Fault;
 use crate::settings::Topology;
 use crate::watch;
@@ -33,6 +35,15 @@ pub(crate) trait Backend {
         let _ = watch::list_locks(world).await;
     }
 
+    /// Keeps adding the intervals in which the servers are too slow for the time scale. Returns at
+    /// once if only stalls of the machine count.
+    async fn measure_stalls(&self, _stalls: &mut Vec<Stall>) {}
+
+    /// Returns how many requests distlock has sent. A store that measures stalls must count them.
+    async fn requests(&self) -> Option<u64> {
+        None
+    }
+
     /// The names of all holders and waiters.
     async fn entries(&self) -> Vec<String>;
 
@@ -49,7 +60,7 @@ pub(crate) async fn start(topology: Topology, has_clock_faults: bool) -> Box<dyn
         Topology::Etcd => Box::new(consensus::start_etcd().await),
         #[cfg(feature = "zookeeper")]
         Topology::Zookeeper => Box::new(zookeeper::start().await),
-        Topology::Kubernetes => Box::new(consensus::start_kubernetes().await),
+        Topology::Kubernetes => Box::new(kubernetes::Kubernetes::start().await),
         _ => unreachable!("this build can't start {topology:?} (clock faults: {has_clock_faults})"),
     }
 }

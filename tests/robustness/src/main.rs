@@ -10,7 +10,6 @@
 mod settings;
 mod run;
 mod scale;
-mod write_probe;
 mod world;
 mod rights;
 mod replication;

@@ -24,6 +24,8 @@ pub(crate) struct Report {
     pub(crate) has_clock_faults: bool,
     /// The number of injected faults.
     pub(crate) faults: usize,
+    /// The number of requests that distlock has sent, on a store whose slowness counts as a stall.
+    pub(crate) requests: Option<u64>,
     /// The total time in which the machine stalled, as the probe thread measured it.
     pub(crate) stalled: Duration,
     /// Whether those stalls explain all violations and all `timeouts`.
@@ -59,6 +61,10 @@ const LOCKS_PER_SLOW_RELEASE: usize = 100;
 /// right before its effect excuses that.
 const MAX_REPEATED_WITHOUT_LOSS: f64 = 0.01;
 
+/// The limit of the requests for each call, on average. They include retries, renewals, the job and
+/// the watcher's lists.
+const MAX_REQUESTS_PER_CALL: u64 = 20;
+
 impl Report {
     /// Returns the verdict. A planted fault counts as found only if a guarantee that it can break
     /// was violated, so an unrelated failure doesn't count.
@@ -74,6 +80,10 @@ impl Report {
         // No fault of this topology may lose a lock. So any exempt time fails the run, and a longer
         // run wouldn't help.
         if limit == 0.0 && self.checked.exempt.is_above(limit) {
+            return Verdict::Broken;
+        }
+        // A flood of requests causes the very stalls that would excuse its effects.
+        if self.requests.is_some_and(|sent| sent > self.max_requests()) {
             return Verdict::Broken;
         }
         if !is_good {
@@ -232,6 +242,13 @@ impl Report {
                 ttl()
             ));
         }
+        if let Some(requests) = self.requests {
+            notes.push(format!(
+                "{requests} requests for {} calls (limit {})",
+                self.calls(),
+                self.max_requests()
+            ));
+        }
         if !self.has_clock_faults {
             notes.push("clock faults were left out".to_owned());
         }
@@ -253,6 +270,17 @@ impl Report {
             .iter()
             .filter(|hold| last.is_none_or(|last| hold.from <= last.at))
             .count()
+    }
+
+    fn calls(&self) -> u64 {
+        let events = self.checked.events.iter();
+        events
+            .filter(|event| matches!(event.what, What::Call(_)))
+            .count() as u64
+    }
+
+    fn max_requests(&self) -> u64 {
+        MAX_REQUESTS_PER_CALL * self.calls()
     }
 
     fn has_too_many_slow_releases(&self) -> bool {
@@ -280,11 +308,7 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let checked = &self.checked;
-        let calls = checked
-            .events
-            .iter()
-            .filter(|event| matches!(event.what, What::Call(_)))
-            .count();
+        let calls = self.calls();
         let ends: Vec<_> = self
             .ends()
             .into_iter()
@@ -356,6 +380,7 @@ mod tests {
             acks: 0,
             has_clock_faults: true,
             faults: 3,
+            requests: None,
             stalled: Duration::ZERO,
             timeouts: Vec::new(),
             stalls_explain_failures: false,
@@ -412,6 +437,7 @@ mod tests {
             acks: 0,
             has_clock_faults: true,
             faults: 3,
+            requests: None,
             stalled: Duration::ZERO,
             timeouts: Vec::new(),
             stalls_explain_failures: false,
@@ -442,6 +468,19 @@ mod tests {
         assert!(report.shortcomings()[0].starts_with("1 violations (0.1 has done something"));
         report.leftovers.push("a key".to_owned());
         assert_eq!(report.verdict(None), Verdict::Broken);
+    }
+
+    #[test]
+    fn no_stall_excuses_a_flood_of_requests() {
+        let with_requests = |requests| Report {
+            requests: Some(requests),
+            stalls_explain_failures: true,
+            timeouts: vec!["a task".to_owned()],
+            ..with_locks(100, 0)
+        };
+        let limit = 2 * MAX_REQUESTS_PER_CALL;
+        assert_eq!(with_requests(limit).verdict(None), Verdict::TooSlow);
+        assert_eq!(with_requests(limit + 1).verdict(None), Verdict::Broken);
     }
 
     #[test]

@@ -26,7 +26,7 @@ use crate::report::{Report, Verdict};
 use crate::scale::{self, MAX_SCALE, StallProbe, scaled, scaled_millis};
 use crate::settings::{Settings, Topology};
 use crate::world::World;
-use crate::{inject, timeline, watch, write_probe};
+use crate::{inject, timeline, watch};
 
 /// What two slow cores may take for a few commands.
 const SLACK: Duration = Duration::from_secs(5);
@@ -150,7 +150,7 @@ async fn one(
     let mut ended = tokio::select! {
         // Boxed, because the future is large.
         ended = Box::pin(exercise(settings, &world, folder, seed, time)) => ended,
-        () = write_probe::measure(&world, &mut slow_writes) => unreachable!("nobody tells it to end"),
+        () = measure_store(&world, &mut slow_writes) => unreachable!("nobody tells it to end"),
     };
     let machine = probe.finish();
     let stalled = machine.iter().map(|stall| stall.length()).sum();
@@ -173,6 +173,7 @@ async fn one(
         stalled: Duration::from_nanos(stalled),
         stalls_explain_failures: explain_violations && ended.is_in_time(&stalls),
         checked,
+        requests: ended.requests,
         leftovers: ended.leftovers,
         timeouts: ended.timeouts,
     };
@@ -187,9 +188,18 @@ async fn one(
     report
 }
 
-/// How the clients' part of a run has ended. [`Report`] describes the first three fields.
+/// Adds the stalls of the store's servers to `stalls`. Never ends.
+async fn measure_store(world: &World, stalls: &mut Vec<Stall>) {
+    if let Some(backend) = world.backend() {
+        backend.measure_stalls(stalls).await;
+    }
+    std::future::pending::<()>().await;
+}
+
+/// How the clients' part of a run has ended. [`Report`] describes the first four fields.
 struct Ended {
     faults: usize,
+    requests: Option<u64>,
     leftovers: Vec<String>,
     timeouts: Vec<String>,
     /// When the waits at the end began and ended.
@@ -240,11 +250,18 @@ async fn exercise(
     timeouts.extend(standstill);
     timeouts.extend(not_free(world).await);
     timeouts.extend(unfinished(world, folder).await);
+    let waits = start..now();
+
+    let requests = match world.backend() {
+        Some(backend) => backend.requests().await,
+        None => None,
+    };
     Ended {
         faults,
+        requests,
         leftovers,
         timeouts,
-        waits: start..now(),
+        waits,
     }
 }
 

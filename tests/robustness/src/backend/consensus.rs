@@ -1,18 +1,15 @@
-//! etcd, and Kubernetes on etcd: how they are set up, and what breaks a quorum. No fault here is
-//! noted as a loss, so none excuses two holders, a falling token or a lost result.
+//! etcd: how it is set up, and what breaks a quorum. No fault here is noted as a loss, so none
+//! excuses two holders, a falling token or a lost result.
 
 use async_trait::async_trait;
 use harness::daemon::Daemon;
 use harness::etcd::{Etcd, Options};
-use harness::kubernetes::Kubernetes;
 use harness::quorum::Quorum;
 use tokio::time::sleep;
 
 use super::Backend;
 use crate::plan::{Fault, FaultKind};
 use crate::world::World;
-
-const NAMESPACE: &str = "locks";
 
 /// Starts three members. Elections are quick, so that a fault outlasts them.
 pub(super) async fn start_etcd() -> Etcd {
@@ -46,45 +43,6 @@ impl Backend for Etcd {
 
     fn logs(&self) -> Vec<String> {
         self.members.iter().map(Daemon::log).collect()
-    }
-}
-
-pub(super) async fn start_kubernetes() -> Kubernetes {
-    let kubernetes = Kubernetes::start_on(start_etcd().await).await;
-    kubernetes.create_namespace(NAMESPACE).await;
-    kubernetes
-}
-
-#[async_trait(?Send)]
-impl Backend for Kubernetes {
-    fn addresses(&self) -> Vec<String> {
-        vec![self.address.clone()]
-    }
-
-    fn url(&self, hosts: &str) -> String {
-        self.url_at(NAMESPACE, hosts)
-    }
-
-    async fn strike(&self, _: &World, fault: &Fault) {
-        strike(&self.etcd, Some(&self.server), fault).await;
-        self.ready().await;
-    }
-
-    async fn entries(&self) -> Vec<String> {
-        let leases = self.leases(NAMESPACE).await;
-        // A saved result keeps its Lease, which then has no holder.
-        let keys = leases
-            .iter()
-            .filter(|lease| {
-                let holder = lease["spec"]["holderIdentity"].as_str().unwrap_or_default();
-                !holder.is_empty() || lease["metadata"]["annotations"]["distlock/result"].is_null()
-            })
-            .filter_map(|lease| lease["metadata"]["annotations"]["distlock/key"].as_str());
-        keys.map(str::to_owned).collect()
-    }
-
-    fn logs(&self) -> Vec<String> {
-        self.etcd.logs()
     }
 }
 

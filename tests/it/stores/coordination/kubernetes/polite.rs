@@ -26,6 +26,67 @@ async fn requests(cluster: &Kubernetes, namespace: &str, outcome: &str) -> u64 {
         .await
 }
 
+/// Returns a lock manager in a new namespace, as soon as its requests are counted.
+async fn counted_manager(cluster: &Kubernetes, namespace: &str) -> LockManager {
+    cluster.create_namespace(namespace).await;
+    add_flow_schema(cluster, namespace, "global-default").await;
+
+    let locks = connect(cluster.url(namespace)).await;
+    eventually("the FlowSchema to apply", async || {
+        locks.ping().await.unwrap();
+        requests(cluster, namespace, "dispatched").await > 0
+    })
+    .await;
+    locks
+}
+
+pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
+    const CALLS: u64 = 8;
+    let locks = counted_manager(cluster, "calls").await;
+    let sent = async || requests(cluster, "calls", "dispatched").await;
+    // The first token creates the Lease of the counter.
+    token(&locks).await;
+
+    let call = async |kind: &str, number: u64| {
+        // The ttl outlasts the test, so there are no renewals.
+        let lock = |name: &str| locks.lock(format!("{name}-{number}")).ttl(FOR_EVER);
+        let work = async { Ok::<_, LockError>(1) };
+        match kind {
+            "plain" => lock(kind).run(work).await,
+            "fenced" => lock(kind).fencing_token(true).run(work).await,
+            "saved" | "replayed" => lock("result").idempotent(FOR_EVER).run(work).await,
+            _ => {
+                lock(kind)
+                    .idempotent(FOR_EVER)
+                    .at_most_once()
+                    .run(work)
+                    .await
+            }
+        }
+    };
+
+    let mut excess = Vec::new();
+    for (kind, limit) in [
+        ("plain", 0),
+        ("fenced", 0),
+        ("saved", 0),
+        ("replayed", 0),
+        ("marked", 0),
+    ] {
+        let before = sent().await;
+        for number in 0..CALLS {
+            Box::pin(call(kind, number)).await.unwrap();
+        }
+
+        // Rounding down leaves out the few requests of a sweep.
+        let per_call = (sent().await - before) / CALLS;
+        if !(1..=limit).contains(&per_call) {
+            excess.push((kind, per_call));
+        }
+    }
+    assert_eq!(excess, [], "requests for each call");
+}
+
 /// The ttl outlasts the test, so only a watch or a poll can tell the standby of the release.
 pub(super) async fn a_standby_sends_few_requests(cluster: &Kubernetes) {
     let standby = async |namespace: &str, verbs: &[&str], seconds_per_request: u64| {
@@ -71,15 +132,8 @@ pub(super) async fn a_standby_sends_few_requests(cluster: &Kubernetes) {
 /// A request for each Lease would overload the server, because each saved result keeps a Lease.
 pub(super) async fn a_list_takes_one_request(cluster: &Kubernetes) {
     const LEASES: u64 = 8;
-    cluster.create_namespace("listed").await;
-    add_flow_schema(cluster, "listed", "global-default").await;
-    let locks = connect(cluster.url("listed")).await;
+    let locks = counted_manager(cluster, "listed").await;
     let sent = async || requests(cluster, "listed", "dispatched").await;
-    eventually("the FlowSchema to apply", async || {
-        locks.ping().await.unwrap();
-        sent().await > 0
-    })
-    .await;
     let mut guards = Vec::new();
     for number in 0..LEASES {
         let key = format!("paid-{number}");
