@@ -34,8 +34,13 @@ async fn on_one_server() {
         limited::a_reader_lists_locks_and_gets_none(&cluster),
         polite::a_standby_sends_few_requests(&cluster),
         Box::pin(polite::a_list_takes_one_request(&cluster)),
+        Box::pin(polite::a_call_takes_few_requests(&cluster)),
         polite::retry_after_is_kept(&cluster),
     );
+
+    // A proxy can recognize the sweep's request only without TLS.
+    let url_at = |address: &str| format!("kubernetes://shop?server=http://{address}");
+    crate::stores::sweeps::shutdown_waits(&cluster.admin_address, url_at, "labelSelector").await;
 }
 
 async fn lease(cluster: &Kubernetes, namespace: &str, name: &str) -> Option<Value> {

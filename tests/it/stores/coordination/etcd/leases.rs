@@ -155,3 +155,10 @@ async fn the_empty_leases_of_an_earlier_version_are_revoked() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_shutdown_waits_for_the_sweep() {
+    let etcd = Options::single("").start().await;
+    let url_at = |address: &str| format!("etcd://{address}");
+    crate::stores::sweeps::shutdown_waits(&etcd.addresses[0], url_at, "%leases/revocable0").await;
+}

@@ -18,7 +18,7 @@ async fn litter(client: &Client, prepare: impl AsyncFn(&str)) {
     join_all(folders).await;
 }
 
-/// Starts short-lived processes until one has finished a folder, and deleted its expired result.
+/// Runs a process until it has finished a folder, and deleted its expired result.
 async fn until_one_is_swept(server: &ZooKeeper) {
     let client = server.client().await;
     let is_swept = async |number: u8| {
@@ -26,15 +26,21 @@ async fn until_one_is_swept(server: &ZooKeeper) {
         let (names, stat) = client.get_children(&folder).await.unwrap();
         stat.data_length == 0 && !names.contains(&"expired".to_owned())
     };
-    let begin = Instant::now();
+
+    let _locks = connect(server.url()).await;
     eventually("the sweep", async || {
-        let locks = connect(server.url()).await;
-        // A shutdown waits only 250 ms for a sweep, so on a slow machine the processes live longer.
-        tokio::time::sleep(begin.elapsed() / 4).await;
-        locks.shutdown(LONG).await;
         join_all((0..=u8::MAX).map(&is_swept)).await.contains(&true)
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_shutdown_waits_for_the_sweep() {
+    let server = Options::single("").start().await;
+    litter(&server.client().await, async |_| {}).await;
+
+    let url_at = |address: &str| format!("zookeeper://{address}");
+    crate::stores::sweeps::shutdown_waits(&server.addresses[0], url_at, "/expired").await;
 }
 
 #[tokio::test]
