@@ -36,7 +36,7 @@ impl Process {
         let program = command.get_program().to_owned();
         Process(command.spawn().unwrap_or_else(|why| {
             panic!(
-                "{}: {why}; `cargo xtask full` installs it",
+                "{}: {why}; `cargo xtask needs` installs it",
                 program.display()
             )
         }))
@@ -262,6 +262,7 @@ impl Prometheus {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "its short leases need an idle machine; `cargo xtask full dashboard` runs it"]
 async fn each_query_of_the_dashboard_is_answered_by_a_real_prometheus() {
     let folder = tempfile::tempdir().unwrap();
     let service = Service::start(folder.path()).await;
@@ -326,7 +327,7 @@ fn the_alert_rules_pass_their_tests() {
             .current_dir(observability("prometheus"))
             .output();
         let output =
-            output.unwrap_or_else(|why| panic!("promtool: {why}; `cargo xtask full` installs it"));
+            output.unwrap_or_else(|why| panic!("promtool: {why}; `cargo xtask needs` installs it"));
         let said = [output.stdout, output.stderr].concat();
         assert!(
             output.status.success(),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::run::{captured, runs, succeed};
+use crate::command::{captured, runs, succeed};
 
 pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
     if packages.is_empty() {

@@ -1,32 +1,47 @@
-//! The project's own chores. CI runs `cargo xtask test` and `cargo xtask test all`, so that a green
-//! run here is a green run there.
+//! The project's own chores. `.ci/run` consists of these commands, so a green run here is a green
+//! run there.
 
-mod debian;
-mod needs;
-mod plant;
+mod tiers;
+mod lints;
 mod promises;
-mod run;
+mod robustness;
+mod skips;
+
+mod full;
+mod plant;
 mod setups;
-mod steps;
 mod windows;
+
+mod programs;
+mod run;
+mod journal;
+mod command;
+mod needs;
+mod debian;
 
 use std::process::ExitCode;
 
+use crate::command::{command, succeed};
 use crate::needs::STORES;
+use crate::run::Run;
+use crate::tiers::Suite;
 
 const HELP: &str = "\
 Usage: cargo xtask <command>
 
+  check     before a commit: formatting, Clippy, and the quick tests that need no server
   test      the quick tier: the default features, on memory, files and one Redis
-  test all  all else that CI checks: every store, the command, the examples, lints, older Rust, other systems and the released API
+  test all  lints, older Rust, other systems, the released API, and all tests with all features
   test all <part>
-            one part of that: stores, lints or promises
+            one part of that: lints, promises or stores
   test <store>
             the tests and random faults of memory, file, redis, postgres, mysql (on MariaDB), etcd, zookeeper or kubernetes
   test windows
             builds for Windows, and runs the quickstart and the portable tests under Wine, on files and Redis
   new-seeds the simulation and the random faults on every store, with new seeds
-  full      all of these, the whole behaviour suite on every topology, and all slow checks. CONTRIBUTING.md lists them
+  full      all of these, the whole behaviour suite on every topology, and all slow checks
+  full <part>..
+            some parts of that, such as drill, load or mysql. CONTRIBUTING.md lists them
   setups [<commit>..]
             builds the command of the last release, or of these commits, and records what it does in the table of safe set-ups;
             then compares today's command with all recordings
@@ -37,6 +52,7 @@ Usage: cargo xtask <command>
             `--plant`; `--help` says more
   compare   measures distlock against hand-written code and other locks, and writes its reports to
             target/benchmarks: more than an hour; `--quick`: two minutes, without writing; `--only <workload>`: a part; `--help` says more
+  report    ends .ci/run: looks for tests that it has left out, and sums up the steps in its journal
   needs     only installs the servers
   help      this text
 
@@ -45,41 +61,84 @@ Each command installs what it needs, and asks first on a terminal. CONTRIBUTING.
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let outcome = match arguments.as_slice() {
-        []
-        | ["help" | "--help" | "-h", ..]
-        | ["test" | "plant" | "setups", .., "--help" | "-h"] => {
-            println!("{HELP}");
-            Ok(())
-        }
-        ["test"] => run::timed("test", steps::quick).map(|()| steps::report_left_out()),
-        ["test", "all"] => run::timed("test all", steps::all),
-        ["test", "all", part] | ["test", part @ ("stores" | "lints" | "promises")] => {
-            run::timed(part, || steps::part(part))
-        }
-        ["test", "windows"] => run::timed("test windows", windows::test),
-        ["test", store] => run::timed(&format!("test {store}"), || steps::store(store)),
-        ["full"] => run::timed("full", steps::full),
-        ["new-seeds"] => run::timed("new seeds", steps::new_seeds),
-        ["setups"] => setups::record_and_compare(&[promises::RELEASED]),
-        ["setups", commits @ ..] => setups::record_and_compare(commits),
-        ["plant"] => plant::all(""),
-        ["plant", text] => plant::all(text),
-        ["needs"] => needs::install(STORES),
-        ["robustness", options @ ..] => {
-            needs::install(STORES).and_then(|()| steps::robustness(options))
-        }
-        ["compare", options @ ..] => steps::compare(options),
-        _ => Err(format!(
-            "unknown command `{}`\n\n{HELP}",
-            arguments.join(" ")
-        )),
-    };
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
+
+    match execute(&arguments) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
         Err(text) => {
             eprintln!("xtask: {text}");
             ExitCode::FAILURE
         }
     }
+}
+
+/// Runs a command, and returns whether all its steps have passed.
+fn execute(arguments: &[&str]) -> Result<bool, String> {
+    let run = &Run::new(arguments)?;
+    match arguments {
+        ["robustness", options @ ..] => {
+            if robustness::build(run) {
+                succeed(command(&robustness::line("")).args(options))?;
+            }
+        }
+        ["compare", options @ ..] => {
+            needs::install(&[STORES, &["compare"]].concat())?;
+            let line =
+                "cargo run --release --manifest-path benches/Cargo.toml --target-dir target --";
+            succeed(command(line).args(options))?;
+        }
+        [] | ["help" | "--help" | "-h", ..] | [.., "--help" | "-h"] => println!("{HELP}"),
+        ["check"] => tiers::check(run),
+        ["test", tier @ ..] => test(run, tier)?,
+        ["full"] => full::PARTS.iter().for_each(|(_, part)| part(run)),
+        ["full", names @ ..] => {
+            let parts: Result<Vec<_>, _> = names.iter().copied().map(full::part).collect();
+            for part in parts? {
+                part(run);
+            }
+        }
+        ["new-seeds"] => full::new_seeds(run),
+        ["setups"] => setups::record_and_compare(run, &[promises::RELEASED]),
+        ["setups", commits @ ..] => setups::record_and_compare(run, commits),
+        ["plant"] => plant::all(run, ""),
+        ["plant", text] => plant::all(run, text),
+        ["needs"] => needs::install(&[STORES, &["alerts"]].concat())?,
+        ["report"] => {
+            skips::check(run);
+            return Ok(run.summarize());
+        }
+        _ => {
+            return Err(format!(
+                "unknown command `{}`\n\n{HELP}",
+                arguments.join(" ")
+            ));
+        }
+    }
+    run.finish()
+}
+
+fn test(run: &Run, tier: &[&str]) -> Result<(), String> {
+    match tier {
+        [] => tiers::quick(run),
+        ["all"] => {
+            lints::all(run);
+            promises::all(run);
+            tiers::stores(run, Suite::Sample);
+            skips::check(run);
+        }
+        ["lints"] | ["all", "lints"] => lints::all(run),
+        ["promises"] | ["all", "promises"] => promises::all(run),
+        ["stores"] | ["all", "stores"] => tiers::stores(run, Suite::Sample),
+        ["windows"] => windows::test(run),
+        ["memory"] => tiers::memory(run),
+        [store] if *store == "file" || STORES.contains(store) => tiers::store(run, store),
+        _ => {
+            return Err(format!(
+                "unknown tests `{}`; there are all, lints, promises, stores, windows, memory, file, {}",
+                tier.join(" "),
+                STORES.join(", ")
+            ));
+        }
+    }
+    Ok(())
 }

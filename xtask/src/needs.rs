@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use self::Source::{Cargo, Conda, Debian};
+use crate::command::{TARGET, cargo, runs, succeed};
 use crate::debian;
-use crate::run::{TARGET, cargo, runs, succeed};
+use crate::run::Run;
 
 pub(crate) const STORES: &[&str] = &[
     "redis",
@@ -160,20 +161,20 @@ const NEEDS: &[Need] = &[
     ),
     (
         "prometheus",
-        &["full"],
+        &["alerts"],
         Debian(|| runs("prometheus", "--version") && runs("promtool", "--version")),
     ),
     (
         "libssl-dev",
-        &["full"],
+        &["applications"],
         Debian(|| exists("/usr/include/openssl/ssl.h")),
     ),
     (
         "pkg-config",
-        &["full"],
+        &["applications"],
         Debian(|| runs("pkg-config", "--version")),
     ),
-    ("mysql-server", &["full"], Conda("9", "mysqld")),
+    ("mysql-server", &["mysqld"], Conda("9", "mysqld")),
     ("lychee", &["lints"], Conda("0.23", "lychee")),
     ("cargo-deny", &["lints"], Conda("0.19", "cargo-deny")),
     ("actionlint", &["lints"], Conda("1.7", "actionlint")),
@@ -202,6 +203,14 @@ const NEEDS: &[Need] = &[
     // This version reads the JSON of the oldest rustdoc.
     ("cargo-semver-checks", &["promises"], Cargo("0.44.0")),
 ];
+
+/// Runs [`install`] as a step, if anything is missing. Returns whether the tests can go on.
+pub(crate) fn provide(run: &Run, users: &[&str]) -> bool {
+    missing(users).is_empty()
+        || run
+            .step("installation", &run.invocation, || install(users))
+            .is_some()
+}
 
 /// Installs what these stores or commands need. Without `micromamba`, it leaves out the servers
 /// from conda-forge, except with `CI=true`.

@@ -2,16 +2,22 @@
 //! still compiles the programs of all releases.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::command::{BUILD_DIR, ROOT, TARGET, cargo, program, quietly, succeed};
 use crate::needs::{self, MACOS_RUST, OLDEST_RUST};
-use crate::run::{ROOT, TARGET, cargo, in_background, quietly, succeed, timed};
+use crate::programs;
+use crate::run::Run;
+use crate::tiers::DEFAULT_FEATURES;
 
 /// The last commit that counts as released.
-pub(crate) const RELEASED: &str = "2e3d392";
+pub(crate) const RELEASED: &str = "82ecc60";
 
 const CHECK: &str = "check --package distlock --package distlock-cli --all-features";
+
+const CLEAN: &str =
+    "clean -p distlock -p distlock-cli -p distlock-runtime -p distlock-macros -p distlock-duration";
 
 const WINDOWS: &str = "x86_64-pc-windows-msvc";
 const MACOS: &str = "aarch64-apple-darwin";
@@ -25,48 +31,68 @@ const WITHOUT_C: &[&str] = &[
     "aws_lc_rs_1_20_0_sys.rustc-cfg=[]",
 ];
 
-pub(crate) fn all() -> Result<(), String> {
+const REPEAT: &str = "cargo xtask test promises";
+
+pub(crate) fn all(run: &Run) {
+    let has_compilers = needs::provide(run, &["promises"]);
+
+    // A check of our own crates uses one core most of the time. Each compiler has its own folder.
+    std::thread::scope(|scope| {
+        if has_compilers {
+            scope.spawn(|| {
+                run.step("the oldest Rust", REPEAT, || check(OLDEST_RUST, ""));
+                run.step("semver", REPEAT, semver);
+                run.step("Windows", REPEAT, || {
+                    check(OLDEST_RUST, &format!("--target {WINDOWS}"))
+                });
+            });
+            run.step("macOS", REPEAT, || {
+                check(MACOS_RUST, &format!("--target {MACOS}"))
+            });
+        }
+
+        let programs = programs::build(
+            run,
+            "build of the macros' tests",
+            DEFAULT_FEATURES,
+            "--test macro_parity",
+        );
+        for program in programs.iter().flatten() {
+            program.test(run, |_| true);
+        }
+    });
+}
+
+/// Runs `cargo check` with another version of Rust. `target` is empty, or Cargo's flag.
+fn check(version: &str, target: &str) -> Result<(), String> {
+    // The build folder may have the crates of a release or of another clone. Cargo would take them
+    // for ours, if our files are older.
     let root = Path::new(ROOT);
-    // An earlier run has built the released crates in this folder. Cargo would take them for ours,
-    // whose files are older.
-    old_cargo(
-        OLDEST_RUST,
-        root,
-        "clean -p distlock -p distlock-runtime -p distlock-macros -p distlock-duration",
-    )?;
-    timed("the oldest Rust", || old_cargo(OLDEST_RUST, root, CHECK))?;
-    timed("Windows", || {
-        old_cargo(OLDEST_RUST, root, &format!("{CHECK} --target {WINDOWS}"))
-    })?;
-    timed("macOS", || {
-        old_cargo(MACOS_RUST, root, &format!("{CHECK} --target {MACOS}"))
-    })?;
-    timed("semver", semver)?;
-    in_background(&[(
-        "the macros and released programs",
-        "cargo test --features api --quiet --test macro_parity",
-    )])
+    old_cargo(version, root, CLEAN)?;
+    old_cargo(version, root, &format!("{CLEAN} {target}"))?;
+
+    old_cargo(version, root, &format!("{CHECK} {target}"))
 }
 
 /// Compares rustdoc's descriptions of the API. They are made here, so that both reuse the
 /// dependencies of the check on the oldest Rust.
 fn semver() -> Result<(), String> {
-    let folder = Path::new(TARGET).join("semver");
-    let released = folder.join(RELEASED);
-    extract(RELEASED, &released)?;
-    describe(Path::new(ROOT), &folder.join("new"))?;
-    describe(&released, &folder.join("old"))?;
+    let new = build_folder(OLDEST_RUST).join("api");
+    describe(Path::new(ROOT), &new)?;
+
+    // The description of a release never changes.
+    let old = build_folder(OLDEST_RUST).join(format!("api-{RELEASED}"));
+    if !old.exists() {
+        let released = Path::new(TARGET).join("semver").join(RELEASED);
+        extract(RELEASED, &released)?;
+        describe(&released, &old)?;
+    }
+
     for name in ["distlock.json", "distlock_runtime.json"] {
         let mut compare = Command::new(needs::program("cargo-semver-checks"));
         compare.args(["semver-checks", "--release-type", "minor"]);
-        compare
-            .arg("--baseline-rustdoc")
-            .arg(folder.join("old").join(name));
-        quietly(
-            compare
-                .arg("--current-rustdoc")
-                .arg(folder.join("new").join(name)),
-        )?;
+        compare.arg("--baseline-rustdoc").arg(old.join(name));
+        quietly(compare.arg("--current-rustdoc").arg(new.join(name)))?;
     }
     Ok(())
 }
@@ -95,17 +121,16 @@ fn describe(workspace: &Path, to: &Path) -> Result<(), String> {
     let doc = "doc --no-deps --lib --package distlock --package distlock-runtime --package distlock-cli --all-features";
     old_cargo(OLDEST_RUST, workspace, doc)?;
     let _ = fs::remove_dir_all(to);
-    fs::rename(format!("{TARGET}/rust-{OLDEST_RUST}/doc"), to)
+    fs::rename(build_folder(OLDEST_RUST).join("doc"), to)
         .map_err(|why| format!("{}: {why}", to.display()))
 }
 
 /// Runs the cargo of another Rust version, in a build folder of its own.
 fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), String> {
     let programs = needs::prefix("rust", version).join("bin");
-    let mut cargo = Command::new("nice");
+    let mut cargo = program(programs.join("cargo"));
     cargo
-        .arg(programs.join("cargo"))
-        .args(arguments.split(' '))
+        .args(arguments.split_whitespace())
         .arg("--locked")
         .current_dir(workspace);
     for target in ["x86_64-unknown-linux-gnu", WINDOWS, MACOS] {
@@ -119,7 +144,8 @@ fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), Str
         .env("RUSTC", programs.join("rustc"))
         .env("RUSTDOC", programs.join("rustdoc"));
     cargo
-        .env("CARGO_TARGET_DIR", format!("{TARGET}/rust-{version}"))
+        .env("CARGO_TARGET_DIR", build_folder(version))
+        .env_remove(BUILD_DIR)
         .env("CARGO_INCREMENTAL", "0");
     // This build of Rust would otherwise look for conda's own linker.
     cargo.env(
@@ -136,6 +162,11 @@ fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), Str
         "-Zunstable-options --output-format=json --document-private-items --document-hidden-items",
     );
     quietly(&mut cargo)
+}
+
+fn build_folder(version: &str) -> PathBuf {
+    let builds = std::env::var_os(BUILD_DIR).unwrap_or_else(|| TARGET.into());
+    Path::new(&builds).join(format!("rust-{version}"))
 }
 
 /// Runs an application that depends on `redis` itself: on the version in our lock file, and on the

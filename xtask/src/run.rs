@@ -1,184 +1,199 @@
-//! Runs steps, and prints how long each took.
+//! A run times its steps, goes on after a failure, and ends with the commands that repeat the
+//! failed steps.
 
-use std::panic::resume_unwind;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::thread::{self, ScopedJoinHandle};
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread;
 use std::time::Instant;
 
-use crate::needs;
+use crate::command::{build_variables, command, quietly, succeed};
+use crate::journal::{self, Step, Tested};
 
-pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-pub(crate) const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
+/// Names the journal through which several commands form one run.
+const JOURNAL: &str = "XTASK_JOURNAL";
 
-/// A name, and a command as a shell would have it: variables, then `cargo`, a program that cargo
-/// has built, or a tool of `needs`.
-pub(crate) type Step<'a> = (&'a str, &'a str);
-
-/// Runs steps in their order, on this terminal.
-pub(crate) fn in_order(steps: &[Step<'_>]) -> Result<(), String> {
-    steps.iter().try_for_each(|(name, line)| {
-        // A list of tests is too long to show.
-        println!(
-            "==> {name}: {}",
-            line.split(" --exact ").next().unwrap_or(line)
-        );
-        timed(name, || succeed(&mut command(line)))
-    })
+#[derive(Default)]
+pub(crate) struct Run {
+    /// The command line of this process. It repeats a step that has no command of its own.
+    pub(crate) invocation: String,
+    journal: Option<PathBuf>,
+    /// The steps of the run's earlier commands.
+    earlier: Vec<Step>,
+    steps: Mutex<Vec<Step>>,
 }
 
-/// Runs steps in their order, at a low priority.
-pub(crate) fn in_background(steps: &[Step<'_>]) -> Result<(), String> {
-    steps
-        .iter()
-        .try_for_each(|(name, line)| timed(name, || quietly(&mut command_with(Some("nice"), line))))
+impl Run {
+    pub(crate) fn new(arguments: &[&str]) -> Result<Run, String> {
+        let journal = std::env::var_os(JOURNAL).map(PathBuf::from);
+        let earlier = match &journal {
+            Some(path) => journal::read(path)?,
+            None => Vec::new(),
+        };
+        Ok(Run {
+            invocation: format!("cargo xtask {}", arguments.join(" ")),
+            journal,
+            earlier,
+            steps: Mutex::default(),
+        })
+    }
+
+    /// Runs a command line on this terminal, and returns whether it has passed.
+    pub(crate) fn command(&self, name: &str, line: &str) -> bool {
+        self.step(name, line, || succeed(&mut command(line)))
+            .is_some()
+    }
+
+    /// Runs a command line, and shows its output only if it fails.
+    pub(crate) fn quiet_command(&self, name: &str, line: &str) {
+        self.step(name, line, || quietly(&mut command(line)));
+    }
+
+    /// Runs `work`, and returns `None` if it fails. The command `repeat` does the same work.
+    pub(crate) fn step<T>(
+        &self,
+        name: &str,
+        repeat: &str,
+        work: impl FnOnce() -> Result<T, String>,
+    ) -> Option<T> {
+        self.detailed_step(name, repeat, |_| work())
+    }
+
+    /// Like [`Run::step`], but `work` may add its tests to the record, and commands that repeat
+    /// less than `repeat` does.
+    pub(crate) fn detailed_step<T>(
+        &self,
+        name: &str,
+        repeat: &str,
+        work: impl FnOnce(&mut Step) -> Result<T, String>,
+    ) -> Option<T> {
+        println!("==> {name}");
+        let mut step = Step {
+            name: name.to_owned(),
+            ..Step::default()
+        };
+        let begin = Instant::now();
+        let outcome = work(&mut step);
+        step.seconds = begin.elapsed().as_secs_f64();
+
+        if let Err(why) = &outcome {
+            println!("{why}");
+            if step.repeats.is_empty() {
+                step.repeats.push(repeat.to_owned());
+            }
+        }
+
+        println!("<== {name}: {} after {:.0} s", verdict(&step), step.seconds);
+        lock(&self.steps).push(step);
+        outcome.ok()
+    }
+
+    /// Returns the tests that have run so far, also in earlier commands.
+    pub(crate) fn tested(&self) -> Vec<Tested> {
+        self.all_steps()
+            .into_iter()
+            .flat_map(|step| step.tested)
+            .collect()
+    }
+
+    /// Ends a command, and returns whether its own steps have passed. With a journal, the summary
+    /// is left to the last command.
+    pub(crate) fn finish(&self) -> Result<bool, String> {
+        let Some(path) = &self.journal else {
+            return Ok(self.summarize());
+        };
+        let steps = lock(&self.steps);
+        journal::append(path, &steps)?;
+        Ok(steps.iter().all(|step| step.repeats.is_empty()))
+    }
+
+    /// Prints all steps of the run, and returns whether they have passed.
+    pub(crate) fn summarize(&self) -> bool {
+        let steps = self.all_steps();
+        if !steps.is_empty() {
+            println!("\n{}", summary(&steps).join("\n"));
+        }
+        steps.iter().all(|step| step.repeats.is_empty())
+    }
+
+    fn all_steps(&self) -> Vec<Step> {
+        [&self.earlier[..], &lock(&self.steps)].concat()
+    }
 }
 
-pub(crate) fn side_by_side(
-    first: impl FnOnce() -> Result<(), String> + Send,
-    second: impl FnOnce() -> Result<(), String> + Send,
-) -> Result<(), String> {
-    thread::scope(|scope| join(vec![scope.spawn(first), scope.spawn(second)]))
-}
-
-pub(crate) fn at_once(steps: &[Step<'_>]) -> Result<(), String> {
-    let run = |(name, line): Step<'_>| timed(name, || quietly(&mut command(line)));
+/// Works on two items at a time, from both ends of the list. If that is sorted by load, a heavy item
+/// runs beside a light one. More would starve each other on two cores.
+pub(crate) fn two_at_a_time<T: Sync>(items: &[T], work: impl Fn(&T) + Sync) {
+    let queue = Mutex::new(items.iter().collect::<VecDeque<_>>());
+    let from_front = std::iter::from_fn(|| lock(&queue).pop_front());
+    let from_back = std::iter::from_fn(|| lock(&queue).pop_back());
     thread::scope(|scope| {
-        join(
-            steps
-                .iter()
-                .map(|step| scope.spawn(|| run(*step)))
-                .collect(),
-        )
-    })
-}
-
-fn join(threads: Vec<ScopedJoinHandle<'_, Result<(), String>>>) -> Result<(), String> {
-    let errors = threads.into_iter().filter_map(|thread| {
-        thread
-            .join()
-            .unwrap_or_else(|panic| resume_unwind(panic))
-            .err()
+        scope.spawn(|| from_front.for_each(&work));
+        from_back.for_each(&work);
     });
-    errors
-        .reduce(|one, other| format!("{one}\n{other}"))
-        .map_or(Ok(()), Err)
 }
 
-/// Shows a command's output only if it fails. Otherwise it shows the lines that begin with `NOTE`,
-/// such as repeats and excuses.
-pub(crate) fn quietly(command: &mut Command) -> Result<(), String> {
-    let (is_success, output) = captured(command)?;
-    if !is_success {
-        return Err(format!("{command:?}\n{output}"));
+fn summary(steps: &[Step]) -> Vec<String> {
+    let mut lines = vec!["        seconds  tests  step".to_owned()];
+    for step in steps {
+        let tests = match step.tested.iter().flat_map(Tested::names).count() {
+            0 => String::new(),
+            count => count.to_string(),
+        };
+        lines.push(format!(
+            "{} {:8.0} {tests:>6}  {}",
+            verdict(step),
+            step.seconds,
+            step.name
+        ));
     }
-    print!(
-        "{}",
-        output
-            .split_inclusive('\n')
-            .filter(|line| line.starts_with("NOTE "))
-            .collect::<String>()
-    );
-    Ok(())
-}
 
-/// Runs a command on this terminal.
-pub(crate) fn succeed(command: &mut Command) -> Result<(), String> {
-    match command.status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("{}: {status}", command.get_program().display())),
-        Err(why) => Err(format!(
-            "{} can't be started: {why}",
-            command.get_program().display()
-        )),
+    let tested = steps.iter().flat_map(|step| &step.tested);
+    let passed: usize = tested.clone().map(|it| it.passed.len()).sum();
+    let failed: usize = tested.map(|it| it.failed.len()).sum();
+    if passed + failed > 0 {
+        lines.push(format!("\ntests: {passed} passed, {failed} failed"));
     }
-}
 
-pub(crate) fn runs(program: &str, argument: &str) -> bool {
-    Command::new(program)
-        .arg(argument)
-        .output()
-        .is_ok_and(|output| output.status.success())
-}
-
-/// Returns whether a command succeeded, and all that it printed.
-pub(crate) fn captured(command: &mut Command) -> Result<(bool, String), String> {
-    let output = command.output().map_err(|why| {
-        format!(
-            "{} can't be started: {why}",
-            command.get_program().display()
-        )
-    })?;
-    Ok((
-        output.status.success(),
-        String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned(),
-    ))
-}
-
-pub(crate) fn timed(name: &str, work: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
-    let (begin, outcome) = (Instant::now(), work());
-    println!(
-        "\n==> {name}: {} after {:.0} s",
-        if outcome.is_ok() { "passed" } else { "FAILED" },
-        begin.elapsed().as_secs_f64()
-    );
-    outcome.map_err(|why| format!("`{name}` failed: {why}"))
-}
-
-pub(crate) fn command(line: &str) -> Command {
-    command_with(None, line)
-}
-
-/// `wrapper` is a program that starts the command.
-fn command_with(wrapper: Option<&str>, line: &str) -> Command {
-    let variables = line.split(' ').map_while(|word| word.split_once('='));
-    let mut words = line.split(' ').skip(variables.clone().count());
-    let program = match words.next() {
-        Some("cargo") | None => cargo_program(),
-        Some(name) if built().join(name).exists() => built().join(name),
-        Some(name) => needs::program(name),
-    };
-    let mut command = without_own_variables(wrapper.map_or(program.clone(), PathBuf::from));
-    if wrapper.is_some() {
-        command.arg(program);
+    if steps.iter().any(|step| !step.repeats.is_empty()) {
+        let variables = build_variables().map(|(name, value)| format!("{name}={value}"));
+        lines.push(
+            "\nFAILED. These commands repeat the failures, in the repository's root:".to_owned(),
+        );
+        lines.push(format!("  export {}", variables.join(" ")));
     }
-    command.current_dir(ROOT).args(words).envs(variables);
-    command
-}
-
-pub(crate) fn cargo() -> Command {
-    without_own_variables(cargo_program())
-}
-
-/// Cargo sets CARGO for what it runs, so that the same toolchain is used again.
-fn cargo_program() -> PathBuf {
-    std::env::var_os("CARGO").map_or_else(|| "cargo".into(), PathBuf::from)
-}
-
-/// Cargo's variables describe xtask itself. Build scripts watch them, so they would rebuild what a
-/// plain `cargo test` has built.
-fn without_own_variables(program: PathBuf) -> Command {
-    let mut command = Command::new(program);
-    // A first build is quicker and far smaller without incremental compilation and debug
-    // information. A panic still names its file and line.
-    for name in ["CARGO_INCREMENTAL", "CARGO_PROFILE_DEV_DEBUG"] {
-        command.env(name, std::env::var_os(name).unwrap_or_else(|| "0".into()));
-    }
-    for (name, _) in std::env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"]
-            .iter()
-            .any(|prefix| name.to_string_lossy().starts_with(prefix))
-        {
-            command.env_remove(name);
+    for repeat in steps.iter().flat_map(|step| &step.repeats) {
+        let line = format!("  {repeat}");
+        if !lines.contains(&line) {
+            lines.push(line);
         }
     }
-    command
+    lines
 }
 
-/// The folder of the programs that cargo builds, this one among them.
-fn built() -> PathBuf {
-    std::env::current_exe()
-        .ok()
-        .and_then(|this| this.parent().map(Path::to_owned))
-        .unwrap_or_default()
+fn verdict(step: &Step) -> &'static str {
+    if step.repeats.is_empty() {
+        "passed"
+    } else {
+        "FAILED"
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[test]
+fn a_run_goes_on_and_ends_with_the_commands_of_its_failures() {
+    let run = Run::default();
+    assert!(!run.command("first", "false one"));
+    assert!(run.command("second", "true"));
+    assert!(!run.command("third", "no-such-program"));
+
+    assert_eq!(run.finish(), Ok(false));
+    let summary = summary(&run.all_steps()).join("\n");
+    assert!(
+        summary.ends_with("\n  false one\n  no-such-program"),
+        "{summary}"
+    );
 }

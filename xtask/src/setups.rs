@@ -4,20 +4,25 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::command::{BUILD_DIR, ROOT, TARGET, captured, cargo, command, succeed};
 use crate::needs::{self, STORES};
 use crate::promises::extract;
-use crate::run::{ROOT, TARGET, captured, cargo, command, in_order, succeed, timed};
+use crate::run::Run;
 
 const TABLE: &str = "cargo test --workspace --all-features --test setups";
 
 /// Records these commits, and then compares today's command with all recordings.
-pub(crate) fn record_and_compare(commits: &[&str]) -> Result<(), String> {
-    needs::install(STORES)?;
-    for commit in commits {
-        let commit = abbreviated(commit)?;
-        timed(&format!("set-ups of {commit}"), || record(&commit))?;
+pub(crate) fn record_and_compare(run: &Run, commits: &[&str]) {
+    if !needs::provide(run, STORES) {
+        return;
     }
-    in_order(&[("set-ups of today", TABLE)])
+    for commit in commits {
+        let repeat = format!("cargo xtask setups {commit}");
+        run.step(&format!("set-ups of {commit}"), &repeat, || {
+            record(&abbreviated(commit)?)
+        });
+    }
+    run.command("set-ups of today", TABLE);
 }
 
 /// Returns the name of a commit's recording. A tag or a branch would be no lasting name.
@@ -53,6 +58,7 @@ fn build(commit: &str) -> Result<PathBuf, String> {
                 .args(["build", "--locked", "--package", "distlock-cli"])
                 .arg("--target-dir")
                 .arg(&target)
+                .env_remove(BUILD_DIR)
                 .current_dir(&source),
         )?;
     }

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use crate::command::{ROOT, TARGET, program, succeed};
 use crate::needs::{self, WINDOWS_RUST};
-use crate::run::{ROOT, TARGET, succeed, timed};
+use crate::run::Run;
 
 const TRIPLE: &str = "x86_64-pc-windows-gnu";
 
@@ -24,11 +25,23 @@ __declspec(dllexport) BOOL WINAPI ProcessPrng(PBYTE data, SIZE_T length) {
 }
 ";
 
-pub(crate) fn test() -> Result<(), String> {
-    needs::install(&["windows"])?;
-    build_library()?;
-    let redis = Redis::start()?;
-    timed("portable tests", || {
+pub(crate) fn test(run: &Run) {
+    const REPEAT: &str = "cargo xtask test windows";
+    if !needs::provide(run, &["windows"]) {
+        return;
+    }
+    let redis = run.step("Windows: build", REPEAT, || {
+        build_library()?;
+        succeed(&mut cargo(&format!(
+            "build {PACKAGES} --example quickstart --test portable"
+        )))?;
+        Redis::start()
+    });
+    let Some(redis) = redis else {
+        return;
+    };
+
+    run.step("Windows: portable tests", REPEAT, || {
         let mut test = cargo(&format!("test {PACKAGES} --test portable"));
         // All file operations go through Wine's one server process. Beside other tests, short
         // leases would run out.
@@ -39,22 +52,20 @@ pub(crate) fn test() -> Result<(), String> {
             "--test-threads=1",
         ]);
         succeed(test.env("PORTABLE_REDIS_URL", &redis.url))
-    })?;
-    succeed(&mut cargo(&format!(
-        "build {PACKAGES} --example quickstart"
-    )))?;
-    let quickstart = || {
-        let mut wine = Command::new("wine");
-        wine.arg(folder().join(TRIPLE).join("debug/examples/quickstart.exe"));
-        wine.envs(wine_variables());
-        wine
-    };
-    timed("quickstart on files", || {
+    });
+    run.step("Windows: quickstart on files", REPEAT, || {
         succeed(quickstart().env_remove("DISTLOCK_URL"))
-    })?;
-    timed("quickstart on Redis", || {
+    });
+    run.step("Windows: quickstart on Redis", REPEAT, || {
         succeed(quickstart().env("DISTLOCK_URL", &redis.url))
-    })
+    });
+}
+
+fn quickstart() -> Command {
+    let mut wine = Command::new("wine");
+    wine.arg(folder().join(TRIPLE).join("debug/examples/quickstart.exe"));
+    wine.envs(wine_variables());
+    wine
 }
 
 /// Returns the folder of the build, of Wine's drives, and of the missing library.
@@ -79,7 +90,7 @@ fn build_library() -> Result<(), String> {
 fn cargo(arguments: &str) -> Command {
     let programs = needs::prefix("rust", WINDOWS_RUST).join("bin");
     let host = std::env::consts::ARCH.to_uppercase();
-    let mut cargo = Command::new(programs.join("cargo"));
+    let mut cargo = program(programs.join("cargo"));
     cargo
         .args(arguments.split(' '))
         .args(["--locked", "-Zbuild-std", "--target", TRIPLE])
@@ -89,7 +100,6 @@ fn cargo(arguments: &str) -> Command {
         // This would make the compiler load rustup's libraries, and look for the source there.
         .env_remove("LD_LIBRARY_PATH")
         .env("CARGO_TARGET_DIR", folder())
-        .env("CARGO_INCREMENTAL", "0")
         // This build of Rust would otherwise look for conda's own linker.
         .env(
             format!("CARGO_TARGET_{host}_UNKNOWN_LINUX_GNU_LINKER"),

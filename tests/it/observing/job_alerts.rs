@@ -2,7 +2,7 @@
 //!
 //! Each case runs an hourly job on virtual time, and checks `JobStatus::problem`, which the command
 //! shows. The job's gauges at that moment go into `tests/fixtures/job-alerts.json`, with the alert
-//! that has to fire. `cargo xtask full` has Prometheus check the real alert rules against that file.
+//! that has to fire. `tests/services/prometheus.rs` checks the real alert rules against that file.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};

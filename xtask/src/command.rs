@@ -1,0 +1,145 @@
+//! Builds and runs the command lines of the steps.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+pub(crate) const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
+
+/// Both are 0 unless they are set. A first build is quicker and far smaller without incremental
+/// compilation and debug information. A panic still names its file and line.
+const OFF_BY_DEFAULT: [&str; 2] = ["CARGO_INCREMENTAL", "CARGO_PROFILE_DEV_DEBUG"];
+
+/// Cargo's variable for the folder of its intermediate files. `.ci/run` sets it.
+pub(crate) const BUILD_DIR: &str = "CARGO_BUILD_BUILD_DIR";
+
+/// Reads a line as a shell in the repository's root would, but without quotes: variables, a program
+/// and its arguments.
+pub(crate) fn command(line: &str) -> Command {
+    let variables = line
+        .split_whitespace()
+        .map_while(|word| word.split_once('='));
+    let mut words = line.split_whitespace().skip(variables.clone().count());
+
+    let mut command = match words.next() {
+        Some("cargo") | None => cargo(),
+        Some(path) if path.contains('/') => program(Path::new(ROOT).join(path)),
+        Some(name) => program(name),
+    };
+    command.current_dir(ROOT).args(words).envs(variables);
+    command
+}
+
+pub(crate) fn cargo() -> Command {
+    // Cargo sets CARGO for what it runs, so that the same toolchain is used again.
+    program(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+}
+
+/// Returns a command with the variables of our builds. Some tests call Cargo, so they need them, too.
+pub(crate) fn program(path: impl AsRef<Path>) -> Command {
+    let mut command = Command::new(path.as_ref());
+    command.envs(build_variables());
+
+    // These variables describe xtask itself. Build scripts watch them, so they would rebuild what a
+    // plain `cargo test` has built.
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+/// Returns the variables with which a plain `cargo` reuses our builds.
+pub(crate) fn build_variables() -> [(&'static str, String); 2] {
+    OFF_BY_DEFAULT.map(|name| (name, std::env::var(name).unwrap_or_else(|_| "0".into())))
+}
+
+/// Returns the path of a program that Cargo has built beside this one, for a command line.
+pub(crate) fn built(name: &str) -> String {
+    let this = std::env::current_exe().unwrap_or_default();
+    relative(&this.with_file_name(name))
+}
+
+/// Returns a path from the repository's root. A path that is outside or doesn't exist stays as it is.
+pub(crate) fn relative(path: &Path) -> String {
+    let resolved = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let path = resolved(path);
+    let below_root = path.strip_prefix(resolved(Path::new(ROOT)));
+    below_root.unwrap_or(&path).display().to_string()
+}
+
+/// Shows a command's output only if it fails. Otherwise it shows the lines that begin with `NOTE`,
+/// such as repeats and excuses.
+pub(crate) fn quietly(command: &mut Command) -> Result<(), String> {
+    let (is_success, output) = captured(command)?;
+    if !is_success {
+        return Err(output);
+    }
+    print!(
+        "{}",
+        output
+            .split_inclusive('\n')
+            .filter(|line| line.starts_with("NOTE "))
+            .collect::<String>()
+    );
+    Ok(())
+}
+
+/// Runs a command on this terminal.
+pub(crate) fn succeed(command: &mut Command) -> Result<(), String> {
+    match command.status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(format!("{}: {status}", command.get_program().display())),
+        Err(why) => Err(format!(
+            "{} can't be started: {why}",
+            command.get_program().display()
+        )),
+    }
+}
+
+pub(crate) fn runs(program: &str, argument: &str) -> bool {
+    Command::new(program)
+        .arg(argument)
+        .output()
+        .is_ok_and(|output| output.status.success())
+}
+
+/// Returns whether a command succeeded, and all that it printed.
+pub(crate) fn captured(command: &mut Command) -> Result<(bool, String), String> {
+    let output = command.output().map_err(|why| {
+        format!(
+            "{} can't be started: {why}",
+            command.get_program().display()
+        )
+    })?;
+    Ok((
+        output.status.success(),
+        String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned(),
+    ))
+}
+
+/// Like [`captured`], but the output keeps its order, and can be read in the file `log` while the
+/// command runs.
+pub(crate) fn logged(command: &mut Command, log: &str) -> Result<(bool, String), String> {
+    let folder = PathBuf::from(TARGET).join("logs");
+    let path = folder.join(log);
+    let failed = |why| format!("{}: {why}", path.display());
+
+    fs::create_dir_all(&folder).map_err(failed)?;
+    let file = File::create(&path).map_err(failed)?;
+    command.stdin(Stdio::null());
+    command
+        .stdout(file.try_clone().map_err(failed)?)
+        .stderr(file);
+    let outcome = succeed(command);
+
+    let output = fs::read(&path).map_err(failed)?;
+    let output = String::from_utf8_lossy(&output).into_owned();
+    match outcome {
+        Ok(()) => Ok((true, output)),
+        Err(why) => Ok((false, output + &why)),
+    }
+}

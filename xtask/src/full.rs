@@ -1,0 +1,239 @@
+//! `cargo xtask full`: the checks that take too long for CI, in parts that can run alone.
+
+use std::hash::{BuildHasher, RandomState};
+
+use crate::command::{built, relative};
+use crate::needs::{self, STORES};
+use crate::run::Run;
+use crate::tiers::{self, ALL_FEATURES, Suite};
+use crate::{lints, plant, programs, promises, robustness, setups, skips, windows};
+
+type Part = fn(&Run);
+
+pub(crate) const PARTS: &[(&str, Part)] = &[
+    ("suite", whole_suite),
+    ("features", features),
+    ("packages", packages),
+    ("tools", tools),
+    ("orms", orms),
+    ("applications", applications),
+    ("setups", |run| {
+        setups::record_and_compare(run, &[promises::RELEASED]);
+    }),
+    ("mysql", mysql),
+    ("windows", windows::test),
+    ("dashboard", dashboard),
+    ("load", load),
+    ("drill", drill),
+    ("simulation", simulation),
+    ("new-seeds", new_seeds),
+    ("faulty-stores", faulty_stores),
+    ("plant", |run| plant::all(run, "")),
+];
+
+/// `full` lints each of these features alone.
+const FEATURES: &[&str] = &[
+    "file",
+    "tower",
+    "postgres",
+    "postgres-no-provider",
+    "mysql",
+    "etcd",
+    "zookeeper",
+    "kubernetes",
+];
+
+/// The faults that `tests/robustness` can put into a store, and must then find.
+const FAULTY_STORES: &[&str] = &[
+    "release-without-check",
+    "short-lease",
+    "renewal-error-ignored",
+    "other-prefix",
+    "mark-not-read",
+    "save-without-check --minutes 2",
+];
+
+pub(crate) fn part(name: &str) -> Result<Part, String> {
+    if let Some((_, part)) = PARTS.iter().find(|(known, _)| *known == name) {
+        return Ok(*part);
+    }
+    let names: Vec<_> = PARTS.iter().map(|(name, _)| *name).collect();
+    Err(format!(
+        "unknown part `{name}`; there are {}",
+        names.join(", ")
+    ))
+}
+
+/// Runs all that CI runs, with the whole behaviour suite on every topology.
+fn whole_suite(run: &Run) {
+    lints::all(run);
+    tiers::quick(run);
+    promises::all(run);
+    tiers::stores(run, Suite::Whole);
+    skips::check(run);
+}
+
+fn features(run: &Run) {
+    run.command(
+        "Clippy with default features",
+        "cargo clippy --features api --all-targets -- --deny warnings",
+    );
+    for feature in FEATURES {
+        let line = format!(
+            "cargo clippy -p distlock --no-default-features --features {feature} -- --deny warnings"
+        );
+        run.command(&format!("Clippy with `{feature}` alone"), &line);
+    }
+}
+
+fn packages(run: &Run) {
+    run.command(
+        "rustdoc",
+        "RUSTDOCFLAGS=-Dwarnings cargo doc --workspace --all-features --no-deps",
+    );
+    run.command("packages", "cargo package --no-verify --allow-dirty -p distlock-duration -p distlock-macros -p distlock-runtime -p distlock -p distlock-cli");
+    if needs::provide(run, &["lints"]) {
+        run.command("advisories", &lints::cargo_deny("advisories"));
+    }
+}
+
+/// Checks the fuzzers and the benchmarks.
+fn tools(run: &Run) {
+    run.command("Clippy: fuzz", "RUSTFLAGS=--cfg=fuzzing cargo clippy --manifest-path fuzz/Cargo.toml --no-default-features -- --deny warnings");
+    if needs::provide(run, &["compare"]) {
+        lint_and_test(run, "benches");
+    }
+}
+
+fn orms(run: &Run) {
+    if needs::provide(run, &["postgres"]) {
+        lint_and_test(run, "examples/orms");
+    }
+}
+
+/// Checks the workspace in another folder.
+fn lint_and_test(run: &Run, folder: &str) {
+    let workspace = format!("--manifest-path {folder}/Cargo.toml --target-dir target");
+    run.command(
+        &format!("Clippy: {folder}"),
+        &format!("cargo clippy {workspace} --workspace --all-targets -- --deny warnings"),
+    );
+    run.command(
+        &format!("tests: {folder}"),
+        &format!("cargo test {workspace}"),
+    );
+}
+
+fn applications(run: &Run) {
+    if needs::provide(run, &["redis", "postgres", "mysql", "applications"]) {
+        run.command(
+            "an application with its own TLS",
+            "cargo run --manifest-path tests/applications/own_tls/Cargo.toml --target-dir target",
+        );
+        run.step(
+            "an application with its own `redis`",
+            "cargo xtask full applications",
+            promises::oldest_redis,
+        );
+    }
+}
+
+/// Runs the tests of MariaDB on MySQL itself.
+fn mysql(run: &Run) {
+    if !needs::provide(run, &[STORES, &["mysqld"]].concat()) {
+        return;
+    }
+    let cargo_test = format!(
+        "DISTLOCK_MYSQLD={} {ALL_FEATURES}",
+        relative(&needs::program("mysqld"))
+    );
+    let programs = programs::build(
+        run,
+        "build for MySQL",
+        &cargo_test,
+        "--bins --test behavior --test it",
+    );
+
+    for program in programs.iter().flatten() {
+        // Some tests use settings that only MariaDB has.
+        program.test(run, |test| {
+            test.contains("mysql") && !test.contains("galera") && !test.contains("mariadb")
+        });
+    }
+}
+
+fn dashboard(run: &Run) {
+    if needs::provide(run, &["quick", "alerts"]) {
+        run.command(
+            "dashboard",
+            &format!("{ALL_FEATURES} --test prometheus -- --ignored"),
+        );
+    }
+}
+
+fn load(run: &Run) {
+    if needs::provide(run, STORES) {
+        run.command(
+            "load",
+            &format!("{ALL_FEATURES} --test load -- --test-threads 1"),
+        );
+    }
+    run.command(
+        "kills on files",
+        &format!("PORTABLE_KILLS=500 {ALL_FEATURES} --test portable -- kills::"),
+    );
+}
+
+fn drill(run: &Run) {
+    let build = "cargo build --workspace --all-features --example drill";
+    if needs::provide(run, &["quick"]) && run.command("build of the drill", build) {
+        run.command("drill", &format!("{} --quick", built("examples/drill")));
+    }
+}
+
+fn simulation(run: &Run) {
+    run.command(
+        "simulated schedules",
+        &format!("SIM_COUNT=3000 {ALL_FEATURES} --lib -- sim::schedules::no_promise"),
+    );
+    run.command(
+        "ten years of a job",
+        &format!("SIM_COUNT=10 {ALL_FEATURES} --lib -- sim::jobs::five_replicas"),
+    );
+}
+
+/// Runs the simulation and the random faults with seeds that no run has had.
+pub(crate) fn new_seeds(run: &Run) {
+    run.command(
+        "simulation with new seeds",
+        &format!("SIM_SECONDS=60 {ALL_FEATURES} --lib -- sim::schedules::no_promise --nocapture"),
+    );
+    if robustness::build(run) {
+        // The seed is chosen here, so that the command that repeats a failure has it.
+        let seed = RandomState::new().hash_one(()) % 100_000;
+        robustness::test(
+            run,
+            robustness::TOPOLOGIES,
+            &format!("--minutes 3 --seed {seed}"),
+        );
+    }
+}
+
+fn faulty_stores(run: &Run) {
+    if robustness::build(run) {
+        for fault in FAULTY_STORES {
+            run.quiet_command(
+                &format!("faulty store: {fault}"),
+                &robustness::line(&format!("--plant {fault}")),
+            );
+        }
+    }
+}
+
+#[test]
+fn each_exception_from_ci_names_a_part() -> Result<(), String> {
+    for exception in skips::EXCEPTIONS {
+        part(exception.tier.trim_start_matches("full "))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,65 @@
+//! The checks that run no test, with the cheapest first.
+
+use crate::command::relative;
+use crate::needs;
+use crate::run::Run;
+
+/// The manifests of all workspaces.
+const WORKSPACES: &[&str] = &[
+    "Cargo.toml",
+    "benches/Cargo.toml",
+    "fuzz/Cargo.toml",
+    "examples/orms/Cargo.toml",
+    "tests/applications/own_redis/Cargo.toml",
+    "tests/applications/own_tls/Cargo.toml",
+];
+
+pub(crate) const CLIPPY: &str = "cargo clippy --workspace --all-features --all-targets --keep-going -- --deny warnings --deny deprecated";
+
+pub(crate) fn all(run: &Run) {
+    formatting(run);
+
+    if needs::provide(run, &["lints"]) {
+        let pages = "*.md docs distlock-*/**/*.md examples/**/*.md fuzz/*.md tests/*/*.md";
+        run.quiet_command(
+            "links",
+            &format!(
+                "{} --offline --include-fragments --no-progress {pages}",
+                tool("lychee")
+            ),
+        );
+        run.quiet_command("workflow", &tool("actionlint"));
+        run.quiet_command("licences and sources", &cargo_deny("licenses sources"));
+    }
+
+    run.command("Clippy", CLIPPY);
+    run.command(
+        "Clippy without default features",
+        "cargo clippy --package distlock --no-default-features -- --deny warnings",
+    );
+}
+
+pub(crate) fn formatting(run: &Run) {
+    for manifest in WORKSPACES {
+        // `--all` would also check all path dependencies, and so the main workspace each time.
+        let packages = match *manifest {
+            "Cargo.toml" => "--all",
+            "benches/Cargo.toml" => "-p distlock-compare -p distlock-compare-http",
+            _ => "",
+        };
+        let line = format!("cargo fmt --check --manifest-path {manifest} {packages}");
+        run.command(&format!("formatting: {manifest}"), line.trim_end());
+    }
+}
+
+/// Returns the command line for these checks of `deny.toml`.
+pub(crate) fn cargo_deny(checks: &str) -> String {
+    format!(
+        "{} --workspace --all-features check {checks}",
+        tool("cargo-deny")
+    )
+}
+
+fn tool(name: &str) -> String {
+    relative(&needs::program(name))
+}

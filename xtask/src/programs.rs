@@ -1,0 +1,225 @@
+//! Builds test programs, runs them, and records which tests they have run.
+//!
+//! `cargo test` would run one program after the other, and each ends with a few tests that only
+//! wait. So Cargo only builds the programs here.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+
+use crate::command::{ROOT, captured, command, logged, program, relative};
+use crate::journal::{Tested, doc_target};
+use crate::run::Run;
+
+/// With more failed tests in a program, the summary has one command for all of them.
+const MAX_REPEATS: usize = 10;
+
+pub(crate) struct Program {
+    /// The name of the target, as in `--test <name>`.
+    pub(crate) name: String,
+    /// Whether these are the unit tests of a library or a binary.
+    pub(crate) is_unit: bool,
+    /// The target's root file, from the repository's root.
+    source: String,
+    package_folder: PathBuf,
+    executable: PathBuf,
+    variables: Vec<(String, String)>,
+    /// The command of Cargo that runs this program.
+    repeat: String,
+}
+
+/// Builds `targets`, and returns the test programs among them, or `None` if that fails. `cargo_test`
+/// is the command line that selects the packages and features. The programs get its variables.
+pub(crate) fn build(
+    run: &Run,
+    name: &str,
+    cargo_test: &str,
+    targets: &str,
+) -> Option<Vec<Program>> {
+    // Unlike `cargo test --no-run`, this also builds the binaries and examples that later steps run.
+    let line = format!(
+        "{} {targets}",
+        cargo_test.replace("cargo test", "cargo build")
+    );
+    run.step(name, &line, || {
+        let mut build = command(&line);
+        build.args(["--keep-going", "--message-format=json-render-diagnostics"]);
+        let (is_built, messages) = captured(build.stderr(Stdio::inherit()))?;
+        if !is_built {
+            return Err("the tests of this build can't run".to_owned());
+        }
+
+        let messages = messages.lines().flat_map(serde_json::from_str::<Value>);
+        Ok(messages
+            .filter_map(|message| Program::of(&message, cargo_test))
+            .collect())
+    })
+}
+
+/// Compiles and runs the doc tests.
+pub(crate) fn test_docs(run: &Run, cargo_test: &str) {
+    let line = format!("{cargo_test} --doc --no-fail-fast --color never");
+    run.detailed_step("doc tests", &line, |step| {
+        let (has_passed, output) = logged(&mut command(&line), "doc-tests.log")?;
+        for section in output.split("   Doc-tests ").skip(1) {
+            let library = section.lines().next().unwrap_or(section);
+            step.tested.push(results(doc_target(library), section));
+        }
+        if has_passed {
+            Ok(())
+        } else {
+            Err(without_successes(&output))
+        }
+    });
+}
+
+impl Program {
+    /// Reads a message of Cargo. Returns `None` unless it announces a test program.
+    fn of(message: &Value, cargo_test: &str) -> Option<Program> {
+        let text = |pointer| message.pointer(pointer)?.as_str();
+        if message.pointer("/profile/test")? != true {
+            return None;
+        }
+
+        let (name, kind) = (text("/target/name")?, text("/target/kind/0")?);
+        let selection = match kind {
+            "test" | "bin" | "example" => format!("--{kind} {name}"),
+            _ => "--lib".to_owned(),
+        };
+        let variables = cargo_test.split(' ').map_while(|word| word.split_once('='));
+
+        Some(Program {
+            name: name.to_owned(),
+            is_unit: !matches!(kind, "test" | "example"),
+            source: relative(Path::new(text("/target/src_path")?)),
+            package_folder: Path::new(text("/manifest_path")?).parent()?.to_owned(),
+            executable: text("/executable")?.into(),
+            variables: variables
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .collect(),
+            repeat: format!("{cargo_test} {selection}"),
+        })
+    }
+
+    /// Returns the tests that another build of this target has run, whatever their outcome was.
+    pub(crate) fn done(&self, run: &Run) -> BTreeSet<String> {
+        let tested = run.tested();
+        let ours = tested.iter().filter(|tested| tested.target == self.source);
+        ours.flat_map(Tested::names).cloned().collect()
+    }
+
+    /// Runs the tests whose names `is_wanted` accepts, as one step.
+    pub(crate) fn test(&self, run: &Run, is_wanted: impl Fn(&str) -> bool) {
+        run.detailed_step(&self.source, &self.repeat, |step| {
+            // The behaviour suite takes only one filter, but any number of tests to skip.
+            let mut command = self.command();
+            command.args(["--color", "never", "--exact"]);
+            for name in self.list()?.iter().filter(|name| !is_wanted(name)) {
+                command.args(["--skip", name]);
+            }
+
+            let log = self.source.replace('/', "-") + ".log";
+            let (has_passed, output) = logged(&mut command, &log)?;
+            let tested = Tested {
+                sources: self.sources()?,
+                ..results(self.source.clone(), &output)
+            };
+            if tested.failed.len() <= MAX_REPEATS {
+                let repeat = |name| format!("{} -- --exact {name}", self.repeat);
+                step.repeats.extend(tested.failed.iter().map(repeat));
+            }
+            step.tested.push(tested);
+
+            // A test that calls `exit(0)` would end the program without a result.
+            if !has_passed || !output.contains("\ntest result: ok.") {
+                return Err(without_successes(&output));
+            }
+            for line in output.lines() {
+                if line.starts_with("NOTE ") || line.starts_with("test result: ") {
+                    println!("{line}");
+                }
+            }
+            Ok(())
+        });
+    }
+
+    fn list(&self) -> Result<Vec<String>, String> {
+        let (is_listed, output) = captured(self.command().args(["--list", "--format", "terse"]))?;
+        if !is_listed {
+            return Err(format!("the tests can't be listed:\n{output}"));
+        }
+        let names = output
+            .lines()
+            .filter_map(|line| line.strip_suffix(": test"));
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    fn command(&self) -> Command {
+        let mut command = program(&self.executable);
+        command
+            .current_dir(&self.package_folder)
+            .envs(self.variables.clone());
+        command
+    }
+
+    /// Reads the compiler's dep-info file, which has a line `<path>:` for each source.
+    fn sources(&self) -> Result<Vec<String>, String> {
+        let path = self.executable.with_extension("d");
+        let text = fs::read_to_string(&path).map_err(|why| format!("{}: {why}", path.display()))?;
+        let files = text.lines().filter_map(|line| line.strip_suffix(':'));
+        Ok(files
+            .map(|file| relative(&Path::new(ROOT).join(file)))
+            .collect())
+    }
+}
+
+/// Finds the tests that have passed or failed in the output of a test program.
+fn results(target: String, output: &str) -> Tested {
+    // The details of a failure may quote the output of another test program.
+    let lines = output.lines().take_while(|line| *line != "failures:");
+
+    let mut tested = Tested {
+        target,
+        ..Tested::default()
+    };
+    for (name, outcome) in lines.filter_map(result) {
+        match outcome {
+            "ok" => tested.passed.push(name.to_owned()),
+            "FAILED" => tested.failed.push(name.to_owned()),
+            _ => {}
+        }
+    }
+    tested
+}
+
+/// Splits a line such as `test queue::fifo ... ok` into the name and the outcome.
+fn result(line: &str) -> Option<(&str, &str)> {
+    let (name, outcome) = line.strip_prefix("test ")?.split_once(" ... ")?;
+    Some((name.trim_end().trim_end_matches(" - should panic"), outcome))
+}
+
+fn without_successes(output: &str) -> String {
+    let lines = output
+        .lines()
+        .filter(|line| !matches!(result(line), Some((_, "ok" | "ignored"))));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn only_tests_that_have_run_are_recorded() {
+    let output = [
+        "test padded    ... ok",
+        "test panics - should panic ... ok",
+        "test skipped ... ignored, needs a Redis",
+        "test broken ... FAILED",
+        "failures:",
+        "test roles::child_entry ... ok",
+        "test result: FAILED. 2 passed; 1 failed",
+    ];
+    let tested = results(String::new(), &output.join("\n"));
+    assert_eq!(tested.passed, ["padded", "panics"]);
+    assert_eq!(tested.failed, ["broken"]);
+}

@@ -1,0 +1,234 @@
+//! Finds the tests that a run has left out in silence. There are two rules:
+//!
+//! 1. Each test target of each manifest has run at least one test.
+//! 2. Each file with a test was compiled into a program that has run. This finds tests that no
+//!    manifest or `mod` names any more, or that no build has the features for.
+//!
+//! [`EXCEPTIONS`] lists what CI leaves out on purpose.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::Stdio;
+
+use serde_json::Value;
+
+use crate::command::{ROOT, captured, command, relative};
+use crate::journal::{Tested, doc_target};
+use crate::run::Run;
+
+pub(crate) struct Exception {
+    /// A file, or a folder with a slash at its end.
+    path: &'static str,
+    reason: &'static str,
+    /// The arguments of `cargo xtask` that run these tests.
+    pub(crate) tier: &'static str,
+}
+
+pub(crate) const EXCEPTIONS: &[Exception] = &[
+    Exception {
+        path: "tests/load.rs",
+        reason: "each test needs the whole machine",
+        tier: "full load",
+    },
+    Exception {
+        path: "tests/portable/windows.rs",
+        reason: "it needs Wine, and a standard library that is built from source",
+        tier: "full windows",
+    },
+    Exception {
+        path: "tests/services/orms.rs",
+        reason: "it needs a build of three ORMs",
+        tier: "full orms",
+    },
+    Exception {
+        path: "benches/src/",
+        reason: "it tests only the benchmarks, and needs a build of the other locks",
+        tier: "full tools",
+    },
+];
+
+/// Checks a run that is meant to have all tests of CI.
+pub(crate) fn check(run: &Run) {
+    run.step("no silent skip", ".ci/run", || {
+        let problems = problems(&Expected::find()?, &run.tested(), EXCEPTIONS);
+        if !problems.is_empty() {
+            return Err(format!(
+                "{}\nRun these tests in CI, or give the reason and their tier in xtask/src/skips.rs. \
+                 A target without any tests needs `test = false` or `doctest = false`.",
+                problems.join("\n")
+            ));
+        }
+
+        for Exception { path, reason, tier } in EXCEPTIONS {
+            println!("NOTE {path} is left to `cargo xtask {tier}`: {reason}");
+        }
+        Ok(())
+    });
+}
+
+/// The test targets of the repository, and its files with tests.
+#[derive(Default)]
+struct Expected {
+    targets: BTreeSet<String>,
+    files: BTreeSet<String>,
+}
+
+impl Expected {
+    fn find() -> Result<Expected, String> {
+        let files =
+            output_of("git ls-files --cached --others --exclude-standard *.rs *Cargo.toml")?;
+
+        let mut expected = Expected::default();
+        // Git still lists a file whose deletion isn't staged.
+        for file in files
+            .lines()
+            .filter(|file| Path::new(ROOT).join(file).exists())
+        {
+            if file.ends_with("Cargo.toml") {
+                expected.targets.extend(test_targets(file)?);
+            } else if has_tests(file)? {
+                expected.files.insert(file.to_owned());
+            }
+        }
+        Ok(expected)
+    }
+}
+
+/// Returns the test targets in the workspace of a manifest.
+fn test_targets(manifest: &str) -> Result<Vec<String>, String> {
+    let line = format!("cargo metadata --no-deps --format-version 1 --manifest-path {manifest}");
+    let metadata: Value =
+        serde_json::from_str(&output_of(&line)?).map_err(|why| format!("{line}: {why}"))?;
+
+    let mut found = Vec::new();
+    for target in items(&metadata, "packages").flat_map(|package| items(package, "targets")) {
+        let text = |key| {
+            target[key]
+                .as_str()
+                .ok_or(format!("{line}: a target has no `{key}`"))
+        };
+        // `test = false` only keeps an integration test from running by default.
+        if target["test"] == true || items(target, "kind").any(|kind| kind == "test") {
+            found.push(relative(Path::new(text("src_path")?)));
+        }
+        if target["doctest"] == true {
+            found.push(doc_target(text("name")?));
+        }
+    }
+    Ok(found)
+}
+
+fn items<'a>(object: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
+    object[key].as_array().into_iter().flatten()
+}
+
+fn has_tests(file: &str) -> Result<bool, String> {
+    const BEGINNINGS: [&str; 4] = ["#[test]", "#[tokio::test", "#[rstest", "tests!["];
+
+    // These programs are inputs, which `macro_parity` gives to the compiler.
+    if file.starts_with("tests/macro_parity/accepted/") {
+        return Ok(false);
+    }
+
+    let code =
+        fs::read_to_string(Path::new(ROOT).join(file)).map_err(|why| format!("{file}: {why}"))?;
+    let mut lines = code.lines().map(str::trim_start);
+    Ok(lines.any(|line| BEGINNINGS.iter().any(|it| line.starts_with(it))))
+}
+
+fn output_of(line: &str) -> Result<String, String> {
+    match captured(command(line).stderr(Stdio::inherit()))? {
+        (true, output) => Ok(output),
+        (false, _) => Err(format!("`{line}` has failed")),
+    }
+}
+
+/// Returns a line for each violation of the rules, and for each exception that isn't needed.
+fn problems(expected: &Expected, tested: &[Tested], exceptions: &[Exception]) -> Vec<String> {
+    let (mut targets, mut files) = (expected.targets.clone(), expected.files.clone());
+    for program in tested.iter().filter(|it| it.names().next().is_some()) {
+        targets.remove(&program.target);
+        files.retain(|file| !program.sources.contains(file));
+    }
+    let mut skipped = &targets | &files;
+
+    let mut problems = Vec::new();
+    for Exception { path, .. } in exceptions {
+        let count = skipped.len();
+        skipped.retain(|name| !name.starts_with(path));
+        if skipped.len() == count {
+            problems.push(format!("{path}: its exception is stale, so remove that"));
+        }
+    }
+
+    problems.extend(
+        skipped
+            .iter()
+            .map(|name| format!("{name}: no test has run")),
+    );
+    problems
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the problems of a run of this repository that has lost the tests below a path.
+    fn problems_without(lost: &str) -> Result<Vec<String>, String> {
+        let expected = Expected::find()?;
+        let has_run = |name: &&String| {
+            !name.starts_with(lost) && !EXCEPTIONS.iter().any(|it| name.starts_with(it.path))
+        };
+        let tested = expected
+            .targets
+            .iter()
+            .filter(has_run)
+            .map(|target| Tested {
+                target: target.clone(),
+                passed: vec!["a test".to_owned()],
+                failed: Vec::new(),
+                sources: expected.files.iter().filter(has_run).cloned().collect(),
+            });
+        Ok(problems(&expected, &tested.collect::<Vec<_>>(), EXCEPTIONS))
+    }
+
+    #[test]
+    fn a_lost_target_or_module_is_found() -> Result<(), String> {
+        for lost in [
+            "tests/macro_parity/main.rs",
+            "tests/behavior/suite/queue.rs",
+            "the doc tests of distlock_runtime",
+        ] {
+            assert_eq!(
+                problems_without(lost)?,
+                [format!("{lost}: no test has run")]
+            );
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_program_whose_tests_were_all_filtered_out_has_not_run() {
+        let expected = Expected {
+            targets: ["main.rs".to_owned()].into(),
+            ..Expected::default()
+        };
+        let tested = Tested {
+            target: "main.rs".to_owned(),
+            ..Tested::default()
+        };
+        assert_eq!(
+            problems(&expected, &[tested], &[]),
+            ["main.rs: no test has run"]
+        );
+    }
+
+    #[test]
+    fn a_stale_exception_is_found() {
+        assert_eq!(
+            problems(&Expected::default(), &[], EXCEPTIONS).len(),
+            EXCEPTIONS.len()
+        );
+    }
+}

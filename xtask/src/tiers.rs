@@ -1,0 +1,216 @@
+//! The tiers of tests: `cargo xtask check`, `test`, `test stores` and `test <store>`.
+//!
+//! A tier first builds all that it needs. Then it runs the tests that only compute, and then those
+//! with real leases. So neither a compiler nor a simulation delays a renewal.
+
+use crate::command::built;
+use crate::lints;
+use crate::needs::{self, STORES};
+use crate::programs::{self, Program};
+use crate::robustness::{self, FIXED_SEED, REDIS_TOPOLOGIES, TOPOLOGIES};
+use crate::run::{Run, two_at_a_time};
+
+/// CI builds only these two configurations. Any other choice of packages or features costs a
+/// further build.
+pub(crate) const DEFAULT_FEATURES: &str = "cargo test --features api";
+pub(crate) const ALL_FEATURES: &str = "cargo test --workspace --all-features";
+
+/// The integration tests of the quick tier. It also has the unit tests.
+const QUICK_PROGRAMS: &[&str] = &["behavior", "it", "portable"];
+
+/// The longest simulations, which the quick tier leaves to `test all`.
+const LONG_TESTS: &[&str] = &[
+    "sim::at_most_once::a_crash_at_each_step_charges_once_if",
+    "sim::at_most_once::a_crash_at_each_step_of_call_and_recovery",
+    "sim::jobs::five_replicas",
+    "sim::jobs::load",
+    "sim::jobs::losses",
+    "sim::jobs::operating",
+    "sim::jobs::takeover::a_repeat_that_is_too_late",
+    "sim::jobs::takeover::revoke_starts_no_stale_run",
+    "sim::jobs::traps::attempts_count",
+    "sim::jobs::traps::one_run_at_most_queues",
+    "sim::jobs::turns",
+    "sim::scenarios::leases::a_lease_is_not_renewed_for_a_cleanup",
+    "sim::scenarios::marks::a_burst",
+    "sim::scenarios::marks::an_hour",
+    "sim::scenarios::marks::many_long_calls",
+    "sim::scenarios::outages::overload_costs",
+    "sim::schedules::each_planted_flaw",
+];
+
+/// These tests have further cases with all features, so both tiers run them.
+const DEPEND_ON_FEATURES: &[&str] = &[
+    "stores::redis::urls::tests::urls_are_read_as_people_paste_them",
+    "stores::registry::tests::a_store_whose_feature_is_off_names_it",
+];
+
+const LEFT_OUT: &str = "\
+This was the quick tier. It left out:
+  PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, TLS, Sentinel, Cluster and Redlock    cargo xtask test <store>
+  all of those, the command, the example service, clock faults, doc tests,
+  the longest tests, the macros' shapes and messages, lints, older Rust, other systems
+  and released programs                                                                 cargo xtask test all";
+
+/// The stores with servers from conda-forge, their tests in `it` that need those, and the servers.
+const OF_CONDA: [[&str; 3]; 2] = [
+    ["redis", "stores::redis::native::", "Valkey 9 and Redis 8"],
+    [
+        "kubernetes",
+        "stores::coordination::kubernetes::",
+        "Kubernetes",
+    ],
+];
+
+/// Checks the formatting, runs Clippy, and runs the tests of the quick tier that need no server.
+pub(crate) fn check(run: &Run) {
+    // This command runs after each edit, so incremental compilation pays off.
+    let incremental = |line| format!("CARGO_INCREMENTAL=1 {line}");
+    lints::formatting(run);
+    run.command("Clippy", &incremental(lints::CLIPPY));
+
+    let cargo_test = incremental(DEFAULT_FEATURES);
+    if let Some(programs) = programs::build(run, "build", &cargo_test, "--tests") {
+        test_quick(run, programs, |test| !test.starts_with("redis::"));
+    }
+}
+
+/// Runs the default members, without the features that need further servers.
+pub(crate) fn quick(run: &Run) {
+    if !needs::provide(run, &["quick"]) {
+        return;
+    }
+    let Some(programs) = programs::build(
+        run,
+        "build with default features",
+        DEFAULT_FEATURES,
+        "--bins --tests",
+    ) else {
+        return;
+    };
+
+    test_quick(run, programs, |_| true);
+    robustness::test(run, &["single"], &format!("--no-clock-faults {FIXED_SEED}"));
+    println!("\n{LEFT_OUT}");
+}
+
+fn test_quick(run: &Run, mut programs: Vec<Program>, is_wanted: fn(&str) -> bool) {
+    programs.retain(|program| program.is_unit || QUICK_PROGRAMS.contains(&&*program.name));
+    let is_long = |test: &str| LONG_TESTS.iter().any(|long| test.starts_with(long));
+    in_phases(programs, |program| {
+        program.test(run, |test| is_wanted(test) && !is_long(test));
+    });
+}
+
+/// How much of the behaviour suite runs on the variants of a store.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Suite {
+    Sample,
+    Whole,
+}
+
+/// Runs the workspace with all features. It leaves out the tests that the quick tier has had in the
+/// same run.
+pub(crate) fn stores(run: &Run, suite: Suite) {
+    if !needs::provide(run, &[STORES, &["alerts"]].concat()) {
+        return;
+    }
+    let cargo_test = format!("BEHAVIOR_SAMPLE={} {ALL_FEATURES}", suite == Suite::Sample);
+    let Some(programs) = programs::build(
+        run,
+        "build with all features",
+        &cargo_test,
+        "--bins --examples --tests",
+    ) else {
+        return;
+    };
+    programs::test_docs(run, ALL_FEATURES);
+
+    let has_server = servers_for(STORES);
+    in_phases(programs, |program| {
+        let mut done = program.done(run);
+        done.retain(|test| !DEPEND_ON_FEATURES.contains(&test.as_str()));
+        program.test(run, |test| has_server(test) && !done.contains(test));
+    });
+
+    run.quiet_command("quickstart", &built("examples/quickstart"));
+    robustness::test(run, TOPOLOGIES, FIXED_SEED);
+}
+
+/// Runs all tests that need no server. The simulation takes the place of random faults.
+pub(crate) fn memory(run: &Run) {
+    if let Some(programs) = programs::build(run, "build", DEFAULT_FEATURES, "--tests") {
+        in_phases(programs, |program| {
+            program.test(run, |test| !test.starts_with("redis::"));
+        });
+    }
+}
+
+/// Runs the tests of `file` or of one of [`STORES`], with only its features.
+pub(crate) fn store(run: &Run, store: &str) {
+    // The names of the store's tests in `it` contain one of `words`. Most tests there can use Redis.
+    let (features, words, topologies): (&str, &[&str], &[&str]) = match store {
+        "file" => ("api", &["file::"], &[store]),
+        "redis" => ("redis,tls,new-servers", &[""], REDIS_TOPOLOGIES),
+        "postgres" => (store, &[store, "http::sqlx::"], &[store]),
+        "mysql" => (store, &[store], &[store]),
+        _ => (store, &["coordination::"], &[store]),
+    };
+
+    if !needs::provide(run, &[store]) {
+        return;
+    }
+    if store == "kubernetes" && needs::is_missing(store) {
+        let why = "the API server of Kubernetes comes from conda-forge; install micromamba";
+        run.step(store, &run.invocation, || Err::<(), _>(why.to_owned()));
+        return;
+    }
+
+    let cargo_test = format!("BEHAVIOR_STORE={store} {DEFAULT_FEATURES},{features}");
+    let Some(programs) = programs::build(run, "build", &cargo_test, "--bins --tests") else {
+        return;
+    };
+
+    let has_server = servers_for(&[store]);
+    in_phases(programs, |program| match &*program.name {
+        "distlock_runtime" => {
+            program.test(run, |test| test.starts_with(&format!("stores::{store}::")));
+        }
+        "behavior" => program.test(run, |_| true),
+        "it" => program.test(run, |test| {
+            has_server(test) && words.iter().any(|word| test.contains(word))
+        }),
+        _ => {}
+    });
+    robustness::test(run, topologies, FIXED_SEED);
+}
+
+/// Calls `test` for the programs on virtual time, and then for those on real time. In the second
+/// phase, the harness admits each test when the machine has room.
+fn in_phases(mut programs: Vec<Program>, test: impl Fn(&Program) + Sync) {
+    // The longest program of each phase starts first, and the small ones run beside it.
+    programs.sort_by_key(|program| match &*program.name {
+        "distlock_runtime" | "behavior" => 0,
+        "it" => 1,
+        _ => 2,
+    });
+
+    let (computing, waiting): (Vec<_>, _) = programs
+        .into_iter()
+        .partition(|program| program.is_unit || program.name == "year");
+    two_at_a_time(&computing, &test);
+    two_at_a_time(&waiting, &test);
+}
+
+/// Reports the servers of `stores` that are missing, and returns a filter for the tests that can
+/// run without them. The behaviour suite ignores such tests by itself.
+fn servers_for(stores: &[&str]) -> impl Fn(&str) -> bool + use<> {
+    let mut modules = Vec::new();
+    for [store, module, servers] in OF_CONDA {
+        if stores.contains(&store) && needs::is_missing(store) {
+            println!("NOT RUN without micromamba: the tests on {servers}");
+            modules.push(module);
+        }
+    }
+    move |test| !modules.iter().any(|module| test.starts_with(module))
+}
