@@ -1,4 +1,4 @@
-# Each job on Linux is one command of `cargo xtask`, which installs what it needs. Together they check what `.ci/run` checks.
+# Linux runs `.ci/run`, which installs what it needs. It is one job, because its last step needs to know all tests that have run.
 # The other systems run the tests that need no server.
 name: CI
 
@@ -17,8 +17,7 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  xtask:
-    name: ${{ matrix.command }}
+  linux:
     runs-on: ubuntu-latest
     # The tests use Debian's packages.
     container:
@@ -26,14 +25,6 @@ jobs:
       # Their servers keep their data in /dev/shm, and some tests create namespaces.
       options: --init --shm-size=4g --cap-add=SYS_ADMIN --security-opt=apparmor=unconfined
     timeout-minutes: 90
-    strategy:
-      fail-fast: false
-      matrix:
-        # Pushes have fixed seeds. The nightly run has new ones.
-        command: >-
-          ${{ fromJSON(github.event_name == 'schedule'
-          && '["new-seeds"]'
-          || '["test", "test all stores", "test all lints", "test all promises"]') }}
     steps:
       - uses: actions/checkout@v6
         with:
@@ -45,8 +36,12 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
       - uses: Swatinem/rust-cache@v2
         with:
-          key: ${{ matrix.command }}
-      - run: cargo xtask ${{ matrix.command }}
+          key: ${{ github.event_name == 'schedule' && 'nightly' || 'ci' }}
+      # Pushes have fixed seeds. The nightly run has new ones.
+      - if: github.event_name != 'schedule'
+        run: CARGO_BUILD_BUILD_DIR="$PWD/target" .ci/run
+      - if: github.event_name == 'schedule'
+        run: cargo xtask new-seeds
 
   portable:
     name: ${{ matrix.system }}
