@@ -10,11 +10,3 @@ mod mysql;
 #[cfg(any(feature = "etcd", feature = "zookeeper", feature = "kubernetes"))]
 mod coordination;
 mod clock_steps;
-#[cfg(any(
-    feature = "postgres",
-    feature = "mysql",
-    feature = "etcd",
-    feature = "zookeeper",
-    feature = "kubernetes"
-))]
-mod sweeps;

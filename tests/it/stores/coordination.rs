@@ -10,6 +10,7 @@ mod etcd;
 mod kubernetes;
 #[cfg(feature = "zookeeper")]
 mod zookeeper;
+mod shutdown;
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};

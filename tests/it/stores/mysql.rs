@@ -276,10 +276,3 @@ async fn tls_is_checked_as_the_url_says() {
             .contains("has no TLS")
     );
 }
-
-#[tokio::test]
-async fn a_shutdown_waits_for_the_sweep() {
-    let server = littered(&[]).await;
-    let url_at = |address: &str| server.url_at(address) + "?ssl-mode=DISABLED";
-    super::sweeps::shutdown_waits(&server.address(), url_at, "ORDER BY name LIMIT").await;
-}

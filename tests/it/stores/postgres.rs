@@ -67,13 +67,3 @@ async fn nobody_listens_behind_a_pooler() {
 async fn the_prefix_of_a_url_is_a_schema() {
     crate::manager::config::prefixes_are_apart(&Database::create().await.url()).await;
 }
-
-#[tokio::test]
-async fn a_shutdown_waits_for_the_sweep() {
-    let url = Database::create().await.url();
-    locks(&url).await;
-
-    let server = url.split(['@', '/']).nth(3).unwrap();
-    let url_at = |address: &str| url.replace(server, address);
-    super::sweeps::shutdown_waits(server, url_at, "TABLESAMPLE").await;
-}

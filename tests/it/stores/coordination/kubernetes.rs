@@ -40,7 +40,7 @@ async fn on_one_server() {
 
     // A proxy can recognize the sweep's request only without TLS.
     let url_at = |address: &str| format!("kubernetes://shop?server=http://{address}");
-    crate::stores::sweeps::shutdown_waits(&cluster.admin_address, url_at, "labelSelector").await;
+    shutdown::waits_for_the_sweep(&cluster.admin_address, url_at, "labelSelector").await;
 }
 
 async fn lease(cluster: &Kubernetes, namespace: &str, name: &str) -> Option<Value> {

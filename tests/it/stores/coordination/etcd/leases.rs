@@ -160,5 +160,5 @@ async fn the_empty_leases_of_an_earlier_version_are_revoked() {
 async fn a_shutdown_waits_for_the_sweep() {
     let etcd = Options::single("").start().await;
     let url_at = |address: &str| format!("etcd://{address}");
-    crate::stores::sweeps::shutdown_waits(&etcd.addresses[0], url_at, "%leases/revocable0").await;
+    shutdown::waits_for_the_sweep(&etcd.addresses[0], url_at, "%leases/revocable0").await;
 }

@@ -40,7 +40,7 @@ async fn a_shutdown_waits_for_the_sweep() {
     litter(&server.client().await, async |_| {}).await;
 
     let url_at = |address: &str| format!("zookeeper://{address}");
-    crate::stores::sweeps::shutdown_waits(&server.addresses[0], url_at, "/expired").await;
+    shutdown::waits_for_the_sweep(&server.addresses[0], url_at, "/expired").await;
 }
 
 #[tokio::test]

@@ -13,7 +13,11 @@ const MAX_DELAY: Duration = Duration::from_millis(250);
 
 /// Shuts processes down while a proxy holds back the `request` of their first sweep. Each must live
 /// for [`MAX_DELAY`]. `url_at` returns the store's URL for another address.
-pub(super) async fn shutdown_waits(address: &str, url_at: impl Fn(&str) -> String, request: &str) {
+pub(super) async fn waits_for_the_sweep(
+    address: &str,
+    url_at: impl Fn(&str) -> String,
+    request: &str,
+) {
     // A process that starts slowly lives long enough without waiting. So there are several.
     for _ in 0..10 {
         let proxy = Proxy::start_before(address.to_owned(), free_port()).await;
