@@ -46,8 +46,8 @@ pub(crate) enum Verdict {
     Good,
     /// The run proves nothing, because too little happened or too much was excused.
     TooLittle,
-    /// The run missed time limits during stalls, or had too many slow releases. It fails unless it
-    /// passes with a longer lease.
+    /// The run missed time limits during stalls, or had too many slow releases or requests. It fails
+    /// unless it passes with a longer lease.
     TooSlow,
     /// A guarantee was violated. With a planted fault: the checks have missed it.
     Broken,
@@ -62,8 +62,9 @@ const LOCKS_PER_SLOW_RELEASE: usize = 100;
 const MAX_REPEATED_WITHOUT_LOSS: f64 = 0.01;
 
 /// The limit of the requests for each call, on average. They include retries, renewals, the job and
-/// the watcher's lists.
-const MAX_REQUESTS_PER_CALL: u64 = 20;
+/// the watcher's lists. A stall adds retries, which a longer lease avoids. A change that floods the
+/// store exceeds the limit at any time scale.
+const MAX_REQUESTS_PER_CALL: u64 = 12;
 
 impl Report {
     /// Returns the verdict. A planted fault counts as found only if a guarantee that it can break
@@ -82,10 +83,6 @@ impl Report {
         if limit == 0.0 && self.checked.exempt.is_above(limit) {
             return Verdict::Broken;
         }
-        // A flood of requests causes the very stalls that would excuse its effects.
-        if self.requests.is_some_and(|sent| sent > self.max_requests()) {
-            return Verdict::Broken;
-        }
         if !is_good {
             let is_slow =
                 plant.is_none() && self.stalls_explain_failures && self.leftovers.is_empty();
@@ -99,7 +96,7 @@ impl Report {
         if matches!(plant, Some(Plant::MarkNotRead)) {
             return Verdict::Good;
         }
-        if self.has_too_many_slow_releases() {
+        if self.has_too_many_slow_releases() || self.has_too_many_requests() {
             Verdict::TooSlow
         } else if self.missing().is_empty() {
             Verdict::Good
@@ -134,6 +131,11 @@ impl Report {
             reasons.push(format!(
                 "{} slow releases among {} locks",
                 checked.slow, checked.seen
+            ));
+        }
+        if self.has_too_many_requests() {
+            reasons.push(format!(
+                "more than {MAX_REQUESTS_PER_CALL} requests for each call"
             ));
         }
         let missing = self.missing();
@@ -277,6 +279,10 @@ impl Report {
         events
             .filter(|event| matches!(event.what, What::Call(_)))
             .count() as u64
+    }
+
+    fn has_too_many_requests(&self) -> bool {
+        self.requests.is_some_and(|sent| sent > self.max_requests())
     }
 
     fn max_requests(&self) -> u64 {
@@ -471,16 +477,14 @@ mod tests {
     }
 
     #[test]
-    fn no_stall_excuses_a_flood_of_requests() {
+    fn a_flood_of_requests_never_passes() {
         let with_requests = |requests| Report {
             requests: Some(requests),
-            stalls_explain_failures: true,
-            timeouts: vec!["a task".to_owned()],
             ..with_locks(100, 0)
         };
         let limit = 2 * MAX_REQUESTS_PER_CALL;
-        assert_eq!(with_requests(limit).verdict(None), Verdict::TooSlow);
-        assert_eq!(with_requests(limit + 1).verdict(None), Verdict::Broken);
+        assert_eq!(with_requests(limit).verdict(None), Verdict::Good);
+        assert_eq!(with_requests(limit + 1).verdict(None), Verdict::TooSlow);
     }
 
     #[test]

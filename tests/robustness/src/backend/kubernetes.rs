@@ -3,7 +3,7 @@
 //! The API server shares the processors with etcd and with the clients. Under that load, a write
 //! may take longer than the timeout of a release, although the probe thread still gets a processor.
 //! So a slow write counts as a stall. Two rules keep distlock from excusing itself that way: the
-//! probe uses plain HTTP, and a run fails if distlock has sent too many requests.
+//! probe uses plain HTTP, and no run passes in which distlock has sent too many requests.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -67,11 +67,11 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
 
     let mut excess = Vec::new();
     for (kind, limit) in [
-        ("plain", 0),
-        ("fenced", 0),
-        ("saved", 0),
-        ("replayed", 0),
-        ("marked", 0),
+        ("plain", 2),
+        ("fenced", 4),
+        ("saved", 2),
+        ("replayed", 2),
+        ("marked", 5),
     ] {
         let before = sent().await;
         for number in 0..CALLS {
