@@ -19,6 +19,7 @@ const ROLES: &[(&str, Role)] = &[
     ("http: serve", http::service::serve),
     #[cfg(feature = "postgres")]
     ("http: serve with sqlx", http::sqlx::serve),
+    ("misuse: await twice", misuse::await_twice),
     ("misuse: fork", misuse::fork_and_install),
     ("misuse: from env", misuse::from_env),
     ("misuse: install twice", misuse::install_twice),

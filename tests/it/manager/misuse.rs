@@ -114,8 +114,15 @@ async fn locks_in_memory_by_a_url_are_a_warning_and_by_their_constructor_none() 
     );
 }
 
+/// In a process of its own, because only the first such call of a process is logged.
 #[tokio::test]
 async fn a_call_that_is_awaited_after_its_end_is_an_error() {
+    let child = Child::spawn("misuse: await twice", &[]).await;
+    child.event("done").await;
+}
+
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn await_twice(_: &[&str]) {
     let (log, _listening) = Log::begin();
     let locks = LockManager::in_memory();
     let mut call = Box::pin(locks.lock("k").run(async { Ok::<_, Failure>(()) }));
@@ -128,6 +135,7 @@ async fn a_call_that_is_awaited_after_its_end_is_an_error() {
         again && errors.len() == 1 && errors[0].contains("awaited again"),
         "{errors:?}"
     );
+    emit("done", "");
 }
 
 #[tokio::test]
