@@ -105,8 +105,9 @@ pub(crate) trait Fixture: Send + Sync + 'static {
 
     fn servers(&self) -> Option<&dyn Servers>;
 
-    /// Returns the same servers behind new proxies. Returns `None` if a test with proxies needs
-    /// servers of its own, because those announce their addresses or count the connections.
+    /// Returns the same servers behind new proxies, or `None` if a test with proxies needs servers
+    /// of its own. Redis's topologies announce the addresses of their proxies, and on the SQL stores
+    /// a test counts the sessions of the whole server.
     async fn behind_new_proxies(&self) -> Option<Arc<dyn Fixture>> {
         None
     }

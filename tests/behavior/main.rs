@@ -149,6 +149,9 @@ const ENGINE_SAMPLE: &[&str] = &[
     "queue::local_waiter_inherits_the_position",
 ];
 
+/// The modules with tests that wait for half a minute or more.
+const LONG_WAITS: &[&str] = &["::names::", "::bystanders::", "::outages::", "::aging::"];
+
 /// Most tests wait, so far more of them fit side by side than there are cores. [`admission`] keeps
 /// the load down.
 const THREADS: usize = 24;
@@ -204,18 +207,19 @@ fn is_set(variable: &str) -> bool {
 }
 
 /// Spreads each store's tests evenly over the run, and starts each store at another test. That
-/// spreads the load.
+/// spreads the load. The tests that wait longest start early, so that the run doesn't end with them.
 fn schedule(stores: Vec<Store>) -> Vec<Trial> {
     let (count, mut all) = (stores.len(), Vec::new());
     for (index, mut trials) in stores.into_iter().map(Store::trials).enumerate() {
         let length = trials.len();
         trials.rotate_left(index * length / count);
-        all.extend(
-            trials
-                .into_iter()
-                .enumerate()
-                .map(|(position, trial)| (1_000 * position / length, trial)),
-        );
+        for (position, trial) in trials.into_iter().enumerate() {
+            let is_long = LONG_WAITS
+                .iter()
+                .any(|module| trial.name().contains(module));
+            let last_start = if is_long { 700 } else { 1_000 };
+            all.push((last_start * position / length, trial));
+        }
     }
     all.sort_by_key(|(position, _)| *position);
     all.into_iter().map(|(_, trial)| trial).collect()

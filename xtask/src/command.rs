@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 pub(crate) const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
@@ -13,6 +14,9 @@ const OFF_BY_DEFAULT: [&str; 2] = ["CARGO_INCREMENTAL", "CARGO_PROFILE_DEV_DEBUG
 
 /// Cargo's variable for the folder of its intermediate files. `.ci/run` sets it.
 pub(crate) const BUILD_DIR: &str = "CARGO_BUILD_BUILD_DIR";
+
+/// A test program that runs for longer hangs. It is killed, so that the run goes on and shows its log.
+const MAX_TEST_MINUTES: u64 = 45;
 
 /// Reads a line as a shell in the repository's root would, but without quotes: variables, a program
 /// and its arguments.
@@ -52,7 +56,7 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
     command
 }
 
-/// Returns the variables with which a plain `cargo` reuses our builds.
+/// Returns the variables that our builds have. With other values, Cargo builds anew.
 pub(crate) fn build_variables() -> [(&'static str, String); 2] {
     OFF_BY_DEFAULT.map(|name| (name, std::env::var(name).unwrap_or_else(|_| "0".into())))
 }
@@ -121,11 +125,13 @@ pub(crate) fn captured(command: &mut Command) -> Result<(bool, String), String> 
     ))
 }
 
-/// Like [`captured`], but the output keeps its order, and can be read in the file `log` while the
-/// command runs.
-pub(crate) fn logged(command: &mut Command, log: &str) -> Result<(bool, String), String> {
+/// Like [`captured`], but the output keeps its order, and can be read while the command runs. Its
+/// file is named after the `step`.
+pub(crate) fn logged(command: &mut Command, step: &str) -> Result<(bool, String), String> {
     let folder = PathBuf::from(TARGET).join("logs");
-    let path = folder.join(log);
+    let mut words: Vec<_> = step.split([' ', '/', ':']).collect();
+    words.retain(|word| !word.is_empty());
+    let path = folder.join(words.join("-") + ".log");
     let failed = |why| format!("{}: {why}", path.display());
 
     fs::create_dir_all(&folder).map_err(failed)?;
@@ -134,7 +140,7 @@ pub(crate) fn logged(command: &mut Command, log: &str) -> Result<(bool, String),
     command
         .stdout(file.try_clone().map_err(failed)?)
         .stderr(file);
-    let outcome = succeed(command);
+    let outcome = succeed_in_time(command);
 
     let output = fs::read(&path).map_err(failed)?;
     let output = String::from_utf8_lossy(&output).into_owned();
@@ -142,4 +148,21 @@ pub(crate) fn logged(command: &mut Command, log: &str) -> Result<(bool, String),
         Ok(()) => Ok((true, output)),
         Err(why) => Ok((false, output + &why)),
     }
+}
+
+fn succeed_in_time(command: &mut Command) -> Result<(), String> {
+    let failed = |why: std::io::Error| why.to_string();
+    let mut child = command.spawn().map_err(failed)?;
+
+    let deadline = Instant::now() + Duration::from_secs(60 * MAX_TEST_MINUTES);
+    while Instant::now() < deadline {
+        match child.try_wait().map_err(failed)? {
+            Some(status) if status.success() => return Ok(()),
+            Some(status) => return Err(status.to_string()),
+            None => std::thread::sleep(Duration::from_millis(100)),
+        }
+    }
+
+    child.kill().and_then(|()| child.wait()).map_err(failed)?;
+    Err(format!("killed after {MAX_TEST_MINUTES} minutes"))
 }

@@ -4,9 +4,10 @@ use std::hash::{BuildHasher, RandomState};
 
 use crate::command::{built, relative};
 use crate::needs::{self, STORES};
+use crate::programs::{self, test_selection};
 use crate::run::Run;
 use crate::tiers::{self, ALL_FEATURES, Suite};
-use crate::{lints, plant, programs, promises, robustness, setups, skips, windows};
+use crate::{lints, plant, promises, robustness, setups, skips, windows};
 
 type Part = fn(&Run);
 
@@ -118,7 +119,8 @@ fn lint_and_test(run: &Run, folder: &str) {
         &format!("Clippy: {folder}"),
         &format!("cargo clippy {workspace} --workspace --all-targets -- --deny warnings"),
     );
-    run.command(
+    test_selection(
+        run,
         &format!("tests: {folder}"),
         &format!("cargo test {workspace}"),
     );
@@ -149,7 +151,7 @@ fn mysql(run: &Run) {
     );
     let programs = programs::build(
         run,
-        "build for MySQL",
+        "MySQL",
         &cargo_test,
         "--bins --test behavior --test it",
     );
@@ -164,7 +166,8 @@ fn mysql(run: &Run) {
 
 fn dashboard(run: &Run) {
     if needs::provide(run, &["quick", "alerts"]) {
-        run.command(
+        test_selection(
+            run,
             "dashboard",
             &format!("{ALL_FEATURES} --test prometheus -- --ignored"),
         );
@@ -173,12 +176,14 @@ fn dashboard(run: &Run) {
 
 fn load(run: &Run) {
     if needs::provide(run, STORES) {
-        run.command(
+        test_selection(
+            run,
             "load",
             &format!("{ALL_FEATURES} --test load -- --test-threads 1"),
         );
     }
-    run.command(
+    test_selection(
+        run,
         "kills on files",
         &format!("PORTABLE_KILLS=500 {ALL_FEATURES} --test portable -- kills::"),
     );
@@ -192,11 +197,13 @@ fn drill(run: &Run) {
 }
 
 fn simulation(run: &Run) {
-    run.command(
+    test_selection(
+        run,
         "simulated schedules",
         &format!("SIM_COUNT=3000 {ALL_FEATURES} --lib -- sim::schedules::no_promise"),
     );
-    run.command(
+    test_selection(
+        run,
         "ten years of a job",
         &format!("SIM_COUNT=10 {ALL_FEATURES} --lib -- sim::jobs::five_replicas"),
     );
@@ -204,9 +211,10 @@ fn simulation(run: &Run) {
 
 /// Runs the simulation and the random faults with seeds that no run has had.
 pub(crate) fn new_seeds(run: &Run) {
-    run.command(
+    test_selection(
+        run,
         "simulation with new seeds",
-        &format!("SIM_SECONDS=60 {ALL_FEATURES} --lib -- sim::schedules::no_promise --nocapture"),
+        &format!("SIM_SECONDS=60 {ALL_FEATURES} --lib -- sim::schedules::no_promise --show-output"),
     );
     if robustness::build(run) {
         // The seed is chosen here, so that the command that repeats a failure has it.

@@ -23,6 +23,8 @@ pub(crate) struct Tested {
     pub(crate) target: String,
     pub(crate) passed: Vec<String>,
     pub(crate) failed: Vec<String>,
+    /// The tests that were filtered out or ignored.
+    pub(crate) left_out: Vec<String>,
     /// The files that were compiled into the test program.
     pub(crate) sources: Vec<String>,
 }
@@ -66,7 +68,7 @@ fn encode(step: &Step) -> Value {
     let tested = step
         .tested
         .iter()
-        .map(|it| json!([it.target, it.passed, it.failed, it.sources]));
+        .map(|it| json!([it.target, it.passed, it.failed, it.left_out, it.sources]));
     json!([
         step.name,
         step.seconds,
@@ -79,10 +81,11 @@ fn decode(line: &str) -> serde_json::Result<Step> {
     let (name, seconds, repeats, tested): (_, _, _, Vec<_>) = serde_json::from_str(line)?;
     let tested = tested
         .into_iter()
-        .map(|(target, passed, failed, sources)| Tested {
+        .map(|(target, passed, failed, left_out, sources)| Tested {
             target,
             passed,
             failed,
+            left_out,
             sources,
         });
     Ok(Step {
@@ -103,6 +106,7 @@ fn a_step_survives_a_round_trip() -> serde_json::Result<()> {
             target: "main.rs".into(),
             passed: vec!["a".into()],
             failed: vec!["b".into()],
+            left_out: vec!["c".into()],
             sources: vec!["other.rs".into()],
         }],
     };

@@ -67,11 +67,7 @@ const NEEDS: &[Need] = &[
         Debian(|| is_below("/usr/lib", "faketime/libfaketime.so.1")),
     ),
     ("openssl", STORES, Debian(|| runs("openssl", "version"))),
-    (
-        "curl",
-        &["redis", "kubernetes"],
-        Debian(|| runs("curl", "--version")),
-    ),
+    ("curl", &["redis"], Debian(|| runs("curl", "--version"))),
     (
         "python3-redis",
         &["redis"],

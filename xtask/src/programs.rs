@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::command::{ROOT, captured, command, logged, program, relative};
+use crate::command::{ROOT, built, captured, command, logged, program, relative};
 use crate::journal::{Tested, doc_target};
 use crate::run::Run;
 
@@ -24,6 +24,7 @@ pub(crate) struct Program {
     pub(crate) is_unit: bool,
     /// The target's root file, from the repository's root.
     source: String,
+    tier: String,
     package_folder: PathBuf,
     executable: PathBuf,
     variables: Vec<(String, String)>,
@@ -31,11 +32,13 @@ pub(crate) struct Program {
     repeat: String,
 }
 
-/// Builds `targets`, and returns the test programs among them, or `None` if that fails. `cargo_test`
-/// is the command line that selects the packages and features. The programs get its variables.
+/// Builds `targets`, and returns the test programs among them that compile, or `None` if none does.
+///
+/// `cargo_test` is the command line that selects the packages and features. The programs get its
+/// variables. The names of the steps begin with `tier`.
 pub(crate) fn build(
     run: &Run,
-    name: &str,
+    tier: &str,
     cargo_test: &str,
     targets: &str,
 ) -> Option<Vec<Program>> {
@@ -44,26 +47,47 @@ pub(crate) fn build(
         "{} {targets}",
         cargo_test.replace("cargo test", "cargo build")
     );
-    run.step(name, &line, || {
+
+    let mut programs = Vec::new();
+    run.step(&format!("{tier}: build"), &line, || {
         let mut build = command(&line);
         build.args(["--keep-going", "--message-format=json-render-diagnostics"]);
         let (is_built, messages) = captured(build.stderr(Stdio::inherit()))?;
-        if !is_built {
-            return Err("the tests of this build can't run".to_owned());
-        }
 
         let messages = messages.lines().flat_map(serde_json::from_str::<Value>);
-        Ok(messages
-            .filter_map(|message| Program::of(&message, cargo_test))
-            .collect())
-    })
+        programs.extend(messages.filter_map(|message| Program::of(&message, tier, cargo_test)));
+        if is_built {
+            Ok(())
+        } else {
+            Err("the tests that don't compile can't run".to_owned())
+        }
+    });
+    (!programs.is_empty()).then_some(programs)
+}
+
+/// Runs a line of `cargo test`. Unlike Cargo, it fails if the line selects no test.
+pub(crate) fn test_selection(run: &Run, name: &str, line: &str) {
+    run.detailed_step(name, line, |step| {
+        let (has_passed, output) = logged(&mut command(line), name)?;
+        let tested = results(name.to_owned(), &output);
+        let is_empty = tested.passed.is_empty();
+        step.tested.push(tested);
+
+        if !has_passed {
+            return Err(without_successes(&output));
+        }
+        if is_empty {
+            return Err("no test has run".to_owned());
+        }
+        Ok(())
+    });
 }
 
 /// Compiles and runs the doc tests.
 pub(crate) fn test_docs(run: &Run, cargo_test: &str) {
     let line = format!("{cargo_test} --doc --no-fail-fast --color never");
     run.detailed_step("doc tests", &line, |step| {
-        let (has_passed, output) = logged(&mut command(&line), "doc-tests.log")?;
+        let (has_passed, output) = logged(&mut command(&line), "doc tests")?;
         for section in output.split("   Doc-tests ").skip(1) {
             let library = section.lines().next().unwrap_or(section);
             step.tested.push(results(doc_target(library), section));
@@ -78,7 +102,7 @@ pub(crate) fn test_docs(run: &Run, cargo_test: &str) {
 
 impl Program {
     /// Reads a message of Cargo. Returns `None` unless it announces a test program.
-    fn of(message: &Value, cargo_test: &str) -> Option<Program> {
+    fn of(message: &Value, tier: &str, cargo_test: &str) -> Option<Program> {
         let text = |pointer| message.pointer(pointer)?.as_str();
         if message.pointer("/profile/test")? != true {
             return None;
@@ -95,6 +119,7 @@ impl Program {
             name: name.to_owned(),
             is_unit: !matches!(kind, "test" | "example"),
             source: relative(Path::new(text("/target/src_path")?)),
+            tier: tier.to_owned(),
             package_folder: Path::new(text("/manifest_path")?).parent()?.to_owned(),
             executable: text("/executable")?.into(),
             variables: variables
@@ -113,28 +138,16 @@ impl Program {
 
     /// Runs the tests whose names `is_wanted` accepts, as one step.
     pub(crate) fn test(&self, run: &Run, is_wanted: impl Fn(&str) -> bool) {
-        run.detailed_step(&self.source, &self.repeat, |step| {
-            // The behaviour suite takes only one filter, but any number of tests to skip.
-            let mut command = self.command();
-            command.args(["--color", "never", "--exact"]);
-            for name in self.list()?.iter().filter(|name| !is_wanted(name)) {
-                command.args(["--skip", name]);
-            }
-
-            let log = self.source.replace('/', "-") + ".log";
-            let (has_passed, output) = logged(&mut command, &log)?;
-            let tested = Tested {
-                sources: self.sources()?,
-                ..results(self.source.clone(), &output)
-            };
+        let name = format!("{}: {}", self.tier, self.source);
+        run.detailed_step(&name, &self.repeat, |step| {
+            let (has_passed, output, tested) = self.execute(&name, is_wanted)?;
             if tested.failed.len() <= MAX_REPEATS {
                 let repeat = |name| format!("{} -- --exact {name}", self.repeat);
                 step.repeats.extend(tested.failed.iter().map(repeat));
             }
             step.tested.push(tested);
 
-            // A test that calls `exit(0)` would end the program without a result.
-            if !has_passed || !output.contains("\ntest result: ok.") {
+            if !has_passed {
                 return Err(without_successes(&output));
             }
             for line in output.lines() {
@@ -146,8 +159,50 @@ impl Program {
         });
     }
 
-    fn list(&self) -> Result<Vec<String>, String> {
-        let (is_listed, output) = captured(self.command().args(["--list", "--format", "terse"]))?;
+    /// Returns whether the wanted tests have passed, their output, and their names.
+    fn execute(
+        &self,
+        step: &str,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<(bool, String, Tested), String> {
+        let ignored = self.list(&["--ignored"])?;
+        let (wanted, mut left_out): (Vec<_>, _) = self
+            .list(&[])?
+            .into_iter()
+            .partition(|name| is_wanted(name) && !ignored.contains(name));
+
+        // The behaviour suite takes only one filter, but any number of tests to skip.
+        let mut command = self.command();
+        command.args(["--color", "never", "--exact"]);
+        for name in &left_out {
+            command.args(["--skip", name]);
+        }
+        let (is_success, output) = logged(&mut command, step)?;
+
+        // A test that calls `exit(0)` would end the program without this line.
+        let has_passed =
+            is_success && output.contains(&format!(". {} passed; 0 failed", wanted.len()));
+        let mut tested = results(self.source.clone(), &output);
+        if has_passed {
+            // The output of a test's child process may have torn some lines apart.
+            tested.passed = wanted;
+        }
+
+        // The behaviour suite ignores a test where a store lacks the capabilities for it.
+        if self.name == "behavior" {
+            left_out.retain(|name| !ignored.contains(name));
+        }
+        tested.left_out = left_out;
+        tested.sources = self.sources()?;
+        Ok((has_passed, output, tested))
+    }
+
+    fn list(&self, flags: &[&str]) -> Result<Vec<String>, String> {
+        let (is_listed, output) = captured(
+            self.command()
+                .args(["--list", "--format", "terse"])
+                .args(flags),
+        )?;
         if !is_listed {
             return Err(format!("the tests can't be listed:\n{output}"));
         }
@@ -161,6 +216,7 @@ impl Program {
         let mut command = program(&self.executable);
         command
             .current_dir(&self.package_folder)
+            .env("BEHAVIOR_COMMAND", Path::new(ROOT).join(built("distlock")))
             .envs(self.variables.clone());
         command
     }

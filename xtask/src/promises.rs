@@ -51,12 +51,7 @@ pub(crate) fn all(run: &Run) {
             });
         }
 
-        let programs = programs::build(
-            run,
-            "build of the macros' tests",
-            DEFAULT_FEATURES,
-            "--test macro_parity",
-        );
+        let programs = programs::build(run, "macros", DEFAULT_FEATURES, "--test macro_parity");
         for program in programs.iter().flatten() {
             program.test(run, |_| true);
         }
@@ -82,7 +77,7 @@ fn semver() -> Result<(), String> {
 
     // The description of a release never changes.
     let old = build_folder(OLDEST_RUST).join(format!("api-{RELEASED}"));
-    if !old.exists() {
+    if !old.join("distlock.json").exists() {
         let released = Path::new(TARGET).join("semver").join(RELEASED);
         extract(RELEASED, &released)?;
         describe(&released, &old)?;

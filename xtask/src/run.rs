@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Instant;
 
-use crate::command::{build_variables, command, quietly, succeed};
+use crate::command::{BUILD_DIR, build_variables, command, quietly, succeed};
 use crate::journal::{self, Step, Tested};
 
 /// Names the journal through which several commands form one run.
@@ -161,6 +161,11 @@ fn summary(steps: &[Step]) -> Vec<String> {
             "\nFAILED. These commands repeat the failures, in the repository's root:".to_owned(),
         );
         lines.push(format!("  export {}", variables.join(" ")));
+        if let Ok(folder) = std::env::var(BUILD_DIR) {
+            lines.push(format!(
+                "  export {BUILD_DIR}='{folder}'   # reuses this run's build; unset it afterwards"
+            ));
+        }
     }
     for repeat in steps.iter().flat_map(|step| &step.repeats) {
         let line = format!("  {repeat}");

@@ -1,8 +1,9 @@
-//! Finds the tests that a run has left out in silence. There are two rules:
+//! Finds the tests that a run has left out in silence. There are three rules:
 //!
 //! 1. Each test target of each manifest has run at least one test.
 //! 2. Each file with a test was compiled into a program that has run. This finds tests that no
 //!    manifest or `mod` names any more, or that no build has the features for.
+//! 3. Each test that one step has filtered out or ignored has run in another step.
 //!
 //! [`EXCEPTIONS`] lists what CI leaves out on purpose.
 
@@ -18,7 +19,7 @@ use crate::journal::{Tested, doc_target};
 use crate::run::Run;
 
 pub(crate) struct Exception {
-    /// A file, or a folder with a slash at its end.
+    /// The beginning of a path, or `<root file of the target> <name of the test>`.
     path: &'static str,
     reason: &'static str,
     /// The arguments of `cargo xtask` that run these tests.
@@ -35,6 +36,16 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
         path: "tests/portable/windows.rs",
         reason: "it needs Wine, and a standard library that is built from source",
         tier: "full windows",
+    },
+    Exception {
+        path: "tests/portable/main.rs ",
+        reason: "on Linux, other programs cover its ignored tests",
+        tier: "full windows",
+    },
+    Exception {
+        path: "tests/services/prometheus.rs each_query_of_the_dashboard",
+        reason: "its short leases need an idle machine",
+        tier: "full dashboard",
     },
     Exception {
         path: "tests/services/orms.rs",
@@ -61,7 +72,7 @@ pub(crate) fn check(run: &Run) {
         }
 
         for Exception { path, reason, tier } in EXCEPTIONS {
-            println!("NOTE {path} is left to `cargo xtask {tier}`: {reason}");
+            println!("NOTE left to `cargo xtask {tier}`, because {reason}: {path}");
         }
         Ok(())
     });
@@ -152,6 +163,7 @@ fn problems(expected: &Expected, tested: &[Tested], exceptions: &[Exception]) ->
         files.retain(|file| !program.sources.contains(file));
     }
     let mut skipped = &targets | &files;
+    skipped.extend(left_out_everywhere(tested));
 
     let mut problems = Vec::new();
     for Exception { path, .. } in exceptions {
@@ -162,24 +174,28 @@ fn problems(expected: &Expected, tested: &[Tested], exceptions: &[Exception]) ->
         }
     }
 
-    problems.extend(
-        skipped
-            .iter()
-            .map(|name| format!("{name}: no test has run")),
-    );
+    problems.extend(skipped.iter().map(|name| format!("{name}: not run")));
     problems
+}
+
+fn left_out_everywhere(tested: &[Tested]) -> BTreeSet<String> {
+    let (mut left_out, mut done) = (BTreeSet::new(), BTreeSet::new());
+    for program in tested {
+        let with_target = |test| format!("{} {test}", program.target);
+        left_out.extend(program.left_out.iter().map(with_target));
+        done.extend(program.names().map(with_target));
+    }
+    &left_out - &done
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Returns the problems of a run of this repository that has lost the tests below a path.
+    /// Returns the problems of a run of this repository that has lost one target or file.
     fn problems_without(lost: &str) -> Result<Vec<String>, String> {
         let expected = Expected::find()?;
-        let has_run = |name: &&String| {
-            !name.starts_with(lost) && !EXCEPTIONS.iter().any(|it| name.starts_with(it.path))
-        };
+        let has_run = |name: &&String| *name != lost;
         let tested = expected
             .targets
             .iter()
@@ -188,9 +204,10 @@ mod tests {
                 target: target.clone(),
                 passed: vec!["a test".to_owned()],
                 failed: Vec::new(),
+                left_out: Vec::new(),
                 sources: expected.files.iter().filter(has_run).cloned().collect(),
             });
-        Ok(problems(&expected, &tested.collect::<Vec<_>>(), EXCEPTIONS))
+        Ok(problems(&expected, &tested.collect::<Vec<_>>(), &[]))
     }
 
     #[test]
@@ -200,10 +217,7 @@ mod tests {
             "tests/behavior/suite/queue.rs",
             "the doc tests of distlock_runtime",
         ] {
-            assert_eq!(
-                problems_without(lost)?,
-                [format!("{lost}: no test has run")]
-            );
+            assert_eq!(problems_without(lost)?, [format!("{lost}: not run")]);
         }
         Ok(())
     }
@@ -218,9 +232,24 @@ mod tests {
             target: "main.rs".to_owned(),
             ..Tested::default()
         };
+        assert_eq!(problems(&expected, &[tested], &[]), ["main.rs: not run"]);
+    }
+
+    #[test]
+    fn a_test_that_each_step_leaves_out_is_found() {
+        let step = |passed: &str, left_out: [&str; 2]| Tested {
+            target: "main.rs".to_owned(),
+            passed: vec![passed.to_owned()],
+            left_out: left_out.map(str::to_owned).into(),
+            ..Tested::default()
+        };
+        let steps = [
+            step("quick", ["long", "lost"]),
+            step("long", ["quick", "lost"]),
+        ];
         assert_eq!(
-            problems(&expected, &[tested], &[]),
-            ["main.rs: no test has run"]
+            problems(&Expected::default(), &steps, &[]),
+            ["main.rs lost: not run"]
         );
     }
 

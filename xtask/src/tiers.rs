@@ -70,7 +70,7 @@ pub(crate) fn check(run: &Run) {
     run.command("Clippy", &incremental(lints::CLIPPY));
 
     let cargo_test = incremental(DEFAULT_FEATURES);
-    if let Some(programs) = programs::build(run, "build", &cargo_test, "--tests") {
+    if let Some(programs) = programs::build(run, "check", &cargo_test, "--tests") {
         test_quick(run, programs, |test| !test.starts_with("redis::"));
     }
 }
@@ -80,12 +80,7 @@ pub(crate) fn quick(run: &Run) {
     if !needs::provide(run, &["quick"]) {
         return;
     }
-    let Some(programs) = programs::build(
-        run,
-        "build with default features",
-        DEFAULT_FEATURES,
-        "--bins --tests",
-    ) else {
+    let Some(programs) = programs::build(run, "quick", DEFAULT_FEATURES, "--bins --tests") else {
         return;
     };
 
@@ -116,12 +111,8 @@ pub(crate) fn stores(run: &Run, suite: Suite) {
         return;
     }
     let cargo_test = format!("BEHAVIOR_SAMPLE={} {ALL_FEATURES}", suite == Suite::Sample);
-    let Some(programs) = programs::build(
-        run,
-        "build with all features",
-        &cargo_test,
-        "--bins --examples --tests",
-    ) else {
+    let Some(programs) = programs::build(run, "stores", &cargo_test, "--bins --examples --tests")
+    else {
         return;
     };
     programs::test_docs(run, ALL_FEATURES);
@@ -139,7 +130,7 @@ pub(crate) fn stores(run: &Run, suite: Suite) {
 
 /// Runs all tests that need no server. The simulation takes the place of random faults.
 pub(crate) fn memory(run: &Run) {
-    if let Some(programs) = programs::build(run, "build", DEFAULT_FEATURES, "--tests") {
+    if let Some(programs) = programs::build(run, "memory", DEFAULT_FEATURES, "--tests") {
         in_phases(programs, |program| {
             program.test(run, |test| !test.starts_with("redis::"));
         });
@@ -167,7 +158,7 @@ pub(crate) fn store(run: &Run, store: &str) {
     }
 
     let cargo_test = format!("BEHAVIOR_STORE={store} {DEFAULT_FEATURES},{features}");
-    let Some(programs) = programs::build(run, "build", &cargo_test, "--bins --tests") else {
+    let Some(programs) = programs::build(run, store, &cargo_test, "--bins --tests") else {
         return;
     };
 
@@ -185,21 +176,43 @@ pub(crate) fn store(run: &Run, store: &str) {
     robustness::test(run, topologies, FIXED_SEED);
 }
 
-/// Calls `test` for the programs on virtual time, and then for those on real time. In the second
-/// phase, the harness admits each test when the machine has room.
+/// Programs of different phases never run side by side.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    /// Unit tests and simulations, which keep the processors busy.
+    Computing,
+    /// Tests on real time. The harness admits each when the machine has room.
+    Servers,
+    /// Tests whose leases are too short for a machine under load.
+    ShortLeases,
+}
+
+impl Phase {
+    fn of(program: &Program) -> Phase {
+        if program.is_unit || program.name == "year" {
+            Phase::Computing
+        } else if ["portable", "service"].contains(&&*program.name) {
+            Phase::ShortLeases
+        } else {
+            Phase::Servers
+        }
+    }
+}
+
 fn in_phases(mut programs: Vec<Program>, test: impl Fn(&Program) + Sync) {
     // The longest program of each phase starts first, and the small ones run beside it.
-    programs.sort_by_key(|program| match &*program.name {
-        "distlock_runtime" | "behavior" => 0,
-        "it" => 1,
-        _ => 2,
+    programs.sort_by_key(|program| {
+        let rank = match &*program.name {
+            "distlock_runtime" | "behavior" => 0,
+            "it" => 1,
+            _ => 2,
+        };
+        (Phase::of(program), rank, program.name.clone())
     });
 
-    let (computing, waiting): (Vec<_>, _) = programs
-        .into_iter()
-        .partition(|program| program.is_unit || program.name == "year");
-    two_at_a_time(&computing, &test);
-    two_at_a_time(&waiting, &test);
+    for phase in programs.chunk_by(|one, next| Phase::of(one) == Phase::of(next)) {
+        two_at_a_time(phase, &test);
+    }
 }
 
 /// Reports the servers of `stores` that are missing, and returns a filter for the tests that can

@@ -17,7 +17,7 @@ tests![
     stalled_calls_leave_nothing,
     blocked_runtime_keeps_no_key(Results),
     long_results_over_a_slow_link(Servers, Results),
-    many_different_times(Proxies, Results),
+    many_different_times(Servers, Results),
     blocked_key(Proxies),
     slow_store_is_not_down(Proxies)
 ];

@@ -21,6 +21,11 @@ tests![
 /// Cargo doesn't build another package's binary for a test, so the suite asks for it. Only Cargo
 /// knows whether it is up to date.
 pub(crate) static BINARY: LazyLock<String> = LazyLock::new(|| {
+    // `cargo xtask` has built it, and other test programs may be running it.
+    if let Ok(path) = std::env::var("BEHAVIOR_COMMAND") {
+        return path;
+    }
+
     let mut build = std::process::Command::new(env!("CARGO"));
     // With a test among the targets, the features are those of `cargo xtask test`, so nothing is
     // built twice.

@@ -1,6 +1,7 @@
 //! A real MariaDB. With `DISTLOCK_MYSQLD`, it is the MySQL at that path. A relative path begins at
 //! the repository's root.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -211,10 +212,19 @@ async fn template() -> PathBuf {
     let program = Program::find();
     let mut version = Command::new(&program.server);
     version.arg("--version");
-    let version = finish(version).await;
-    let version = version.split_whitespace().nth(2).unwrap();
+    let mut hasher = DefaultHasher::new();
+    (
+        finish(version).await,
+        program.flags,
+        program.installer_flags,
+    )
+        .hash(&mut hasher);
 
-    let name = format!("distlock-mysql-{version}-{}", geteuid().as_raw());
+    let name = format!(
+        "distlock-mysql-{:x}-{}",
+        hasher.finish(),
+        geteuid().as_raw()
+    );
     let template = std::env::temp_dir().join(name);
     if template.exists() {
         return template;
