@@ -179,7 +179,8 @@ async fn a_galera_node_without_a_quorum_is_left_for_the_next_host() {
 
 #[tokio::test]
 async fn doctor_names_a_host_that_could_not_take_over() {
-    let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
+    // MySQL has a binary log by default. `doctor` would then need the right to list the replicas.
+    let (primary, replica) = tokio::join!(Mysql::start("--skip-log-bin"), Mysql::start(""));
     replica.run("SET GLOBAL read_only = 1").await;
     let hosts = [
         primary.address(),
