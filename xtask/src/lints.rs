@@ -14,7 +14,8 @@ const WORKSPACES: &[&str] = &[
     "tests/applications/own_tls/Cargo.toml",
 ];
 
-pub(crate) const CLIPPY: &str = "cargo clippy --workspace --all-features --all-targets --keep-going -- --deny warnings --deny deprecated";
+/// With `--cfg fuzzing`, it also checks the runtime's entry points for the fuzzers.
+pub(crate) const CLIPPY: &str = "cargo clippy --workspace --all-features --all-targets --keep-going -- --cfg fuzzing --deny warnings --deny deprecated";
 
 pub(crate) fn all(run: &Run) {
     formatting(run);

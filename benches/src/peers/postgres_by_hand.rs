@@ -185,7 +185,7 @@ impl Peer for PostgresByHand {
 
     async fn hold(&self, id: usize, stay: Stay) {
         let held = self.acquire(&format!("held:{id}")).await;
-        let (lost, loss) = oneshot::channel();
+        let (lost, was_lost) = oneshot::channel();
         let renewal = Renewal {
             key: held.key.clone(),
             lost,
@@ -195,7 +195,7 @@ impl Peer for PostgresByHand {
             .unwrap()
             .insert(held.token.clone(), renewal);
         let end = pin!(stay.until_the_end());
-        if let Either::Right(_) = select(end, loss).await {
+        if let Either::Right(_) = select(end, was_lost).await {
             // A lost lock is missing on the server, where it is counted.
             return;
         }

@@ -128,7 +128,7 @@ async fn run(case: &str) -> String {
     };
     let (period, rounds) = match jobs {
         ..=200 => (seconds(4), 5),
-        ..=2_000 => (seconds(10), 5),
+        201..=2_000 => (seconds(10), 5),
         _ => (seconds(40), 2),
     };
     let store = Store::start(case).await;

@@ -1,5 +1,7 @@
 //! Entry points for `fuzz/`. A function panics if its check fails.
 
+#![allow(clippy::missing_panics_doc, reason = "a panic reports a finding")]
+
 use super::StoreConfig;
 use super::coordination::Entry;
 pub use super::file::fuzz::envelope;

@@ -1,4 +1,4 @@
-//! Jobs as ShedLock runs them: one request takes a lock, and one shortens it after the run.
+//! Jobs as `ShedLock` runs them: one request takes a lock, and one shortens it after the run.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,11 +12,11 @@ use super::{Round, Starts, sleep_until};
 /// The connections to PostgreSQL that all replicas have together.
 const MAX_CONNECTIONS: usize = 20;
 
-const LOCK_AT_MOST: Duration = Duration::from_secs(600);
+const LOCK_AT_MOST: Duration = Duration::from_mins(10);
 
 /// How long a lock lasts after its run. That is longer than any round, so a replica that is late
 /// doesn't run the job again.
-const LOCK_AT_LEAST: Duration = Duration::from_secs(300);
+const LOCK_AT_LEAST: Duration = Duration::from_mins(5);
 
 /// Returns the runs of `rounds` due times, after one that warms up. Each due time follows when the
 /// replicas have finished the one before. This deletes all keys in Redis.

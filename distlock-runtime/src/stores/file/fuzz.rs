@@ -1,5 +1,11 @@
 //! The check of envelopes for `fuzz/`.
 
+#![allow(
+    clippy::missing_panics_doc,
+    clippy::indexing_slicing,
+    reason = "a panic reports a finding"
+)]
+
 use super::envelope::{MAX_HEAD_BYTES, head, unwrap, wrap};
 use crate::stores::record::backend::Change;
 
@@ -26,6 +32,7 @@ pub fn envelope(data: &[u8]) {
         is_durable: false,
         is_only_token: false,
         is_expendable: false,
+        is_renewal: false,
         guessed_now: None,
     };
     let file = wrap(&key, &change).unwrap_or_default().into_bytes();

@@ -1,5 +1,7 @@
 //! The check of records for `fuzz/`.
 
+#![allow(clippy::missing_panics_doc, reason = "a panic reports a finding")]
+
 use super::format::{read, time, write};
 use super::rules::{Caller, Now, Record, Role, Saved};
 use crate::store::LockMode;
