@@ -32,8 +32,8 @@ Usage: cargo xtask <command>
   check     before a commit: formatting, Clippy, and the quick tests that need no server
   test      the quick tier: the default features, on memory, files and one Redis
   test all  lints, older Rust, other systems, the released API, and all tests with all features
-  test all <part>
-            one part of that: lints, promises or stores
+  test lints, test promises, test stores
+            the three parts of that
   test <store>
             the tests and random faults of memory, file, redis, postgres, mysql (on MariaDB), etcd, zookeeper or kubernetes
   test windows
@@ -103,6 +103,9 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
         ["plant"] => plant::all(run, ""),
         ["plant", text] => plant::all(run, text),
         ["needs"] => needs::install(&[STORES, &["alerts"]].concat())?,
+        ["report"] if !run.has_journal() => {
+            return Err("`report` sums up the other commands of .ci/run, so run that".to_owned());
+        }
         ["report"] => {
             skips::check(run);
             return Ok(run.summarize());

@@ -88,6 +88,10 @@ impl Run {
         outcome.ok()
     }
 
+    pub(crate) fn has_journal(&self) -> bool {
+        self.journal.is_some()
+    }
+
     /// Returns the tests that have run so far, also in earlier commands.
     pub(crate) fn tested(&self) -> Vec<Tested> {
         self.all_steps()

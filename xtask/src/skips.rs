@@ -155,7 +155,8 @@ fn output_of(line: &str) -> Result<String, String> {
     }
 }
 
-/// Returns a line for each violation of the rules, and for each exception that isn't needed.
+/// Returns a line for each violation of the rules. If there is none, it returns a line for each
+/// exception that isn't needed.
 fn problems(expected: &Expected, tested: &[Tested], exceptions: &[Exception]) -> Vec<String> {
     let (mut targets, mut files) = (expected.targets.clone(), expected.files.clone());
     for program in tested.iter().filter(|it| it.names().next().is_some()) {
@@ -165,17 +166,23 @@ fn problems(expected: &Expected, tested: &[Tested], exceptions: &[Exception]) ->
     let mut skipped = &targets | &files;
     skipped.extend(left_out_everywhere(tested));
 
-    let mut problems = Vec::new();
+    let mut stale = Vec::new();
     for Exception { path, .. } in exceptions {
         let count = skipped.len();
         skipped.retain(|name| !name.starts_with(path));
         if skipped.len() == count {
-            problems.push(format!("{path}: its exception is stale, so remove that"));
+            stale.push(format!("{path}: its exception is stale, so remove that"));
         }
     }
 
-    problems.extend(skipped.iter().map(|name| format!("{name}: not run")));
-    problems
+    // The exception for a single test also looks stale if the test's program hasn't run.
+    if skipped.is_empty() {
+        return stale;
+    }
+    skipped
+        .iter()
+        .map(|name| format!("{name}: not run"))
+        .collect()
 }
 
 fn left_out_everywhere(tested: &[Tested]) -> BTreeSet<String> {
