@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use crate::command::{ROOT, TARGET, program, succeed};
+use crate::command::{BUILD_DIR, ROOT, TARGET, program, succeed};
 use crate::needs::{self, WINDOWS_RUST};
 use crate::run::Run;
 
@@ -100,6 +100,7 @@ fn cargo(arguments: &str) -> Command {
         // This would make the compiler load rustup's libraries, and look for the source there.
         .env_remove("LD_LIBRARY_PATH")
         .env("CARGO_TARGET_DIR", folder())
+        .env_remove(BUILD_DIR)
         // This build of Rust would otherwise look for conda's own linker.
         .env(
             format!("CARGO_TARGET_{host}_UNKNOWN_LINUX_GNU_LINKER"),
