@@ -14,7 +14,7 @@ tests![
     a_process_follows_its_name(Proxies),
     a_process_stays_while_its_name_swings_to_a_replica(Proxies),
     a_process_finds_the_new_primary_while_its_name_swings(Proxies),
-    a_move_to_the_same_server_fails_no_call(Proxies, Results),
+    a_move_to_the_same_server_fails_no_call(Servers, Results),
     rotating_answers_and_a_failing_resolver_cost_no_lock(Proxies)
 ];
 

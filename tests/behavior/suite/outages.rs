@@ -11,7 +11,7 @@ tests![
     acquire_fails_closed(Servers),
     body_stops_before_its_successor_starts(Proxies),
     silent_connections_are_replaced_together(Proxies),
-    a_dead_idle_connection_fails_no_call(Proxies),
+    a_dead_idle_connection_fails_no_call(Servers),
     calls_fail_fast_while_down(Servers),
     lazy_start_during_an_outage(Proxies),
     restart_keeps_locks_and_tokens(Servers, Fencing),
