@@ -127,3 +127,27 @@ impl State {
 fn next_due(schedule: &str, after: Seconds) -> Option<Seconds> {
     Schedule::parse(schedule)?.next(after)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::jobs::value::Format;
+
+    /// The history also knows a finished run, but only until later runs have replaced it there.
+    #[test]
+    fn a_due_time_that_is_done_is_not_caught_up() {
+        let hours = |count: u64| Seconds(3_600 * count);
+        let missed_if_done = |done| {
+            let state = State {
+                schedules: [("every 3600s".to_owned(), hours(1))].into(),
+                done,
+                ..State::parse(serde_json::Value::Null)
+            };
+            let twice_a_day = Schedule::every(Duration::from_secs(12 * 3_600));
+            state.missed_due_time(&twice_a_day, hours(20))
+        };
+
+        assert_eq!(missed_if_done(hours(11)), Some(hours(12)));
+        assert_eq!(missed_if_done(hours(12)), None);
+    }
+}
