@@ -103,9 +103,9 @@ pub(crate) fn tool(arguments: &[&str]) {
 }
 
 #[rstest]
-#[cfg_attr(feature = "postgres", case::postgres(Fixture::postgres()))]
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[case::redis(Fixture::redis())]
+#[cfg_attr(feature = "postgres", case::postgres(Fixture::postgres()))]
 #[tokio::test]
 async fn a_tool_that_returns_early_leaves_no_lock(#[case] store: impl Future<Output = Fixture>) {
     let store = store.await;
