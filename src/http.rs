@@ -1,5 +1,10 @@
-//! A tower layer that runs each request with an `Idempotency-Key` header once, and replays its
-//! response. Needs the Cargo feature `tower`.
+//! Tower layers for axum, tonic and other servers. They need the Cargo feature `tower`.
+//!
+//! [`FinishLayer`] lets a request finish after its client has hung up, once a `#[once]` function has
+//! begun in it.
+//!
+//! [`IdempotencyLayer`] runs each request with an `Idempotency-Key` header once, and replays its
+//! response:
 //!
 //! ```
 //! use axum::Router;
@@ -23,6 +28,7 @@
 //! `docs/reference/http.md` has all statuses and headers. Put authentication, rate limits, CORS,
 //! compression and timeouts outside of this layer: a replay skips all that is inside.
 
+mod finish;
 mod service;
 mod request;
 mod saved;
@@ -37,6 +43,7 @@ use http::header::RETRY_AFTER;
 use http::{Method, Uri, request::Parts, response};
 use sha2::{Digest, Sha256};
 
+pub use self::finish::{Finish, FinishLayer};
 pub use self::saved::SavedResponse;
 pub use self::service::{Idempotency, ResponseFuture};
 use crate::{LockError, LockManager, OnLost};

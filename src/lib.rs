@@ -63,6 +63,7 @@
 //! | do blocking work under the lock | [`Lease::spawn_blocking`] |
 //! | keep a late writer from overwriting newer data | [`FencingToken`] |
 //! | finish the work when its caller leaves, or its lock is lost | [`OnDrop`], [`OnLost`] |
+//! | finish a `#[once]` function that borrows | `http::FinishLayer` with the feature `tower`, or [`finish_on_drop`] |
 //! | use a read-write lock or a semaphore | [`Mode`], [`LockRequest::permits`] |
 //! | elect a leader | [`LockRequest::lead`] |
 //! | run a job whose schedule comes from your configuration | [`LockRequest::schedule`], [`Schedule`] |
@@ -99,7 +100,7 @@
 //! |---|---|
 //! | see who holds a lock | [`LockManager::status`], [`LockManager::list`], [`LockStatus`] |
 //! | take a lock from its holder | [`LockManager::revoke`] |
-//! | find interrupted work, and decide what has happened | [`LockManager::doubts`], [`Doubt`], [`LockManager::resolve`] |
+//! | find interrupted work, and decide what has happened | [`LockManager::doubts`], [`Doubt`], [`LockManager::recover`], [`LockManager::resolve`] |
 //! | let finished work run again | [`LockManager::forget`] |
 //! | inspect a job | [`LockManager::job_status`], [`JobStatus`] |
 //! | trigger or pause a job | [`LockManager::trigger_job`], [`LockManager::pause_job`] |
@@ -164,8 +165,9 @@ pub use distlock_runtime::{
 pub use distlock_runtime::conformance;
 #[cfg(feature = "idempotent")]
 pub use distlock_runtime::{
-    AtMostOnceRequest, Doubt, IdempotentRequest, JobOutcome, JobPause, JobProblem, JobRun,
-    JobRunStatus, JobStatus, Schedule, TriggeredRun, track_replay,
+    AtMostOnceRequest, Doubt, FinishOnDrop, IdempotentRequest, JobOutcome, JobPause, JobProblem,
+    JobRun, JobRunStatus, JobStatus, Recovery, Schedule, TriggeredRun, finish_on_drop,
+    track_replay,
 };
 #[cfg(feature = "test-util")]
 pub use distlock_runtime::{assert_locked, test_util};

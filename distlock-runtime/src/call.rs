@@ -55,9 +55,9 @@ pub use self::release::guard::LockGuard;
 pub use self::run::blocking::BlockingGuard;
 pub(crate) use self::run::blocking::run_blocking;
 pub(crate) use self::run::lifecycle::{LeaseCell, Lifecycle, Prepared, lifecycle, of_prepared};
-pub(crate) use self::run::run;
 pub use self::run::started::Started;
 pub(crate) use self::run::started::Tracked;
+pub(crate) use self::run::{finishers, run};
 #[cfg(feature = "idempotent")]
 pub(crate) use self::saved::member;
 #[cfg(all(feature = "postgres", feature = "idempotent"))]

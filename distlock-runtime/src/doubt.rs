@@ -1,6 +1,6 @@
-//! The description of a key in doubt.
+//! The description of a key in doubt, and the outcome of its recovery.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 /// Describes a key in doubt: a call with `at_most_once` has begun, and has ended without a result.
 ///
@@ -27,4 +27,22 @@ pub struct Doubt {
     pub name: Option<String>,
     /// When the doubt expires. From then on, the next call runs the function.
     pub expires: Option<SystemTime>,
+}
+
+/// The outcome of [`LockManager::recover`](crate::LockManager::recover).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Recovery<T> {
+    /// The work was done. Its result is saved, and later calls get it.
+    Found(T),
+    /// The work wasn't done. The doubt has ended, so the next call runs the function.
+    NotDone,
+    /// The look-up has found nothing, but it began before `settle` had passed. The doubt stays.
+    TooEarly {
+        /// The time until a look-up can end the doubt.
+        retry_after: Duration,
+    },
+    /// The doubt has changed since it was listed, and was left alone. The key has a result by now,
+    /// somebody has ended the doubt, or an attempt has run since.
+    Changed,
 }

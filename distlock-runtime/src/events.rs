@@ -33,6 +33,8 @@ pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
 pub(crate) use self::jobs::{JobLog, LoggedRun, jobs_overloaded, triggers_not_read};
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
+#[cfg(feature = "idempotent")]
+pub(crate) use self::mistakes::nothing_would_finish;
 pub(crate) use self::mistakes::{
     lock_order, not_run, polled_after_its_end, prefix_cleaned, prefix_ignored, runtime_ended,
     unknown_variable,

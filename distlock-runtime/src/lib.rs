@@ -59,7 +59,7 @@ pub use call::{BlockingGuard, LockGuard};
 #[allow(deprecated)]
 pub use compat::backend;
 #[cfg(feature = "idempotent")]
-pub use doubt::Doubt;
+pub use doubt::{Doubt, Recovery};
 pub use error::{LockError, LostReason};
 pub use events::{LockEvent, LockEventKind};
 pub use fence::FencingToken;
@@ -70,7 +70,7 @@ pub use jobs::{
 pub use key::Key;
 pub use lease::Lease;
 #[cfg(feature = "idempotent")]
-pub use manager::{AtMostOnceRequest, IdempotentRequest};
+pub use manager::{AtMostOnceRequest, FinishOnDrop, IdempotentRequest, finish_on_drop};
 pub use manager::{
     Config, DetachableRequest, LockList, LockManager, LockManagerBuilder, LockRequest, OnDrop,
 };

@@ -16,6 +16,8 @@ mod or_else;
 mod spawn_blocking;
 pub(crate) mod finish;
 #[cfg(feature = "idempotent")]
+mod finish_on_drop;
+#[cfg(feature = "idempotent")]
 mod idempotent;
 #[cfg(feature = "idempotent")]
 mod at_most_once;
@@ -30,6 +32,8 @@ use std::time::Duration;
 pub use self::at_most_once::AtMostOnceRequest;
 pub use self::builder::LockManagerBuilder;
 pub use self::config::Config;
+#[cfg(feature = "idempotent")]
+pub use self::finish_on_drop::{FinishOnDrop, finish_on_drop};
 #[cfg(feature = "idempotent")]
 pub use self::idempotent::IdempotentRequest;
 pub use self::on_drop::{DetachableRequest, OnDrop};
@@ -299,13 +303,15 @@ impl LockManager {
     /// - A locked function, a future under [`run`](LockRequest::run), and a
     ///   [leader](LockRequest::lead). That includes a dropped call with `on_drop = finish`, but no
     ///   task that they spawn.
+    /// - A request under `http::FinishLayer`, or another future in `finish_on_drop`, from the start
+    ///   of a `#[once]` function in it until its own end.
     /// - A closure of [`Lease::spawn_blocking`](crate::Lease::spawn_blocking).
     /// - A task that has asked for a guard before the shutdown, until that guard is dropped. A task
     ///   to which the guard was moved can't take further locks.
     /// - A task that has called [`delay_shutdown`](Self::delay_shutdown).
     ///
-    /// Guards, closures and functions with `on_lost = finish` aren't stopped, but their locks are
-    /// freed. If the store can't be reached, this returns about two seconds after the deadline, and
+    /// Guards, closures, code outside of locked functions, and functions with `on_lost = finish`
+    /// aren't stopped, but their locks are freed. If the store can't be reached, this returns about two seconds after the deadline, and
     /// the locks expire.
     ///
     /// This also waits up to 250 ms for the deletion of expired records. So call it in a short-lived

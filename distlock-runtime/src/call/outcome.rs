@@ -220,6 +220,12 @@ impl<R, G> Fallback<R, G> {
         self.saving.as_ref().map(|saving| saving.result_type)
     }
 
+    /// Returns whether the call is idempotent, and `returned` is a value that it doesn't save.
+    pub(super) fn is_failure(&self, returned: &R) -> bool {
+        let saving = self.saving.as_ref();
+        saving.is_some_and(|saving| (saving.is_failure)(returned))
+    }
+
     /// Tells `track_replay` whether this call was a replay, if it is idempotent.
     pub(super) fn note_replay(&self, replayed: bool) {
         if self.saving.is_some() {

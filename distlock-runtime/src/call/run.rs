@@ -4,6 +4,7 @@
 pub(super) mod lifecycle;
 pub(super) mod blocking;
 pub(super) mod started;
+pub(crate) mod finishers;
 
 use std::panic::UnwindSafe;
 use std::pin::Pin;
@@ -110,8 +111,18 @@ fn output<T, G>(
     let _in_span = span.entered();
     fallback.note_replay(false);
     Some(match how {
-        Ending::Returned(Ok(())) => returned?,
-        Ending::Returned(Err(error)) => match returned {
+        Ending::Returned {
+            released: Ok(()),
+            replaces_a_result,
+        } => {
+            let returned = returned?;
+            fallback.note_replay(replaces_a_result && !fallback.is_failure(&returned));
+            returned
+        }
+        Ending::Returned {
+            released: Err(error),
+            ..
+        } => match returned {
             Some(returned) => fallback.lost(returned, error),
             None => fallback.failed(error),
         },

@@ -51,14 +51,33 @@ pub(crate) fn polled_after_its_end() {
     });
 }
 
-/// Logs that the end of a Tokio runtime has dropped a function with `on_drop = finish`.
+/// Warns, once for each function, that a drop of its caller would stop a `#[once]` function that
+/// borrows.
+#[cfg(feature = "idempotent")]
+pub(crate) fn nothing_would_finish(function: &'static str) {
+    static LOGGED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+
+    if !LOGGED.lock().insert(function) {
+        return;
+    }
+    warn!(
+        target: "distlock",
+        function,
+        "this `#[once]` function borrows, so it is stopped midway if its caller is dropped, as when \
+         a client hangs up, and its key is then in doubt; add `distlock::http::FinishLayer` to the \
+         server, or wrap the caller in `distlock::finish_on_drop`; to accept that, write \
+         `on_drop = cancel`"
+    );
+}
+
+/// Logs that the end of a Tokio runtime has dropped work that was to finish without its caller.
 pub(crate) fn runtime_ended(function: &str) {
     error!(
         target: "distlock",
         function,
-        "function was stopped midway although it has `on_drop = finish`, because its Tokio runtime \
-         has ended; await `LockManager::shutdown` before that, and on actix-web before the server \
-         stops its workers"
+        "function or its request was stopped midway in spite of `on_drop = finish` or \
+         `finish_on_drop`, because its Tokio runtime has ended; await `LockManager::shutdown` before \
+         that, and on actix-web before the server stops its workers"
     );
 }
 

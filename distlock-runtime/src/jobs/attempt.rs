@@ -27,6 +27,7 @@ use super::time::{Millis, Seconds};
 use super::value::RESULT_NAME;
 use super::{Job, JobRun, MAX_SLEEP, Work};
 use crate::call::Purpose;
+use crate::call::finishers;
 use crate::clock::Time;
 use crate::events::contained;
 use crate::options::Options;
@@ -329,7 +330,7 @@ impl Attempt<'_> {
             lease: lease.clone(),
         };
         // Call `work` inside the future, so that `contained` also catches a panic of that call.
-        let mut work = pin!(async { work(run).await });
+        let mut work = pin!(finishers::without_caller(async { work(run).await }));
         poll_fn(|cx| {
             contained(|| work.as_mut().poll(cx))
                 .unwrap_or_else(|panic| Poll::Ready(Err(format!("panicked: {panic}"))))

@@ -22,7 +22,6 @@ pub(super) struct Attempts {
     #[cfg(feature = "idempotent")]
     doubt: Option<crate::Doubt>,
     /// Why the key's result can't be read, if the call holds its lock only to ask `recover`.
-    #[cfg(feature = "idempotent")]
     unreadable: Option<String>,
     /// When `max_hold` began anew, for a rerun after `recover`.
     hold_restarted: Option<Time>,
@@ -86,6 +85,12 @@ impl Lease {
     #[cfg(feature = "idempotent")]
     pub(crate) fn set_unreadable_result(&self, reason: String) {
         self.attempts().lock().unreadable = Some(reason);
+    }
+
+    /// Returns whether the call holds its lock only to ask `recover`.
+    pub(crate) fn has_unreadable_result(&self) -> bool {
+        let attempts = self.0.attempts.get();
+        attempts.is_some_and(|attempts| attempts.lock().unreadable.is_some())
     }
 
     /// Returns the error of a call that holds its lock only to ask `recover`.

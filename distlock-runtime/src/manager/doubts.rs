@@ -3,9 +3,9 @@
 
 use serde::Serialize;
 
-use crate::call::at_most_once::Forget;
+use crate::call::at_most_once::{Forget, PendingRecovery};
 use crate::key::Key;
-use crate::{Doubt, Lease, LockError, LockManager};
+use crate::{Doubt, Lease, LockError, LockManager, Recovery};
 
 impl LockManager {
     /// Lists the keys in doubt that begin with `prefix`, the oldest first.
@@ -54,6 +54,78 @@ impl LockManager {
             .doubt(&key, self.operator_timeout())
             .await
             .map_err(|source| LockError::store(format!("read the mark of `{key}`"), source))
+    }
+
+    /// Ends a doubt as the function's `recover` would, but never runs the function. Use it for work
+    /// that nobody retries.
+    ///
+    /// `lookup` searches for the effect of the interrupted attempt. It runs under the key's lock, so
+    /// give it a timeout. [`Lease::doubt`] tells it when the attempt began.
+    ///
+    /// - `Some` is saved as the function's result, so it must have the type of that `Ok` value.
+    /// - `None` ends the doubt only if `lookup` began after the attempt's `settle` had passed. If the
+    ///   attempt's call had no `settle`, that time is 24 hours.
+    /// - An `Err` is returned, and keeps the doubt.
+    ///
+    /// If the key is no longer in doubt about this very attempt, `lookup` isn't polled. Don't start
+    /// its request before this call, as by spawning it: an earlier `None` proves nothing.
+    ///
+    /// Kubernetes doesn't report a mark's age. So there a lock manager first watches the mark for
+    /// `settle`, for up to 15 minutes.
+    ///
+    /// # Errors
+    ///
+    /// Those of `lookup` and of [`resolve`](Self::resolve).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, `lookup` is dropped, too. If that had ended, the doubt may be ended
+    /// or not.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{LockError, LockManager, Recovery};
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
+    /// # let locks = LockManager::in_memory();
+    /// # let pay = locks.lock("order:42").idempotent(Duration::from_secs(86_400)).at_most_once();
+    /// # let _: Result<u32, Box<dyn std::error::Error>> = pay.run(async { Err("".into()) }).await;
+    /// # async fn find_charge(key: &str) -> Result<Option<u32>, LockError> { Ok(Some(7)) }
+    /// for doubt in locks.doubts("order:").await? {
+    ///     match locks.recover(&doubt, find_charge(&doubt.key)).await {
+    ///         Ok(Recovery::Found(receipt)) => println!("{} was paid: {receipt}", doubt.key),
+    ///         Ok(other) => println!("{}: {other:?}", doubt.key),
+    ///         Err(error) => println!("{} stays in doubt: {error}", doubt.key),
+    ///     }
+    /// }
+    /// assert!(locks.doubts("order:").await?.is_empty());
+    /// # Ok(()) }
+    /// ```
+    pub async fn recover<T, E>(
+        &self,
+        doubt: &Doubt,
+        lookup: impl Future<Output = Result<Option<T>, E>>,
+    ) -> Result<Recovery<T>, E>
+    where
+        T: Serialize,
+        E: From<LockError>,
+    {
+        let locked = async {
+            let lease = Lease::current().unwrap_or_else(Lease::none);
+            let beginning = PendingRecovery::begin(self.engine.clone(), lease, doubt);
+            let Some(recovery) = Box::pin(beginning).await? else {
+                return Ok(Recovery::Changed);
+            };
+
+            let found = lookup.await?;
+            Ok(match found {
+                Some(result) => recovery.found(result).await?,
+                None => recovery.found_nothing().await?,
+            })
+        };
+        self.lock(doubt.key.as_str()).run(locked).await
     }
 
     /// Ends a doubt with the result that you have found out. Later calls get `result` as if their

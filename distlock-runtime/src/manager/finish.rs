@@ -1,15 +1,18 @@
-//! `on_drop = finish`: a call survives the drop of its future.
+//! Lets a future survive its drop: a call with `on_drop = finish`, or any future in
+//! `finish_on_drop`.
 //!
-//! The call is boxed and polled in its caller's task, so a call that isn't dropped spawns nothing.
+//! The future is boxed and polled in its caller's task, so one that isn't dropped spawns nothing.
 //!
-//! 1. `Tracked` wraps the function, and sets a shared flag at its first poll. The lock is held by
-//!    then. The gate of an at-most-once call sets the flag while `recover` runs.
-//! 2. When the call is pending and the flag is set, `Erased` captures the caller's context:
+//! 1. A shared flag says that work has begun. In a call, `Tracked` sets it at the function's first
+//!    poll, when the lock is held, and the gate sets it while `recover` runs. In `finish_on_drop`,
+//!    the gate of any at-most-once call sets it for good.
+//! 2. When the future is pending and the flag is set, `Detachable` captures the caller's context:
 //!    runtime, span, subscriber, lock manager and held locks.
-//! 3. If `Erased` is dropped while the flag is set, it spawns the call in that context. Otherwise
-//!    the call is cancelled.
-//! 4. If that runtime ends before the function does, `Interruption` logs an error.
+//! 3. If `Detachable` is dropped while the flag is set, it spawns the future in that context.
+//!    Otherwise the future is cancelled.
+//! 4. If that runtime ends before the work does, `Interruption` logs an error.
 
+use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
@@ -23,7 +26,7 @@ use tracing::instrument::WithSubscriber;
 use tracing::{Dispatch, Instrument, Span};
 
 use super::{LockManager, scope};
-use crate::call::{HeldLocks, Started};
+use crate::call::{HeldLocks, Started, finishers};
 use crate::{events, task};
 
 /// Lets `call` run to its end if it is dropped after its function has `started`.
@@ -32,14 +35,8 @@ where
     // The compiler quotes the line of a bound that fails, so that line has the advice.
     F: Future + Send + 'static, // Else write `on_drop = cancel`. `#[once]` defaults to `finish`.
 {
-    let erased = Erased {
-        call: Some(Box::pin(call)),
-        started,
-        caller: None,
-        detach: Caller::detach,
-    };
     Finishing {
-        erased: AssertUnwindSafe(erased),
+        detachable: AssertUnwindSafe(Detachable::new(started, call)),
         call: PhantomData,
     }
 }
@@ -47,7 +44,7 @@ where
 /// The future of [`finish_on_drop`]. It has no bounds, so that the compiler reports a missing one
 /// once.
 pub struct Finishing<F, T> {
-    erased: AssertUnwindSafe<Erased<T>>,
+    detachable: AssertUnwindSafe<Detachable<T>>,
     /// Makes this future as unwind-safe as the call.
     call: PhantomData<Box<F>>,
 }
@@ -56,13 +53,13 @@ impl<F, T> Future for Finishing<F, T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        self.erased.poll(cx)
+        self.detachable.poll(cx)
     }
 }
 
-/// The state of `Finishing` without the call's type, so that all functions with the same return
-/// type share one copy of the code.
-struct Erased<T> {
+/// A future that moves to a task if it is dropped after its work has begun. It has only the type of
+/// the output, so that all functions with the same return type share one copy of the code.
+pub(super) struct Detachable<T> {
     /// `None` after the call has ended, and during a poll.
     call: Option<BoxFuture<'static, T>>,
     started: Started,
@@ -73,26 +70,41 @@ struct Erased<T> {
     detach: fn(Caller, BoxFuture<'static, T>, Started),
 }
 
-impl<T> Erased<T> {
+impl<T: 'static> Detachable<T> {
+    pub(super) fn new(started: Started, call: impl Future<Output = T> + Send + 'static) -> Self {
+        Detachable {
+            call: Some(Box::pin(call)),
+            started,
+            caller: None,
+            detach: Caller::detach,
+        }
+    }
+}
+
+impl<T> Detachable<T> {
     #[inline(never)]
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<T> {
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<T> {
         // Taken out for the poll, so that a call that panics is dropped and not detached.
         let Some(mut call) = self.call.take() else {
             events::polled_after_its_end();
             return Poll::Pending;
         };
-        let polled = call.as_mut().poll(cx);
-        if polled.is_pending() {
-            self.call = Some(call);
-            if self.started.must_finish() {
-                self.caller.get_or_insert_with(Caller::current);
-            }
+
+        let polled = finishers::poll_in(&self.started, || call.as_mut().poll(cx));
+        if polled.is_ready() {
+            self.started.end();
+            return polled;
         }
-        polled
+
+        self.call = Some(call);
+        if self.started.must_finish() {
+            self.caller.get_or_insert_with(Caller::current);
+        }
+        Poll::Pending
     }
 }
 
-impl<T> Drop for Erased<T> {
+impl<T> Drop for Detachable<T> {
     fn drop(&mut self) {
         if let (Some(call), Some(caller)) = (self.call.take(), self.caller.take())
             && self.started.must_finish()
@@ -124,11 +136,12 @@ impl Caller {
     }
 
     /// Spawns `call`, and discards its output.
-    fn detach<T: 'static>(self, call: BoxFuture<'static, T>, started: Started) {
+    fn detach<T: 'static>(self, mut call: BoxFuture<'static, T>, started: Started) {
         let interruption = Interruption {
-            started,
+            started: started.clone(),
             subscriber: self.subscriber.clone(),
         };
+        let call = poll_fn(move |cx| finishers::poll_in(&started, || call.as_mut().poll(cx)));
         self.spawn(Box::pin(call.map(move |_| interruption.disarm())));
     }
 

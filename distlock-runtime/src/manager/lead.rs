@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 
 use super::LockRequest;
-use crate::call::{Engine, LeaseCell, by_outcome, of_prepared, run};
+use crate::call::{Engine, LeaseCell, by_outcome, finishers, of_prepared, run};
 use crate::clock::Time;
 use crate::request::Identity;
 use crate::{Lease, LockError, LostReason};
@@ -87,7 +87,7 @@ impl LockRequest {
 
             let campaign = run(
                 of_prepared(Ok(prepared)),
-                async { Ok(task(lease()).await) },
+                finishers::without_caller(async { Ok(task(lease()).await) }),
                 by_outcome(),
             );
             match until_shutdown(&engine, &cell, pin!(campaign)).await {

@@ -235,8 +235,8 @@ pub(super) struct StoredMark {
     /// The ttl of the attempt's lock. `None` if its author rewrites the mark with each renewal, as
     /// earlier versions do.
     pub(super) lease: Option<Duration>,
-    /// The `settle` of the attempt's call.
-    pub(super) settle: Duration,
+    /// The `settle` of the attempt's call, if it had one.
+    pub(super) settle: Option<Duration>,
     /// How long the attempt's result would have been kept.
     pub(super) idempotent: Duration,
     ended: Option<SystemTime>,
@@ -269,13 +269,18 @@ impl StoredMark {
                 millis("ttl").unwrap_or(Options::MAX_TTL)
             },
             lease: millis("lease"),
-            settle: millis("settle").unwrap_or_default(),
+            settle: millis("settle"),
             idempotent: millis("idempotent").unwrap_or(keep),
             ended: time("ended"),
             error: get(record, "error"),
             write: get(record, "write").unwrap_or_default(),
             text,
         })
+    }
+
+    /// Returns whether this is a write of the attempt that `doubt` describes.
+    pub(super) fn is_of(&self, doubt: &Doubt) -> bool {
+        self.token == doubt.token && self.since == doubt.since
     }
 
     /// Returns whether the text tells nothing about its attempt's times.
@@ -307,7 +312,7 @@ impl StoredMark {
         let written = expires.and_then(|expires| expires.checked_sub(self.keep));
         let age = wall_time().duration_since(self.ended.or(written).unwrap_or(self.since));
         self.horizon
-            .saturating_add(self.settle)
+            .saturating_add(self.settle.unwrap_or_default())
             .saturating_sub(age.unwrap_or_default())
     }
 

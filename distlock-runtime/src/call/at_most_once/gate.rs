@@ -29,12 +29,12 @@ use super::slot::DatedMark;
 use crate::call::nested::frames;
 use crate::call::run::lifecycle::Held;
 use crate::call::saved::Record;
-use crate::call::{Purpose, Started};
+use crate::call::{Engine, Purpose, Started, finishers};
 use crate::clock::Time;
 use crate::error::{IN_DOUBT, invalid};
 use crate::options::Settings;
 use crate::store::StoreError;
-use crate::{Lease, LockError, LostReason};
+use crate::{Lease, LockError, LostReason, events};
 
 /// The pause before `recover` is called again.
 const RECOVERY_PAUSE: Duration = Duration::from_secs(1);
@@ -46,6 +46,8 @@ pub struct Gate {
     is_blocking: bool,
     /// Set if the call has `on_drop = finish`.
     started: Option<Started>,
+    /// Whether the function borrows, and so needs a future around it that finishes after a drop.
+    is_borrowing: bool,
     /// The mark for which `recover` was last called.
     asked: Option<Box<Question>>,
 }
@@ -87,6 +89,7 @@ impl Gate {
             subject,
             is_blocking,
             started: None,
+            is_borrowing: false,
             asked: None,
         }
     }
@@ -96,6 +99,15 @@ impl Gate {
     pub fn finishing(self, started: &Started) -> Gate {
         Gate {
             started: Some(started.clone()),
+            ..self
+        }
+    }
+
+    /// Makes the gate warn if nothing would finish the function after a drop of its caller.
+    #[must_use]
+    pub fn borrowing(self) -> Gate {
+        Gate {
+            is_borrowing: true,
             ..self
         }
     }
@@ -117,6 +129,7 @@ impl Gate {
             Subject::Unreadable { is_asked, .. } => {
                 *is_asked = true;
                 self.set_recovering(true);
+                self.tell_finishers();
                 Ok(true)
             }
             Subject::Nothing => Err(outside_of_call()),
@@ -140,6 +153,7 @@ impl Gate {
             if asked.is_some() {
                 self.ensure_awaited(attempt)?;
                 self.set_recovering(true);
+                self.tell_finishers();
             }
             Ok(asked)
         };
@@ -185,6 +199,7 @@ impl Gate {
         if is_rerun {
             attempt.report("reran", "the key was in doubt, and `recover` has found nothing after `settle`; the function runs");
         }
+        self.tell_finishers();
         Ok(())
     }
 
@@ -208,6 +223,27 @@ impl Gate {
     fn set_recovering(&self, is_recovering: bool) {
         if let Some(started) = &self.started {
             started.set_recovering(is_recovering);
+        }
+    }
+
+    /// Tells each future of `finish_on_drop` around the call that the body or `recover` begins.
+    fn tell_finishers(&self) {
+        let request = match &self.subject {
+            Subject::Attempt(attempt) => attempt.lease.request(),
+            Subject::Unreadable { lease, .. } => lease.request(),
+            Subject::Nothing => return,
+        };
+        let function = request.identity.function.unwrap_or("unnamed");
+
+        let has_finisher = finishers::around_caller(|finishers| {
+            for started in finishers {
+                let active_call = || Engine::of(request).map(Engine::enter_again);
+                started.begin_inside(function, request.engine, active_call);
+            }
+            !finishers.is_empty()
+        });
+        if self.is_borrowing && !has_finisher {
+            events::nothing_would_finish(function);
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
+use serde_json::value::RawValue;
 
 use super::format::{StoredMark, Write, cut, mark_key};
 use super::slot::{DatedMark, MarkSlot, is_running};
@@ -27,8 +28,9 @@ const CONCURRENCY: usize = 32;
 /// The longest time that `forget` waits for the horizon of an attempt.
 const MAX_FORGET_WAIT: Duration = Duration::from_secs(60);
 
-/// The longest time that `forget_doubt` watches a mark whose age the store doesn't report.
-const MAX_SETTLE_WAIT: Duration = Duration::from_secs(15 * 60);
+/// The longest time that `forget_doubt` and `recover` watch a mark whose age the store doesn't
+/// report.
+pub(super) const MAX_SETTLE_WAIT: Duration = Duration::from_secs(15 * 60);
 
 /// The interval at which `forget` reads the mark meanwhile, to notice an attempt that runs on.
 const FORGET_PAUSE: Duration = Duration::from_millis(500);
@@ -161,8 +163,7 @@ impl Engine {
             else {
                 break;
             };
-            if matches!(what, Forget::Doubt(doubt) if (&doubt.token, doubt.since) != (&mark.token, mark.since))
-            {
+            if matches!(what, Forget::Doubt(doubt) if !mark.is_of(doubt)) {
                 return Ok(false);
             }
             // An attempt whose result is saved is over. No wait would tell more about an unreadable
@@ -171,7 +172,7 @@ impl Engine {
             if !is_over {
                 if slot.is_held_by(&mark).await.map_err(failed)? {
                     return Err(may_still_run(
-                        key,
+                        key.as_str(),
                         &mark,
                         mark.lease.unwrap_or(mark.horizon),
                     ));
@@ -222,28 +223,42 @@ impl Engine {
             let Some(mark) = mark_to_resolve(&slot).await? else {
                 return Ok(false);
             };
-            let record = Record::parse(&mark.text)
-                .map_err(|_| StoreError::permanent("the key's mark can't be read"))?;
-            let keep = mark.idempotent.clamp(Options::MIN_KEEP, Options::MAX_KEEP);
-            let saved = CallResult::new(key.clone(), record.resolved(&result, keep), keep, None);
-            let result_end = Time::after(keep);
-            let saving = lease.root_of(key).acquisition().saving(Some(saved));
-            if !save(&*self.store, &saving, None).await? {
-                return Err(StoreError::transient(
-                    "the lock was lost before the result was saved",
-                ));
-            }
-            // The mark may outlast the result. If this fails, the operator can resolve again.
-            let expiring = slot.expiring_with_result(&mark.text, Some(result_end));
-            let write = expiring.await?.unwrap_or_else(Write::deleted);
-            slot.swap(Some(&mark.text), &write, Purpose::Operator)
-                .await?;
+            save_resolved(&slot, lease, &mark, &result).await?;
             Ok(true)
         };
         resolving
             .await
             .map_err(|source| LockError::store(format!("resolve `{key}`"), source))
     }
+}
+
+/// Saves `result` as the attempt of `mark` would have, and ends the mark. `lease` holds the key.
+pub(super) async fn save_resolved(
+    slot: &MarkSlot,
+    lease: &Lease,
+    mark: &StoredMark,
+    result: &RawValue,
+) -> Result<(), StoreError> {
+    let key = lease.request().keys.given_first();
+    let record = Record::parse(&mark.text)
+        .map_err(|_| StoreError::permanent("the key's mark can't be read"))?;
+    let keep = mark.idempotent.clamp(Options::MIN_KEEP, Options::MAX_KEEP);
+    let saved = CallResult::new(key.clone(), record.resolved(result, keep), keep, None);
+
+    let result_end = Time::after(keep);
+    let saving = lease.root_of(key).acquisition().saving(Some(saved));
+    if !save(&*slot.engine.store, &saving, None).await? {
+        return Err(StoreError::transient(
+            "the lock was lost before the result was saved",
+        ));
+    }
+
+    // The mark may outlast the result. If this fails, the operator can resolve again.
+    let expiring = slot.expiring_with_result(&mark.text, Some(result_end));
+    let write = expiring.await?.unwrap_or_else(Write::deleted);
+    slot.swap(Some(&mark.text), &write, Purpose::Operator)
+        .await?;
+    Ok(())
 }
 
 /// Returns how long `forget` has to wait until the attempt of a mark is certainly over. `watched`
@@ -261,8 +276,9 @@ fn time_to_wait(
     let mark = &dated.mark;
     let mut left = dated.until_over_for(Duration::ZERO);
     let mut max_wait = MAX_FORGET_WAIT;
-    let until_settled = dated.until_over_for(mark.settle);
-    if matches!(what, Forget::Doubt(_)) && !mark.settle.is_zero() && !until_settled.is_zero() {
+    let settle = mark.settle.unwrap_or_default();
+    let until_settled = dated.until_over_for(settle);
+    if matches!(what, Forget::Doubt(_)) && !settle.is_zero() && !until_settled.is_zero() {
         // Without an age from the store, a new process has to watch the mark for `settle`. The wall
         // clock only tells whether the operator can have looked for the effect late enough.
         let by_wall_clock =
@@ -275,13 +291,13 @@ fn time_to_wait(
     }
     // An attempt that has ended only now may have had an effect that the operator doesn't know of.
     if left > max_wait || watched.is_some_and(|watched| watched != mark.text) {
-        return Err(may_still_run(key, mark, left));
+        return Err(may_still_run(key.as_str(), mark, left));
     }
     Ok(left)
 }
 
 /// Returns the error for a mark whose attempt may run for another `remaining`.
-fn may_still_run(key: &Key, mark: &StoredMark, remaining: Duration) -> LockError {
+pub(super) fn may_still_run(key: &str, mark: &StoredMark, remaining: Duration) -> LockError {
     LockError::Busy {
         key: key.to_string(),
         holder: format!("{}, whose attempt may still be running", mark.owner),

@@ -7,6 +7,7 @@ use std::thread::{self, ThreadId};
 use tokio::task;
 
 use crate::call::nested::frames;
+use crate::call::run::finishers;
 use crate::lease::Lease;
 use crate::sync::Mutex;
 
@@ -17,9 +18,10 @@ pub(in crate::call) struct Guards(Mutex<HashMap<Caller, usize>>);
 
 impl Guards {
     /// Returns whether the caller is a function under a lock of `engine`, a closure of
-    /// `Lease::spawn_blocking`, or a task with a guard.
+    /// `Lease::spawn_blocking`, a future of `finish_on_drop` that has begun, or a task with a guard.
     pub(in crate::call) fn is_holder(&self, engine: u64) -> bool {
         frames::find(engine, Lease::is_held).is_some()
+            || finishers::around_caller(|all| all.iter().any(|it| it.delays_shutdown(engine)))
             || self.0.lock().contains_key(&Caller::current())
     }
 

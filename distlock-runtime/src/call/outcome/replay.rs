@@ -9,9 +9,12 @@ tokio::task_local! {
 
 /// Awaits `future`, and also returns whether its idempotent call replayed a saved result.
 ///
-/// The flag is `false` if the function ran, or if the call failed. `future` may be the call itself,
-/// or a whole request handler. If it makes several idempotent calls, the one that ends last counts.
-/// Calls in tasks that it spawns don't count.
+/// The flag is `false` if the function ran, if `recover` has found the result of an interrupted
+/// attempt, or if the call failed. It is `true` if `recover` has stood in for a saved result that
+/// can't be read.
+///
+/// `future` may be the call itself, or a whole request handler. If it makes several idempotent calls,
+/// the one that ends last counts. Calls in tasks that it spawns don't count.
 ///
 /// # Cancel safety
 ///

@@ -73,8 +73,13 @@ pub(in crate::call) struct Ended {
 
 /// The way in which a call has ended.
 pub(in crate::call) enum Ending {
-    /// The call went through its release. The error says that the lock had been lost.
-    Returned(Result<(), LockError>),
+    /// The call went through its release.
+    Returned {
+        /// The error says that the lock had been lost.
+        released: Result<(), LockError>,
+        /// Whether the output is the answer of `recover` in place of an unreadable result.
+        replaces_a_result: bool,
+    },
     /// The call has found this saved result, so the body didn't run.
     Replayed(Arc<str>, Acquisition),
     /// The call didn't get its locks, or its body was stopped.
@@ -183,7 +188,7 @@ pin_project! {
         Preparing { prepare: Option<P> },
         Acquiring { #[pin] acquiring: A, acquisition: Acquisition },
         Holding { guard: Running },
-        Releasing { #[pin] releasing: R },
+        Releasing { #[pin] releasing: R, replaces_a_result: bool },
         Done,
     }
 }
@@ -263,20 +268,31 @@ where
                 ) {
                     Ok(mut guard) => {
                         *this.part = Span::none();
-                        let result = match guard.lease().take_outcome() {
+                        let outcome = guard.lease().take_outcome();
+                        // A gate that refuses the call sets an outcome.
+                        let replaces_a_result =
+                            outcome.is_none() && guard.lease().has_unreadable_result();
+                        let result = match outcome {
                             Some(outcome) => outcome.result,
                             None => body.as_mut().result_to_save(guard.lease()),
                         };
                         guard.save(result);
                         this.phase.set(CallPhase::Releasing {
                             releasing: free(guard),
+                            replaces_a_result,
                         });
                     }
                     Err(error) => break Ending::Failed(error),
                 }
             }
-            PhaseProjection::Releasing { releasing } => {
-                break Ending::Returned(ready!(releasing.poll(cx)));
+            PhaseProjection::Releasing {
+                releasing,
+                replaces_a_result,
+            } => {
+                break Ending::Returned {
+                    released: ready!(releasing.poll(cx)),
+                    replaces_a_result: *replaces_a_result,
+                };
             }
             // The future was polled after it had completed or panicked. That is the caller's bug,
             // but no reason to panic.
@@ -286,7 +302,7 @@ where
             }
         }
     };
-    if !matches!(how, Ending::Returned(_)) {
+    if !matches!(how, Ending::Returned { .. }) {
         body.stop();
     }
     this.phase.set(CallPhase::Done);

@@ -1,13 +1,18 @@
-//! The state that a call with `on_drop = finish` shares with its function and its gates. It decides
-//! whether a dropped call goes on in a task, which `manager/finish.rs` spawns.
+//! The state that decides whether a dropped future goes on in a task, which `manager/finish.rs`
+//! spawns.
+//!
+//! A call with `on_drop = finish` shares this state with its function and its gates. The future of
+//! `finish_on_drop` has no function of its own, so gates find its state through `finishers.rs`.
 
-use std::any::type_name;
+use std::any::{Any, type_name};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use pin_project_lite::pin_project;
+
+use crate::sync::Mutex;
 
 /// A handle to the state that says whether the function of a call has started.
 #[derive(Clone, Debug, Default)]
@@ -22,6 +27,17 @@ struct Progress {
     /// Whether the caller has dropped the call.
     is_detached: AtomicBool,
     has_ended: AtomicBool,
+    /// The shutdowns that wait for a future of `finish_on_drop`. `None` for a call, which a
+    /// shutdown waits for anyway.
+    delays: Option<Mutex<Vec<ShutdownDelay>>>,
+}
+
+/// Makes the shutdown of one lock manager wait until this is dropped.
+#[derive(Debug)]
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+struct ShutdownDelay {
+    engine: u64,
+    _active_call: Box<dyn Any + Send>,
 }
 
 impl Started {
@@ -29,6 +45,42 @@ impl Started {
     pub fn pair() -> (Started, Started) {
         let started = Started::default();
         (started.clone(), started)
+    }
+
+    /// Returns the state of a future of `finish_on_drop`.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn of_whole_future() -> Started {
+        Started(Arc::new(Progress {
+            delays: Some(Mutex::default()),
+            ..Progress::default()
+        }))
+    }
+
+    /// Tells a future of `finish_on_drop` that `function` has begun inside it, under a lock of
+    /// `engine`. `active_call` returns the value that delays that engine's shutdown.
+    #[cfg(feature = "idempotent")]
+    pub(in crate::call) fn begin_inside<A: Any + Send>(
+        &self,
+        function: &'static str,
+        engine: u64,
+        active_call: impl FnOnce() -> A,
+    ) {
+        let Some(delays) = &self.0.delays else { return };
+        self.0.function.get_or_init(|| function);
+
+        if !self.delays_shutdown(engine) {
+            let delay = ShutdownDelay {
+                engine,
+                _active_call: Box::new(active_call()),
+            };
+            delays.lock().push(delay);
+        }
+    }
+
+    /// Returns whether the shutdown of `engine` waits for this future of `finish_on_drop`.
+    pub(in crate::call) fn delays_shutdown(&self, engine: u64) -> bool {
+        let delays = self.0.delays.as_ref();
+        delays.is_some_and(|delays| delays.lock().iter().any(|delay| delay.engine == engine))
     }
 
     /// Wraps `body`, so that its first poll sets the flag.
@@ -60,6 +112,12 @@ impl Started {
 
     pub(crate) fn end(&self) {
         self.0.has_ended.store(true, Ordering::Relaxed);
+
+        if let Some(delays) = &self.0.delays {
+            // Their drop wakes a shutdown, which must happen outside of the mutex.
+            let ended = std::mem::take(&mut *delays.lock());
+            drop(ended);
+        }
     }
 
     /// Returns the type name of the body, if that has started and not ended.
