@@ -37,13 +37,19 @@
 //! ```
 
 #[cfg(feature = "idempotent")]
+mod each_await;
+#[cfg(feature = "idempotent")]
 mod crash;
+#[cfg(feature = "idempotent")]
+mod crash_points;
 #[cfg(feature = "idempotent")]
 mod fire;
 pub(crate) mod store;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+#[cfg(feature = "idempotent")]
+pub use self::each_await::crash_at_each_await;
 pub use self::store::TestStore;
 #[doc(hidden)]
 #[allow(deprecated)]

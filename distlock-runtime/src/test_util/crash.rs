@@ -2,13 +2,16 @@
 //!
 //! The "process" has its own lock managers, on a clone of the store: one for the scope, and one in
 //! place of each that the application brings. The first request that would save a result sets
-//! `has_crashed`. From then on their requests hang, and the call is leaked.
+//! `has_crashed`. From then on their requests hang, and the call is leaked. In
+//! `crash_at_each_await`, the store's `Round` chooses the moment instead.
 
 use std::collections::HashMap;
+use std::future::poll_fn;
 use std::mem::ManuallyDrop;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -16,6 +19,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::watch;
 
 use super::TestStore;
+use super::crash_points::Round;
 use crate::LockManager;
 use crate::call::Engine;
 use crate::manager::scope::{INTERCEPTOR, Interceptor};
@@ -24,8 +28,9 @@ use crate::sync::Mutex;
 
 impl TestStore {
     /// Runs an idempotent call in a process of its own, and kills that at the worst moment: the
-    /// function has returned, and its result isn't saved yet. To kill it earlier, drop this future,
-    /// for example with `tokio::time::timeout`.
+    /// function has returned, and its result isn't saved yet. To try all moments, and for a function
+    /// that returns an `Err`, call this inside [`crash_at_each_await`](super::crash_at_each_await).
+    /// Dropping this future kills the process, too.
     ///
     /// `call` runs in the [scope](LockManager::scope) of the process's lock manager, and also gets
     /// that as its argument. It may also use a lock manager of your own that was built on a clone
@@ -37,7 +42,7 @@ impl TestStore {
     /// # Panics
     ///
     /// If the call ends without trying to save a result in this store, or does so in a task that it
-    /// has spawned.
+    /// has spawned. In `crash_at_each_await`, only if the call sends no request to this store.
     ///
     /// # Examples
     ///
@@ -59,6 +64,9 @@ impl TestStore {
         let (has_crashed, mut crash) = watch::channel(false);
         let mut store = self.clone();
         store.has_crashed = Some(has_crashed);
+        store.round = store.round.filter(|round| round.claim());
+        let round = store.round.clone();
+
         let process = Process(Arc::new(Managers {
             owner: format!("crashed/{}", fastrand::u32(..)),
             store,
@@ -72,25 +80,45 @@ impl TestStore {
             replace: Arc::new(move |engine| managers.in_place_of(engine)),
         };
         let call = INTERCEPTOR.sync_scope(interceptor.clone(), || call(locks.clone()));
+
         // A crash runs no destructors.
         let mut call =
             ManuallyDrop::new(Box::pin(INTERCEPTOR.scope(interceptor, locks.scope(call))));
-        let has_crashed = select(call.as_mut(), pin!(crash.wait_for(|has| *has).map(drop)))
-            .map(|first| matches!(first, Either::Right(_)))
-            .await;
+        let is_tested = if let Some(round) = round {
+            run_to_point(call.as_mut(), &round).await;
+            round.crash().is_some() || round.has_seen_a_request()
+        } else {
+            select(call.as_mut(), pin!(crash.wait_for(|has| *has).map(drop)))
+                .map(|first| matches!(first, Either::Right(_)))
+                .await
+        };
+
         let has_seen_other_store = process.0.has_seen_other_store.load(Ordering::Relaxed);
         assert!(
-            has_crashed || !has_seen_other_store,
+            is_tested || !has_seen_other_store,
             "the call has used a lock manager on another store, so it couldn't crash; build that \
              with `LockManager::builder().store(store.clone())`"
         );
         assert!(
-            has_crashed,
+            is_tested,
             "the call has ended without a result to save, so it couldn't crash before that; it \
              has failed, was replayed, isn't idempotent, has done its work in a spawned task, or its \
-             request was built outside of the closure"
+             request was built outside of the closure; to crash a call that fails, use \
+             `crash_at_each_await`"
         );
     }
+}
+
+/// Polls `call` until it reaches the point at which `round` crashes it, or its end.
+async fn run_to_point(mut call: Pin<&mut impl Future>, round: &Round) {
+    poll_fn(|cx| {
+        if call.as_mut().poll(cx).is_ready() || round.reach_point() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    })
+    .await;
 }
 
 /// The lock managers of the simulated process.

@@ -8,7 +8,11 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::sync::watch;
 
+#[cfg(feature = "idempotent")]
+use super::crash_points::Round;
 use crate::FencingToken;
+#[cfg(feature = "idempotent")]
+use crate::manager::scope::INTERCEPTOR;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal,
     Released, Renewed, Reply, Store, StoreError, Unsupported, WaitEvent,
@@ -18,6 +22,9 @@ use crate::sync::Mutex;
 
 /// The pause after a failed or refused attempt of a waiting caller.
 const PAUSE: Duration = Duration::from_millis(50);
+
+/// How the description of a crash point names an acquisition.
+const ACQUISITION: &str = "the acquisition of";
 
 /// Keeps locks in memory, and fails on demand. Clones share everything.
 ///
@@ -31,6 +38,9 @@ pub struct TestStore {
     pub(super) saves: watch::Sender<()>,
     /// Whether the simulated process has crashed. Only the clone that `crash` makes has this.
     pub(super) has_crashed: Option<watch::Sender<bool>>,
+    /// The point at which `crash` kills its process, if `crash_at_each_await` has made this store.
+    #[cfg(feature = "idempotent")]
+    pub(super) round: Option<Arc<Round>>,
 }
 
 type LostFn = dyn Fn(&str) + Send + Sync;
@@ -112,6 +122,28 @@ impl TestStore {
         other.is_some_and(|other| Arc::ptr_eq(&self.memory, &other.memory))
     }
 
+    /// Carries out `request`. In `crash_at_each_await`, the process may crash before and after it.
+    /// `action` and `key` describe the request.
+    #[cfg_attr(not(feature = "idempotent"), allow(unused_variables))]
+    async fn carry_out<F: Future>(&self, action: &str, key: &str, request: F) -> F::Output {
+        // The watchdog's requests are no points of the call.
+        #[cfg(feature = "idempotent")]
+        if let (Some(round), Some(_)) = (&self.round, &self.has_crashed)
+            && INTERCEPTOR.try_with(|_| ()).is_ok()
+        {
+            return round.around(format!("{action} `{key}`"), request).await;
+        }
+        request.await
+    }
+
+    /// Crashes the simulated process before a save, unless another point was chosen for it.
+    fn crash_before_save(&self) {
+        #[cfg(feature = "idempotent")]
+        if let (None, Some(has_crashed)) = (&self.round, &self.has_crashed) {
+            has_crashed.send_replace(true);
+        }
+    }
+
     /// Applies the pending faults to a request. Returns whether the request gets a reply.
     async fn begin(&self, timeout: Duration) -> Result<bool, StoreError> {
         if let Some(has_crashed) = &self.has_crashed
@@ -148,7 +180,8 @@ impl TestStore {
     ) -> Reply<'a, T> {
         Box::pin(async move {
             let is_answered = self.begin(lock.timeout).await?;
-            let answer = send(&self.memory, lock).await;
+            let request = async { send(&self.memory, lock).await };
+            let answer = self.carry_out("a request for", lock.key, request).await;
             if is_answered {
                 answer
             } else {
@@ -169,12 +202,18 @@ impl TestStore {
             .iter()
             .any(|lock| lock.save.is_some() && !lock.replaces_result);
         // Crash before `begin`, which then hangs. So the result is never saved.
-        if saves && let Some(has_crashed) = &self.has_crashed {
-            has_crashed.send_replace(true);
+        if saves {
+            self.crash_before_save();
         }
+        let action = if saves {
+            "the save of the result of"
+        } else {
+            "the release of"
+        };
         let error = match self.begin(timeout).await {
             Ok(true) => {
-                request(answer).await;
+                let request = async { request(answer).await };
+                self.carry_out(action, first_key(locks), request).await;
                 self.saves.send_if_modified(|()| saves);
                 return;
             }
@@ -199,6 +238,10 @@ fn take(count: &mut u32) -> bool {
 
 fn timeout(locks: &[Lock<'_>]) -> Duration {
     locks.first().map_or(Duration::ZERO, |lock| lock.timeout)
+}
+
+fn first_key<'a>(locks: &[Lock<'a>]) -> &'a str {
+    locks.first().map_or("", |lock| lock.key)
 }
 
 fn somebody_else() -> Refusal {
@@ -230,7 +273,8 @@ impl Store for TestStore {
             if self.refuses() {
                 return Ok(Acquired::Refused(somebody_else()));
             }
-            let acquired = self.memory.acquire(locks).await;
+            let request = async { self.memory.acquire(locks).await };
+            let acquired = self.carry_out(ACQUISITION, first_key(locks), request).await;
             if is_answered {
                 acquired
             } else {
@@ -247,7 +291,8 @@ impl Store for TestStore {
                     Err(error) => report(WaitEvent::Failed(&error)),
                     Ok(_) if self.refuses() => report(WaitEvent::Refused(&somebody_else())),
                     Ok(is_answered) => {
-                        let acquired = self.memory.queue(lock, report).await;
+                        let request = self.memory.queue(lock, report);
+                        let acquired = self.carry_out(ACQUISITION, lock.key, request).await;
                         if is_answered {
                             return Ok(acquired);
                         }

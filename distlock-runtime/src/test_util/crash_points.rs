@@ -1,0 +1,101 @@
+//! Counts the points at which a simulated process can crash, and describes the one that is chosen.
+//!
+//! A *point* is a poll of the process's call that returns `Pending`. The memory store never makes a
+//! call wait, so the process's store adds a point before and after each request of the call.
+
+use std::future::poll_fn;
+use std::task::Poll;
+
+use crate::sync::Mutex;
+
+/// One run of a scenario, with a crash at one point.
+#[derive(Debug)]
+pub(super) struct Round(Mutex<Progress>);
+
+#[derive(Debug, Default)]
+struct Progress {
+    /// The points that the call still passes before it crashes.
+    to_pass: u32,
+    /// Whether a process has claimed this round's crash.
+    is_claimed: bool,
+    /// The description of the point at which the store is pausing the call.
+    pause: Option<String>,
+    /// The description of the last request that the store has carried out.
+    last_request: Option<String>,
+    /// The number of other points since that request.
+    awaits: u32,
+    /// The description of the point at which the process has crashed.
+    crash: Option<String>,
+}
+
+impl Round {
+    pub(super) fn crashing_after(points: u32) -> Round {
+        Round(Mutex::new(Progress {
+            to_pass: points,
+            ..Progress::default()
+        }))
+    }
+
+    /// Returns `true` for the scenario's first process, which gets this round's crash.
+    pub(super) fn claim(&self) -> bool {
+        !std::mem::replace(&mut self.0.lock().is_claimed, true)
+    }
+
+    pub(super) fn is_claimed(&self) -> bool {
+        self.0.lock().is_claimed
+    }
+
+    pub(super) fn has_seen_a_request(&self) -> bool {
+        self.0.lock().last_request.is_some()
+    }
+
+    /// Describes the point at which the process has crashed, if it has.
+    pub(super) fn crash(&self) -> Option<String> {
+        self.0.lock().crash.clone()
+    }
+
+    /// Carries out `request` between two points.
+    pub(super) async fn around<F: Future>(&self, name: String, request: F) -> F::Output {
+        self.pause(format!("before {name}")).await;
+        let reply = request.await;
+
+        let after = format!("right after {name}");
+        self.0.lock().last_request = Some(name);
+        self.0.lock().awaits = 0;
+        self.pause(after).await;
+        reply
+    }
+
+    /// Makes the call return `Pending` once.
+    async fn pause(&self, description: String) {
+        let mut description = Some(description);
+        poll_fn(|cx| {
+            let Some(description) = description.take() else {
+                return Poll::Ready(());
+            };
+            self.0.lock().pause = Some(description);
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Counts a point that the call has reached. Returns whether the process crashes here.
+    pub(super) fn reach_point(&self) -> bool {
+        let mut progress = self.0.lock();
+        let description = progress.pause.take().unwrap_or_else(|| {
+            progress.awaits += 1;
+            match &progress.last_request {
+                Some(request) => format!("at await {} after {request}", progress.awaits),
+                None => format!("at await {} of the call", progress.awaits),
+            }
+        });
+
+        if progress.to_pass > 0 {
+            progress.to_pass -= 1;
+            return false;
+        }
+        progress.crash = Some(description);
+        true
+    }
+}
