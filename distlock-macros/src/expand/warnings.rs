@@ -3,11 +3,14 @@
 //! A macro can warn only through a deprecation. So each warning is a call of an empty, deprecated
 //! function of the runtime, which has the text.
 
+mod request_id;
+
 use proc_macro2::{Delimiter, Ident, Spacing, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote_spanned};
 use syn::spanned::Spanned;
 use syn::{Attribute, Expr, Pat, Path};
 
+use self::request_id::REQUEST_IDS;
 use crate::check::Spec;
 use crate::check::fingerprint::Fingerprint;
 use crate::check::key::{Key, Keys};
@@ -39,18 +42,6 @@ const FRESH_VALUES: &[&str] = &[
 /// Methods that round a time, as for a key that is meant to change each day.
 const ROUNDINGS: &[&str] = &["date", "date_naive", "format"];
 
-/// The usual names of a value that each retry gets anew.
-const REQUEST_IDS: &[&str] = &[
-    "correlation_id",
-    "http_request_id",
-    "req_id",
-    "request_id",
-    "span_id",
-    "trace_id",
-    "traceparent",
-    "x_request_id",
-];
-
 /// The usual names of other values that describe one try, and not the work.
 const OF_ONE_TRY: &[&str] = &[
     "deadline",
@@ -73,7 +64,10 @@ pub(crate) fn of_function(function: &Function, top: &Spec) -> TokenStream {
         warnings.extend(rollback(function, spec));
         for (name, place) in [
             ("key_differs_in_each_call", fresh_value(&spec.keys)),
-            ("key_has_a_request_id", request_id(&spec.keys)),
+            (
+                "key_has_a_request_id",
+                request_id::in_keys(&spec.keys, function),
+            ),
             ("receiver_is_ignored", ignored_receiver(function, spec)),
             ("every_error_is_definite", wildcard(spec)),
             ("settle_is_tiny", tiny_settle(spec)),
@@ -222,22 +216,6 @@ fn fresh_call(tokens: TokenStream) -> Option<Span> {
             is_called.then(|| name.span())
         }
         _ => None,
-    })
-}
-
-/// Finds a template such as `"order:<id>:<request_id>"`. Alone, a request id is probably the
-/// client's idempotency key.
-fn request_id(keys: &Keys) -> Option<Span> {
-    keys.each().iter().find_map(|key| {
-        let Key::Template(pieces) = key else {
-            return None;
-        };
-        let found = placeholders(pieces).skip(1).find(|placeholder| {
-            // A longer name, such as `refund_request_id`, is the id of the work.
-            let name = placeholder.text.rsplit('.').next().unwrap_or_default();
-            REQUEST_IDS.contains(&name.trim())
-        })?;
-        Some(Span::call_site().located_at(found.format.span()))
     })
 }
 

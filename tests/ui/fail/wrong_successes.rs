@@ -164,4 +164,9 @@ async fn daily(request_id: u64) -> Result<u64, LockError> {
     Ok(request_id)
 }
 
+#[once(key = format!("order:{id}:{request_id}"))]
+async fn has_a_request_id_in_its_key_expression(id: u64, request_id: u64) -> Result<u64, LockError> {
+    Ok(id)
+}
+
 fn main() {}

@@ -1,0 +1,137 @@
+//! Finds a request id beside another value in a key, as in `"order:<id>:<request_id>"`. In the
+//! first place, a request id is probably the client's idempotency key.
+
+use proc_macro2::{Literal, Span, TokenStream, TokenTree};
+use quote::ToTokens;
+use syn::Expr;
+use syn::spanned::Spanned;
+
+use crate::check::key::{Key, Keys};
+use crate::parse::function::Function;
+use crate::parse::template::{Piece, placeholders};
+
+/// The usual names of a value that each retry gets anew. A longer name, such as
+/// `refund_request_id`, is the id of the work.
+pub(super) const REQUEST_IDS: &[&str] = &[
+    "correlation_id",
+    "http_request_id",
+    "req_id",
+    "request_id",
+    "span_id",
+    "trace_id",
+    "traceparent",
+    "x_request_id",
+];
+
+/// Returns the location of the first key with such a request id.
+pub(super) fn in_keys(keys: &Keys, function: &Function) -> Option<Span> {
+    keys.each().iter().find_map(|key| match key {
+        Key::Template(pieces) => in_template(pieces),
+        Key::Expression(expr) => in_expression(expr, function),
+    })
+}
+
+fn in_template(pieces: &[Piece]) -> Option<Span> {
+    let found = placeholders(pieces).skip(1).find(|placeholder| {
+        let name = placeholder.text.rsplit('.').next().unwrap_or_default();
+        REQUEST_IDS.contains(&name.trim())
+    })?;
+    Some(Span::call_site().located_at(found.format.span()))
+}
+
+fn in_expression(expr: &Expr, function: &Function) -> Option<Span> {
+    let mut parameters = function.names();
+    parameters.push("self".to_owned());
+
+    let mut values = Values::default();
+    values.read(expr.to_token_stream(), &parameters);
+
+    let mut later = values.0.iter().skip(1).flatten();
+    later
+        .any(|name| REQUEST_IDS.contains(&name.as_str()))
+        .then(|| expr.span())
+}
+
+/// The names of the values of a key expression, in their order in the key. `None` is a `{}` of a
+/// format string whose argument is still to come.
+#[derive(Default)]
+struct Values(Vec<Option<String>>);
+
+impl Values {
+    fn read(&mut self, tokens: TokenStream, parameters: &[String]) {
+        let tokens = Vec::from_iter(tokens);
+        let mut rest = tokens.as_slice();
+        while let [token, after @ ..] = rest {
+            rest = after;
+            match token {
+                TokenTree::Group(group) => self.read(group.stream(), parameters),
+                TokenTree::Literal(text) => self.read_format_string(text),
+                TokenTree::Ident(name) if parameters.iter().any(|known| name == known) => {
+                    let name = last_field(&mut rest).unwrap_or_else(|| name.to_string());
+                    self.add_argument(name);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn read_format_string(&mut self, text: &Literal) {
+        let text = text.to_string().replace("{{", "");
+        for placeholder in text.split('{').skip(1) {
+            let name = placeholder.split([':', '}']).next().unwrap_or_default();
+            let is_positional = name.bytes().all(|byte| byte.is_ascii_digit());
+            self.0.push((!is_positional).then(|| name.to_owned()));
+        }
+    }
+
+    fn add_argument(&mut self, name: String) {
+        match self.0.iter_mut().find(|value| value.is_none()) {
+            Some(placeholder) => *placeholder = Some(name),
+            None => self.0.push(Some(name)),
+        }
+    }
+}
+
+/// Consumes the fields at the start of `tokens`, as in `.header.request_id`, and returns the last.
+fn last_field(tokens: &mut &[TokenTree]) -> Option<String> {
+    let mut last = None;
+    while let [TokenTree::Punct(dot), TokenTree::Ident(name), after @ ..] = tokens
+        && dot.as_char() == '.'
+        && !matches!(after.first(), Some(TokenTree::Group(_)))
+    {
+        last = Some(name.to_string());
+        *tokens = after;
+    }
+    last
+}
+
+#[cfg(test)]
+mod tests {
+    use super::in_expression;
+
+    #[test]
+    fn only_a_request_id_after_another_value_is_found() -> syn::Result<()> {
+        let function = syn::parse_str("async fn f(&self, id: u64, request_id: u64, req: Req) {}")?;
+        let table = [
+            (r#"format!("order:{id}:{request_id}")"#, true),
+            (r#"format!("order:{}:{}", id, request_id)"#, true),
+            (r#"format!("order:{}:{request_id:x}", self.id)"#, true),
+            (r#"format!("order:{id}:{}", req.head.request_id)"#, true),
+            (
+                r#"[id.to_string(), request_id.to_string()].join(":")"#,
+                true,
+            ),
+            (r#"format!("order:{request_id}")"#, false),
+            (r#"format!("order:{}", req.request_id)"#, false),
+            (r#"format!("{{order}}:{request_id}")"#, false),
+            (r#"format!("step:{}:{id}", request_id)"#, false),
+            (r#"format!("order:{id}:{}", req.refund_request_id)"#, false),
+        ];
+
+        for (key, is_found) in table {
+            let found = in_expression(&syn::parse_str(key)?, &function);
+            assert_eq!(found.is_some(), is_found, "{key}");
+        }
+        Ok(())
+    }
+}
