@@ -10,6 +10,7 @@ pub(crate) mod fingerprint;
 pub(crate) mod at_most_once;
 pub(crate) mod blocking;
 pub(crate) mod detach;
+mod borrowing;
 
 use quote::ToTokens;
 use syn::{Expr, Ident, Lit, Path, parse_quote};
@@ -67,6 +68,8 @@ pub(crate) struct Spec {
     pub(crate) at_most_once: Option<AtMostOnce>,
     /// The token `on_drop`, if its value is `finish`. Errors about it are reported there.
     pub(crate) finish_on_drop: Option<Ident>,
+    /// Whether the function borrows, and so needs a future around it that finishes after a drop.
+    pub(crate) relies_on_caller: bool,
     /// The specs of further lock attributes below this one, outermost first. Only the top spec has
     /// any.
     pub(crate) lower: Vec<Spec>,
@@ -159,6 +162,7 @@ pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Res
             Some(Word::Finish) => args.name("on_drop"),
             _ => None,
         },
+        relies_on_caller: false,
         lower: Vec::new(),
     };
     args.errors.or(spec)

@@ -1,18 +1,14 @@
 //! Supports `on_drop = finish`. The function may then outlive its caller, so it can't borrow.
 
 use proc_macro2::{Group, Ident, TokenStream, TokenTree};
-use quote::ToTokens;
 
-use crate::check::Spec;
+use crate::check::{Spec, borrowing};
 use crate::errors::Errors;
 use crate::kind::Kind;
 use crate::parse::function::Function;
-use crate::syntax::returning::Shape;
 use crate::syntax::{params, types};
 
 const WHY: &str = "with `on_drop = finish` the function may outlive its caller, so it can't borrow";
-const WHY_ONCE: &str = "a function with `#[once]` finishes even if its caller leaves, unless it has \
-                        `on_drop = cancel`; so it can't borrow";
 
 /// Returns the first `on_drop = finish` among the attributes of a function. It applies to all its
 /// locks.
@@ -23,25 +19,24 @@ pub(crate) fn requested(spec: &Spec) -> Option<&Ident> {
 /// Reports each parameter that visibly borrows, if the function has `on_drop = finish`. The
 /// compiler finds the others.
 pub(crate) fn check(function: &Function, top: &Spec, errors: &mut Errors) {
-    let why = match top.all().find(|spec| spec.finish_on_drop.is_some()) {
-        Some(spec) if spec.kind == Kind::Once => WHY_ONCE,
-        Some(_) => WHY,
-        None => return,
+    let Some(spec) = top.all().find(|spec| spec.finish_on_drop.is_some()) else {
+        return;
     };
-    // A function that returns a `'static` future may borrow while it builds the future.
-    let output = function.sig.output.to_token_stream().to_string();
-    if function.shape != Shape::Async && !output.replace("'static", "").contains('\'') {
+    if !borrowing::may_return_a_borrow(function) {
         return;
     }
-    if let Some(receiver) = function.sig.receiver() {
-        let text = receiver.to_token_stream().to_string();
-        if text.contains('&') && !text.contains("'static") {
-            errors.at(receiver, format!("{why} `self`; write `self: Arc<Self>`"));
-        }
+
+    let or_layer = match spec.kind {
+        Kind::Once => ", or remove `on_drop`, and let `FinishLayer` finish the whole request",
+        Kind::Lock => "",
+    };
+    if borrowing::borrows_receiver(&function.sig) {
+        let message = format!("{WHY} `self`; write `self: Arc<Self>`{or_layer}");
+        errors.at(&function.sig.receiver(), message);
     }
     for typed in params::typed(&function.sig).filter(|typed| types::borrows(&typed.ty)) {
         let fix = "take an owned value, such as a `String`, a `Vec<T>` or an `Arc<T>`";
-        errors.at(&typed.ty, format!("{why} this argument; {fix}"));
+        errors.at(&typed.ty, format!("{WHY} this argument; {fix}{or_layer}"));
     }
 }
 

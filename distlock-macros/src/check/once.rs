@@ -6,7 +6,7 @@ use syn::{Expr, parse_quote};
 
 use crate::check::fingerprint::{Comparison, Fingerprint, Parameter};
 use crate::check::key::Key;
-use crate::check::{self, Spec};
+use crate::check::{self, Spec, borrowing};
 use crate::kind::Kind;
 use crate::parse::args::Args;
 use crate::parse::function::{Binding, Function};
@@ -22,11 +22,17 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
     args.names.entry(flag.to_string()).or_insert(Some(flag));
     args.or_default("idempotent", parse_quote!("24h"));
     args.or_default("keep_doubt", parse_quote!("365d"));
-    // A blocking call can't be dropped.
-    if function.shape != Shape::Blocking {
+
+    // A blocking call can't be dropped. One that borrows can't outlive its caller, so only a future
+    // around it can finish it.
+    let should_finish = function.shape != Shape::Blocking && !args.is_present("on_drop");
+    let relies_on_caller = should_finish && borrowing::borrows(function);
+    if should_finish && !relies_on_caller {
         args.or_default("on_drop", parse_quote!(finish));
     }
+
     let mut spec = check::check(args, function, Kind::Once)?;
+    spec.relies_on_caller = relies_on_caller;
     if spec.fingerprint.is_none() {
         spec.fingerprint = Some(Fingerprint::Parameters(parameters(function, &spec)));
     }

@@ -110,6 +110,7 @@ impl Gated<'_> {
             .unzip();
         let finishing = (self.may_detach && recover.is_some())
             .then(|| quote_mixed!(.finishing(&__distlock_start)));
+        let borrowing = spec.relies_on_caller.then(|| quote_mixed!(.borrowing()));
         let definite = options.definite.as_ref().map(|Definite { pattern, guard }| {
             let guard = guard.as_slice();
             quote_mixed!(#private::Result::Err(#pattern) #(if #guard)* => #gate.had_no_effect(),)
@@ -117,7 +118,7 @@ impl Gated<'_> {
         Gate {
             marking: quote_mixed! {
                 #before
-                let mut #gate = #source.again().gate(#is_blocking)#finishing;
+                let mut #gate = #source.again().gate(#is_blocking)#finishing #borrowing;
                 while match #gate.needs_recovery().await {
                     #private::Result::Ok(__distlock_needed) => __distlock_needed,
                     #private::Result::Err(__distlock_error) => { #refuse }

@@ -256,7 +256,7 @@ pub(crate) fn borrows(ty: &Type) -> bool {
 }
 
 /// Returns the type and all types inside it, in pre-order.
-fn parts(ty: &Type) -> Vec<Type> {
+pub(crate) fn parts(ty: &Type) -> Vec<Type> {
     let mut parts = Vec::new();
     each(&mut ty.clone(), &mut |ty| parts.push(ty.clone()));
     parts

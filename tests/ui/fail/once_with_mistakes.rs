@@ -3,7 +3,7 @@ use distlock::{LockError, once};
 struct Shop;
 
 impl Shop {
-    #[once(key = "order:<id>")]
+    #[once(key = "order:<id>", on_drop = finish)]
     async fn borrows(&self, id: u64) -> Result<u64, LockError> {
         Ok(id)
     }

@@ -1,0 +1,233 @@
+//! Decides whether a function borrows, so that its future can't outlive its caller.
+//!
+//! A macro sees only the spelling of a signature. The answer is `true` only if that spelling shows
+//! a borrow. Where a bound that we can't see may make the future `'static`, as in
+//! `trait Provider: 'static`, the function counts as owning, and the compiler checks that.
+
+use proc_macro2::{Ident, TokenStream, TokenTree};
+use quote::ToTokens;
+use syn::{GenericArgument, Signature, Type, TypeParamBound, WherePredicate};
+
+use crate::parse::function::Function;
+use crate::syntax::returning::{self, Shape};
+use crate::syntax::{params, types};
+
+/// Well-known traits that don't have `'static` as a supertrait.
+const TRAITS_WITHOUT_STATIC: &[&str] = &[
+    "AsMut",
+    "AsRef",
+    "AsyncFn",
+    "AsyncFnMut",
+    "AsyncFnOnce",
+    "Borrow",
+    "Clone",
+    "Copy",
+    "Debug",
+    "Default",
+    "Deref",
+    "DerefMut",
+    "DeserializeOwned",
+    "Display",
+    "Eq",
+    "Fn",
+    "FnMut",
+    "FnOnce",
+    "Future",
+    "Hash",
+    "Into",
+    "IntoIterator",
+    "Iterator",
+    "Ord",
+    "PartialEq",
+    "PartialOrd",
+    "Send",
+    "Serialize",
+    "Sized",
+    "Sync",
+    "ToString",
+    "TryInto",
+    "Unpin",
+];
+
+/// Returns whether the function's future borrows, or is generic over a type that may.
+pub(crate) fn borrows(function: &Function) -> bool {
+    let sig = &function.sig;
+
+    // A function that returns its future may borrow only while it builds that future.
+    if !may_return_a_borrow(function) {
+        return borrowed_names(sig).any(|name| returning::is_used_by_future(&function.body, &name));
+    }
+
+    borrows_receiver(sig)
+        || params::typed(sig).any(|typed| may_borrow(&typed.ty, sig))
+        || returning::output(sig).is_some_and(|output| has_open_generic(output, sig))
+}
+
+/// Returns whether the signature lets the function's future keep what the parameters borrow.
+pub(crate) fn may_return_a_borrow(function: &Function) -> bool {
+    let output = function.sig.output.to_token_stream();
+    function.shape == Shape::Async || lifetimes(output).iter().any(|name| name != "static")
+}
+
+/// Returns whether the function takes `self` by reference.
+pub(crate) fn borrows_receiver(sig: &Signature) -> bool {
+    let receiver = sig.receiver().to_token_stream();
+    receiver.to_string().contains('&') && !is_static(receiver)
+}
+
+/// Returns `self` and the variables of the parameters, as far as they may borrow.
+fn borrowed_names(sig: &Signature) -> impl Iterator<Item = String> {
+    let receiver = borrows_receiver(sig).then(|| "self".to_owned());
+    let parameters = params::typed(sig)
+        .filter(|typed| may_borrow(&typed.ty, sig))
+        .flat_map(params::certain_bindings)
+        .map(|name| name.to_string());
+    receiver.into_iter().chain(parameters)
+}
+
+/// Returns whether a parameter's type is a borrow, or is allowed to be one.
+fn may_borrow(ty: &Type, sig: &Signature) -> bool {
+    let has_open_bounds = types::parts(ty).iter().any(|part| match part {
+        Type::TraitObject(object) => object.bounds.iter().any(is_short_lifetime),
+        Type::ImplTrait(opaque) => opaque.bounds.iter().all(allows_a_borrow),
+        _ => false,
+    });
+    types::borrows(ty) || has_open_bounds || has_open_generic(ty, sig)
+}
+
+/// Returns whether `ty` contains a type parameter that is allowed to be a borrow.
+fn has_open_generic(ty: &Type, sig: &Signature) -> bool {
+    types::parts(ty).iter().any(|part| match part {
+        Type::Path(part) => {
+            let name = part.path.get_ident();
+            name.is_some_and(|name| is_open_generic(name, sig))
+        }
+        _ => false,
+    })
+}
+
+/// Returns whether `name` is a type parameter of the function whose bounds all allow a borrow.
+fn is_open_generic(name: &Ident, sig: &Signature) -> bool {
+    let generics = &sig.generics;
+    let Some(declared) = generics.type_params().find(|param| param.ident == *name) else {
+        return false;
+    };
+
+    let mut bounds = Vec::from_iter(&declared.bounds);
+    for predicate in generics.where_clause.iter().flat_map(|it| &it.predicates) {
+        // A bound on `Box<T>` or `T::Item` may say something about `T`, too.
+        if let WherePredicate::Type(predicate) = predicate
+            && has_ident(predicate.bounded_ty.to_token_stream(), name)
+        {
+            bounds.extend(&predicate.bounds);
+        }
+    }
+
+    bounds.into_iter().all(allows_a_borrow)
+}
+
+/// Returns whether a bound certainly doesn't imply `'static`.
+fn allows_a_borrow(bound: &TypeParamBound) -> bool {
+    let TypeParamBound::Trait(bound) = bound else {
+        return is_short_lifetime(bound);
+    };
+    let Some(last) = bound.path.segments.last() else {
+        return false;
+    };
+
+    // A trait such as sqlx's `Executor<'_>` is made for references. With `for<'a>`, the lifetime
+    // says nothing about the type.
+    let is_for_references = bound.lifetimes.is_none()
+        && types::arguments(last).any(
+            |argument| matches!(argument, GenericArgument::Lifetime(it) if it.ident != "static"),
+        );
+    is_for_references || TRAITS_WITHOUT_STATIC.iter().any(|name| last.ident == name)
+}
+
+fn is_short_lifetime(bound: &TypeParamBound) -> bool {
+    matches!(bound, TypeParamBound::Lifetime(it) if it.ident != "static")
+}
+
+fn is_static(tokens: TokenStream) -> bool {
+    lifetimes(tokens).iter().any(|name| name == "static")
+}
+
+fn has_ident(tokens: TokenStream, name: &Ident) -> bool {
+    tokens.into_iter().any(|token| match token {
+        TokenTree::Ident(found) => found == *name,
+        TokenTree::Group(group) => has_ident(group.stream(), name),
+        _ => false,
+    })
+}
+
+/// Returns the names of the lifetimes in `tokens`, without their apostrophes.
+fn lifetimes(tokens: TokenStream) -> Vec<Ident> {
+    let mut names = Vec::new();
+    let mut tokens = tokens.into_iter();
+    while let Some(token) = tokens.next() {
+        match token {
+            TokenTree::Group(group) => names.extend(lifetimes(group.stream())),
+            TokenTree::Punct(punct) if punct.as_char() == '\'' => {
+                if let Some(TokenTree::Ident(name)) = tokens.next() {
+                    names.push(name);
+                }
+            }
+            _ => {}
+        }
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::borrows;
+
+    fn check(is_borrowing: bool, functions: &[&str]) -> syn::Result<()> {
+        for code in functions {
+            assert_eq!(borrows(&syn::parse_str(code)?), is_borrowing, "{code}");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn visible_borrows_are_found() -> syn::Result<()> {
+        let functions = [
+            "async fn f(&self) {}",
+            "async fn f(self: Pin<&mut Self>) {}",
+            "async fn f(id: Option<&str>) {}",
+            "async fn f(tx: Transaction<'_>) {}",
+            "async fn f(provider: Box<dyn Provider + '_>) {}",
+            "async fn f(id: impl Into<String> + Send) {}",
+            "async fn f(db: impl PgExecutor<'_>) {}",
+            "async fn f<'e, E>(db: E) where E: Executor<'e> {}",
+            "async fn f<T: Serialize + Send>(items: Vec<T>) {}",
+            "async fn f<T: Serialize + DeserializeOwned>(id: u64) -> Result<T, Error> {}",
+            "fn f<'a, T: Serialize + 'a>(item: T) -> BoxFuture<'a, ()> {}",
+            "fn f(&self) -> impl Future<Output = ()> + '_ {}",
+            "fn f(&self) -> impl Future<Output = ()> { async move { self.charge().await } }",
+            "fn f(id: &str) -> impl Future<Output = ()> { log(id); async move { charge(id) } }",
+        ];
+        check(true, &functions)
+    }
+
+    #[test]
+    fn a_future_that_may_be_static_counts_as_owning() -> syn::Result<()> {
+        let functions = [
+            "async fn f(self: Arc<Self>, id: u64) {}",
+            "async fn f(&'static self, id: &'static str) {}",
+            "async fn f(provider: Arc<dyn Provider>, log: Box<dyn Fn(&str) + Send>) {}",
+            "async fn f(provider: impl Provider + Send) {}",
+            "async fn f(id: impl Into<String> + Send + 'static) {}",
+            "async fn f<P: Provider>(provider: P) {}",
+            "async fn f<T: Serialize>(item: T) where T: 'static {}",
+            "async fn f<T: Send>(item: T) where Box<T>: Provider {}",
+            "async fn f<T: for<'r> Row<'r>>(row: T) {}",
+            "async fn f<T: Default>(id: u64) {}",
+            "fn f<'a>(self: Arc<Self>) -> BoxFuture<'a, ()> where Self: 'a {}",
+            "fn f(&self) -> BoxFuture<'static, ()> { self.start() }",
+            "fn f(&self) -> impl Future<Output = ()> { let it = self.clone(); async { it.go() } }",
+            "fn f(id: &str) -> impl Future<Output = ()> { let id = own(id); async { go(id) } }",
+        ];
+        check(false, &functions)
+    }
+}
