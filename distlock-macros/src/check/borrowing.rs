@@ -9,8 +9,7 @@ use quote::ToTokens;
 use syn::{GenericArgument, Signature, Type, TypeParamBound, WherePredicate};
 
 use crate::parse::function::Function;
-use crate::syntax::returning::{self, Shape};
-use crate::syntax::{params, types};
+use crate::syntax::{params, returning, types};
 
 /// Well-known traits that don't have `'static` as a supertrait.
 const TRAITS_WITHOUT_STATIC: &[&str] = &[
@@ -51,38 +50,17 @@ const TRAITS_WITHOUT_STATIC: &[&str] = &[
 
 /// Returns whether the function's future borrows, or is generic over a type that may.
 pub(crate) fn borrows(function: &Function) -> bool {
+    // A function that returns its future makes it after the gate, so the call keeps all parameters.
     let sig = &function.sig;
-
-    // A function that returns its future may borrow only while it builds that future.
-    if !may_return_a_borrow(function) {
-        return borrowed_names(sig).any(|name| returning::is_used_by_future(&function.body, &name));
-    }
-
     borrows_receiver(sig)
         || params::typed(sig).any(|typed| may_borrow(&typed.ty, sig))
         || returning::output(sig).is_some_and(|output| has_open_generic(output, sig))
 }
 
-/// Returns whether the signature lets the function's future keep what the parameters borrow.
-pub(crate) fn may_return_a_borrow(function: &Function) -> bool {
-    let output = function.sig.output.to_token_stream();
-    function.shape == Shape::Async || lifetimes(output).iter().any(|name| name != "static")
-}
-
 /// Returns whether the function takes `self` by reference.
 pub(crate) fn borrows_receiver(sig: &Signature) -> bool {
-    let receiver = sig.receiver().to_token_stream();
-    receiver.to_string().contains('&') && !is_static(receiver)
-}
-
-/// Returns `self` and the variables of the parameters, as far as they may borrow.
-fn borrowed_names(sig: &Signature) -> impl Iterator<Item = String> {
-    let receiver = borrows_receiver(sig).then(|| "self".to_owned());
-    let parameters = params::typed(sig)
-        .filter(|typed| may_borrow(&typed.ty, sig))
-        .flat_map(params::certain_bindings)
-        .map(|name| name.to_string());
-    receiver.into_iter().chain(parameters)
+    let receiver = sig.receiver().to_token_stream().to_string();
+    receiver.contains('&') && !receiver.contains("'static")
 }
 
 /// Returns whether a parameter's type is a borrow, or is allowed to be one.
@@ -148,34 +126,12 @@ fn is_short_lifetime(bound: &TypeParamBound) -> bool {
     matches!(bound, TypeParamBound::Lifetime(it) if it.ident != "static")
 }
 
-fn is_static(tokens: TokenStream) -> bool {
-    lifetimes(tokens).iter().any(|name| name == "static")
-}
-
 fn has_ident(tokens: TokenStream, name: &Ident) -> bool {
     tokens.into_iter().any(|token| match token {
         TokenTree::Ident(found) => found == *name,
         TokenTree::Group(group) => has_ident(group.stream(), name),
         _ => false,
     })
-}
-
-/// Returns the names of the lifetimes in `tokens`, without their apostrophes.
-fn lifetimes(tokens: TokenStream) -> Vec<Ident> {
-    let mut names = Vec::new();
-    let mut tokens = tokens.into_iter();
-    while let Some(token) = tokens.next() {
-        match token {
-            TokenTree::Group(group) => names.extend(lifetimes(group.stream())),
-            TokenTree::Punct(punct) if punct.as_char() == '\'' => {
-                if let Some(TokenTree::Ident(name)) = tokens.next() {
-                    names.push(name);
-                }
-            }
-            _ => {}
-        }
-    }
-    names
 }
 
 #[cfg(test)]
@@ -203,9 +159,7 @@ mod tests {
             "async fn f<T: Serialize + Send>(items: Vec<T>) {}",
             "async fn f<T: Serialize + DeserializeOwned>(id: u64) -> Result<T, Error> {}",
             "fn f<'a, T: Serialize + 'a>(item: T) -> BoxFuture<'a, ()> {}",
-            "fn f(&self) -> impl Future<Output = ()> + '_ {}",
-            "fn f(&self) -> impl Future<Output = ()> { async move { self.charge().await } }",
-            "fn f(id: &str) -> impl Future<Output = ()> { log(id); async move { charge(id) } }",
+            "fn f(&self) -> impl Future<Output = ()> {}",
         ];
         check(true, &functions)
     }
@@ -224,9 +178,6 @@ mod tests {
             "async fn f<T: for<'r> Row<'r>>(row: T) {}",
             "async fn f<T: Default>(id: u64) {}",
             "fn f<'a>(self: Arc<Self>) -> BoxFuture<'a, ()> where Self: 'a {}",
-            "fn f(&self) -> BoxFuture<'static, ()> { self.start() }",
-            "fn f(&self) -> impl Future<Output = ()> { let it = self.clone(); async { it.go() } }",
-            "fn f(id: &str) -> impl Future<Output = ()> { let id = own(id); async { go(id) } }",
         ];
         check(false, &functions)
     }

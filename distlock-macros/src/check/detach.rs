@@ -1,11 +1,13 @@
 //! Supports `on_drop = finish`. The function may then outlive its caller, so it can't borrow.
 
 use proc_macro2::{Group, Ident, TokenStream, TokenTree};
+use quote::ToTokens;
 
 use crate::check::{Spec, borrowing};
 use crate::errors::Errors;
 use crate::kind::Kind;
 use crate::parse::function::Function;
+use crate::syntax::returning::Shape;
 use crate::syntax::{params, types};
 
 const WHY: &str = "with `on_drop = finish` the function may outlive its caller, so it can't borrow";
@@ -22,7 +24,9 @@ pub(crate) fn check(function: &Function, top: &Spec, errors: &mut Errors) {
     let Some(spec) = top.all().find(|spec| spec.finish_on_drop.is_some()) else {
         return;
     };
-    if !borrowing::may_return_a_borrow(function) {
+    // A function that returns a `'static` future may borrow while it builds the future.
+    let output = function.sig.output.to_token_stream().to_string();
+    if function.shape != Shape::Async && !output.replace("'static", "").contains('\'') {
         return;
     }
 

@@ -239,32 +239,6 @@ pub(crate) fn can_use_lease(body: &TokenStream, lease: &Ident) -> bool {
         .is_empty()
 }
 
-/// Returns whether an async block of the body uses the parameter `name`, and no variable that
-/// shadows it.
-pub(crate) fn is_used_by_future(body: &TokenStream, name: &str) -> bool {
-    let mut used = Mentions::default();
-    let outside = in_async_blocks(body.clone(), &mut |block| {
-        used.add(block.inner());
-        TokenStream::new()
-    });
-    used.contains(name) && !is_bound_by_let(outside, name)
-}
-
-/// Returns whether `name` stands between a `let` and its `=`.
-fn is_bound_by_let(tokens: TokenStream, name: &str) -> bool {
-    let mut is_in_pattern = false;
-    tokens.into_iter().any(|token| {
-        match &token {
-            TokenTree::Ident(word) if word == "let" => is_in_pattern = true,
-            TokenTree::Punct(punct) if punct.as_char() == '=' => is_in_pattern = false,
-            _ if is_in_pattern => return Mentions::of(token.into()).contains(name),
-            TokenTree::Group(group) => return is_bound_by_let(group.stream(), name),
-            _ => {}
-        }
-        false
-    })
-}
-
 /// `async { .. }` or `async move { .. }`
 struct AsyncBlock {
     /// The tokens `async` or `async move`.

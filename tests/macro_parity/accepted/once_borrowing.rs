@@ -153,7 +153,7 @@ impl<P: Provider> Native for Shop<P> {
 
     #[once(key = "user:<id>")]
     fn create(&self, id: &str) -> impl Future<Output = Result> + Send {
-        async move { Ok(self.provider.charge() + id.len() as u64) }
+        self.send(id)
     }
 }
 
