@@ -27,7 +27,7 @@ use super::time::{Millis, Seconds};
 use super::value::RESULT_NAME;
 use super::{Job, JobRun, MAX_SLEEP, Work};
 use crate::call::Purpose;
-use crate::call::finishers;
+use crate::call::{Started, finishers};
 use crate::clock::Time;
 use crate::events::contained;
 use crate::options::Options;
@@ -330,9 +330,11 @@ impl Attempt<'_> {
             lease: lease.clone(),
         };
         // Call `work` inside the future, so that `contained` also catches a panic of that call.
-        let mut work = pin!(finishers::without_caller(async { work(run).await }));
+        let mut work = pin!(async { work(run).await });
+        // A job has no caller who could leave, so a function that borrows finishes in it.
+        let finisher = Started::default();
         poll_fn(|cx| {
-            contained(|| work.as_mut().poll(cx))
+            contained(|| finishers::poll_in(&finisher, || work.as_mut().poll(cx)))
                 .unwrap_or_else(|panic| Poll::Ready(Err(format!("panicked: {panic}"))))
         })
         .await

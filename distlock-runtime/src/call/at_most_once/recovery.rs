@@ -5,11 +5,15 @@
 //! 2. The application looks for the attempt's effect.
 //! 3. [`PendingRecovery::found`] saves its result. [`PendingRecovery::found_nothing`] clears the
 //!    mark, but only if nothing of `settle` was left in step 1.
+//!
+//! The requests are trait objects. Inside a job, their nested types would take the compiler past its
+//! recursion limit when it checks `Send`.
 
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use serde::Serialize;
 
 use super::format::{StoredMark, Write};
@@ -79,6 +83,7 @@ impl PendingRecovery {
         let max_bytes = self.lease.request().max_result_bytes;
         let json = to_json(&result, max_bytes).map_err(|why| invalid("result", why))?;
         save_resolved(&self.slot, &self.lease, &self.mark, &json)
+            .boxed()
             .await
             .map_err(|source| failed(&self.slot, source))?;
 
@@ -98,7 +103,12 @@ impl PendingRecovery {
         // The compare-and-swap then fails.
         self.lease.ensure_held()?;
         let (old, cleared) = (Some(self.mark.text.as_str()), Write::cleared());
-        match self.slot.swap(old, &cleared, Purpose::Operator).await {
+        match self
+            .slot
+            .swap(old, &cleared, Purpose::Operator)
+            .boxed()
+            .await
+        {
             Ok(Swap::Done) => Ok(Recovery::NotDone),
             Ok(Swap::Found(_)) => Ok(Recovery::Changed),
             Err(source) => Err(failed(&self.slot, source)),

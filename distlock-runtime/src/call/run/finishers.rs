@@ -5,8 +5,6 @@
 //! spawned task is polled by the runtime, so it finds none of those of its parent.
 
 use std::cell::RefCell;
-use std::future::poll_fn;
-use std::pin::pin;
 
 use super::started::Started;
 
@@ -19,13 +17,6 @@ thread_local! {
 pub(crate) fn poll_in<T>(started: &Started, poll: impl FnOnce() -> T) -> T {
     let _entered = Entered::push(started.clone());
     poll()
-}
-
-/// Runs `work` as a finisher, because it has no caller who could leave.
-pub(crate) async fn without_caller<F: Future>(work: F) -> F::Output {
-    let started = Started::default();
-    let mut work = pin!(work);
-    poll_fn(|cx| poll_in(&started, || work.as_mut().poll(cx))).await
 }
 
 /// Calls `look` with the finishers around the calling code. Returns the default while the thread
