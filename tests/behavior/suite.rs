@@ -62,6 +62,7 @@ mod idempotent;
 mod late_results;
 mod at_most_once;
 mod doubts;
+mod recovery;
 mod on_drop;
 mod runtimes;
 mod blocking;
@@ -97,6 +98,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         late_results::TESTS,
         at_most_once::TESTS,
         doubts::TESTS,
+        recovery::TESTS,
         on_drop::TESTS,
         runtimes::TESTS,
         blocking::TESTS,

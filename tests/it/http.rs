@@ -2,6 +2,8 @@
 
 mod at_most_once;
 mod format;
+#[cfg(feature = "grpc")]
+pub(crate) mod hang_ups;
 mod retries;
 pub(crate) mod service;
 #[cfg(feature = "postgres")]

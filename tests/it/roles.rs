@@ -16,6 +16,8 @@ const ROLES: &[(&str, Role)] = &[
     #[cfg(feature = "redis")]
     ("clocks: hold", redis::clocks::hold_all_modes),
     ("file: work within limits", file::limits::work_within_limits),
+    #[cfg(feature = "grpc")]
+    ("hang-ups: serve", http::hang_ups::servers::serve),
     ("http: serve", http::service::serve),
     #[cfg(feature = "postgres")]
     ("http: serve with sqlx", http::sqlx::serve),

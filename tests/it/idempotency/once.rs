@@ -1,6 +1,8 @@
 //! The defaults of `#[once]`, on Tokio's paused clock.
 
 mod advice;
+mod borrowing;
+mod crashes;
 mod fingerprints;
 mod recovery;
 

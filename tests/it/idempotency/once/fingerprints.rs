@@ -275,3 +275,48 @@ async fn refusals_are_warned_of_within_a_limit() {
     }
     assert_eq!(seen_with(Level::WARN, "another `often`").len(), 10);
 }
+
+/// The payments guide gives this advice.
+#[tokio::test(start_paused = true)]
+async fn a_skipped_token_lets_a_new_card_entry_end_the_doubt() {
+    #[once(key = "order:<id>", skip(token), recover = std::future::ready(Ok::<_, LockError>(None)), settle = "20s")]
+    async fn pay(id: u64, cents: u64, token: &str) -> Result<String, LockError> {
+        if token == "first" {
+            return Err(LockError::NotInstalled);
+        }
+        Ok(token.to_owned())
+    }
+
+    let (_, locks, _) = start().await;
+    locks.scope(pay(1, 100, "first")).await.unwrap_err();
+    for token in ["second", "third"] {
+        assert_eq!(locks.scope(pay(1, 100, token)).await.unwrap(), "second");
+    }
+}
+
+/// The payments guide gives this advice.
+#[tokio::test(start_paused = true)]
+async fn a_new_parameter_is_added_by_way_of_skip() {
+    #[once(key = "order:<id>", name = "pay")]
+    async fn first(id: u64, cents: u64) -> Result<u32, LockError> {
+        Ok(1)
+    }
+    #[once(key = "order:<id>", name = "pay", skip(gift))]
+    async fn second(id: u64, cents: u64, gift: bool) -> Result<u32, LockError> {
+        Ok(1 + u32::from(gift))
+    }
+    #[once(key = "order:<id>", name = "pay")]
+    async fn third(id: u64, cents: u64, gift: bool) -> Result<u32, LockError> {
+        Ok(3)
+    }
+
+    let (_, locks, _) = start().await;
+    locks.scope(first(1, 100)).await.unwrap();
+    assert!(is_other_request(&locks.scope(third(1, 100, false)).await));
+    assert_eq!(locks.scope(second(1, 100, true)).await.unwrap(), 1);
+
+    // Both directions matter during a rolling deployment.
+    locks.scope(second(2, 100, true)).await.unwrap();
+    assert_eq!(locks.scope(first(2, 100)).await.unwrap(), 2);
+    assert_eq!(locks.scope(third(2, 100, true)).await.unwrap(), 2);
+}

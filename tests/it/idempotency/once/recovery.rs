@@ -1,5 +1,6 @@
 //! A `recover` that is slow, or that stands in for a result.
 
+use distlock::track_replay;
 use serde::{Deserialize, Serialize};
 
 use super::*;
@@ -129,7 +130,36 @@ async fn an_unreadable_result_asks_recover() {
     }
 
     let locks = LockManager::in_memory();
-    assert!(locks.scope(pay(1, 100)).await.unwrap().notes.is_empty());
-    assert_eq!(locks.scope(pay(1, 100)).await.unwrap().notes, [1]);
+    let (first, is_replayed) = track_replay(locks.scope(pay(1, 100))).await;
+    assert_eq!((first.unwrap().notes, is_replayed), (vec![], false));
+    let (second, is_replayed) = track_replay(locks.scope(pay(1, 100))).await;
+    assert_eq!((second.unwrap().notes, is_replayed), (vec![1], true));
     assert!(is_other_request(&locks.scope(pay(1, 900)).await));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_answer_in_place_of_a_result_counts_as_a_replay() {
+    async fn find(answer: Option<Option<u32>>) -> Result<Option<u32>, LockError> {
+        std::future::ready(answer.ok_or(LockError::NotInstalled)).await
+    }
+    #[once(key = "order:<id>", skip(answer), recover = find(answer), settle = "20s")]
+    async fn pay(id: u64, answer: Option<Option<u32>>) -> Result<u32, LockError> {
+        Err(LockError::NotInstalled)
+    }
+
+    let (_, locks, _) = start().await;
+    let retry = async |id, answer| {
+        let (receipt, is_replayed) = track_replay(locks.scope(pay(id, answer))).await;
+        (receipt.ok(), is_replayed)
+    };
+
+    // No caller has had the result of an interrupted attempt.
+    assert_eq!(retry(1, None).await, (None, false));
+    assert_eq!(retry(1, Some(Some(7))).await, (Some(7), false));
+
+    assert_eq!(retry(2, None).await, (None, false));
+    assert!(locks.resolve("order:2", &"unreadable").await.unwrap());
+    assert_eq!(retry(2, None).await, (None, false));
+    assert_eq!(retry(2, Some(None)).await, (None, false));
+    assert_eq!(retry(2, Some(Some(7))).await, (Some(7), true));
 }

@@ -1,0 +1,170 @@
+//! `LockManager::recover` ends the doubt about work that nobody retries.
+
+use distlock::{Doubt, Recovery};
+
+use super::at_most_once::{
+    assert_mark_ends_with_result, charge, fails, leave_in_doubt, must_not_run, once,
+};
+use super::*;
+
+tests![
+    a_found_result_is_replayed(Results),
+    none_counts_only_after_settle(Results),
+    none_needs_a_day_without_settle(Results),
+    a_changed_doubt_is_left_alone(Results),
+    a_failed_lookup_keeps_the_doubt(Results),
+    a_lookup_excludes_retries(Results),
+    an_attempt_without_its_lock_keeps_its_doubt(Results),
+    a_new_process_ends_a_settled_doubt(Results)
+];
+
+type Recovered = Result<Recovery<u32>, LockError>;
+
+/// Leaves `k` in doubt by a call that has this `settle`.
+async fn doubt_with(cx: &Context, settle: Duration) -> Doubt {
+    let request = once(cx.locks.lock("k")).recover(settle, || async { Ok(None) });
+    let failed = request.run(fails(LockError::NotInstalled)).await;
+    assert!(matches!(failed, Err(LockError::NotInstalled)), "{failed:?}");
+    cx.other.doubt("k").await.unwrap().unwrap()
+}
+
+async fn finds(locks: &LockManager, doubt: &Doubt, found: Option<u32>) -> Recovery<u32> {
+    let recovered: Recovered = locks.recover(doubt, async { Ok(found) }).await;
+    recovered.unwrap()
+}
+
+async fn is_in_doubt(cx: &Context) -> bool {
+    cx.other.doubt("k").await.unwrap().is_some()
+}
+
+async fn a_found_result_is_replayed(cx: &Context) {
+    let doubt = doubt_with(cx, TTL).await;
+
+    let lookup = async {
+        let seen = Lease::current().unwrap().doubt().unwrap();
+        assert_eq!((seen.since, &seen.token), (doubt.since, &doubt.token));
+        Ok(Some(5))
+    };
+    let recovered: Recovered = cx.other.recover(&doubt, lookup).await;
+    assert_eq!(recovered.unwrap(), Recovery::Found(5));
+
+    assert_mark_ends_with_result(cx, "after `recover`").await;
+    assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 5);
+}
+
+async fn none_counts_only_after_settle(cx: &Context) {
+    let settle = Duration::from_secs(1);
+    let began = Instant::now();
+    let doubt = doubt_with(cx, settle).await;
+
+    // This look-up ends after `settle`. On a slow machine, it may begin after it, too.
+    let mut lookup_began = None;
+    let slow = async {
+        lookup_began = Some(began.elapsed());
+        sleep(2 * settle).await;
+        Ok(None)
+    };
+    let recovered: Recovered = cx.other.recover(&doubt, slow).await;
+    if recovered.unwrap() == Recovery::NotDone {
+        assert!(lookup_began >= Some(settle), "{lookup_began:?}");
+    } else {
+        assert!(is_in_doubt(cx).await);
+        assert_eq!(finds(&cx.other, &doubt, None).await, Recovery::NotDone);
+    }
+
+    assert_eq!(charge(cx.locks.lock("k"), returns(2)).await.unwrap(), 2);
+}
+
+async fn none_needs_a_day_without_settle(cx: &Context) {
+    leave_in_doubt(cx.locks.lock("k")).await;
+    let doubt = cx.other.doubt("k").await.unwrap().unwrap();
+
+    let recovered = finds(&cx.other, &doubt, None).await;
+    let hours = Duration::from_secs(23 * 3_600);
+    assert!(
+        matches!(recovered, Recovery::TooEarly { retry_after } if retry_after > hours),
+        "{recovered:?}"
+    );
+    assert!(is_in_doubt(cx).await);
+}
+
+async fn a_changed_doubt_is_left_alone(cx: &Context) {
+    let is_left_alone = async |doubt: &Doubt| {
+        let recovered: Recovered = cx.other.recover(doubt, async { unreachable!() }).await;
+        assert_eq!(recovered.unwrap(), Recovery::Changed);
+    };
+
+    let first = doubt_with(cx, Duration::ZERO).await;
+    let second = doubt_with(cx, Duration::ZERO).await;
+    is_left_alone(&first).await;
+    assert!(is_in_doubt(cx).await);
+
+    assert!(cx.other.resolve("k", &5).await.unwrap());
+    is_left_alone(&second).await;
+    assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 5);
+
+    assert!(cx.other.forget("k").await.unwrap());
+    is_left_alone(&second).await;
+}
+
+async fn a_failed_lookup_keeps_the_doubt(cx: &Context) {
+    let doubt = doubt_with(cx, Duration::ZERO).await;
+
+    let lookup = async { Err(LockError::AlreadyInstalled) };
+    let failed: Recovered = cx.other.recover(&doubt, lookup).await;
+    assert!(
+        matches!(failed, Err(LockError::AlreadyInstalled)),
+        "{failed:?}"
+    );
+
+    assert_eq!(finds(&cx.other, &doubt, None).await, Recovery::NotDone);
+}
+
+async fn a_lookup_excludes_retries(cx: &Context) {
+    let doubt = doubt_with(cx, Duration::ZERO).await;
+
+    let lookup = async {
+        let retry = once(cx.locks.lock("k")).recover(Duration::ZERO, || async { Ok(None) });
+        assert!(retry.run(must_not_run()).await.unwrap_err().is_busy());
+        Ok(None)
+    };
+    let recovered: Recovered = cx.other.recover(&doubt, lookup).await;
+    assert_eq!(recovered.unwrap(), Recovery::NotDone);
+}
+
+async fn an_attempt_without_its_lock_keeps_its_doubt(cx: &Context) {
+    let running = Call::of(|work| {
+        let request = once(cx.locks.lock("k").on_lost(OnLost::Finish));
+        request
+            .recover(Duration::ZERO, || async { Ok(None) })
+            .run(work)
+            .boxed()
+    })
+    .await;
+    cx.expire("k").await;
+    let doubt = cx.other.doubt("k").await.unwrap().unwrap();
+
+    let recovered = finds(&cx.other, &doubt, None).await;
+    assert!(
+        matches!(recovered, Recovery::TooEarly { .. }),
+        "{recovered:?}"
+    );
+
+    assert_eq!(running.finish().await.unwrap(), 7);
+    let retry = charge(cx.other.lock("k").wait(LONG), must_not_run());
+    assert_eq!(retry.await.unwrap(), 7);
+}
+
+/// Each run of a scheduled command is a new process, which hasn't seen the mark before.
+async fn a_new_process_ends_a_settled_doubt(cx: &Context) {
+    let doubt = doubt_with(cx, Duration::from_secs(1)).await;
+
+    until("the end of the doubt", async || {
+        match finds(&cx.manager().await, &doubt, None).await {
+            Recovery::TooEarly { retry_after } => sleep(retry_after).await,
+            ended => assert_eq!(ended, Recovery::NotDone),
+        }
+        !is_in_doubt(cx).await
+    })
+    .await;
+}

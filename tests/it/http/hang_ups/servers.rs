@@ -1,0 +1,141 @@
+//! One payment service behind axum or tonic, as a process. Its charges are counters in Redis.
+
+use std::error::Error;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::Router;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use axum::routing::post;
+use distlock::http::FinishLayer;
+use distlock::{LockManager, once};
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncCommands, AsyncConnectionConfig};
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+use tonic::transport::server::TcpIncoming;
+
+use super::grpc::PaymentsServer;
+
+pub(super) const CHARGE_TIME: Duration = Duration::from_millis(200);
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+#[async_trait]
+trait Payments {
+    async fn pay(&self, provider: &mut MultiplexedConnection, id: &str) -> Result<String, Failure>;
+}
+
+#[derive(Clone)]
+pub(super) struct Shop {
+    locks: LockManager,
+    provider: MultiplexedConnection,
+}
+
+#[async_trait]
+impl Payments for Shop {
+    #[once(key = "order:<id>", skip(provider), manager = self.locks)]
+    async fn pay(&self, provider: &mut MultiplexedConnection, id: &str) -> Result<String, Failure> {
+        let () = provider.incr(format!("begun:{id}"), 1).await?;
+        sleep(CHARGE_TIME).await;
+        let () = provider.incr(format!("charged:{id}"), 1).await?;
+        Ok(format!("receipt {id}"))
+    }
+}
+
+impl Shop {
+    /// Handles a request, which has more to do after the payment.
+    pub(super) async fn handle(&self, id: &str) -> Result<String, Failure> {
+        let mut connection = self.provider.clone();
+        let receipt = self.pay(&mut connection, id).await?;
+
+        sleep(CHARGE_TIME / 4).await;
+        let () = connection.incr(format!("booked:{id}"), 1).await?;
+        Ok(receipt)
+    }
+}
+
+/// The arguments are `axum` or `tonic`, `layer` or `none`, and the URL of Redis.
+pub(crate) fn serve(arguments: &[&str]) {
+    let &[protocol, layer, url] = arguments else {
+        panic!("{arguments:?}")
+    };
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(serve_until_sigterm(protocol, layer == "layer", url));
+}
+
+async fn serve_until_sigterm(protocol: &str, has_layer: bool, url: &str) {
+    let shop = connect(url).await;
+    let locks = shop.locks.clone();
+    let mut sigterm = signal(SignalKind::terminate()).unwrap();
+    let sigterm = async move {
+        sigterm.recv().await;
+    };
+
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    harness::process::emit("listening", listener.local_addr().unwrap());
+    if protocol == "axum" {
+        let server = axum::serve(listener, router(shop, has_layer));
+        server.with_graceful_shutdown(sigterm).await.unwrap();
+    } else {
+        serve_grpc(listener, shop, has_layer, sigterm).await;
+    }
+
+    locks.shutdown(Duration::from_secs(50)).await;
+}
+
+/// The timeouts are long, so that a slow machine fails no request.
+async fn connect(url: &str) -> Shop {
+    let builder = LockManager::builder()
+        .url(url)
+        .ttl(Duration::from_secs(120));
+    let locks = builder.command_timeout(Duration::from_secs(30)).build();
+
+    Shop {
+        locks: locks.await.unwrap(),
+        provider: connect_to_provider(url).await,
+    }
+}
+
+pub(super) async fn connect_to_provider(url: &str) -> MultiplexedConnection {
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
+    let client = redis::Client::open(url).unwrap();
+    let connecting = client.get_multiplexed_async_connection_with_config(&config);
+    connecting.await.unwrap()
+}
+
+fn router(shop: Shop, has_layer: bool) -> Router {
+    let handler = async move |Path(id): Path<String>| {
+        let receipt = shop.handle(&id).await;
+        receipt.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+    };
+    let router = Router::new().route("/{id}", post(handler));
+    if has_layer {
+        router.layer(FinishLayer::new())
+    } else {
+        router
+    }
+}
+
+async fn serve_grpc(
+    listener: TcpListener,
+    shop: Shop,
+    has_layer: bool,
+    sigterm: impl Future<Output = ()>,
+) {
+    let service = PaymentsServer(shop);
+    let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+    let mut server = tonic::transport::Server::builder();
+    let served = if has_layer {
+        let router = server.layer(FinishLayer::new()).add_service(service);
+        router.serve_with_incoming_shutdown(incoming, sigterm).await
+    } else {
+        let router = server.add_service(service);
+        router.serve_with_incoming_shutdown(incoming, sigterm).await
+    };
+    served.unwrap();
+}

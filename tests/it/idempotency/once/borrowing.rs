@@ -1,0 +1,309 @@
+//! A function that borrows, and `finish_on_drop` around its caller.
+
+use std::sync::Mutex;
+
+use async_trait::async_trait;
+use distlock::{Schedule, finish_on_drop};
+use tokio::time::Instant;
+use tracing::Level;
+
+use super::*;
+use crate::events::{listen, seen_with};
+
+/// Records the steps that have ended.
+#[derive(Default)]
+struct Shop(Mutex<Vec<&'static str>>);
+
+impl Shop {
+    /// Takes a second.
+    async fn step(&self, name: &'static str) {
+        sleep(SECOND).await;
+        self.0.lock().unwrap().push(name);
+    }
+
+    fn steps(&self) -> Vec<&'static str> {
+        self.0.lock().unwrap().clone()
+    }
+
+    async fn find_charge(&self) -> Result<Option<u32>, LockError> {
+        self.step("search").await;
+        Ok(Some(9))
+    }
+
+    #[once(key = "mail:<id>")]
+    async fn mail(&self, id: &str) -> Result<(), LockError> {
+        self.step("mail").await;
+        Ok(())
+    }
+}
+
+#[async_trait]
+trait Payments {
+    async fn pay(&self, id: &str, calls: &mut u32) -> Result<u32, LockError>;
+}
+
+#[async_trait]
+impl Payments for Shop {
+    #[once(key = "order:<id>", skip(calls), recover = self.find_charge(), settle = "20s")]
+    async fn pay(&self, id: &str, calls: &mut u32) -> Result<u32, LockError> {
+        *calls += 1;
+        self.step("charge").await;
+        Ok(7)
+    }
+}
+
+/// A request with work before the payment, after it, and under a further lock.
+async fn request(shop: Arc<Shop>) -> Result<(), LockError> {
+    let id = String::from("1");
+    shop.step("check").await;
+    shop.pay(&id, &mut 0).await?;
+    shop.step("book").await;
+    shop.mail(&id).await
+}
+
+/// Makes a request whose caller leaves after `time`.
+async fn hang_up(locks: &LockManager, shop: &Arc<Shop>, time: Duration) {
+    let request = locks.scope(finish_on_drop(request(shop.clone())));
+    timeout(time, request).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replay_changes_nothing_through_a_reference() {
+    let (_, locks, _) = start().await;
+    let (shop, mut calls) = (Shop::default(), 0);
+
+    for _ in 0..2 {
+        assert_eq!(locks.scope(shop.pay("1", &mut calls)).await.unwrap(), 7);
+    }
+    assert_eq!((calls, shop.steps()), (1, vec!["charge"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_function_leaves_a_doubt() {
+    let (_, locks, _) = start().await;
+    let shop = Arc::<Shop>::default();
+
+    let request = locks.scope(request(shop.clone()));
+    timeout(3 * SECOND / 2, request).await.unwrap_err();
+    sleep(DAY).await;
+
+    assert_eq!(shop.steps(), ["check"]);
+    assert!(locks.doubt("order:1").await.unwrap().is_some());
+}
+
+#[rstest::rstest]
+#[case::before_the_body(1, &[])]
+#[case::in_the_body(3, &["check", "charge", "book", "mail"])]
+#[case::after_the_body(5, &["check", "charge", "book", "mail"])]
+#[tokio::test(start_paused = true)]
+async fn a_request_finishes_once_its_body_has_begun(
+    #[case] half_seconds: u32,
+    #[case] steps: &[&str],
+) {
+    let (_, locks, _) = start().await;
+    let shop = Arc::<Shop>::default();
+
+    hang_up(&locks, &shop, half_seconds * SECOND / 2).await;
+    sleep(60 * SECOND).await;
+
+    assert_eq!(shop.steps(), steps);
+    assert_eq!(locks.doubts("").await.unwrap(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_finishes_once_recover_has_begun() {
+    let (store, locks, _) = start().await;
+    let shop = Arc::<Shop>::default();
+    store.crash(|_| async { shop.pay("1", &mut 0).await }).await;
+
+    hang_up(&locks, &shop, 3 * SECOND / 2).await;
+    sleep(60 * SECOND).await;
+
+    assert_eq!(shop.steps(), ["charge", "check", "search", "book", "mail"]);
+    assert_eq!(locks.doubts("").await.unwrap(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_waits_or_replays_is_cancelled() {
+    let (_, locks, _) = start().await;
+    let shop = Arc::<Shop>::default();
+
+    let holder = locks.lock("order:1").acquire().await.unwrap();
+    hang_up(&locks, &shop, 2 * SECOND).await;
+    drop(holder);
+    sleep(60 * SECOND).await;
+    assert_eq!(shop.steps(), ["check"]);
+
+    locks.scope(shop.pay("1", &mut 0)).await.unwrap();
+    hang_up(&locks, &shop, 3 * SECOND / 2).await;
+    sleep(60 * SECOND).await;
+    assert_eq!(shop.steps(), ["check", "charge", "check"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_of_two_nested_futures_finishes() {
+    let (_, locks, _) = start().await;
+    let shop = Arc::<Shop>::default();
+
+    let outer_shop = shop.clone();
+    let outer = finish_on_drop(async move {
+        let inner = finish_on_drop(request(outer_shop.clone()));
+        timeout(2 * SECOND + SECOND / 4, inner).await.unwrap_err();
+        outer_shop.step("answer").await;
+    });
+    let leaving = timeout(3 * SECOND / 2, locks.scope(outer));
+    leaving.await.unwrap_err();
+    sleep(60 * SECOND).await;
+
+    assert_eq!(shop.steps(), ["check", "charge", "book", "answer", "mail"]);
+}
+
+#[rstest::rstest]
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_waits_for_the_whole_request(#[values(false, true)] has_left: bool) {
+    let (_, locks, _) = start().await;
+    let shop = Arc::<Shop>::default();
+    let began = Instant::now();
+    let caller = tokio::spawn(locks.scope(finish_on_drop(request(shop.clone()))));
+
+    // The payment has ended by then, so the request holds no lock.
+    sleep(5 * SECOND / 2).await;
+    if has_left {
+        caller.abort();
+    }
+    locks.shutdown(DAY).await;
+
+    assert_eq!(shop.steps(), ["check", "charge", "book", "mail"]);
+    assert_eq!(began.elapsed().as_secs(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_has_ended_or_panicked_delays_no_shutdown() {
+    let (_, locks, _) = start().await;
+    let shop = Arc::<Shop>::default();
+
+    let mut ended = finish_on_drop(locks.scope(request(shop.clone())));
+    (&mut ended).await.unwrap();
+    let panicking = finish_on_drop(locks.scope(async move {
+        shop.mail("2").await.unwrap();
+        panic!("after the mail");
+    }));
+    assert!(tokio::spawn(panicking).await.unwrap_err().is_panic());
+
+    timeout(SECOND, locks.shutdown(DAY)).await.unwrap();
+    drop(ended);
+}
+
+#[tokio::test]
+async fn the_end_of_the_runtime_is_logged() {
+    #[once(key = "order:<id>")]
+    async fn cut_off_by_the_runtime(id: &str) -> Result<(), LockError> {
+        std::future::pending().await
+    }
+
+    listen();
+    let program = || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        runtime.unwrap().block_on(async {
+            let locks = LockManager::in_memory();
+            let request = finish_on_drop(locks.scope(cut_off_by_the_runtime("1")));
+            // The memory store answers at once, so one poll starts the body.
+            assert!(futures_util::FutureExt::now_or_never(request).is_none());
+        });
+    };
+    tokio::task::spawn_blocking(program).await.unwrap();
+
+    let errors = seen_with(Level::ERROR, "cut_off_by_the_runtime");
+    assert!(errors.concat().contains("runtime has ended"), "{errors:?}");
+}
+
+/// A supertrait makes this future `'static`, which the attribute can't see.
+#[tokio::test(start_paused = true)]
+async fn a_generic_function_that_owns_its_parameters_finishes_by_itself() {
+    trait Owned: AsRef<Shop> + Send + Sync + 'static {}
+    impl Owned for Arc<Shop> {}
+    #[once(key = "order:<id>", skip(shop))]
+    async fn pay<S: Owned>(shop: S, id: u64) -> Result<(), LockError> {
+        shop.as_ref().step("charge").await;
+        Ok(())
+    }
+
+    let (_, locks, _) = start().await;
+    let shop = Arc::<Shop>::default();
+    let leaving = timeout(SECOND / 2, locks.scope(pay(shop.clone(), 1)));
+    leaving.await.unwrap_err();
+    sleep(SECOND).await;
+
+    assert_eq!(shop.steps(), ["charge"]);
+}
+
+/// Defines a function that borrows. The log has a warning only once for each function.
+macro_rules! borrowing {
+    ($name:ident $(, $($argument:tt)*)?) => {
+        #[once(key = "order:<id>" $(, $($argument)*)?)]
+        async fn $name(id: &str) -> Result<(), LockError> {
+            Ok(())
+        }
+    };
+}
+
+#[tokio::test]
+async fn a_function_that_nothing_would_finish_warns_once() {
+    borrowing!(without_a_finisher);
+    borrowing!(in_a_spawned_task);
+    listen();
+    let locks = LockManager::in_memory();
+
+    for id in ["1", "2"] {
+        locks.scope(without_a_finisher(id)).await.unwrap();
+    }
+    let spawned = locks.scope(in_a_spawned_task("3"));
+    let request = finish_on_drop(async { tokio::spawn(spawned).await });
+    request.await.unwrap().unwrap();
+
+    for function in ["without_a_finisher", "in_a_spawned_task"] {
+        let [warning] = &seen_with(Level::WARN, function)[..] else {
+            panic!("`{function}` should have one warning");
+        };
+        assert!(warning.contains("FinishLayer") && warning.contains("`on_drop = cancel`"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_function_that_would_finish_or_may_be_cancelled_is_quiet() {
+    borrowing!(quiet_with_cancel, on_drop = cancel);
+    borrowing!(quiet_in_a_request);
+    borrowing!(quiet_after_a_drop);
+    borrowing!(quiet_in_a_function);
+    borrowing!(quiet_in_a_leader);
+    borrowing!(quiet_in_a_job);
+    #[distributed_lock(key = "outer", on_drop = finish)]
+    async fn finishing() -> Result<(), LockError> {
+        quiet_in_a_function("1").await?;
+        sleep(SECOND).await;
+        quiet_after_a_drop("2").await
+    }
+
+    listen();
+    let (store, locks, _) = start().await;
+    let calls = async {
+        quiet_with_cancel("3").await.unwrap();
+        finish_on_drop(quiet_in_a_request("4")).await.unwrap();
+        timeout(SECOND / 2, finishing()).await.unwrap_err();
+        let leader = locks.lock("leader").lead(|_| quiet_in_a_leader("5"));
+        leader.await.unwrap().unwrap().unwrap();
+        let hourly = Schedule::every(3_600 * SECOND);
+        let job = locks.lock("job").schedule(hourly, |_| quiet_in_a_job("6"));
+        store.fire("job", job).await;
+    };
+    locks.scope(calls).await;
+    sleep(SECOND).await;
+
+    for id in 1..=6 {
+        let status = locks.status(format!("order:{id}")).await.unwrap();
+        assert!(status.result.is_some(), "function {id} hasn't run");
+    }
+    assert_eq!(seen_with(Level::WARN, "::quiet_"), [""; 0]);
+}

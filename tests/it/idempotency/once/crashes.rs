@@ -1,0 +1,145 @@
+//! `crash_at_each_await`.
+
+use std::collections::BTreeSet;
+use std::panic::AssertUnwindSafe;
+
+use distlock::test_util::crash_at_each_await;
+use futures_util::FutureExt;
+use tokio::task::yield_now;
+
+use super::*;
+
+#[derive(Default)]
+struct Shop {
+    charges: AtomicU32,
+    bookings: AtomicU32,
+    /// Whether `recover` does the rest of the interrupted work.
+    is_booked_by_recover: bool,
+    /// Whether the provider's answer gets lost.
+    times_out: bool,
+}
+
+impl Shop {
+    #[once(key = "order:<id>", recover = self.find_charge(), settle = "20s")]
+    async fn pay(&self, id: u64) -> Result<(), LockError> {
+        yield_now().await;
+        self.charges.fetch_add(1, Ordering::Relaxed);
+        if self.times_out {
+            return Err(LockError::NotInstalled);
+        }
+
+        yield_now().await;
+        self.bookings.store(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    async fn find_charge(&self) -> Result<Option<()>, LockError> {
+        let is_charged = self.state().0 > 0;
+        if is_charged && self.is_booked_by_recover {
+            self.bookings.store(1, Ordering::Relaxed);
+        }
+        Ok(is_charged.then_some(()))
+    }
+
+    /// Returns the charges and the bookings.
+    fn state(&self) -> (u32, u32) {
+        let [charges, bookings] = [&self.charges, &self.bookings];
+        (
+            charges.load(Ordering::Relaxed),
+            bookings.load(Ordering::Relaxed),
+        )
+    }
+
+    async fn retry_and_check(&self, store: TestStore) {
+        let locks = LockManager::builder().store(store).build().await.unwrap();
+        locks.scope(self.pay(42)).await.unwrap();
+        assert!(
+            self.state() == (1, 1),
+            "charges and bookings: {:?}",
+            self.state()
+        );
+    }
+}
+
+/// Returns the message with which the scenario fails.
+async fn failure(scenario: impl AsyncFnMut(TestStore)) -> String {
+    follow_tokio_clock(SystemTime::now());
+    let outcome = AssertUnwindSafe(crash_at_each_await(scenario)).catch_unwind();
+    let panic = outcome.await.unwrap_err();
+    match panic.downcast::<String>() {
+        Ok(text) => *text,
+        Err(panic) => (*panic.downcast::<&str>().unwrap()).to_owned(),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recover_that_does_not_book_is_found() {
+    let message = failure(async |store| {
+        let shop = Shop::default();
+        store.crash(|_| shop.pay(42)).await;
+        shop.retry_and_check(store).await;
+    });
+
+    assert_eq!(
+        message.await,
+        "the scenario fails after a crash at await 2 after the acquisition of `order:42`: charges \
+         and bookings: (1, 0)"
+    );
+}
+
+/// Each state is the charges, the bookings, and whether the key is in doubt or has a result.
+#[rstest::rstest]
+#[case::success(false, &[(0, 0, "free"), (0, 0, "doubt"), (1, 0, "doubt"), (1, 1, "doubt"), (1, 1, "result")])]
+#[case::error(true, &[(0, 0, "free"), (0, 0, "doubt"), (1, 0, "doubt")])]
+#[tokio::test(start_paused = true)]
+async fn a_correct_function_passes_in_each_state(
+    #[case] times_out: bool,
+    #[case] expected: &[(u32, u32, &str)],
+) {
+    follow_tokio_clock(SystemTime::now());
+    let mut states = BTreeSet::new();
+
+    crash_at_each_await(async |store| {
+        let mut shop = Shop {
+            is_booked_by_recover: true,
+            times_out,
+            ..Shop::default()
+        };
+        let locks = LockManager::builder()
+            .store(store.clone())
+            .build()
+            .await
+            .unwrap();
+        store.crash(|_| locks.scope(shop.pay(42))).await;
+
+        let has_result = locks.status("order:42").await.unwrap().result.is_some();
+        let key = match locks.doubt("order:42").await.unwrap() {
+            Some(_) => "doubt",
+            None if has_result => "result",
+            None => "free",
+        };
+        states.insert((shop.state().0, shop.state().1, key));
+
+        shop.times_out = false;
+        shop.retry_and_check(store).await;
+    })
+    .await;
+
+    assert_eq!(states, expected.iter().copied().collect());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scenario_that_tests_nothing_fails() {
+    let message = failure(async |_| ()).await;
+    assert!(message.contains("has crashed nothing"), "{message}");
+
+    let message = failure(async |store| store.crash(|_| yield_now()).await).await;
+    assert!(message.contains("couldn't crash"), "{message}");
+
+    let elsewhere = async |store: TestStore| {
+        let (locks, shop) = (LockManager::in_memory(), Shop::default());
+        store.crash(|_| locks.scope(shop.pay(42))).await;
+    };
+    let message = failure(elsewhere).await;
+    assert!(message.contains("on another store"), "{message}");
+}
