@@ -1,5 +1,5 @@
 //! Prints requests a second for `docs/reference/http.md`. The server and the client have a thread
-//! each, beside Redis 8.
+//! each, beside Redis 8. With the argument `finish`, it measures only `FinishLayer`.
 
 mod servers;
 
@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use harness::server::Server;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
+use tokio::runtime::Runtime;
 
 use self::servers::RUNS;
 
@@ -26,6 +27,7 @@ enum Load {
     NewKeys,
     Replays,
     NoHeader,
+    EmptyRoute,
 }
 
 struct Connection(BufReader<TcpStream>);
@@ -71,7 +73,6 @@ fn header<'a>(head: &'a str, name: &str) -> &'a str {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let redis = Server::options().redis_8().start().await;
     let runtime = Box::leak(Box::new(
         tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -81,6 +82,23 @@ async fn main() {
     ));
     let bare = runtime.spawn(servers::bare()).await.unwrap();
     let empty = runtime.spawn(servers::empty_layer()).await.unwrap();
+    let finish = runtime.spawn(servers::finish_layer()).await.unwrap();
+
+    let cookies = vec!["a=b".to_owned(); CUSTOMERS];
+    for (name, baseline) in [("no layer", bare), ("an empty layer", empty)] {
+        println!("`FinishLayer` against {name}:");
+        for connections in [1, 64] {
+            compare([finish, baseline], connections, Load::EmptyRoute, &cookies).await;
+        }
+    }
+
+    if std::env::args().nth(1).as_deref() != Some("finish") {
+        idempotency_layer(runtime, bare, empty).await;
+    }
+}
+
+async fn idempotency_layer(runtime: &Runtime, bare: SocketAddr, empty: SocketAddr) {
+    let redis = Server::options().redis_8().start().await;
     let ours = runtime.spawn(servers::distlock(redis.url())).await.unwrap();
     let peer = runtime
         .spawn(servers::axum_idempotent(redis.url()))
@@ -168,6 +186,7 @@ async fn rate(connections: &mut [Connection], load: Load, cookies: &[String]) ->
                 Load::NewKeys => ("/pay", Some(number)),
                 Load::Replays => ("/slow", Some(0)),
                 Load::NoHeader => ("/pay", None),
+                Load::EmptyRoute => ("/empty", None),
             };
             let head = connection
                 .post(path, &cookies[number % CUSTOMERS], key)
@@ -179,7 +198,7 @@ async fn rate(connections: &mut [Connection], load: Load, cookies: &[String]) ->
     let requests = KEYS.load(Ordering::Relaxed) - first;
     assert_eq!(
         RUNS.load(Ordering::Relaxed) - runs,
-        if matches!(load, Load::Replays) {
+        if matches!(load, Load::Replays | Load::EmptyRoute) {
             0
         } else {
             requests

@@ -11,7 +11,7 @@ use axum::routing::post;
 use axum::serve::ListenerExt;
 use axum_idempotent::{IdempotentLayer, IdempotentOptions};
 use distlock::LockManager;
-use distlock::http::IdempotencyLayer;
+use distlock::http::{FinishLayer, IdempotencyLayer};
 use fred::prelude::{Client, ClientLike, Config};
 use ruts::store::Ttl;
 use ruts::store::redis::RedisStore;
@@ -31,6 +31,7 @@ fn routes() -> Router {
     Router::new()
         .route("/pay", post(async |body| pay(body)))
         .route("/slow", post(slow))
+        .route("/empty", post(async || StatusCode::CREATED))
 }
 
 fn pay(mut body: String) -> (StatusCode, String) {
@@ -59,6 +60,10 @@ pub(crate) async fn bare() -> SocketAddr {
 /// axum boxes the service and the future of each layer, also of one that does nothing.
 pub(crate) async fn empty_layer() -> SocketAddr {
     serve(routes().route_layer(())).await
+}
+
+pub(crate) async fn finish_layer() -> SocketAddr {
+    serve(routes().route_layer(FinishLayer::new())).await
 }
 
 pub(crate) async fn distlock(url: String) -> SocketAddr {

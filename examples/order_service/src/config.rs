@@ -112,7 +112,7 @@ pub enum Protection {
     Idempotent,
     /// The same with `recover`: the attribute alone, without a look at the database.
     Recover,
-    /// All that [`pay`](crate::pay::pay) does.
+    /// All that [`App::pay`](crate::app::App::pay) does.
     All,
 }
 

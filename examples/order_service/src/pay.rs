@@ -4,9 +4,7 @@
 //! receipt, the order is in doubt: the next call asks the provider for the charge, and charges only
 //! when it is certain that there is none.
 
-use std::sync::Arc;
-use std::time::Duration;
-
+use distlock::{Doubt, Recovery};
 use serde::{Deserialize, Serialize};
 
 use crate::app::App;
@@ -22,103 +20,81 @@ pub struct Receipt {
     pub charge: String,
 }
 
-/// Pays an order. However often a customer asks, and on however many devices, the card is charged
-/// once.
-///
-/// # Errors
-///
-/// The README has a table of them. After most of them, the same request may be sent again.
-///
-/// # Cancel safety
-///
-/// If the future is dropped, as when the customer hangs up, a charge that has begun goes on and
-/// saves its receipt.
-pub async fn pay(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, Error> {
-    // These checks come before the lock, so that their errors leave no doubt.
-    let stored = app.store.order(&order).await?;
-    if stored.amount != amount {
-        return Err(Error::Invalid("the amount is not the order's"));
-    }
-    match stored.charge {
-        // distlock keeps a receipt for a week. The database keeps it for good.
-        Some(charge) => Ok(Receipt { order, charge }),
-        None => charge_once(app, order, amount, Purpose::Charge).await,
-    }
-}
+impl App {
+    /// Pays an order. However often a customer asks, and on however many devices, the card is
+    /// charged once.
+    ///
+    /// # Errors
+    ///
+    /// The README has a table of them. After most of them, the same request may be sent again.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped during the charge, the order is in doubt. The router's
+    /// `FinishLayer` prevents that when a customer hangs up.
+    pub async fn pay(&self, order: &str, amount: i64) -> Result<Receipt, Error> {
+        // These checks come before the lock, so that their errors leave no doubt.
+        let stored = self.store.order(order).await?;
+        if stored.amount != amount {
+            return Err(Error::Invalid("the amount is not the order's"));
+        }
 
-/// Why an order's payment is called.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    /// A customer wants to pay.
-    Charge,
-    /// The reconciliation wants to end a doubt, and must not charge a customer who has left.
-    Reconcile,
-}
-
-impl Purpose {
-    /// Only a customer waits for another call.
-    fn wait(self, app: &App) -> Duration {
-        match self {
-            Purpose::Charge => app.config.wait,
-            Purpose::Reconcile => Duration::ZERO,
+        match stored.charge {
+            // distlock keeps a receipt for a week. The database keeps it for good.
+            Some(charge) => Ok(Receipt {
+                order: order.to_owned(),
+                charge,
+            }),
+            None => self.charge_once(order, amount).await,
         }
     }
-}
 
-#[distlock::once(
-    key = "order:<order>",
-    skip(app, purpose),
-    idempotent = "7d",
-    recover = find_charge(&app, &order),
-    settle = app.config.settle_after(),
-    definite = Error::NotCharged(_),
-    wait = purpose.wait(&app),
-    max_hold = app.max_hold(),
-    manager = app.locks
-)]
-pub(crate) async fn charge_once(
-    app: Arc<App>,
-    order: String,
-    amount: i64,
-    purpose: Purpose,
-) -> Result<Receipt, Error> {
-    match purpose {
-        Purpose::Charge => charge(&app, &order, amount).await,
-        // It is certain now that there is no charge. This definite error clears the doubt.
-        Purpose::Reconcile => Err(Error::NotCharged(
-            "the interrupted payment is not in its list".to_owned(),
-        )),
+    #[distlock::once(
+        key = "order:<order>",
+        idempotent = "7d",
+        recover = self.find_charge(order),
+        settle = self.config.settle_after(),
+        definite = Error::NotCharged(_),
+        wait = self.config.wait,
+        max_hold = self.max_hold(),
+        manager = self.locks
+    )]
+    pub(crate) async fn charge_once(&self, order: &str, amount: i64) -> Result<Receipt, Error> {
+        self.charge(order, amount).await
     }
-}
 
-/// Asks the provider for a charge, without any protection.
-pub(crate) async fn charge(app: &App, order: &str, amount: i64) -> Result<Receipt, Error> {
-    match app.provider.charge(order, amount).await {
-        Charged::Yes(charge) => save_receipt(app, order, charge).await,
-        Charged::No(why) => Err(Error::NotCharged(why)),
-        Charged::Unknown(why) => Err(Error::NoAnswer(why)),
+    /// Asks the provider for a charge, without any protection.
+    pub(crate) async fn charge(&self, order: &str, amount: i64) -> Result<Receipt, Error> {
+        match self.provider.charge(order, amount).await {
+            Charged::Yes(charge) => self.save_receipt(order, charge).await,
+            Charged::No(why) => Err(Error::NotCharged(why)),
+            Charged::Unknown(why) => Err(Error::NoAnswer(why)),
+        }
     }
-}
 
-/// Looks for the charge of an interrupted attempt. If there is one, this does the rest of that
-/// attempt's work.
-async fn find_charge(app: &App, order: &str) -> Result<Option<Receipt>, Error> {
-    match app.provider.charges_for(order).await?.into_iter().next() {
-        Some(found) => Ok(Some(save_receipt(app, order, found.charge).await?)),
-        None => Ok(None),
+    /// Ends the doubt about an order whose customer hasn't come back. This never charges.
+    pub(crate) async fn recover_payment(
+        &self,
+        order: &str,
+        doubt: &Doubt,
+    ) -> Result<Recovery<Receipt>, Error> {
+        self.locks.recover(doubt, self.find_charge(order)).await
     }
-}
 
-async fn save_receipt(app: &App, order: &str, charge: String) -> Result<Receipt, Error> {
-    app.store.save_paid(order, &charge).await?;
-    Ok(Receipt {
-        order: order.to_owned(),
-        charge,
-    })
-}
+    /// Looks for the charge of an interrupted attempt. If there is one, this does the rest of that
+    /// attempt's work.
+    async fn find_charge(&self, order: &str) -> Result<Option<Receipt>, Error> {
+        match self.provider.charges_for(order).await?.into_iter().next() {
+            Some(found) => Ok(Some(self.save_receipt(order, found.charge).await?)),
+            None => Ok(None),
+        }
+    }
 
-/// Ends the doubt about an order, and never charges.
-pub(crate) async fn settle(app: &Arc<App>, order: &str) -> Result<Receipt, Error> {
-    let amount = app.store.order(order).await?.amount;
-    charge_once(app.clone(), order.to_owned(), amount, Purpose::Reconcile).await
+    async fn save_receipt(&self, order: &str, charge: String) -> Result<Receipt, Error> {
+        self.store.save_paid(order, &charge).await?;
+        Ok(Receipt {
+            order: order.to_owned(),
+            charge,
+        })
+    }
 }

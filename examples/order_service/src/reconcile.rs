@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distlock::{LockError, distributed_lock, scheduled};
+use distlock::{LockError, Recovery, distributed_lock, scheduled};
 use serde::Serialize;
 
 use crate::app::App;
 use crate::error::Error;
-use crate::pay;
 use crate::provider::Charge;
 
 /// Long enough for a day's payments. Where it hangs, another instance may try.
@@ -68,8 +67,11 @@ pub async fn reconcile(app: &Arc<App>) -> Result<Report, Error> {
         let Some(order) = doubt.key.strip_prefix("order:") else {
             continue;
         };
-        match pay::settle(app, order).await {
-            Ok(_) | Err(Error::NotCharged(_)) => report.settled += 1,
+        match app.recover_payment(order, &doubt).await {
+            Ok(Recovery::Found(_) | Recovery::NotDone) => report.settled += 1,
+            Ok(Recovery::TooEarly { .. }) => report.unsettled += 1,
+            // A retry or an operator has dealt with the order since it was listed.
+            Ok(_) => {}
             Err(why) => {
                 tracing::info!(order, error = %why, "not settled yet");
                 report.unsettled += 1;

@@ -13,7 +13,7 @@ use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use distlock::http::IdempotencyLayer;
+use distlock::http::{FinishLayer, IdempotencyLayer};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -95,6 +95,9 @@ pub fn router(app: Arc<App>) -> Router {
         .route("/stock/{sku}", get(handlers::stock))
         .route("/stock/{sku}/reserve", post(handlers::reserve))
         .route("/health", get(handlers::health))
+        // A payment that has begun goes on if its customer hangs up. The timeout is outside of this
+        // layer, because it would cut the payment off from inside.
+        .route_layer(FinishLayer::new())
         .route_layer(from_fn_with_state(app.clone(), in_time))
         // Takes as long as it takes.
         .route("/reconcile", post(handlers::reconcile))

@@ -1,4 +1,4 @@
-//! Payments with less protection than [`pay`](crate::pay::pay). The drill compares them. Don't copy
+//! Payments with less protection than [`App::pay`]. The drill compares them. Don't copy
 //! them.
 
 use std::sync::Arc;
@@ -8,24 +8,29 @@ use distlock::distributed_lock;
 use crate::app::App;
 use crate::config::Protection;
 use crate::error::Error;
-use crate::pay::{self, Purpose, Receipt, charge};
+use crate::pay::Receipt;
 
 /// Pays an order as protected as the configuration says.
 ///
 /// # Errors
 ///
-/// Those of [`pay`](crate::pay::pay).
-pub async fn pay(app: &Arc<App>, order: &str, amount: i64) -> Result<Receipt, Error> {
-    match app.config.protection {
+/// Those of [`App::pay`].
+pub async fn pay(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, Error> {
+    // `FinishLayer` finishes only a `#[once]` function. In a task of their own, the other payments
+    // survive a customer who hangs up, too, so that the drill compares like with like.
+    let task = match app.config.protection {
         // For the device's key, the router has a layer.
-        Protection::None | Protection::DeviceKey => charge_if_open(app, order, amount).await,
-        Protection::Lock => one_at_a_time(app, order, amount).await,
-        Protection::Idempotent => with_saved_result(app, order, amount).await,
-        Protection::Recover => {
-            pay::charge_once(app.clone(), order.to_owned(), amount, Purpose::Charge).await
+        Protection::None | Protection::DeviceKey => {
+            tokio::spawn(async move { charge_if_open(&app, &order, amount).await })
         }
-        Protection::All => pay::pay(app.clone(), order.to_owned(), amount).await,
-    }
+        Protection::Lock => tokio::spawn(async move { one_at_a_time(&app, &order, amount).await }),
+        Protection::Idempotent => {
+            tokio::spawn(async move { with_saved_result(&app, &order, amount).await })
+        }
+        Protection::Recover => return app.charge_once(&order, amount).await,
+        Protection::All => return app.pay(&order, amount).await,
+    };
+    task.await.unwrap_or(Err(Error::Stopped))
 }
 
 #[distributed_lock(key = "order:<order>", wait = app.config.wait, max_hold = app.max_hold(), manager = app.locks)]
@@ -42,7 +47,7 @@ async fn one_at_a_time(app: &App, order: &str, amount: i64) -> Result<Receipt, E
     manager = app.locks
 )]
 async fn with_saved_result(app: &App, order: &str, amount: i64) -> Result<Receipt, Error> {
-    charge(app, order, amount).await
+    app.charge(order, amount).await
 }
 
 async fn charge_if_open(app: &App, order: &str, amount: i64) -> Result<Receipt, Error> {
@@ -51,6 +56,6 @@ async fn charge_if_open(app: &App, order: &str, amount: i64) -> Result<Receipt, 
             order: order.to_owned(),
             charge,
         }),
-        None => charge(app, order, amount).await,
+        None => app.charge(order, amount).await,
     }
 }

@@ -13,7 +13,7 @@ use super::read::{Body, Id, Name};
 use crate::app::App;
 use crate::config::Protection;
 use crate::error::Error;
-use crate::pay::{self, Receipt};
+use crate::pay::Receipt;
 use crate::reconcile::{self, Report};
 use crate::transfer::{self, Transfer};
 use crate::{observe, stock, weaker};
@@ -94,21 +94,12 @@ pub(super) async fn pay(
     Id(order): Id,
     Body(Agreed { amount }): Body<Agreed>,
 ) -> Result<Json<Receipt>, Error> {
-    // `pay` finishes without this task, too. The task counts its outcome even after a panic, or if
-    // the customer hangs up.
-    let at_work = tokio::spawn(async move {
-        let outcome = match app.config.protection {
-            Protection::All => pay::pay(app, order, amount).await,
-            _ => weaker::pay(&app, &order, amount).await,
-        };
-        observe::note_payment(&outcome);
-        outcome.map(Json)
-    });
-    at_work.await.unwrap_or_else(|_| {
-        let outcome = Err(Error::Stopped);
-        observe::note_payment(&outcome);
-        outcome.map(Json)
-    })
+    let outcome = match app.config.protection {
+        Protection::All => app.pay(&order, amount).await,
+        _ => weaker::pay(app, order, amount).await,
+    };
+    observe::note_payment(&outcome);
+    outcome.map(Json)
 }
 
 pub(super) async fn add_account(State(app): Shared, Body(account): Body<NewAccount>) -> Made {
