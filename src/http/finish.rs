@@ -17,6 +17,8 @@ use crate::{FinishOnDrop, finish_on_drop};
 /// - **Put timeouts outside of this layer.** A timeout inside still drops the handler. In axum, a
 ///   later call of `layer` is further outside. In tonic, it is further inside, but
 ///   `Server::timeout` and the client's deadline are always outside.
+/// - **Put middleware that sets task-local values inside.** After a hang-up, the request is in a new
+///   task.
 /// - **End your program with [`LockManager::shutdown`](crate::LockManager::shutdown).** The
 ///   server's graceful shutdown doesn't wait for requests whose clients have left.
 /// - The layer covers a request until its handler returns. It doesn't cover a streamed response

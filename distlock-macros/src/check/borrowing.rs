@@ -31,6 +31,7 @@ const TRAITS_WITHOUT_STATIC: &[&str] = &[
     "Fn",
     "FnMut",
     "FnOnce",
+    "From",
     "Future",
     "Hash",
     "Into",
@@ -44,6 +45,7 @@ const TRAITS_WITHOUT_STATIC: &[&str] = &[
     "Sized",
     "Sync",
     "ToString",
+    "TryFrom",
     "TryInto",
     "Unpin",
 ];
@@ -59,15 +61,15 @@ pub(crate) fn borrows(function: &Function) -> bool {
 
 /// Returns whether the function takes `self` by reference.
 pub(crate) fn borrows_receiver(sig: &Signature) -> bool {
-    let receiver = sig.receiver().to_token_stream().to_string();
-    receiver.contains('&') && !receiver.contains("'static")
+    let receiver = sig.receiver();
+    receiver.to_token_stream().to_string().contains('&') && !has_static(&receiver)
 }
 
 /// Returns whether a parameter's type is a borrow, or is allowed to be one.
 fn may_borrow(ty: &Type, sig: &Signature) -> bool {
     let has_open_bounds = types::parts(ty).iter().any(|part| match part {
         Type::TraitObject(object) => object.bounds.iter().any(is_short_lifetime),
-        Type::ImplTrait(opaque) => opaque.bounds.iter().all(allows_a_borrow),
+        Type::ImplTrait(opaque) => opaque.bounds.iter().all(allows_a_borrow) && !has_static(ty),
         _ => false,
     });
     types::borrows(ty) || has_open_bounds || has_open_generic(ty, sig)
@@ -90,6 +92,12 @@ fn is_open_generic(name: &Ident, sig: &Signature) -> bool {
     let Some(declared) = generics.type_params().find(|param| param.ident == *name) else {
         return false;
     };
+
+    // A parameter such as `&'static T` implies `T: 'static`.
+    let mut types = params::typed(sig).map(|typed| &typed.ty);
+    if types.any(|ty| has_static(ty) && has_ident(ty.to_token_stream(), name)) {
+        return false;
+    }
 
     let mut bounds = Vec::from_iter(&declared.bounds);
     for predicate in generics.where_clause.iter().flat_map(|it| &it.predicates) {
@@ -124,6 +132,10 @@ fn allows_a_borrow(bound: &TypeParamBound) -> bool {
 
 fn is_short_lifetime(bound: &TypeParamBound) -> bool {
     matches!(bound, TypeParamBound::Lifetime(it) if it.ident != "static")
+}
+
+fn has_static(syntax: &impl ToTokens) -> bool {
+    syntax.to_token_stream().to_string().contains("'static")
 }
 
 fn has_ident(tokens: TokenStream, name: &Ident) -> bool {
@@ -172,6 +184,8 @@ mod tests {
             "async fn f(provider: Arc<dyn Provider>, log: Box<dyn Fn(&str) + Send>) {}",
             "async fn f(provider: impl Provider + Send) {}",
             "async fn f(id: impl Into<String> + Send + 'static) {}",
+            "async fn f<T: Serialize>(plan: &'static T, other: T) {}",
+            "async fn f(log: &'static (impl Fn() + Sync)) {}",
             "async fn f<P: Provider>(provider: P) {}",
             "async fn f<T: Serialize>(item: T) where T: 'static {}",
             "async fn f<T: Send>(item: T) where Box<T>: Provider {}",

@@ -4,14 +4,13 @@
 //! while it holds the lock. After a lost lock or a store error, the candidate pauses and campaigns
 //! again. The loop ends when the task returns with its lease intact, or at a shutdown.
 
-use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
 
 use super::LockRequest;
-use crate::call::{Engine, LeaseCell, Started, by_outcome, finishers, of_prepared, run};
+use crate::call::{Engine, LeaseCell, by_outcome, of_prepared, run};
 use crate::clock::Time;
 use crate::request::Identity;
 use crate::{Lease, LockError, LostReason};
@@ -91,11 +90,7 @@ impl LockRequest {
                 async { Ok(task(lease()).await) },
                 by_outcome(),
             );
-            // A leader has no caller who could leave, so a function that borrows finishes in it.
-            let (mut campaign, finisher) = (pin!(campaign), Started::default());
-            let campaign =
-                poll_fn(|cx| finishers::poll_in(&finisher, || campaign.as_mut().poll(cx)));
-            match until_shutdown(&engine, &cell, campaign).await {
+            match until_shutdown(&engine, &cell, pin!(campaign)).await {
                 // The output counts only if the lock wasn't lost. The lease is released by now, or
                 // still held while one of its `spawn_blocking` closures runs.
                 Ok(output) if matches!(lease().check(), Ok(()) | Err(LostReason::Released)) => {

@@ -103,7 +103,7 @@ impl TestStore {
             is_tested,
             "the call has ended without a result to save, so it couldn't crash before that; it \
              has failed, was replayed, isn't idempotent, has done its work in a spawned task, or its \
-             request was built outside of the closure; to crash a call that fails, use \
+             request was built outside of the closure; a call that fails can crash only inside \
              `crash_at_each_await`"
         );
     }

@@ -64,6 +64,11 @@ pub async fn reconcile(app: &Arc<App>) -> Result<Report, Error> {
     let paid = app.store.paid_orders().await?;
     report.compare(paid, app.provider.charges().await?);
     for doubt in app.locks.doubts("order:").await? {
+        // The look-up for a charge knows nothing of another function's work on the same key.
+        let name = doubt.name.as_deref().unwrap_or_default();
+        if !name.ends_with("::charge_once") {
+            continue;
+        }
         let Some(order) = doubt.key.strip_prefix("order:") else {
             continue;
         };

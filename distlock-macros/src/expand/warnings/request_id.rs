@@ -40,16 +40,13 @@ fn in_template(pieces: &[Piece]) -> Option<Span> {
 }
 
 fn in_expression(expr: &Expr, function: &Function) -> Option<Span> {
-    let mut parameters = function.names();
-    parameters.push("self".to_owned());
-
     let mut values = Values::default();
-    values.read(expr.to_token_stream(), &parameters);
+    values.read(expr.to_token_stream(), &function.names());
 
-    let mut later = values.0.iter().skip(1).flatten();
-    later
-        .any(|name| REQUEST_IDS.contains(&name.as_str()))
-        .then(|| expr.span())
+    let mut names = values.0.iter().flatten();
+    let is_request_id = |name: &String| REQUEST_IDS.contains(&name.as_str());
+    let is_later = !is_request_id(names.next()?) && names.any(is_request_id);
+    is_later.then(|| expr.span())
 }
 
 /// The names of the values of a key expression, in their order in the key. `None` is a `{}` of a
@@ -69,6 +66,12 @@ impl Values {
                 TokenTree::Ident(name) if parameters.iter().any(|known| name == known) => {
                     let name = last_field(&mut rest).unwrap_or_else(|| name.to_string());
                     self.add_argument(name);
+                }
+                // In `self.key_for(request_id)`, `self` is no value of the key.
+                TokenTree::Ident(name) if name == "self" => {
+                    if let Some(field) = last_field(&mut rest) {
+                        self.add_argument(field);
+                    }
                 }
                 _ => {}
             }
@@ -121,6 +124,8 @@ mod tests {
                 r#"[id.to_string(), request_id.to_string()].join(":")"#,
                 true,
             ),
+            ("self.key_for(&request_id)", false),
+            (r#"format!("{request_id}", request_id = request_id)"#, false),
             (r#"format!("order:{request_id}")"#, false),
             (r#"format!("order:{}", req.request_id)"#, false),
             (r#"format!("{{order}}:{request_id}")"#, false),

@@ -6,8 +6,8 @@
 //! 3. [`PendingRecovery::found`] saves its result. [`PendingRecovery::found_nothing`] clears the
 //!    mark, but only if nothing of `settle` was left in step 1.
 //!
-//! The requests are trait objects. Inside a job, their nested types would take the compiler past its
-//! recursion limit when it checks `Send`.
+//! The futures of the store's requests are boxed as `dyn Future`. Inside a job, their nested types
+//! would take the compiler past its recursion limit when it checks `Send`.
 
 use std::future::pending;
 use std::sync::Arc;

@@ -3,8 +3,15 @@
 use std::sync::Mutex;
 
 use async_trait::async_trait;
+use axum::Router;
+use axum::body::Body;
+use axum::http::{Request, StatusCode};
+use axum::middleware::{Next, from_fn};
+use axum::routing::post;
+use distlock::http::{FinishLayer, IdempotencyLayer};
 use distlock::{Schedule, finish_on_drop};
 use tokio::time::Instant;
+use tower::{Layer, ServiceExt, service_fn};
 use tracing::Level;
 
 use super::*;
@@ -138,6 +145,37 @@ async fn a_request_that_waits_or_replays_is_cancelled() {
     hang_up(&locks, &shop, 3 * SECOND / 2).await;
     sleep(60 * SECOND).await;
     assert_eq!(shop.steps(), ["check", "charge", "check"]);
+}
+
+#[rstest::rstest]
+#[case::outside(true, &["check", "charge", "book", "mail"])]
+#[case::inside(false, &["check"])]
+#[tokio::test(start_paused = true)]
+async fn only_a_timeout_outside_of_the_layer_spares_the_charge(
+    #[case] is_outside: bool,
+    #[case] steps: &[&str],
+) {
+    let (_, locks, _) = start().await;
+    let shop = Arc::<Shop>::default();
+    let limit = from_fn(async |request: Request<Body>, next: Next| {
+        let response = timeout(3 * SECOND / 2, next.run(request)).await;
+        response.map_err(|_| StatusCode::GATEWAY_TIMEOUT)
+    });
+
+    let state = shop.clone();
+    let handler = async move || request(state).await.unwrap();
+    let router = Router::new().route("/", post(handler));
+    let router = if is_outside {
+        router.layer(FinishLayer::new()).layer(limit)
+    } else {
+        router.layer(limit).layer(FinishLayer::new())
+    };
+    let request = Request::post("/").body(Body::empty()).unwrap();
+    let response = locks.scope(router.oneshot(request)).await.unwrap();
+    sleep(60 * SECOND).await;
+
+    assert_eq!(response.status(), StatusCode::GATEWAY_TIMEOUT);
+    assert_eq!(shop.steps(), steps);
 }
 
 #[tokio::test(start_paused = true)]
@@ -277,7 +315,8 @@ async fn a_function_that_would_finish_or_may_be_cancelled_is_quiet() {
     borrowing!(quiet_in_a_request);
     borrowing!(quiet_after_a_drop);
     borrowing!(quiet_in_a_function);
-    borrowing!(quiet_in_a_leader);
+    borrowing!(quiet_in_a_finish_layer);
+    borrowing!(quiet_in_an_idempotency_layer);
     borrowing!(quiet_in_a_job);
     #[distributed_lock(key = "outer", on_drop = finish)]
     async fn finishing() -> Result<(), LockError> {
@@ -292,8 +331,16 @@ async fn a_function_that_would_finish_or_may_be_cancelled_is_quiet() {
         quiet_with_cancel("3").await.unwrap();
         finish_on_drop(quiet_in_a_request("4")).await.unwrap();
         timeout(SECOND / 2, finishing()).await.unwrap_err();
-        let leader = locks.lock("leader").lead(|_| quiet_in_a_leader("5"));
-        leader.await.unwrap().unwrap().unwrap();
+        let handler = service_fn(|()| quiet_in_a_finish_layer("5"));
+        FinishLayer::new().layer(handler).oneshot(()).await.unwrap();
+
+        let handler = post(async || quiet_in_an_idempotency_layer("7").await.unwrap());
+        let layer = IdempotencyLayer::new(locks.clone(), "api", |_| Some("1".to_owned()));
+        let request = Request::post("/").header("idempotency-key", "a");
+        let router = Router::new().route("/", handler).layer(layer);
+        let response = router.oneshot(request.body(Body::empty()).unwrap());
+        assert!(response.await.unwrap().status().is_success());
+
         let hourly = Schedule::every(3_600 * SECOND);
         let job = locks.lock("job").schedule(hourly, |_| quiet_in_a_job("6"));
         store.fire("job", job).await;
@@ -301,7 +348,7 @@ async fn a_function_that_would_finish_or_may_be_cancelled_is_quiet() {
     locks.scope(calls).await;
     sleep(SECOND).await;
 
-    for id in 1..=6 {
+    for id in 1..=7 {
         let status = locks.status(format!("order:{id}")).await.unwrap();
         assert!(status.result.is_some(), "function {id} hasn't run");
     }
