@@ -103,6 +103,12 @@ impl Connection {
         if let Some(Err(error)) = replies.first()
             && is_wrong_type(error)
         {
+            // A bare key of another type is another program's lock, such as Redisson's hash.
+            if self.identity().is_bare()
+                && let Some(Ok(remaining)) = replies.get(1)
+            {
+                return self.refused("", remaining, 0, false);
+            }
             // A shared lock is a sorted set. The script checks whether all of its leases have
             // expired.
             return self

@@ -32,9 +32,10 @@ impl Connection {
         let mut status = LockStatus::new(lock.key);
         for (kind, value, remaining) in &holders {
             let value = String::from_utf8_lossy(value);
-            // The script sends no value for a key that has no string.
-            let is_string = *remaining >= 0 || !value.is_empty();
-            if self.identity().is_bare() && is_string && !is_bare_lock(&value) {
+            // The script sends no value for a key that has no string. Without an expiry, that is
+            // data.
+            let may_be_lock = *remaining >= 0 || !value.is_empty();
+            if self.identity().is_bare() && may_be_lock && !is_bare_lock(&value) {
                 status.holders.push(Holder {
                     remaining: duration(*remaining),
                     ..Holder::new(OTHER_PROGRAM, LockMode::Exclusive)

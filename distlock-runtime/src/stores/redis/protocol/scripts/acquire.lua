@@ -42,9 +42,9 @@ local value = redis.pcall('GET', KEYS[1])
 -- include value
 
 if type(value) == 'table' then
-  -- A bare key has no shares, so this value is the application's. Only a tagged lock has this name for its reservation.
+  -- A bare key has no shares, so this value is another program's. Only a tagged lock has this name for its reservation.
   if KEYS[3] ~= KEYS[1] .. ':reserved' and string.find(value.err, 'WRONGTYPE') then
-    return {0, '', -1, 0, 0}
+    return {0, '', redis.call('PTTL', KEYS[1]), 0, 0}
   end
   -- include reservation
   -- include shares

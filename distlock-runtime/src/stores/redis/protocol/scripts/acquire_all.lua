@@ -56,9 +56,9 @@ local function refusal(i)
     if holder then
       return {0, brief(holder), redis.call('PTTL', lock), i - 1, 0}, false
     end
-    -- A bare key has no shares, so a value of another type is the application's.
+    -- A bare key has no shares, so a value of another type is another program's.
     if is_bare then
-      return {0, '', -1, i - 1, 0}, false
+      return {0, '', redis.call('PTTL', lock), i - 1, 0}, false
     end
   end
   now = milliseconds()

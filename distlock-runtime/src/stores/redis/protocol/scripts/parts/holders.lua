@@ -12,7 +12,7 @@ local function holders(lock, now, is_bare)
     return whole and {{'', whole, remaining}} or {}
   end
   if is_bare then
-    return {{'', '', -1}}
+    return {{'', '', remaining}}
   end
   local shares, found = ask('ZRANGE', lock, 0, MAX_LISTED, 'WITHSCORES') or {'', 0}, {}
   for i = 1, #shares, 2 do
