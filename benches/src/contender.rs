@@ -25,6 +25,8 @@ pub(crate) struct Contender {
     pub(crate) serve: fn(&[String]),
     /// When to choose this mode of distlock, if the first lines of the page shall say so.
     pub(crate) choose_if: Option<&'static str>,
+    /// Whether the process has a log subscriber, as every service has.
+    pub(crate) has_subscriber: bool,
 }
 
 /// In each workload, the others are compared with the first one that takes part.
@@ -103,6 +105,7 @@ impl Contender {
             workloads,
             serve,
             choose_if: None,
+            has_subscriber: true,
         }
     }
 

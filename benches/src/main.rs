@@ -40,7 +40,8 @@ Unless a table says otherwise, the locked function does nothing, so you see the 
 the median of rounds in which all took turns, with the quartiles in parentheses. Of all other figures, less is better. `µs a call` \
 is the time of a round divided by its calls, `p99` the latency of a call, and `MB` the peak resident memory of the client.
 
-Every client uses Tokio's default runtime, with a thread for each processor. For Redis, the hand-written code uses one \
+Every client uses Tokio's default runtime, with a thread for each processor. It has a log subscriber at `info` unless \
+stated, and makes its calls in a span. For Redis, the hand-written code uses one \
 `MultiplexedConnection` with its default settings. Over a network it also has `TCP_NODELAY`, which is faster there, and the others are \
 compared with that.";
 
@@ -48,9 +49,12 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if let [role, name, urls @ ..] = arguments.as_slice()
         && role == child::ROLE
-        && let Some(Contender { serve, .. }) = Contender::all().find(|known| known.name == name)
+        && let Some(contender) = Contender::all().find(|known| known.name == name)
     {
-        serve(urls);
+        if contender.has_subscriber {
+            install_subscriber();
+        }
+        (contender.serve)(urls);
     }
     if let [role, scenario, case] = arguments.as_slice()
         && role == resilience::ROLE
@@ -73,6 +77,13 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Installs the log subscriber that most services have.
+fn install_subscriber() {
+    let subscriber = tracing_subscriber::fmt().with_env_filter("info");
+    // The standard output is the channel to the parent process.
+    subscriber.with_writer(std::io::sink).init();
 }
 
 fn run(options: &Options) -> Result<(), Failure> {

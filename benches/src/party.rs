@@ -23,6 +23,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
+use tracing::{Instrument, info_span};
 
 use crate::peers::{Calls, Peer, Stay};
 use crate::statistics::{quantile, sorted};
@@ -128,7 +129,10 @@ impl<P: Peer> Party<P> {
         F: Future<Output = T> + Send + 'static,
     {
         let tasks: Vec<_> = (0..tasks)
-            .map(|task| self.runtime.spawn(work(self.peer.clone(), task)))
+            .map(|task| {
+                let work = work(self.peer.clone(), task);
+                self.runtime.spawn(work.instrument(info_span!("request")))
+            })
             .collect();
         tasks
             .into_iter()

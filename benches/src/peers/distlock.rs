@@ -36,6 +36,17 @@ pub(crate) const MODES: &[Contender] = &[
         )
     },
     Contender {
+        has_subscriber: false,
+        ..Contender::new("distlock, without a subscriber", &[Shared], |urls| {
+            run(urls, plain);
+        })
+    },
+    #[cfg(feature = "metrics")]
+    Contender::new("distlock, with a Prometheus recorder", &[Shared], |urls| {
+        install_recorder();
+        run(urls, plain);
+    }),
+    Contender {
         choose_if: Some("calls should wait in a FIFO queue"),
         ..Contender::new(
             "distlock, `wait`",
@@ -105,6 +116,27 @@ pub(crate) const MODES: &[Contender] = &[
         });
     }),
 ];
+
+/// Installs a recorder as the monitoring guide does.
+#[cfg(feature = "metrics")]
+fn install_recorder() {
+    use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
+
+    let times = Matcher::Suffix("_seconds".to_owned());
+    let seconds = [
+        0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0,
+        300.0,
+    ];
+    let builder = PrometheusBuilder::new().set_buckets_for_metric(times, &seconds);
+    let handle = builder.unwrap().install_recorder().unwrap();
+
+    std::thread::spawn(move || {
+        loop {
+            std::thread::sleep(Duration::from_secs(5));
+            handle.run_upkeep();
+        }
+    });
+}
 
 #[distributed_lock(key = "order:<id>", ttl = "3s")]
 async fn plain(id: u64) -> Result<u64, LockError> {
