@@ -32,6 +32,24 @@ async fn run_import(database: &PgPool, tenant: i64) -> Result<(), Error> {
     Ok(())
 }
 
+/// Refreshes the prices under a lock, or without one while the store is down.
+pub async fn refresh(shop: &Shop, locks: &LockManager) -> Result<(), Report<ShopError>> {
+    let guard = match locks.lock("prices").acquire().await {
+        Ok(guard) => Some(guard),
+        // The store is down. Two refreshes at once do no harm, so go on without the lock.
+        Err(LockError::Store { .. }) => None,
+        Err(error) => return no_lock(error),
+    };
+
+    let refreshed = refresh_prices(shop).await;
+    drop(guard);
+    refreshed
+}
+
+async fn refresh_prices(shop: &Shop) -> Result<(), Report<ShopError>> {
+    shop.query(cmd("INCR").arg("refreshes")).await
+}
+
 /// Writes the nightly report, from `first_due` on. Until then, the old scheduler does.
 #[scheduled(key = "report", cron = "0 2 * * *", due = due, or_else = no_lock)]
 pub async fn report(shop: Shop, first_due: SystemTime) -> Result<(), Report<ShopError>> {

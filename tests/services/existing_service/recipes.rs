@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use distlock::JobOutcome;
-use existing_service::recipes::{import, report};
+use existing_service::recipes::{import, refresh, report};
 use existing_service::shop::Shop;
 use harness::eventually::eventually;
 use harness::postgres::Database;
@@ -92,4 +92,20 @@ async fn the_job_leaves_earlier_due_times_to_the_old_scheduler() {
         locks.shutdown(LONG).await;
         job.await.unwrap().unwrap();
     }
+}
+
+#[tokio::test]
+async fn only_an_outage_lets_the_refresh_run_without_its_lock() {
+    let (store, database) = (Server::start().await, Server::start().await);
+    let locks = connect(&store.url()).await;
+    let shop = Shop::connect(&database.url()).await.unwrap();
+
+    let holder = locks.lock("prices").acquire().await.unwrap();
+    assert!(refresh(&shop, &locks).await.is_err());
+    holder.release().await.unwrap();
+    assert_eq!(database.get("refreshes").await, None);
+
+    store.kill();
+    refresh(&shop, &locks).await.unwrap();
+    assert_eq!(database.get("refreshes").await.unwrap(), "1");
 }
