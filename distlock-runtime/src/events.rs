@@ -1,10 +1,10 @@
 //! Observability: log events, metrics, and events for the application's listener.
 //!
 //! `Reporter` has a method for each thing that can happen to a lock. So log fields have the same
-//! names everywhere: `key`, `token`, `ttl`, `attempt`, `result`, and for a shared lock `kind` and
-//! `permits`.
+//! names everywhere: `function`, `key`, `token`, `ttl`, `attempt`, `result`, and for a shared lock
+//! `kind` and `permits`.
 //!
-//! Levels: debug for normal operation, info for slow calls, duplicate calls and recoveries, warn
+//! Levels: debug for normal operation and its spans, info for slow calls, duplicate calls and recoveries, warn
 //! for refusals and delays, error for a lost lock or result.
 
 mod budget;
@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use tracing::{debug, error, field, info, warn};
 
-pub(crate) use self::context::{CallContext, ShownKeys};
+pub(crate) use self::context::{CallContext, CallSpans, ShownKeys};
 use self::failures::MAX_WARNINGS;
 pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
 #[cfg(feature = "idempotent")]
@@ -36,8 +36,8 @@ pub use self::listener::{LockEvent, LockEventKind};
 #[cfg(feature = "idempotent")]
 pub(crate) use self::mistakes::nothing_would_finish;
 pub(crate) use self::mistakes::{
-    lock_order, not_run, polled_after_its_end, prefix_cleaned, prefix_ignored, runtime_ended,
-    unknown_variable,
+    key_is_escaped, lock_order, not_run, polled_after_its_end, prefix_cleaned, prefix_ignored,
+    runtime_ended, unknown_variable,
 };
 #[cfg(feature = "idempotent")]
 pub(crate) use self::replays::{dropped_member, ignored_marks, shared_name};
@@ -67,7 +67,8 @@ macro_rules! event {
         for key in $reporter.keys.iter() {
             $level!(
                 target: "distlock",
-                parent: &$reporter.context.span,
+                parent: &$reporter.context.caller,
+                function = $reporter.context.logged_function(),
                 key = &*$reporter.context.shown.in_event(key.as_str()),
                 token = $reporter.token.as_str(),
                 ttl = ?$reporter.ttl,
@@ -171,14 +172,13 @@ impl Reporter<'_> {
     /// this logs at debug level.
     fn not_replayed(self, reason: Option<&str>, text: &str) {
         let reason = reason.map(|reason| field::display(OneLine(reason)));
-        let function = self.context.function;
         let budget = &self.context.failures.refused_replays;
         if budget.take(MAX_WARNINGS) {
             let suppressed = Some(budget.take_suppressed()).filter(|lines| *lines > 0);
-            event!(warn, self, "not replayed", { function, reason, suppressed, }, "{text}");
+            event!(warn, self, "not replayed", { reason, suppressed, }, "{text}");
         } else {
             budget.suppress();
-            event!(debug, self, "not replayed", { function, reason, }, "{text}");
+            event!(debug, self, "not replayed", { reason, }, "{text}");
         }
     }
 

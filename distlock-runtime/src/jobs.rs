@@ -43,6 +43,7 @@ mod status;
 mod operator;
 mod running;
 
+use std::any::type_name_of_val;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::{Arc, Weak};
@@ -165,6 +166,12 @@ impl LockRequest {
         F: Future<Output = Result<(), E>>,
         E: Display,
     {
+        // Without the attribute, the type of a closure names the function that contains it.
+        let of_closure = type_name_of_val(&job).trim_end_matches("::{{closure}}");
+        let options = self
+            .options
+            .in_job(self.options.job().unwrap_or(of_closure));
+
         let work = |run| {
             let work = job(run);
             async { work.await.map_err(|error| format!("{error:#}")) }
@@ -172,6 +179,7 @@ impl LockRequest {
         // The request may have been made before a test tool began to watch.
         let request = LockRequest {
             engine: scope::intercepted(self.engine),
+            options,
             ..self
         };
         match Box::pin(Job::new(request, schedule)?.run(work)).await {
@@ -237,7 +245,11 @@ impl Job {
             gate: Gate::of(&locks, &name),
             last_turn: Mutex::default(),
             listed: Mutex::default(),
-            log: JobLog::new(&name, locks.engine.shown_keys),
+            log: JobLog::new(
+                options.job().unwrap_or_default(),
+                &name,
+                locks.engine.shown_keys,
+            ),
             locks,
             name,
             keys,

@@ -1,7 +1,9 @@
 //! Lock keys: validation, rendering of the attribute's templates, and the sorted keys of one call.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::fmt::{self, Write as _};
+use std::hash::{Hash, Hasher};
 
 use crate::LockError;
 
@@ -10,8 +12,35 @@ use crate::LockError;
 /// The attribute makes the key from your function's arguments. Without the attribute, pass a text
 /// to [`LockManager::lock`](crate::LockManager::lock). `distlock::key!` makes one from a template.
 /// If end users choose a part of your keys, look at [`LockError::is_invalid_key`].
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Key(String);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Key(String, Escaped);
+
+/// Whether a template has percent-encoded a part of a key. Keys with the same text are equal
+/// whatever this says.
+#[derive(Clone, Copy, Debug, Default, Eq)]
+struct Escaped(bool);
+
+impl PartialEq for Escaped {
+    fn eq(&self, _: &Escaped) -> bool {
+        true
+    }
+}
+
+impl PartialOrd for Escaped {
+    fn partial_cmp(&self, other: &Escaped) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Escaped {
+    fn cmp(&self, _: &Escaped) -> Ordering {
+        Ordering::Equal
+    }
+}
+
+impl Hash for Escaped {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
+}
 
 impl Key {
     /// The length of the longest possible key, in bytes.
@@ -39,12 +68,17 @@ impl Key {
             );
             return Err(invalid(text, reason));
         }
-        Ok(Key(text))
+        Ok(Key(text, Escaped(false)))
     }
 
     /// Returns an empty placeholder, which is no valid key.
     pub(crate) fn nothing() -> Key {
-        Key(String::new())
+        Key(String::new(), Escaped(false))
+    }
+
+    /// Returns whether the key comes from a template, and differs from what `format!` would make.
+    pub(crate) fn is_escaped(&self) -> bool {
+        self.1.0
     }
 
     /// Returns the key as a text.
@@ -56,6 +90,12 @@ impl Key {
 impl From<Key> for String {
     fn from(key: Key) -> String {
         key.0
+    }
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Key").field(&self.0).finish()
     }
 }
 
@@ -90,6 +130,7 @@ pub struct KeyBuilder {
     empty: Option<&'static str>,
     /// Whether the last part was a value.
     after_value: bool,
+    is_escaped: bool,
 }
 
 impl KeyBuilder {
@@ -100,6 +141,7 @@ impl KeyBuilder {
             text: String::with_capacity(32),
             empty: None,
             after_value: false,
+            is_escaped: false,
         }
     }
 
@@ -109,6 +151,7 @@ impl KeyBuilder {
         // Double a leading `%`, so that it can't be read as an escape in the preceding value.
         if std::mem::take(&mut self.after_value) && text.starts_with('%') {
             self.text.push('%');
+            self.is_escaped = true;
         }
         self.text.push_str(text);
         self
@@ -141,6 +184,7 @@ impl KeyBuilder {
             text: &mut self.text,
             next,
             blank: true,
+            is_escaped: &mut self.is_escaped,
         };
         // Writing to a String can't fail. A `Display` that fails by itself has rendered nothing
         // that could be trusted.
@@ -166,7 +210,7 @@ impl KeyBuilder {
                      one lock"
                 ),
             )),
-            None => Key::new(self.text),
+            None => Key::new(self.text).map(|key| Key(key.0, Escaped(self.is_escaped))),
         }
     }
 }
@@ -178,6 +222,7 @@ struct Encoder<'a> {
     next: Option<char>,
     /// Whether the value has had only white space so far.
     blank: bool,
+    is_escaped: &'a mut bool,
 }
 
 impl fmt::Write for Encoder<'_> {
@@ -193,6 +238,7 @@ impl fmt::Write for Encoder<'_> {
         for character in part.chars() {
             self.blank &= character.is_whitespace();
             if character == '%' || character.is_control() || Some(character) == self.next {
+                *self.is_escaped = true;
                 for byte in character.encode_utf8(&mut [0; 4]).bytes() {
                     write!(self.text, "%{byte:02X}")?;
                 }

@@ -314,6 +314,9 @@ impl LockManager {
     /// aren't stopped, but their locks are freed. If the store can't be reached, this returns about two seconds after the deadline, and
     /// the locks expire.
     ///
+    /// A lock with [`min_hold`](LockRequest::min_hold) stays in the store for the rest of that time,
+    /// and this doesn't wait for it.
+    ///
     /// This also waits up to 250 ms for the deletion of expired records. So call it in a short-lived
     /// process, too.
     ///

@@ -58,6 +58,8 @@ pub struct Options {
     leads: bool,
     /// Whether refusals, long waits and long holds are normal for the call, and aren't reported.
     is_quiet: bool,
+    /// The function of the job whose bookkeeping this call is. Such a call has no spans.
+    job: Option<&'static str>,
 }
 
 /// Chooses the side of a read-write lock that a call asks for.
@@ -140,6 +142,7 @@ impl Options {
             transaction: None,
             leads: false,
             is_quiet: false,
+            job: None,
         }
     }
 
@@ -275,6 +278,19 @@ impl Options {
 
     pub(crate) const fn is_quiet(&self) -> bool {
         self.is_quiet
+    }
+
+    /// Returns the options for a call that belongs to the bookkeeping of the job with this function.
+    #[cfg(feature = "idempotent")]
+    pub(crate) const fn in_job(self, function: &'static str) -> Options {
+        Options {
+            job: Some(function),
+            ..self
+        }
+    }
+
+    pub(crate) const fn job(&self) -> Option<&'static str> {
+        self.job
     }
 
     /// Returns the options for a leader, which waits without a deadline. Rejects `wait` and

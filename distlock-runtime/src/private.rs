@@ -187,8 +187,10 @@ impl Call {
     fn prepare(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
         let prepare = || {
             let engine = scope::engine_for(self.manager)?;
+            let keys = self.keys?;
+            engine.warn_of_escaping(&keys, self.site);
             let request = engine.request(
-                self.keys?,
+                keys,
                 &self.options,
                 Some(self.site),
                 Identity {

@@ -11,7 +11,7 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 #[cfg(feature = "idempotent")]
@@ -20,8 +20,9 @@ pub use self::identity::Role;
 pub(crate) use self::identity::{Fingerprint, Parameter, Parameters};
 pub(crate) use self::identity::{Identity, ResultType};
 pub(crate) use self::mark::{Mark, ResultMark};
+use crate::clock::Time;
 use crate::clock::unix_millis;
-use crate::events::{CallContext, Reporter};
+use crate::events::{CallContext, CallSpans, Reporter};
 use crate::key::{Key, Keys};
 use crate::options::Settings;
 use crate::store::{Lock, Save};
@@ -46,6 +47,9 @@ pub(crate) struct Request {
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) identity: Identity,
     pub(crate) context: CallContext,
+    /// The end of `min_hold`, if a shutdown has begun before it. The locks then expire at this time,
+    /// and aren't released.
+    pub(crate) left_until: OnceLock<Time>,
 }
 
 impl Request {
@@ -62,6 +66,7 @@ impl Request {
             max_result_bytes: 0,
             identity: Identity::default(),
             context: CallContext::nobody(),
+            left_until: OnceLock::new(),
         }
     }
 
@@ -105,7 +110,13 @@ impl Request {
             max_result_bytes: self.max_result_bytes,
             identity: Identity::default(),
             context: self.context.for_another_lock(),
+            left_until: OnceLock::new(),
         }
+    }
+
+    /// Opens the spans of the call.
+    pub(crate) fn spans(&self) -> CallSpans {
+        self.context.spans(self.keys.given_first().as_str())
     }
 
     /// Describes one of the locks to the store.

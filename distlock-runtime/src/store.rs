@@ -245,6 +245,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         self.shard(key) == self.shard(other)
     }
 
+    /// Returns whether other programs take the same locks by their own keys.
+    #[doc(hidden)]
+    fn has_bare_keys(&self) -> bool {
+        false
+    }
+
     /// Returns the store itself, if it is the one of `test_util`.
     #[doc(hidden)]
     fn as_test_store(&self) -> Option<&dyn std::any::Any> {

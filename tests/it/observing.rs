@@ -4,6 +4,8 @@
 pub(crate) mod broken;
 mod exported;
 mod logs;
+#[cfg(feature = "loggers")]
+pub(crate) mod service;
 #[cfg(feature = "metrics")]
 mod metered;
 #[cfg(feature = "metrics")]

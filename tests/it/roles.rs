@@ -30,6 +30,8 @@ const ROLES: &[(&str, Role)] = &[
         "observing: lock with a broken recorder",
         crate::observing::broken::lock_with_a_broken_recorder,
     ),
+    #[cfg(feature = "loggers")]
+    ("observing: serve", crate::observing::service::serve),
     #[cfg(feature = "postgres")]
     ("postgres: pay orders", postgres::payments::pay_orders),
     #[cfg(feature = "postgres")]

@@ -24,6 +24,7 @@ use super::engine::Engine;
 use super::nested::NestedCall;
 use super::nested::frames;
 use super::release::guard::LockGuard;
+use super::release::min_hold;
 use crate::clock::Time;
 use crate::events::Search;
 use crate::request::Acquisition;
@@ -108,7 +109,7 @@ pub(crate) async fn acquire_guard(
     end(search, &found);
     match found {
         Ok(guard) => {
-            guard.engine().watchdog.hold_at_least(guard.lease());
+            min_hold::begin(&guard);
             Ok(if makes_a_holder {
                 guard.counted()
             } else {

@@ -43,7 +43,7 @@ use crate::request::{Identity, Request, Site, key_only};
 use crate::store::{MAX_RESULT_BYTES, Store, StoreError};
 use crate::sync::when;
 use crate::task::IoThread;
-use crate::{LockError, LostReason};
+use crate::{LockError, LostReason, events};
 
 /// How long a shutdown waits in each step after its deadline.
 const GRACE: Duration = Duration::from_secs(1);
@@ -157,16 +157,15 @@ impl Engine {
         identity: Identity,
     ) -> Result<Arc<Request>, LockError> {
         let settings = options.resolve(&self.defaults)?;
-        let key = keys.given_first().as_str();
         let function = site.map(|site| site.function);
         let mut context = CallContext::of_call(
             function,
-            key,
             self.shown_keys,
             self.listener.as_ref(),
             self.failures.clone(),
         );
         context.is_quiet = options.is_quiet();
+        context.job = options.job();
         if settings.at_most_once {
             // The gate of such a call may use the rest of `wait` after the lock is acquired, so it
             // needs the start time.
@@ -184,6 +183,7 @@ impl Engine {
             max_result_bytes: self.store.longest_result().min(MAX_RESULT_BYTES),
             identity,
             context,
+            left_until: OnceLock::new(),
         };
         for key in request.keys.iter() {
             let lock = request.lock(key, "", settings.command_timeout);
@@ -194,6 +194,16 @@ impl Engine {
         #[cfg(feature = "idempotent")]
         self.conflicts.record(&request);
         Ok(Arc::new(request))
+    }
+
+    /// Warns if other programs share the store's keys, and the template of `site` has changed a value
+    /// in one of `keys`.
+    pub(crate) fn warn_of_escaping(&self, keys: &Keys, site: &Site) {
+        if let Some(key) = keys.iter().find(|key| key.is_escaped())
+            && self.store.has_bare_keys()
+        {
+            events::key_is_escaped(site.function, key.as_str(), self.shown_keys);
+        }
     }
 
     /// Returns the engine that has built a request, unless it is gone.

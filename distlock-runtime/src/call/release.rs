@@ -1,6 +1,7 @@
 //! Handles the reply to a call's release, and implements `release = background`.
 
 pub(super) mod guard;
+pub(super) mod min_hold;
 
 use std::time::Duration;
 

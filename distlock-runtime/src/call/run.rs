@@ -13,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::MaybeDone;
 use pin_project_lite::pin_project;
 
-use self::lifecycle::{Body, Ended, Ending, Lifecycle};
+use self::lifecycle::{Body, Ending, Lifecycle};
 use super::outcome::Fallback;
 use crate::lease::Lease;
 
@@ -78,7 +78,7 @@ impl<F: Future, G> Function<F, G> {
     }
 
     /// Returns the call's output. Returns `None` if it was taken before.
-    pub(super) fn output(self: Pin<&mut Self>, ended: Ended) -> Option<F::Output> {
+    pub(super) fn output(self: Pin<&mut Self>, ended: Ending) -> Option<F::Output> {
         let this = self.project();
         output(ended, this.body.take_output(), this.fallback)
     }
@@ -103,12 +103,11 @@ impl<F: Future, G> Body for Function<F, G> {
 /// so all functions with the same return type and fallback share one copy.
 #[inline(never)]
 fn output<T, G>(
-    Ended { how, span }: Ended,
+    how: Ending,
     returned: Option<T>,
     fallback: &mut Option<Fallback<T, G>>,
 ) -> Option<T> {
     let fallback = fallback.take()?;
-    let _in_span = span.entered();
     fallback.note_replay(false);
     Some(match how {
         Ending::Returned {

@@ -6,18 +6,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::time::Duration;
 
-use tracing::{Span, error_span, info_span};
+use tracing::{Span, debug_span};
 
 use super::FailureLog;
 use super::listener::Listener;
 use crate::clock::Time;
 use crate::store::StoreError;
 
-/// The span, the listener and the counters of one call.
+/// The caller's span, the listener and the counters of one call.
 pub(crate) struct CallContext {
-    pub(crate) span: Span,
+    /// The parent of the call's events, so that they have the fields of its request also when the
+    /// watchdog logs them.
+    pub(super) caller: Span,
     /// The path of the annotated function, if there is one.
     pub(crate) function: Option<&'static str>,
+    /// The function of the job that makes this call for its own bookkeeping.
+    pub(crate) job: Option<&'static str>,
     pub(super) listener: Option<Arc<Listener>>,
     pub(super) shown: ShownKeys,
     /// The lock manager's rate limit for warnings.
@@ -66,18 +70,20 @@ impl ShownKeys {
 }
 
 impl CallContext {
-    /// Creates the context of a call. Its span has the level `ERROR`, so that no filter lets an
-    /// event through without the span.
+    /// Creates the context of a call, in the current span.
     pub(crate) fn of_call(
         function: Option<&'static str>,
-        key: &str,
         shown: ShownKeys,
         listener: Option<&Arc<Listener>>,
         failures: Arc<FailureLog>,
     ) -> CallContext {
-        let key = shown.in_spans.then_some(key);
-        let span = error_span!(target: "distlock", "distributed_lock", function, key);
-        CallContext::new(span, function, listener.cloned(), shown, failures)
+        CallContext::new(
+            Span::current(),
+            function,
+            listener.cloned(),
+            shown,
+            failures,
+        )
     }
 
     /// Returns a placeholder without a span and without a listener.
@@ -93,17 +99,21 @@ impl CallContext {
 
     /// Returns a context with the same span and listener, and fresh counters.
     pub(crate) fn for_another_lock(&self) -> CallContext {
-        CallContext::new(
-            self.span.clone(),
+        let context = CallContext::new(
+            self.caller.clone(),
             self.function,
             self.listener.clone(),
             self.shown,
             self.failures.clone(),
-        )
+        );
+        CallContext {
+            job: self.job,
+            ..context
+        }
     }
 
     fn new(
-        span: Span,
+        caller: Span,
         function: Option<&'static str>,
         listener: Option<Arc<Listener>>,
         shown: ShownKeys,
@@ -115,8 +125,9 @@ impl CallContext {
             Time::default()
         };
         CallContext {
-            span,
+            caller,
             function,
+            job: None,
             listener,
             shown,
             failures,
@@ -158,18 +169,53 @@ impl CallContext {
             && self.failures.allows_warning(error.is_transient())
     }
 
-    /// Returns the child span for acquiring the lock.
-    ///
-    /// The parent is entered, and not passed as `parent:`. A subscriber that was installed after
-    /// the call began doesn't know the call's span, and would panic.
-    pub(crate) fn acquiring(&self) -> Span {
-        self.span
-            .in_scope(|| info_span!(target: "distlock", "acquire"))
+    /// Returns the log field `function`.
+    pub(super) fn logged_function(&self) -> Option<&'static str> {
+        self.function.or(self.job)
     }
 
-    /// Returns the child span for holding the lock.
-    pub(crate) fn holding(&self) -> Span {
-        self.span
-            .in_scope(|| info_span!(target: "distlock", "hold"))
+    /// Opens the spans of a call for `key`, which begins to acquire its lock.
+    pub(crate) fn spans(&self, key: &str) -> CallSpans {
+        if self.job.is_some() {
+            return CallSpans::default();
+        }
+
+        let (function, key) = (self.function, self.shown.in_spans.then_some(key));
+        let call = debug_span!(target: "distlock", "distributed_lock", function, key);
+        let phase = call.in_scope(|| debug_span!(target: "distlock", "acquire"));
+        CallSpans(Some((phase, call)))
+    }
+}
+
+/// The span of a call's phase, and that of the call. `None` if the call isn't traced.
+///
+/// They are entered only for distlock's own work. So the function's body runs in its caller's span.
+#[derive(Default)]
+pub(crate) struct CallSpans(Option<(Span, Span)>);
+
+impl CallSpans {
+    /// Runs a step of the acquisition or the release in the spans.
+    pub(crate) fn in_scope<T>(&self, step: impl FnOnce() -> T) -> T {
+        match &self.0 {
+            Some((phase, call)) => call.in_scope(|| phase.in_scope(step)),
+            None => step(),
+        }
+    }
+
+    /// Ends the span `acquire`, and opens `hold`.
+    pub(crate) fn begin_hold(&mut self) {
+        self.end_phase();
+
+        // The parent is entered, and not passed as `parent:`. A subscriber that was installed after
+        // the call began doesn't know the call's span, and would panic.
+        if let Some((phase, call)) = &mut self.0 {
+            *phase = call.in_scope(|| debug_span!(target: "distlock", "hold"));
+        }
+    }
+
+    pub(crate) fn end_phase(&mut self) {
+        if let Some((phase, _)) = &mut self.0 {
+            *phase = Span::none();
+        }
     }
 }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tracing::{error, info, warn};
+use tracing::field::Empty;
+use tracing::{Span, error, info, info_span, warn};
 
 use super::ShownKeys;
 use crate::LockError;
@@ -25,6 +26,7 @@ macro_rules! event {
     ($level:ident, $log:expr, $run:expr, $($rest:tt)+) => {
         $level!(
             target: "distlock",
+            function = $log.function,
             key = $log.key,
             due = $run.due,
             date = $run.date,
@@ -38,16 +40,18 @@ macro_rules! event {
 /// Logs and counts the events of one job. Unlike the metrics of locks, these have the key as a
 /// label: its cardinality is bounded by the number of jobs.
 pub(crate) struct JobLog {
+    function: &'static str,
     key: String,
-    shows_keys: bool,
+    shown: ShownKeys,
 }
 
 #[cfg_attr(not(feature = "metrics"), allow(unused_variables, clippy::unused_self))]
 impl JobLog {
-    pub(crate) fn new(key: &str, shown: ShownKeys) -> JobLog {
+    pub(crate) fn new(function: &'static str, key: &str, shown: ShownKeys) -> JobLog {
         let log = JobLog {
+            function,
             key: OneLine(&shown.in_event(key)).to_string(),
-            shows_keys: shown.in_events,
+            shown,
         };
         // Register the counters at zero. An alert sees an increase only if the series existed
         // before.
@@ -58,12 +62,14 @@ impl JobLog {
     }
 
     pub(crate) fn scheduled(&self, schedule: &str, next_due: Option<&str>) {
-        info!(target: "distlock", key = self.key, schedule, next_due, "job is scheduled");
+        info!(target: "distlock", function = self.function,
+            key = self.key, schedule, next_due, "job is scheduled");
     }
 
     /// Warns of a mistake that doesn't stop the job.
     pub(crate) fn advise(&self, problem: &str, advice: &str) {
-        warn!(target: "distlock", key = self.key, advice, "{problem}");
+        warn!(target: "distlock", function = self.function,
+            key = self.key, advice, "{problem}");
     }
 
     pub(crate) fn clock_was_set_back(&self, seconds: u64) {
@@ -74,6 +80,21 @@ impl JobLog {
             &problem,
             "check the clock; due times whose outcomes are still saved don't run again",
         );
+    }
+
+    /// Opens the span of a run of the job `key`. It begins a trace, because a job's task outlives
+    /// whatever has started it.
+    pub(crate) fn span(&self, key: &str, run: &LoggedRun) -> RunSpan {
+        RunSpan(info_span!(
+            target: "distlock",
+            parent: None,
+            "job",
+            function = self.function,
+            key = self.shown.in_spans.then_some(key),
+            due = run.due,
+            attempt = run.attempt,
+            otel.status_code = Empty,
+        ))
     }
 
     /// Logs the start of a run. Until the returned value is dropped, a gauge has `overrun`.
@@ -131,6 +152,7 @@ impl JobLog {
     pub(crate) fn state_not_saved(&self, error: &LockError) {
         warn!(
             target: "distlock",
+            function = self.function,
             key = self.key,
             kind = error.label(),
             cause = self.cause(error),
@@ -142,6 +164,7 @@ impl JobLog {
     pub(crate) fn store_refuses(&self, error: &LockError) {
         warn!(
             target: "distlock",
+            function = self.function,
             key = self.key,
             cause = self.cause(error),
             advice = "run `distlock doctor`, and allow all of the job's keys",
@@ -167,7 +190,7 @@ impl JobLog {
 
     /// Returns the text of an error, unless the log must not show the keys in it.
     fn cause(&self, error: &LockError) -> Option<String> {
-        self.shows_keys.then(|| error.to_string())
+        self.shown.in_events.then(|| error.to_string())
     }
 
     /// Sets the gauges for the end of the last success, for the end of a run that has failed for
@@ -199,6 +222,20 @@ impl JobLog {
             metrics::counter!("distlock_job_runs_total", "key" => key, "result" => result)
                 .increment(runs);
         });
+    }
+}
+
+/// The span in which a job's function runs.
+pub(crate) struct RunSpan(Span);
+
+impl RunSpan {
+    pub(crate) fn in_scope<T>(&self, poll: impl FnOnce() -> T) -> T {
+        self.0.in_scope(poll)
+    }
+
+    /// Marks the run as failed, in the way that `tracing-opentelemetry` reads.
+    pub(crate) fn fail(&self) {
+        self.0.record("otel.status_code", "ERROR");
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Once;
 
 use tracing::{error, info, warn};
 
+use super::ShownKeys;
 use crate::LockError;
 use crate::sync::Mutex;
 
@@ -78,6 +79,24 @@ pub(crate) fn runtime_ended(function: &str) {
         "function or its request was stopped midway in spite of `on_drop = finish` or \
          `finish_on_drop`, because its Tokio runtime has ended; await `LockManager::shutdown` before \
          that, and on actix-web before the server stops its workers"
+    );
+}
+
+/// Warns, once for each function, that its bare key differs from the one that `format!` makes of the
+/// same values.
+pub(crate) fn key_is_escaped(function: &'static str, key: &str, shown: ShownKeys) {
+    static LOGGED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+
+    if !LOGGED.lock().insert(function) {
+        return;
+    }
+    warn!(
+        target: "distlock",
+        function,
+        key = &*shown.in_event(key),
+        "a value in this key was percent-encoded, so with `keys=bare` the lock doesn't exclude code \
+         that puts the value into its key as it is; if such code shares the lock, write the key as \
+         an expression, as in `key = format!(\"queue:{{name}}:lock\")`"
     );
 }
 

@@ -70,16 +70,15 @@ impl Reporter<'_> {
             Slow::Wait(time) => (&budgets.long_waits, Some(field::debug(time)), None),
             Slow::Hold(time) => (&budgets.long_holds, None, Some(field::debug(time))),
         };
-        let function = context.function;
         // The caller may be unwinding, and a second panic would abort the process.
         let _ = super::contained(|| {
             if !budget.take(MAX_LINES) {
                 budget.suppress();
-                event!(debug, self, "slow", { function, waited, held_for, }, "{text}");
+                event!(debug, self, "slow", { waited, held_for, }, "{text}");
                 return;
             }
             let suppressed = Some(budget.take_suppressed()).filter(|lines| *lines > 0);
-            event!(info, self, "slow", { function, waited, held_for, suppressed, }, "{text}");
+            event!(info, self, "slow", { waited, held_for, suppressed, }, "{text}");
         });
     }
 }

@@ -13,7 +13,7 @@
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::{Either, select};
@@ -333,11 +333,20 @@ impl Attempt<'_> {
         let mut work = pin!(async { work(run).await });
         // A job has no caller who could leave, so a function that borrows finishes in it.
         let finisher = Started::default();
-        poll_fn(|cx| {
+        let mut poll = |cx: &mut Context<'_>| {
             contained(|| finishers::poll_in(&finisher, || work.as_mut().poll(cx)))
                 .unwrap_or_else(|panic| Poll::Ready(Err(format!("panicked: {panic}"))))
-        })
-        .await
+        };
+
+        let span = self
+            .job
+            .log
+            .span(&self.job.name, &self.job.describe(self.id));
+        let result = poll_fn(|cx| span.in_scope(|| poll(cx))).await;
+        if result.is_err() {
+            span.fail();
+        }
+        result
     }
 
     /// Warns once if the run is still in progress at `time`. Never returns.

@@ -228,7 +228,10 @@ impl<T: Format> SharedValue<T> {
         old: &Seen<T>,
         new: &str,
     ) -> Result<Option<Arc<Seen<T>>>, LockError> {
-        let lock = || self.locks.lock(self.key()).release(Release::Confirmed);
+        let lock = || {
+            let request = self.locks.lock(self.key()).release(Release::Confirmed);
+            request.with(|options| options.in_job(module_path!()))
+        };
         let replace = async {
             let found = self.read().await?;
             if found.text != old.text {

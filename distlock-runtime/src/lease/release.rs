@@ -5,8 +5,11 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+
+use crate::options::Options;
 use crate::request::Acquisition;
-use crate::store::{Released, Store, StoreError};
+use crate::store::{Lock, Released, Renewed, Store, StoreError, last_answer};
 use crate::sync::Mutex;
 
 /// The merged replies to a release.
@@ -28,7 +31,8 @@ struct Tally {
 }
 
 /// Releases all locks of one acquisition. Returns as soon as each lock has its reply, even if the
-/// store's future has more to do.
+/// store's future has more to do. Locks whose `min_hold` a shutdown has interrupted are left to
+/// expire at its end instead.
 ///
 /// # Errors
 ///
@@ -43,6 +47,15 @@ pub(crate) async fn release(
     timeout: Duration,
 ) -> Result<ReleaseOutcome, StoreError> {
     let locks = acquisition.locks(timeout);
+    let rest = acquisition
+        .request
+        .left_until
+        .get()
+        .map(|end| end.remaining());
+    if let Some(rest) = rest.filter(|rest| !rest.is_zero()) {
+        return leave_for(store, &locks, rest).boxed().await;
+    }
+
     let tally = Mutex::new(Tally {
         open: locks.len(),
         outcome: Ok(ReleaseOutcome {
@@ -71,6 +84,31 @@ pub(crate) async fn release(
         Poll::Ready(tally.outcome.clone())
     })
     .await
+}
+
+/// Renews the locks for the last time, so that they expire after `rest`.
+async fn leave_for(
+    store: &dyn Store,
+    locks: &[Lock<'_>],
+    rest: Duration,
+) -> Result<ReleaseOutcome, StoreError> {
+    let ttl = rest.max(Options::MIN_TTL);
+    let locks: Vec<_> = locks.iter().map(|lock| Lock { ttl, ..*lock }).collect();
+
+    let held = match last_answer(&locks, store, Store::renew).await {
+        Ok(renewed) => renewed == Renewed::Extended,
+        // A revoked lock expires by itself.
+        Err(error) if error.is_revoked() => false,
+        Err(error) => return Err(error),
+    };
+    Ok(ReleaseOutcome {
+        released: Released {
+            held,
+            settled: true,
+        },
+        lost_key: 0,
+        is_saved: false,
+    })
 }
 
 impl Tally {

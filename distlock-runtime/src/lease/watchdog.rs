@@ -162,18 +162,6 @@ impl Watchdog {
         lease
     }
 
-    /// Keeps a lease from being released until its `min_hold` has passed, counted from now.
-    pub(crate) fn hold_at_least(&self, lease: &Lease) {
-        let (Some(min_hold), Ok(runtime)) = (lease.settings().min_hold, &self.runtime) else {
-            return;
-        };
-        let retention = lease.retain();
-        task::spawn_on(runtime, async move {
-            tokio::time::sleep(min_hold).await;
-            drop(retention);
-        });
-    }
-
     /// Lets the `max_hold` of a lease count from now, unless the lease is over.
     #[cfg(feature = "idempotent")]
     pub(crate) fn restart_hold(&self, lease: &Lease) {

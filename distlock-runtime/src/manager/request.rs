@@ -1,10 +1,10 @@
 //! `LockRequest`: the builder for one call, without the attribute.
 
 use std::fmt;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-
-use tracing::Instrument;
 
 use crate::call::{
     BlockingGuard, Engine, LockGuard, Prepared, acquire_guard, by_outcome, of_prepared, run,
@@ -93,8 +93,8 @@ impl LockRequest {
     /// as far as needed. An idempotent call can't have it, nor can a call inside a function that
     /// holds the same key.
     ///
-    /// A [shutdown](crate::LockManager::shutdown) frees the lock at its deadline, however much of
-    /// this time is left. So to run work once in a period, use `idempotent` or `schedule`.
+    /// A [shutdown](crate::LockManager::shutdown) neither waits for this time nor cuts it short. It
+    /// leaves the lock in the store, where it expires then.
     ///
     /// # Examples
     ///
@@ -216,13 +216,9 @@ impl LockRequest {
             acquisition,
             ..
         } = self.prepare(Identity::default())?;
-        let context = &acquisition.request.context;
-        let call = context.span.clone();
-        let part = context.acquiring();
-        acquire_guard(engine, acquisition)
-            .instrument(part)
-            .instrument(call)
-            .await
+        let spans = acquisition.request.spans();
+        let mut acquiring = pin!(acquire_guard(engine, acquisition));
+        poll_fn(|cx| spans.in_scope(|| acquiring.as_mut().poll(cx))).await
     }
 
     /// Takes the lock as [`acquire`](Self::acquire) does, from synchronous code. It needs no Tokio

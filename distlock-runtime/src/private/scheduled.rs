@@ -178,7 +178,9 @@ pub async fn schedule<F: Future, G>(
     let of_run = functions.of_run;
     let job = async {
         let engine = scope::engine_for(manager)?;
-        let keys = vec![keys?.first().to_string()];
+        let keys = keys?;
+        engine.warn_of_escaping(&keys, site);
+        let keys = vec![keys.first().to_string()];
         let work = |run| {
             let body = body(run);
             async move { of_run(body.await) }
@@ -186,7 +188,7 @@ pub async fn schedule<F: Future, G>(
         LockRequest {
             engine,
             keys,
-            options,
+            options: options.in_job(site.function),
         }
         .schedule(schedule?, work)
         .await

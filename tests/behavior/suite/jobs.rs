@@ -17,7 +17,8 @@ tests![
     idle_jobs_share_one_request_a_second,
     triggers_and_pauses_reach_the_replicas,
     jobs_are_listed,
-    min_hold_keeps_others_out
+    min_hold_keeps_others_out,
+    min_hold_outlasts_a_shutdown
 ];
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -343,4 +344,20 @@ async fn min_hold_keeps_others_out(cx: &Context) {
     remind().await.unwrap();
     under(cx.other.lock("k").wait(LONG), yield_now()).await;
     assert!(begin.elapsed() >= 2 * SECOND);
+}
+
+async fn min_hold_outlasts_a_shutdown(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let begin = Instant::now();
+    under(locks.lock("k").min_hold(4 * SECOND), yield_now()).await;
+    locks.shutdown(LONG).await;
+    drop(locks);
+
+    // Only a machine that has stalled for all of `min_hold` releases the lock.
+    let is_released = spy.requests().contains(&"release");
+    assert!(!is_released || begin.elapsed() >= 4 * SECOND);
+
+    // This wait is shorter than the lock's ttl.
+    under(cx.other.lock("k").wait(LONG), yield_now()).await;
+    assert!(begin.elapsed() >= 4 * SECOND);
 }

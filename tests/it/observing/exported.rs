@@ -6,7 +6,7 @@ use distlock::{LockError, LockManager, distributed_lock};
 use opentelemetry::Value;
 use opentelemetry::trace::{SpanId, Status, TracerProvider as _};
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
-use tracing::{Instrument as _, info_span};
+use tracing::{Instrument as _, Level, info_span};
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::prelude::*;
 
@@ -34,8 +34,9 @@ fn spans_of_a_call(without_keys: bool, keys_in_spans: bool) -> Vec<SpanData> {
     let provider = SdkTracerProvider::builder()
         .with_simple_exporter(exporter.clone())
         .build();
-    let filter = filter_fn(move |metadata| {
-        !without_keys || metadata.is_span() || metadata.target() != "distlock"
+    // Without keys, this is the filter of the monitoring guide.
+    let filter = filter_fn(move |it| {
+        !without_keys || *it.level() <= Level::INFO || it.is_span() && it.target() == "distlock"
     });
     let layer = tracing_opentelemetry::layer()
         .with_tracer(provider.tracer("it"))
@@ -80,13 +81,13 @@ fn one<'a>(spans: &'a [SpanData], name: &str, parent: SpanId) -> &'a SpanData {
 }
 
 #[test]
-fn a_trace_has_the_call_in_its_request_and_the_body_in_what_is_held() {
+fn a_trace_has_the_call_and_its_body_in_the_request() {
     let spans = spans_of_a_call(true, false);
     let request = one(&spans, "request", SpanId::INVALID);
     let call = one(&spans, "distributed_lock", request.span_context.span_id());
     let acquire = one(&spans, "acquire", call.span_context.span_id());
     let hold = one(&spans, "hold", call.span_context.span_id());
-    let work = one(&spans, "work", hold.span_context.span_id());
+    let work = one(&spans, "work", request.span_context.span_id());
 
     let lasted = |span: &SpanData| span.end_time.duration_since(span.start_time).unwrap();
     assert!(

@@ -12,7 +12,7 @@ use crate::events::{listen, seen_with, tells, told};
 use crate::fixture::connect;
 
 #[tokio::test]
-async fn a_call_is_logged_in_the_span_of_its_function() {
+async fn each_event_of_a_call_names_its_function() {
     #[distributed_lock(key = "logs:call", global, ttl = SHORT, permits = 2)]
     async fn watched(body: Body) -> Result<(), LockError> {
         body.future(Ok(())).await
@@ -29,7 +29,7 @@ async fn a_call_is_logged_in_the_span_of_its_function() {
         &acquired,
         &tells("logs:call", "renewed", Level::DEBUG).await,
     ] {
-        assert!(event.span["function"].ends_with("::watched"), "{event:?}");
+        assert!(event.fields["function"].ends_with("::watched"), "{event:?}");
     }
     body.finish();
     assert_eq!(

@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::task::unconstrained;
 
 use super::Function;
-use super::lifecycle::{Body, Ended, Prepared, free, with_steps};
+use super::lifecycle::{Body, Ending, Prepared, free, with_steps};
 use crate::call::acquire::acquire;
 use crate::call::acquire::claim::NoLock;
 use crate::call::engine::Engine;
@@ -47,7 +47,7 @@ pub(crate) fn run_blocking<F: Future, G>(
 }
 
 /// Drives the call's lifecycle on this thread. Not generic, so it is compiled once.
-fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body>) -> Ended {
+fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body>) -> Ending {
     let engine = prepared
         .as_ref()
         .ok()

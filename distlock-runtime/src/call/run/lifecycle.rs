@@ -20,15 +20,15 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use pin_project_lite::pin_project;
-use tracing::Span;
 
 use crate::call::acquire::acquire;
 use crate::call::acquire::claim::NoLock;
 use crate::call::at_most_once::MarkedAttempt;
 use crate::call::engine::Engine;
 use crate::call::nested::frames::Polling;
-use crate::call::release::NotReleased;
 use crate::call::release::guard::LockGuard;
+use crate::call::release::{NotReleased, min_hold};
+use crate::events::CallSpans;
 use crate::lease::Lease;
 use crate::request::Acquisition;
 use crate::{LockError, OnLost, events};
@@ -64,14 +64,7 @@ pub(crate) trait Body {
     fn result_to_save(self: Pin<&mut Self>, lease: &Lease) -> Option<String>;
 }
 
-/// The output of a [`Lifecycle`].
-pub(in crate::call) struct Ended {
-    pub(in crate::call) how: Ending,
-    /// The call's span.
-    pub(in crate::call) span: Span,
-}
-
-/// The way in which a call has ended.
+/// The output of a [`Lifecycle`]: the way in which a call has ended.
 pub(in crate::call) enum Ending {
     /// The call went through its release.
     Returned {
@@ -92,7 +85,7 @@ pin_project! {
     pub(crate) struct Lifecycle<S> {
         #[pin]
         state: S,
-        poll: fn(Pin<&mut S>, Pin<&mut dyn Body>, &mut Context<'_>) -> Poll<Ended>,
+        poll: fn(Pin<&mut S>, Pin<&mut dyn Body>, &mut Context<'_>) -> Poll<Ending>,
     }
 }
 
@@ -101,7 +94,7 @@ impl<S> Lifecycle<S> {
         self: Pin<&mut Self>,
         body: Pin<&mut dyn Body>,
         cx: &mut Context<'_>,
-    ) -> Poll<Ended> {
+    ) -> Poll<Ending> {
         let this = self.project();
         (this.poll)(this.state, body, cx)
     }
@@ -139,8 +132,7 @@ pub(in crate::call) fn with_steps<
     };
     let state = CallState {
         phase,
-        span: Span::none(),
-        part: Span::none(),
+        spans: CallSpans::default(),
         lease: None,
         steps: (acquire, free),
     };
@@ -174,9 +166,7 @@ pin_project! {
     struct CallState<P, A, R, Steps> {
         #[pin]
         phase: CallPhase<P, A, R>,
-        // The call's span, and its child span for the current phase.
-        span: Span,
-        part: Span,
+        spans: CallSpans,
         lease: Option<LeaseCell>,
         steps: Steps,
     }
@@ -198,7 +188,7 @@ fn poll_state<P, A, R, Acquire, Free>(
     state: Pin<&mut CallState<P, A, R, (Acquire, Free)>>,
     mut body: Pin<&mut dyn Body>,
     cx: &mut Context<'_>,
-) -> Poll<Ended>
+) -> Poll<Ending>
 where
     P: FnOnce() -> Result<Prepared, LockError>,
     A: Future<Output = Result<LockGuard, NoLock>>,
@@ -218,9 +208,7 @@ where
                 acquisition,
                 lease,
             }) => {
-                let context = &acquisition.request.context;
-                *this.span = context.span.clone();
-                *this.part = context.acquiring();
+                *this.spans = acquisition.request.spans();
                 *this.lease = lease;
                 let acquiring = acquire(engine, acquisition.clone());
                 this.phase.set(CallPhase::Acquiring {
@@ -231,14 +219,11 @@ where
             Err(error) => {
                 body.stop();
                 this.phase.set(CallPhase::Done);
-                return Poll::Ready(Ended {
-                    how: Ending::Failed(error),
-                    span: Span::none(),
-                });
+                return Poll::Ready(Ending::Failed(error));
             }
         }
     }
-    let in_span = this.span.enter();
+
     // Whether `begin_to_hold` has checked the lease in this poll, which saves a read of the clock.
     let mut checked = false;
     let how = loop {
@@ -249,9 +234,9 @@ where
                 acquiring,
                 acquisition,
             } => {
-                let acquired = ready!(this.part.in_scope(|| acquiring.poll(cx)));
+                let acquired = ready!(this.spans.in_scope(|| acquiring.poll(cx)));
                 match acquired
-                    .and_then(|guard| begin_to_hold(guard, this.lease.as_ref(), this.part))
+                    .and_then(|guard| begin_to_hold(guard, this.lease.as_ref(), this.spans))
                 {
                     Ok(guard) => this.phase.set(CallPhase::Holding {
                         guard: Running(Some(guard)),
@@ -262,12 +247,9 @@ where
                 checked = true;
             }
             PhaseProjection::Holding { guard } => {
-                match ready!(
-                    this.part
-                        .in_scope(|| poll_holding(guard, body.as_mut(), checked, cx))
-                ) {
+                match ready!(poll_holding(guard, body.as_mut(), checked, cx)) {
                     Ok(mut guard) => {
-                        *this.part = Span::none();
+                        this.spans.end_phase();
                         let outcome = guard.lease().take_outcome();
                         // A gate that refuses the call sets an outcome.
                         let replaces_a_result =
@@ -290,7 +272,7 @@ where
                 replaces_a_result,
             } => {
                 break Ending::Returned {
-                    released: ready!(releasing.poll(cx)),
+                    released: ready!(this.spans.in_scope(|| releasing.poll(cx))),
                     replaces_a_result: *replaces_a_result,
                 };
             }
@@ -306,12 +288,8 @@ where
         body.stop();
     }
     this.phase.set(CallPhase::Done);
-    *this.part = Span::none();
-    drop(in_span);
-    Poll::Ready(Ended {
-        how,
-        span: std::mem::replace(this.span, Span::none()),
-    })
+    *this.spans = CallSpans::default();
+    Poll::Ready(how)
 }
 
 /// The guard of a function that has started. It is taken out when the function ends, is stopped or
@@ -341,7 +319,7 @@ impl Drop for Running {
 fn begin_to_hold(
     mut guard: LockGuard,
     cell: Option<&LeaseCell>,
-    part: &mut Span,
+    spans: &mut CallSpans,
 ) -> Result<LockGuard, NoLock> {
     if let Some(cell) = cell {
         // If the acquisition has carried a mark, the attempt began there, so that a drop clears it.
@@ -355,9 +333,9 @@ fn begin_to_hold(
         let is_first = cell.set(held).is_ok();
         debug_assert!(is_first, "a call gets its lock only once");
     }
-    *part = guard.lease().request().context.holding();
+    spans.begin_hold();
     guard.lease().ensure_held()?;
-    guard.engine().watchdog.hold_at_least(guard.lease());
+    min_hold::begin(&guard);
     Ok(guard)
 }
 

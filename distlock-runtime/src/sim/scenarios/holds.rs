@@ -67,16 +67,44 @@ fn permits_with_min_hold_limit_the_rate() {
 }
 
 #[test]
-fn a_shutdown_waits_for_min_hold() {
-    scenario(async |locks, _| {
-        locks
-            .lock("k")
-            .min_hold(ms(60_000))
-            .run(work(ms(0)))
-            .await
-            .unwrap();
-        locks.shutdown(ms(600_000)).await;
-        assert!((ms(60_000)..ms(61_000)).contains(&age()), "{:?}", age());
+fn a_shutdown_neither_waits_for_min_hold_nor_cuts_it_short() {
+    // Each function has ended before the shutdown, ends during it, or is stopped at its deadline.
+    for (work_millis, end_of_shutdown) in [(0, 1_000), (1_500, 1_500), (60_000, 3_000)] {
+        for permits in [None, Some(1)] {
+            scenario(async |locks, store| {
+                let lock = |locks: &LockManager| match permits {
+                    Some(permits) => locks.lock("k").permits(permits),
+                    None => locks.lock("k"),
+                };
+                let call = lock(&locks).min_hold(ms(5_000)).run(work(ms(work_millis)));
+                let shutdown = async {
+                    tokio::time::sleep(ms(1_000)).await;
+                    locks.shutdown(ms(2_000)).await;
+                };
+                let _ = tokio::join!(call, shutdown);
+                assert!(age() < ms(end_of_shutdown + 100), "{:?}", age());
+
+                // The lock ends with `min_hold`, and not with its ttl of 30 s.
+                let next = lock(&manager(&store).await).wait(ms(60_000));
+                next.run(work(ms(0))).await.unwrap();
+                assert!((ms(5_000)..ms(5_200)).contains(&age()), "{:?}", age());
+            });
+        }
+    }
+}
+
+#[test]
+fn a_shutdown_releases_a_lock_whose_min_hold_has_passed() {
+    scenario(async |locks, store| {
+        let call = locks.lock("k").min_hold(ms(1_000)).run(work(ms(2_000)));
+        let shutdown = async {
+            tokio::time::sleep(ms(500)).await;
+            locks.shutdown(ms(10_000)).await;
+        };
+        tokio::join!(call, shutdown).0.unwrap();
+
+        let next = manager(&store).await.lock("k");
+        next.run(work(ms(0))).await.unwrap();
     });
 }
 

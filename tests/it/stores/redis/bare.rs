@@ -208,6 +208,75 @@ async fn data_of_the_application_is_left_alone(
     drop(guard);
 }
 
+/// Redisson's lock is a hash with an expiry.
+#[rstest]
+#[tokio::test]
+async fn a_lock_of_another_type_is_busy(#[values("single", "cluster", "redlock")] name: &str) {
+    let topology = Topology::start(name).await;
+    let locks = topology.connect("").await;
+    topology.send(&["HSET", "{k}", "s3cr3t", "1"]).await;
+    topology.send(&["EXPIRE", "{k}", "600"]).await;
+    let before = topology.send(&["DUMP", "{k}"]).await;
+
+    let mut refusals = vec![pay(locks.lock("{k}"), 1).await.unwrap_err()];
+    for request in [
+        locks.lock("{k}"),
+        locks.lock("{k}").fencing_token(true),
+        locks.lock("{k}").wait(Duration::from_millis(100)),
+        locks.lock_all(["{k}", "{k}2"]).retry(1),
+    ] {
+        refusals.push(request.acquire().await.unwrap_err());
+    }
+    for refusal in refusals {
+        let is_told = refusal.to_string().contains("another program");
+        assert!(refusal.is_busy() && is_told, "{refusal}");
+    }
+    let holders = locks.status("{k}").await.unwrap().holders;
+    assert_eq!(holders[0].owner, "another program");
+    locks.revoke("{k}").await.unwrap_err();
+    assert_eq!(topology.send(&["DUMP", "{k}"]).await, before);
+
+    let leader = tokio::spawn(locks.lock("{k}").lead(async |_| 7));
+    topology.send(&["PEXPIRE", "{k}", "300"]).await;
+    assert_eq!(soon("the leader", leader).await.unwrap().unwrap(), Some(7));
+}
+
+#[tokio::test]
+async fn the_first_key_that_escaping_changes_gets_a_warning() {
+    #[distlock::distributed_lock(key = "queue:<name>:lock", lease = lease)]
+    async fn by_a_bare_template(name: &str) -> Result<String, LockError> {
+        Ok(lease.key().to_owned())
+    }
+    #[distlock::distributed_lock(key = "queue:<name>:lock")]
+    async fn by_a_tagged_template(name: &str) -> Result<(), LockError> {
+        Ok(())
+    }
+    #[distlock::distributed_lock(key = format!("queue:{name}:lock"))]
+    async fn by_a_bare_expression(name: &str) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    events::listen();
+    let warnings = |function| events::seen_with(Level::WARN, function);
+    let server = Server::start().await;
+    let bare = connect(&format!("{}?keys=bare", server.url())).await;
+    let tagged = connect(&server.url()).await;
+
+    bare.scope(by_a_bare_template("mail")).await.unwrap();
+    bare.scope(by_a_bare_expression("50%:high")).await.unwrap();
+    tagged.scope(by_a_tagged_template("a:b")).await.unwrap();
+    assert_eq!(warnings("::by_a_"), [""; 0]);
+
+    for _ in 0..2 {
+        let key = bare.scope(by_a_bare_template("mail:high")).await.unwrap();
+        assert_eq!(key, "queue:mail%3Ahigh:lock");
+    }
+    let [warning] = &warnings("::by_a_")[..] else {
+        panic!("there should be one warning");
+    };
+    assert!(warning.contains("key = format!"), "{warning}");
+}
+
 /// This pins the stored format.
 #[tokio::test]
 async fn helper_keys_have_their_own_namespace() {

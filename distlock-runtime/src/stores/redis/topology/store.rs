@@ -234,6 +234,10 @@ impl<S: Servers> Store for RedisStore<S> {
         self.setup.identity.check(lock)
     }
 
+    fn has_bare_keys(&self) -> bool {
+        self.setup.identity.is_bare()
+    }
+
     fn carries_marks(&self) -> bool {
         true
     }

@@ -1,0 +1,225 @@
+//! The log and the traces of a small service, with the loggers that services use.
+
+use std::time::{Duration, SystemTime};
+
+use distlock::test_util::{TestStore, follow_tokio_clock};
+use distlock::{LockError, LockManager, distributed_lock, once, scheduled};
+use harness::process::Child;
+use opentelemetry::trace::{SpanId, Status, TracerProvider as _};
+use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
+use rstest::rstest;
+use serde_json::Value;
+use tracing::field::Empty;
+use tracing::{Instrument, Span, info_span, instrument};
+use tracing_bunyan_formatter::{BunyanFormattingLayer, JsonStorageLayer};
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::prelude::*;
+
+use crate::calls::subscribers_are_asked;
+
+#[once(key = "order:<id>")]
+async fn pay(id: u64) -> Result<(), LockError> {
+    tokio::task::yield_now().await;
+    Span::current().record("user", "ada");
+    ship(id).await
+}
+
+#[distributed_lock(key = "parcel:<id>")]
+#[instrument(skip_all, fields(carrier = Empty))]
+async fn ship(id: u64) -> Result<(), LockError> {
+    Span::current().record("carrier", "post");
+    Ok(())
+}
+
+#[scheduled(key = "below", every = "1h")]
+#[instrument(err)]
+async fn instrumented_below() -> Result<(), LockError> {
+    Err(LockError::NotInstalled)
+}
+
+#[instrument(err)]
+#[scheduled(key = "above", every = "1h")]
+async fn instrumented_above() -> Result<(), LockError> {
+    Err(LockError::NotInstalled)
+}
+
+#[scheduled(key = "report", every = "1h")]
+async fn report() {
+    tracing::info!("writing the report");
+}
+
+/// Runs a part of the service on a paused clock.
+fn run(part: &str) {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .build();
+    runtime.unwrap().block_on(async {
+        follow_tokio_clock(SystemTime::now());
+        let store = TestStore::new();
+        let locks = LockManager::builder().store(store.clone()).build().await;
+        let locks = locks.unwrap();
+        locks.scope(run_part(part, &store)).await;
+        locks.shutdown(Duration::ZERO).await;
+    });
+}
+
+async fn run_part(part: &str, store: &TestStore) {
+    let request = || info_span!("request", id = 7, user = Empty);
+    let two_hours = Duration::from_secs(2 * 3_600);
+    match part {
+        "request" => pay(42).instrument(request()).await.unwrap(),
+        "refusal" => {
+            store.refuse(u32::MAX);
+            ship(42).instrument(request()).await.unwrap_err();
+        }
+        "job" => drop(store.fire("report", report().instrument(request())).await),
+        "below" => drop(tokio::time::timeout(two_hours, instrumented_below()).await),
+        "above" => drop(tokio::time::timeout(two_hours, instrumented_above()).await),
+        _ => panic!("no part `{part}`"),
+    }
+}
+
+/// The arguments are the logger and the part. A logger is global, so this needs its own process.
+pub(crate) fn serve(arguments: &[&str]) {
+    if arguments[0] == "env_logger" {
+        env_logger::builder().parse_filters("info").init();
+    } else {
+        let bunyan = BunyanFormattingLayer::new("shop".to_owned(), std::io::stderr);
+        let subscriber = tracing_subscriber::registry().with(EnvFilter::new("info"));
+        tracing::subscriber::set_global_default(subscriber.with(JsonStorageLayer).with(bunyan))
+            .unwrap();
+    }
+    run(arguments[1]);
+}
+
+/// Returns the lines that a part logs with the target `distlock`.
+async fn log_of(logger: &str, part: &str) -> Vec<String> {
+    let child = Child::spawn("observing: serve", &[logger, part]).await;
+    assert!(child.wait().await.status.success());
+    let has_all = async || child.output().contains("test result");
+    harness::eventually::eventually("the end of the output", has_all).await;
+
+    let output = child.output();
+    println!("{output}");
+    assert!(output.contains("request"), "the logger doesn't work");
+    let is_ours = |line: &&str| line.contains(" distlock]") || line.contains(r#":"distlock""#);
+    output.lines().filter(is_ours).map(str::to_owned).collect()
+}
+
+#[rstest]
+#[tokio::test]
+async fn an_ordinary_call_logs_nothing(#[values("env_logger", "bunyan")] logger: &str) {
+    assert_eq!(log_of(logger, "request").await, [""; 0]);
+}
+
+#[rstest]
+#[tokio::test]
+async fn a_warning_names_its_function(#[values("env_logger", "bunyan")] logger: &str) {
+    let [warning] = &log_of(logger, "refusal").await[..] else {
+        panic!("there should be one line");
+    };
+    assert!(warning.contains("observing::service::ship"), "{warning}");
+}
+
+#[tokio::test]
+async fn a_warning_has_the_fields_of_its_request() {
+    let lines = log_of("bunyan", "refusal").await;
+    let warning: Value = serde_json::from_str(&lines[0]).unwrap();
+    assert_eq!((&warning["level"], &warning["id"]), (&40.into(), &7.into()));
+}
+
+#[rstest]
+#[tokio::test]
+async fn each_line_of_a_job_names_its_function(#[values("env_logger", "bunyan")] logger: &str) {
+    let lines = log_of(logger, "job").await;
+    assert!(lines.concat().contains("job succeeded"), "{lines:#?}");
+    for line in lines {
+        let is_info = line.contains("INFO") || line.contains(r#""level":30"#);
+        assert!(
+            is_info && line.contains("observing::service::report"),
+            "{line}"
+        );
+    }
+}
+
+/// Returns the spans that a part exports, in the order of their ends.
+fn spans_of(part: &str, filter: &str) -> Vec<SpanData> {
+    subscribers_are_asked();
+    let exporter = InMemorySpanExporter::default();
+    let provider = SdkTracerProvider::builder()
+        .with_simple_exporter(exporter.clone())
+        .build();
+    let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("it"));
+    let subscriber = tracing_subscriber::registry().with(layer.with_filter(EnvFilter::new(filter)));
+
+    tracing::subscriber::with_default(subscriber, || run(part));
+    exporter.get_finished_spans().unwrap()
+}
+
+/// Returns the path of each span from its root, sorted.
+fn paths(spans: &[SpanData]) -> Vec<String> {
+    fn path(span: &SpanData, all: &[SpanData]) -> String {
+        if span.parent_span_id == SpanId::INVALID {
+            return span.name.to_string();
+        }
+        let is_parent = |other: &&SpanData| other.span_context.span_id() == span.parent_span_id;
+        format!(
+            "{}/{}",
+            path(all.iter().find(is_parent).unwrap(), all),
+            span.name
+        )
+    }
+
+    let mut paths: Vec<_> = spans.iter().map(|span| path(span, spans)).collect();
+    paths.sort();
+    paths
+}
+
+fn attribute(spans: &[SpanData], span: &str, name: &str) -> Option<String> {
+    let span = spans.iter().find(|known| known.name == span)?;
+    let found = span.attributes.iter().find(|it| it.key.as_str() == name);
+    Some(found?.value.to_string())
+}
+
+#[rstest]
+#[case("info", &["request", "request/ship"])]
+#[case("info,distlock=debug", &[
+    "request",
+    "request/distributed_lock",
+    "request/distributed_lock/acquire",
+    "request/distributed_lock/hold",
+    "request/ship",
+    "request/ship/distributed_lock",
+    "request/ship/distributed_lock/acquire",
+    "request/ship/distributed_lock/hold",
+])]
+fn the_body_runs_in_its_callers_span(#[case] filter: &str, #[case] expected: &[&str]) {
+    let spans = spans_of("request", filter);
+
+    assert_eq!(paths(&spans), expected);
+    assert_eq!(attribute(&spans, "request", "user").unwrap(), "ada");
+    assert_eq!(attribute(&spans, "ship", "carrier").unwrap(), "post");
+}
+
+#[rstest]
+fn a_run_is_one_root_span(#[values("info", "trace")] filter: &str) {
+    let spans = spans_of("job", filter);
+
+    // The job's task was started in the request.
+    assert_eq!(paths(&spans), ["job", "request"]);
+    let function = attribute(&spans, "job", "function").unwrap();
+    assert_eq!(function, "it::observing::service::report");
+    assert_eq!(attribute(&spans, "job", "key"), None);
+}
+
+#[rstest]
+fn instrument_gives_each_run_a_span(#[values("below", "above")] order: &str) {
+    let spans = spans_of(order, "debug");
+
+    let own = format!("job/instrumented_{order}");
+    assert_eq!(paths(&spans), ["job", "job", &own, &own]);
+    for span in spans {
+        assert!(matches!(span.status, Status::Error { .. }), "{span:#?}");
+    }
+}
