@@ -68,7 +68,7 @@ impl<S: Subscriber> Layer<S> for Fields {
     fn on_new_span(&self, span: &Attributes<'_>, _: &Id, _: Context<'_, S>) {
         let mut fields = Vec::new();
         span.record(&mut |field: &Field, value: &dyn Debug| {
-            fields.push(format!("{field}={value:?}"))
+            fields.push(format!("{field}={value:?}"));
         });
         fields.sort();
         if span.metadata().target() == module_path!() {
