@@ -45,13 +45,13 @@ use crate::syntax::types;
 //         let __distlock_lease = __distlock_call.lease();
 //         run(
 //             __distlock_call,
-//             async move {
+//             async move {{
 //                 RETURN_TYPE_HINT;
 //                 let lease = __distlock_lease.get();
 //                 let id = id;
 //                 let _ = &id;
 //                 { ; BODY }
-//             },
+//             }},
 //             by_outcome(),
 //         )
 //         .await
@@ -224,6 +224,9 @@ fn finish_on_drop(run: TokenStream, on_drop: Option<&Ident>, krate: &Path) -> To
 
 /// Wraps `code` in the function's original braces. Their span makes the block count as the user's
 /// code, whatever is inside, so the user's lints apply to it.
+///
+/// The closure or async block around the user's code needs them, too. Coverage counts only the code
+/// that is located between its braces.
 pub(crate) fn braces(function: &Function, code: TokenStream) -> TokenStream {
     let mut block = TokenStream::new();
     function
@@ -341,7 +344,7 @@ fn saving(function: &Function, spec: &Spec) -> TokenStream {
 }
 
 /// Returns the declared type of the function's result, with `_` for each `impl Trait`.
-fn returned(function: &Function) -> Option<Type> {
+pub(crate) fn returned(function: &Function) -> Option<Type> {
     let mut ty = returning::output(&function.sig)?.clone();
     types::erase_impl_traits(&mut ty);
     Some(ty)
@@ -383,12 +386,15 @@ fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) ->
         }
     });
     let block = braces(function, two_statements(body));
-    // The outer braces have our edition, which drops the remaining temporaries of the tail
+    // The middle braces have our edition, which drops the remaining temporaries of the tail
     // expression before the parameters, as every edition does in the plain function.
     let block = quote_mixed!({ #declared #(#leases)* #moves #block });
-    match sig.asyncness {
-        Some(start) => quote_mixed!(#start move #block),
-        None => synchronous(&block, &spec.krate),
+    let block = braces(function, block);
+
+    if sig.asyncness.is_some() {
+        quote_mixed!(async move #block)
+    } else {
+        synchronous(&block, &spec.krate)
     }
 }
 
@@ -411,11 +417,11 @@ pub(crate) fn two_statements(body: &TokenStream) -> TokenStream {
 //     fn pay(self: Arc<Self>, mut id: u64) -> Pin<Box<dyn Future<Output = Receipt>>> { BODY }
 //
 // Output:
-//     begin(move || -> Pin<Box<dyn Future<Output = Receipt>>> {
+//     begin(move || -> Pin<Box<dyn Future<Output = Receipt>>> {{
 //         let _ = &self;
 //         let mut id = id;
 //         { BODY }
-//     })
+//     }})
 //
 /// Generates the body of a function that returns its future. The body runs when the function is
 /// called, as in the plain function. It is a closure, because a `return` in it would otherwise
@@ -456,12 +462,8 @@ fn begin(
     if tracked && function.shape == Shape::Opaque {
         return quote_spanned!(place=> { #moves #block });
     }
-    quote_spanned! {place=>
-        #private::begin(move || #output {
-            #moves
-            #block
-        })
-    }
+    let block = braces(function, quote_spanned!(place=> { #moves #block }));
+    quote_spanned!(place=> #private::begin(move || #output #block))
 }
 
 /// Generates an unreachable `return` of the declared type. Without it, the async block would infer

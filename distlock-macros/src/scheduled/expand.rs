@@ -27,12 +27,12 @@ use crate::syntax::returning;
 //         schedule(__distlock_call, __distlock_schedule, job_functions(), |__distlock_run| {
 //             let __distlock_run = Owned(__distlock_run);
 //             let db = Owned::clone_of(&mut db);
-//             async {
+//             async {{
 //                 let __distlock_run = __distlock_run.take();
 //                 let due = __distlock_run.due;
 //                 let db = db.take();
 //                 { ; BODY }
-//             }
+//             }}
 //         })
 //         .await
 //     }
@@ -73,20 +73,26 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let token = spec.fencing_token.as_slice();
     let declared = return_type_hint(returning::declared(&function.sig.output), krate);
     let body = braces(&function, two_statements(&function.body));
+    let block = quote_mixed!({
+        #declared
+        let __distlock_run = __distlock_run.take();
+        #(let #due = __distlock_run.due;)*
+        #(let #token = #krate::__private::fencing_token(__distlock_run.lease.clone());)*
+        #(let #lease = __distlock_run.lease;)*
+        #in_block
+        #moves
+        #body
+    });
+    let block = braces(&function, block);
+
+    // With the user's `async`, coverage counts the closing brace after each run, and not only at
+    // shutdown.
+    let asyncness = function.sig.asyncness;
     let run = quote_mixed! {
         |__distlock_run| {
             let __distlock_run = #krate::__private::Owned(__distlock_run);
             #in_closure
-            async {
-                #declared
-                let __distlock_run = __distlock_run.take();
-                #(let #due = __distlock_run.due;)*
-                #(let #token = #krate::__private::fencing_token(__distlock_run.lease.clone());)*
-                #(let #lease = __distlock_run.lease;)*
-                #in_block
-                #moves
-                #body
-            }
+            #asyncness #block
         }
     };
     let place = output_span(&function);
@@ -207,12 +213,11 @@ fn make_schedule(Schedule { times, options, .. }: &Schedule, krate: &Path) -> To
         }
     };
     let options = options.iter().map(|(name, value)| {
-        let name = Ident::new(
-            &name.to_string(),
-            Span::mixed_site().located_at(name.span()),
-        );
+        // Coverage ignores a closure whose tokens all have the same location.
+        let place = Span::mixed_site().located_at(name.span());
+        let name = Ident::new(&name.to_string(), place);
         let value = option_value(krate, value);
-        quote_mixed!(.map(|__distlock_schedule| __distlock_schedule.#name(#value)))
+        quote_spanned!(place=> .map(|__distlock_schedule| __distlock_schedule.#name(#value)))
     });
     quote_mixed!(#times #(#options)*)
 }
