@@ -5,6 +5,7 @@ use quote::{ToTokens, quote};
 use syn::{Attribute, Meta, Path};
 
 use crate::check::{self, Spec, blocking, detach, once};
+use crate::editor;
 use crate::errors::Errors;
 use crate::expand;
 use crate::expand::neighbours;
@@ -29,6 +30,13 @@ pub(crate) fn attribute(kind: Kind, args: TokenStream, item: TokenStream) -> Tok
         Err(error) => return failed(function::mocked(&item).unwrap_or(error), item),
     };
     let lower = take_locks(&mut function);
+
+    if editor::is_rust_analyzer() {
+        // The lower attributes stay on the item there, so each reports its own errors.
+        let error = check_all(kind, args.clone(), Vec::new(), &function).err();
+        return editor::expand(editor::Attribute::Lock(kind), args, &item, error);
+    }
+
     // The lower attributes are checked here. Left on the item, they would report their errors
     // again.
     let kept = if lower.is_empty() {

@@ -6,6 +6,8 @@
 //! 1. `parse` reads the arguments and the annotated item.
 //! 2. `check` validates both, and builds a `Spec`. All errors are collected and reported at once.
 //! 3. `expand` generates the function. This stage can't fail.
+//!
+//! In rust-analyzer, `editor` takes the place of `expand`.
 
 /// Like `quote!`, but with `Span::mixed_site()`. The local variables in these tokens are hygienic,
 /// and lints treat the tokens as generated code.
@@ -22,6 +24,7 @@ mod key_macro;
 mod parse;
 mod check;
 mod expand;
+mod editor;
 
 mod syntax;
 mod errors;

@@ -11,6 +11,7 @@ use syn::{Error, Expr, ItemFn, Signature, parse_quote};
 use crate::attribute::take_locks;
 use crate::check::options::{self, Value};
 use crate::check::{self, Spec};
+use crate::editor;
 use crate::expand::neighbours;
 use crate::kind::Kind;
 use crate::parse::args::Args;
@@ -39,7 +40,12 @@ enum Times {
 /// Expands `#[scheduled]`. After an error the item is emitted, too, so that its callers get no
 /// follow-up errors.
 pub(crate) fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
-    match checked(args.clone(), item.clone()) {
+    let checked = checked(args.clone(), item.clone());
+    if editor::is_rust_analyzer() {
+        return editor::expand(editor::Attribute::Scheduled, args, &item, checked.err());
+    }
+
+    match checked {
         Ok((function, spec, schedule)) => {
             let krate = &spec.krate;
             let reordered = neighbours::reordered(

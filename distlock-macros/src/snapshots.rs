@@ -4,10 +4,15 @@ use proc_macro2::TokenStream;
 use quote::quote;
 
 use crate::attribute::attribute;
+use crate::editor;
 use crate::kind::Kind;
 
 fn expansion(args: TokenStream, item: TokenStream) -> String {
-    let expanded = attribute(Kind::Lock, args, item).to_string();
+    formatted(&attribute(Kind::Lock, args, item))
+}
+
+fn formatted(expanded: &TokenStream) -> String {
+    let expanded = expanded.to_string();
     match syn::parse_file(&expanded) {
         Ok(file) => prettyplease::unparse(&file),
         Err(error) => format!("{error}:\n{expanded}"),
@@ -249,4 +254,25 @@ snapshot! {
     struct Order {
         id: u64,
     }
+}
+
+#[test]
+fn the_editor_gets_the_function_with_the_arguments_as_code() {
+    let args = quote!(key = order.id, on_lost = fi, due = due, or_else = Err, fenc,);
+    let item = quote!(
+        async fn report(mut order: Order) -> Result<(), LockError> {
+            write(&mut order, due).await
+        }
+    );
+
+    let expansion = formatted(&editor::expand(
+        editor::Attribute::Scheduled,
+        args,
+        &item,
+        None,
+    ));
+
+    insta::with_settings!({ omit_expression => true, prepend_module_to_snapshot => false }, {
+        insta::assert_snapshot!("for_the_editor", expansion);
+    });
 }

@@ -236,8 +236,12 @@ const ADVICE: &[(&[&str], &str)] = &[
 ];
 
 impl Names {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &'static str> {
+        self.arguments.iter().map(|(name, _)| *name)
+    }
+
     pub(crate) fn has(&self, name: &str) -> bool {
-        self.arguments.iter().any(|(known, _)| *known == name)
+        self.all().any(|known| known == name)
     }
 
     /// Guesses the argument that `name` means: by an alias, as a lock mode, or by the nearest
@@ -250,7 +254,7 @@ impl Names {
         {
             Some((meant, _)) => Some(meant),
             None if self.has("mode") && MODE.canonical(name).is_some() => Some("mode"),
-            None => suggest::nearest(name, self.arguments.iter().map(|(name, _)| *name)),
+            None => suggest::nearest(name, self.all()),
         }
     }
 

@@ -92,6 +92,10 @@ pub(crate) const MODE: Words = Words {
 };
 
 impl Words {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &'static str> {
+        self.known.iter().map(|(word, ..)| *word)
+    }
+
     /// Parses the option's value. The error suggests a keyword if the value resembles one.
     pub(crate) fn parse(&self, value: &Expr) -> Result<Word, String> {
         let path = match value {
@@ -112,10 +116,9 @@ impl Words {
         let text = Literal::of(value).and_then(|literal| literal.text());
         let written = last.or(text).unwrap_or_default().to_lowercase();
         let Self { option, listed, .. } = self;
-        let words = self.known.iter().map(|(word, ..)| *word);
         let meant = self
             .canonical(&written)
-            .or_else(|| suggest::nearest(&written, words));
+            .or_else(|| suggest::nearest(&written, self.all()));
         Err(match meant {
             Some(meant) => format!("`{option}` is {listed}; did you mean `{option} = {meant}`?"),
             None => format!("`{option}` is {listed}"),

@@ -1,0 +1,70 @@
+//! Makes rust-analyzer complete a name from a fixed list.
+
+use std::collections::BTreeSet;
+
+use proc_macro2::{Ident, Span, TokenStream};
+use quote::ToTokens;
+use syn::ext::IdentExt;
+
+use super::any_value;
+use crate::parse::names::example;
+
+// Input:
+//     ["cancel", "finish"], fi
+//
+// Output:
+//     let _ = {
+//         Names { fi: (), ..ANY };
+//         struct Names { cancel: (), fi: (), finish: () }
+//     };
+//
+/// Generates a struct literal, in which rust-analyzer completes the `offered` names that aren't
+/// `written` yet, and nothing else.
+pub(super) fn choice(offered: &[&str], written: impl IntoIterator<Item = Ident>) -> TokenStream {
+    let written = written.into_iter();
+    let written: Vec<_> = written
+        .filter_map(|name| field(&name.unraw().to_string(), name.span()))
+        .collect();
+
+    // A wrong name is a field, too, because it has an error of ours already.
+    let offered = offered
+        .iter()
+        .filter_map(|name| field(name, Span::mixed_site()));
+    let fields: BTreeSet<Ident> = written.iter().cloned().chain(offered).collect();
+    let fields = fields.into_iter().map(|mut name| {
+        name.set_span(Span::mixed_site());
+        let docs = example_docs(&name.to_string());
+        quote_mixed!(#docs #name: ())
+    });
+
+    let any = any_value();
+    quote_mixed! {
+        let _ = {
+            Names { #(#written: (),)* ..#any };
+            struct Names { #(#fields),* }
+        };
+    }
+}
+
+/// Returns the name that stands where none is written yet. rust-analyzer completes nothing if the
+/// literal with its marker word has more fields than the one without it.
+pub(super) fn blank() -> Ident {
+    Ident::new("__distlock_blank", Span::mixed_site())
+}
+
+/// Returns `name` as the name of a field. It may be a keyword, such as `mod` on the way to `mode`.
+fn field(name: &str, span: Span) -> Option<Ident> {
+    if matches!(name, "crate" | "self" | "Self" | "super" | "_") {
+        return None;
+    }
+
+    let plain = Ident::new(name, span);
+    Some(syn::parse2(plain.to_token_stream()).unwrap_or_else(|_| Ident::new_raw(name, span)))
+}
+
+/// Generates the documentation that the editor shows beside an argument's name.
+fn example_docs(name: &str) -> Option<TokenStream> {
+    let example = example(name);
+    let text = format!("For example: `{name} = {example}`");
+    (!matches!(example, "" | "..")).then(|| quote_mixed!(#[doc = #text]))
+}
