@@ -286,6 +286,24 @@ pub(crate) fn plain(code: &str) -> String {
     lines.flat_map(|line| [line, "\n"]).collect()
 }
 
+/// Returns the code with spaces in place of each line that is one of our attributes.
+pub(crate) fn without_attributes(code: &str) -> String {
+    let is_ours = |line: &str| {
+        let beginnings = ["#[distributed_lock(", "#[once(", "#[scheduled("];
+        beginnings
+            .iter()
+            .any(|it| line.trim_start().starts_with(it))
+    };
+    let lines = code.lines().map(|line| {
+        if is_ours(line) {
+            " ".repeat(line.len()) + "\n"
+        } else {
+            format!("{line}\n")
+        }
+    });
+    lines.collect()
+}
+
 /// Returns the folder of the repository.
 pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()

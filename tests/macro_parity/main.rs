@@ -13,6 +13,7 @@
 )]
 
 mod compiler;
+mod tools;
 mod messages;
 mod released;
 mod lints;
@@ -23,6 +24,9 @@ mod drops;
 mod futures;
 mod keys;
 mod spans;
+mod coverage;
+mod editor;
+mod unlocked;
 
 /// Runs a future on this thread alone.
 fn block_on<F: Future>(future: F) -> F::Output {

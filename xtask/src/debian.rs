@@ -1,10 +1,11 @@
 //! Installs Debian's packages for their programs, without their services.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::command::{captured, runs, succeed};
+use crate::command::{captured, command, runs, succeed};
 
 pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
     if packages.is_empty() {
@@ -40,12 +41,41 @@ pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
     installed
 }
 
+/// Unpacks the packages into `folder`, with the dependencies that the machine lacks.
+pub(crate) fn unpack(packages: &str, folder: &Path) -> Result<(), String> {
+    let downloads = folder.join("downloads");
+    let failed = |why| format!("{}: {why}", downloads.display());
+    fs::create_dir_all(&downloads).map_err(failed)?;
+
+    succeed(&mut as_root(&["apt-get", "update"]))?;
+    let simulation =
+        format!("apt-get install --simulate --reinstall --no-install-recommends {packages}");
+    let (is_possible, plan) = captured(&mut command(&simulation))?;
+    if !is_possible {
+        return Err(plan);
+    }
+
+    let steps = plan.lines().filter_map(|line| line.strip_prefix("Inst "));
+    let names = steps.filter_map(|step| step.split(' ').next());
+    succeed(
+        command("apt-get download")
+            .args(names)
+            .current_dir(&downloads),
+    )?;
+
+    for package in fs::read_dir(&downloads).map_err(failed)? {
+        let package = package.map_err(failed)?.path();
+        succeed(command("dpkg --extract").arg(package).arg(folder))?;
+    }
+    fs::remove_dir_all(&downloads).map_err(failed)
+}
+
 /// The init scripts and systemd's units. A template, with `@` in its name, runs only through
 /// another unit.
 fn services() -> BTreeSet<PathBuf> {
     let entries = ["/etc/init.d", "/lib/systemd/system"]
         .into_iter()
-        .flat_map(std::fs::read_dir)
+        .flat_map(fs::read_dir)
         .flatten()
         .flatten();
     entries

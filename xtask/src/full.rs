@@ -6,7 +6,7 @@ use crate::command::{built, relative};
 use crate::needs::{self, STORES};
 use crate::programs::{self, test_selection};
 use crate::run::Run;
-use crate::tiers::{self, ALL_FEATURES, Suite};
+use crate::tiers::{self, ALL_FEATURES, DEFAULT_FEATURES, Suite};
 use crate::{lints, plant, promises, robustness, setups, skips, windows};
 
 type Part = fn(&Run);
@@ -18,6 +18,8 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("tools", tools),
     ("orms", orms),
     ("applications", applications),
+    ("coverage", |run| with_tool(run, "coverage")),
+    ("editor", |run| with_tool(run, "editor")),
     ("setups", |run| {
         setups::record_and_compare(run, &[promises::RELEASED]);
     }),
@@ -137,6 +139,14 @@ fn applications(run: &Run) {
             "cargo xtask full applications",
             promises::oldest_redis,
         );
+    }
+}
+
+/// Runs the tests of a module of `tests/macro_parity` that need llvm-cov or rust-analyzer.
+fn with_tool(run: &Run, module: &str) {
+    if needs::provide(run, &[module]) {
+        let line = format!("{DEFAULT_FEATURES} --test macro_parity -- --ignored {module}::");
+        test_selection(run, module, &line);
     }
 }
 

@@ -4,7 +4,7 @@ use std::io::{IsTerminal, stdin};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use self::Source::{Cargo, Conda, Debian};
+use self::Source::{Cargo, Conda, Debian, Unpacked};
 use crate::command::{TARGET, cargo, runs, succeed};
 use crate::debian;
 use crate::run::Run;
@@ -26,6 +26,9 @@ pub(crate) const MACOS_RUST: &str = "1.94";
 /// The compiler that builds the standard library for the tests under Wine.
 pub(crate) const WINDOWS_RUST: &str = "1.95";
 
+/// The folder below `target` in which `tests/macro_parity` looks for its tools.
+const UNPACKED: &str = "tools/debian";
+
 const WITH_FILE: &[&str] = &[
     "file",
     "redis",
@@ -39,6 +42,9 @@ const WITH_FILE: &[&str] = &[
 enum Source {
     /// A check whether the machine has the program, from wherever.
     Debian(fn() -> bool),
+    /// A file of Debian's packages. They are only unpacked into [`UNPACKED`], because Debian's Rust
+    /// tools conflict with its `rustup`.
+    Unpacked(&'static str),
     /// A version that Debian doesn't have, and a program of the package. It stays under
     /// `target/tools`.
     Conda(&'static str, &'static str),
@@ -196,6 +202,17 @@ const NEEDS: &[Need] = &[
         Debian(|| runs("x86_64-w64-mingw32-gcc", "--version")),
     ),
     ("rust rust-src", &["windows"], Conda(WINDOWS_RUST, "rustc")),
+    // Its version has to read the profiles of the pinned compiler's LLVM.
+    (
+        "llvm-22",
+        &["coverage"],
+        Unpacked("usr/lib/llvm-22/bin/llvm-cov"),
+    ),
+    (
+        "rust-web-analyzer rust-web-src",
+        &["editor"],
+        Unpacked("usr/bin/rust-analyzer"),
+    ),
     // This version reads the JSON of the oldest rustdoc.
     ("cargo-semver-checks", &["promises"], Cargo("0.44.0")),
 ];
@@ -241,6 +258,7 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
     for (package, _, source) in &wanted {
         match source {
             Debian(_) => {}
+            Unpacked(_) => debian::unpack(package, &Path::new(TARGET).join(UNPACKED))?,
             Conda(version, _) => {
                 let create = [
                     "create",
@@ -301,6 +319,7 @@ fn missing(users: &[&str]) -> Vec<&'static Need> {
 fn is_there((package, _, source): &Need) -> bool {
     match source {
         Debian(is_there) => is_there(),
+        Unpacked(file) => Path::new(TARGET).join(UNPACKED).join(file).exists(),
         Conda(version, program) => prefix(package, version).join("bin").join(program).exists(),
         Cargo(_) => program(package).exists(),
     }
@@ -309,6 +328,7 @@ fn is_there((package, _, source): &Need) -> bool {
 fn list(needs: &[&Need]) -> String {
     let line = |(package, _, source): &&Need| match source {
         Debian(_) => format!("  {package}, with apt-get as root"),
+        Unpacked(_) => format!("  {package}, with apt-get and dpkg into target/tools"),
         Conda(version, _) => {
             format!("  {package} {version}, with micromamba from conda-forge into target/tools")
         }

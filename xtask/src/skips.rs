@@ -48,6 +48,16 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
         tier: "full dashboard",
     },
     Exception {
+        path: "tests/macro_parity/main.rs coverage::llvm_cov",
+        reason: "it needs LLVM's tools",
+        tier: "full coverage",
+    },
+    Exception {
+        path: "tests/macro_parity/main.rs editor::",
+        reason: "it needs rust-analyzer, and the source of the standard library",
+        tier: "full editor",
+    },
+    Exception {
         path: "tests/services/orms.rs",
         reason: "it needs a build of three ORMs",
         tier: "full orms",

@@ -1,0 +1,28 @@
+//! The expansion for rust-analyzer takes no lock, so no compiler may accept it.
+
+use std::fs;
+use std::path::Path;
+
+use crate::compiler::{Compiler, RUSTC};
+
+#[test]
+fn a_compiler_that_is_named_like_rust_analyzer_builds_nothing() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let rustc = Path::new(env!("CARGO")).with_file_name("rustc");
+    let copy = folder.path().join("bin/rust-analyzer-proc-macro-srv");
+
+    // The compiler looks for its libraries beside its own folder.
+    fs::create_dir(folder.path().join("bin")).unwrap();
+    fs::copy(&rustc, &copy).unwrap();
+    let libraries = rustc.parent().unwrap().with_file_name("lib");
+    std::os::unix::fs::symlink(libraries, folder.path().join("lib")).unwrap();
+
+    let program = copy.to_str().unwrap();
+    let code = "#[distlock::distributed_lock(key = id)] pub async fn pay(id: u64) {}";
+    let errors = Compiler { program, ..RUSTC }.library(code).rendered();
+
+    assert!(
+        errors.contains("error: distlock took the compiler for rust-analyzer"),
+        "{errors}"
+    );
+}
