@@ -49,8 +49,10 @@ pub(crate) fn attribute(kind: Kind, args: TokenStream, item: TokenStream) -> Tok
         Ok(spec) => {
             let krate = &spec.krate;
             let name = Ident::new(kind.name(), Span::call_site());
-            let needs_whole = neighbours::needs_whole_for(&spec);
-            let reordered = neighbours::reordered(item, quote!(#krate::#name), args, needs_whole);
+            let is_needed = |function: &_, instrument: &_| {
+                neighbours::must_come_first(function, instrument, &spec)
+            };
+            let reordered = neighbours::reordered(item, quote!(#krate::#name), args, is_needed);
             reordered.unwrap_or_else(|| expand::expand(function, &spec, &imports))
         }
         Err(error) => failed(error, kept),

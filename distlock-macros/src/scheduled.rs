@@ -17,7 +17,6 @@ use crate::kind::Kind;
 use crate::parse::args::Args;
 use crate::parse::function::{Function, is_called};
 use crate::parse::names::JOB;
-use crate::syntax::params;
 
 /// The validated arguments that only a job has.
 struct Schedule {
@@ -48,12 +47,9 @@ pub(crate) fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
     match checked {
         Ok((function, spec, schedule)) => {
             let krate = &spec.krate;
-            let reordered = neighbours::reordered(
-                item,
-                quote!(#krate::scheduled),
-                args,
-                params::borrows_mutably,
-            );
+            // Around our expansion, `#[instrument]` would make one span for all runs.
+            let ours = quote!(#krate::scheduled);
+            let reordered = neighbours::reordered(item, ours, args, |_, _| true);
             reordered.unwrap_or_else(|| expand::expand(function, &spec, &schedule))
         }
         Err(error) => error.into_compile_error().into_iter().chain(item).collect(),

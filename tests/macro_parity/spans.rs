@@ -57,7 +57,7 @@ fn returned(
     async move { Ok::<_, LockError>(cents) }
 }
 
-#[scheduled(key = "report:<id>", every = "1h")]
+#[scheduled(key = "report:<id>", every = "365d")]
 #[instrument]
 async fn job(Path(id): Path, Payment { cents, .. }: Payment, _: &str) {}
 
@@ -92,10 +92,15 @@ fn a_span_has_only_what_the_patterns_bind() {
         detached(Path(42), payment(), "a token").await.unwrap();
         with_parent(Span::none(), 42, 5).await.unwrap();
         returned(Path(42), payment()).await.unwrap();
-        tokio::join!(
-            job(Path(42), payment(), "a token"),
-            locks.shutdown(std::time::Duration::ZERO)
-        );
+        let run = async {
+            while locks.jobs("").await.unwrap().is_empty() {
+                tokio::task::yield_now().await;
+            }
+            let run = locks.trigger_job("report:42").await.unwrap();
+            run.wait().await.unwrap();
+            locks.shutdown(std::time::Duration::ZERO).await;
+        };
+        tokio::join!(job(Path(42), payment(), "a token"), run);
     }));
     assert_eq!(*spans.lock().unwrap(), ["cents=5 id=42"; 5]);
 }

@@ -38,13 +38,14 @@ pub(crate) fn needs_whole_for(spec: &Spec) -> NeedsWhole {
 //     #[instrument(parent = span)] #[::distlock::distributed_lock(ARGS)]
 //     async fn pay(span: &Span) { .. }
 //
-/// Moves `#[instrument]` above our attribute, which has the path `ours`, if it can't work on our
-/// output. The compiler then expands both again. Returns `None` if the order can stay.
+/// Moves `#[instrument]` above our attribute, which has the path `ours`, if `is_needed` says so of
+/// the function and that attribute. The compiler then expands both again. Returns `None` if the
+/// order stays.
 pub(crate) fn reordered(
     item: TokenStream,
     mut ours: TokenStream,
     args: TokenStream,
-    needs_whole: NeedsWhole,
+    is_needed: impl FnOnce(&Function, &Attribute) -> bool,
 ) -> Option<TokenStream> {
     let mut function: Function = syn::parse2(item).ok()?;
     let index = function
@@ -52,13 +53,18 @@ pub(crate) fn reordered(
         .iter()
         .position(|attr| is_called(attr, "instrument"))?;
     let instrument = function.attrs.remove(index);
+
+    ours.append(Group::new(Delimiter::Parenthesis, args));
+    is_needed(&function, &instrument).then(|| quote!(#instrument #[#ours] #function))
+}
+
+/// Returns whether `instrument` can't work on the expansion of the lock attribute `spec`.
+pub(crate) fn must_come_first(function: &Function, instrument: &Attribute, spec: &Spec) -> bool {
     // `#[instrument]` finds a returned future only in a final `async` block, which our output
     // doesn't have.
-    let is_needed = function.shape.returns_future()
-        || moves_an_argument(&instrument)
-        || pattern_that_cannot_stay(&function, needs_whole).is_some();
-    ours.append(Group::new(Delimiter::Parenthesis, args));
-    is_needed.then(|| quote!(#instrument #[#ours] #function))
+    function.shape.returns_future()
+        || moves_an_argument(instrument)
+        || pattern_that_cannot_stay(function, needs_whole_for(spec)).is_some()
 }
 
 /// Returns whether `#[instrument]` has `parent` or `follows_from`, which may move a parameter.
