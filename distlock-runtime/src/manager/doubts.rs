@@ -65,6 +65,9 @@ impl LockManager {
     /// `lookup` fits the attempt's function**, so if several functions share keys, choose it by
     /// [`Doubt::name`].
     ///
+    /// If you take an id from [`Doubt::key`], undo its percent-encoding first. A search for the wrong id
+    /// finds nothing, and then the work runs again.
+    ///
     /// - `Some` is saved as the function's result, so it must have the type of that `Ok` value.
     /// - `None` ends the doubt only if `lookup` began after the attempt's `settle` had passed. If the
     ///   attempt's call had no `settle`, that time is 24 hours.

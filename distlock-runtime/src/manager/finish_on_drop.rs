@@ -26,7 +26,8 @@ use crate::call::Started;
 /// it goes on as if its caller had stayed. It keeps the caller's span, lock manager and locks, but
 /// no other task-local values. Its output is discarded.
 ///
-/// A timeout or a `select!` inside `future` still drops what it wraps, so put those outside.
+/// A timeout, a `select!` or a `try_join!` inside `future` still drops what it wraps. A timeout outside
+/// doesn't limit the new task, so give `future` a long one of its own if it may hang.
 ///
 /// # Examples
 ///

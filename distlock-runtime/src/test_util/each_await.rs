@@ -21,7 +21,8 @@ const MAX_POINTS: u32 = 2_000;
 /// Whether the function returns `Ok` or `Err` doesn't matter.
 ///
 /// **Only an `.await` that has to wait is a point.** So let each fake of a provider or a database
-/// call `tokio::task::yield_now().await` before and after its effect.
+/// call `tokio::task::yield_now().await` before and after its effect. A task that the call spawns
+/// doesn't crash.
 ///
 /// A retry waits for the crashed call's `ttl` and `settle`, so pause the clock, and call
 /// [`follow_tokio_clock`](super::follow_tokio_clock).

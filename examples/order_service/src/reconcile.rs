@@ -69,6 +69,7 @@ pub async fn reconcile(app: &Arc<App>) -> Result<Report, Error> {
         if !name.ends_with("::charge_once") {
             continue;
         }
+        // Our ids are UUIDs. Other texts may be percent-encoded in a key, and have to be decoded.
         let Some(order) = doubt.key.strip_prefix("order:") else {
             continue;
         };

@@ -242,7 +242,10 @@ impl Gate {
             }
             !finishers.is_empty()
         });
-        if self.is_borrowing && !has_finisher {
+
+        // A dropped search for an unreadable result leaves no doubt.
+        let is_attempt = matches!(self.subject, Subject::Attempt(_));
+        if self.is_borrowing && is_attempt && !has_finisher {
             events::nothing_would_finish(function);
         }
     }

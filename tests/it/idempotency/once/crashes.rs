@@ -34,6 +34,7 @@ impl Shop {
     }
 
     async fn find_charge(&self) -> Result<Option<()>, LockError> {
+        yield_now().await;
         let is_charged = self.state().0 > 0;
         if is_charged && self.is_booked_by_recover {
             self.bookings.store(1, Ordering::Relaxed);

@@ -1,6 +1,7 @@
 //! A `recover` that is slow, or that stands in for a result.
 
 use distlock::track_replay;
+use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
 use super::*;
@@ -139,11 +140,12 @@ async fn an_unreadable_result_asks_recover() {
 
 #[tokio::test(start_paused = true)]
 async fn only_an_answer_in_place_of_a_result_counts_as_a_replay() {
-    async fn find(answer: Option<Option<u32>>) -> Result<Option<u32>, LockError> {
-        std::future::ready(answer.ok_or(LockError::NotInstalled)).await
+    type Answer = Result<Option<u32>, ()>;
+    async fn find(answer: Answer) -> Result<Option<u32>, LockError> {
+        std::future::ready(answer.map_err(|()| LockError::NotInstalled)).await
     }
     #[once(key = "order:<id>", skip(answer), recover = find(answer), settle = "20s")]
-    async fn pay(id: u64, answer: Option<Option<u32>>) -> Result<u32, LockError> {
+    async fn pay(id: u64, answer: Answer) -> Result<u32, LockError> {
         Err(LockError::NotInstalled)
     }
 
@@ -154,12 +156,30 @@ async fn only_an_answer_in_place_of_a_result_counts_as_a_replay() {
     };
 
     // No caller has had the result of an interrupted attempt.
-    assert_eq!(retry(1, None).await, (None, false));
-    assert_eq!(retry(1, Some(Some(7))).await, (Some(7), false));
+    assert_eq!(retry(1, Err(())).await, (None, false));
+    assert_eq!(retry(1, Ok(Some(7))).await, (Some(7), false));
 
-    assert_eq!(retry(2, None).await, (None, false));
+    assert_eq!(retry(2, Err(())).await, (None, false));
     assert!(locks.resolve("order:2", &"unreadable").await.unwrap());
-    assert_eq!(retry(2, None).await, (None, false));
-    assert_eq!(retry(2, Some(None)).await, (None, false));
-    assert_eq!(retry(2, Some(Some(7))).await, (Some(7), true));
+    assert_eq!(retry(2, Err(())).await, (None, false));
+    assert_eq!(retry(2, Ok(None)).await, (None, false));
+    assert_eq!(retry(2, Ok(Some(7))).await, (Some(7), true));
+}
+
+/// The payments guide gives this advice.
+#[tokio::test(start_paused = true)]
+async fn the_key_of_a_doubt_decodes_to_its_id() {
+    #[once(key = "order:<id>")]
+    async fn pay(id: String) -> Result<(), LockError> {
+        Err(LockError::NotInstalled)
+    }
+
+    let (_, locks, _) = start().await;
+    let id = "a%3D\n/é:+";
+    locks.scope(pay(id.to_owned())).await.unwrap_err();
+
+    let doubts = locks.doubts("order:").await.unwrap();
+    let encoded = doubts[0].key.strip_prefix("order:").unwrap();
+    assert_ne!(encoded, id);
+    assert_eq!(percent_decode_str(encoded).decode_utf8_lossy(), id);
 }
