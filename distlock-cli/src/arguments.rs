@@ -298,7 +298,7 @@ pub(crate) struct Schedule {
         conflicts_with_all = ["cron", "tz"]
     )]
     pub(crate) every: Option<Duration>,
-    /// Due at these times, such as '0 2 * * *'
+    /// Due at these times, such as '0 2 * * *', or '30 0 2 * * *' with the second first
     #[arg(long, value_name = "FIELDS")]
     pub(crate) cron: Option<String>,
     /// The time zone of --cron, such as Europe/Berlin. Default: UTC, whatever TZ and `CRON_TZ` say

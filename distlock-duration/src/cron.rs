@@ -1,5 +1,15 @@
-//! Parses cron expressions as a crontab does. The crate `croner` finds their times. This module
-//! adds the crontab rules that it lacks, and error messages that say how to fix an expression.
+//! Parses cron expressions. Five fields are read as a crontab reads them. The crate `croner` finds
+//! their times, and this module adds the crontab rules that it lacks.
+//!
+//! An expression with seconds is first translated to a second and the five fields of a crontab
+//! (`seconds`).
+
+mod seconds;
+mod weekdays;
+mod names;
+mod mistakes;
+#[cfg(test)]
+mod tests;
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
@@ -9,7 +19,8 @@ use jiff::tz::TimeZone;
 const MAX_EXPRESSION_BYTES: usize = 1_000;
 
 /// The name of each field, its number of values, and how to write them.
-const FIELDS: [(&str, u32, &str); 5] = [
+const FIELDS: [(&str, u32, &str); 6] = [
+    ("second", 60, "0 to 59"),
     ("minute", 60, "0 to 59"),
     ("hour", 24, "0 to 23"),
     ("day", 31, "1 to 31, or `L`"),
@@ -22,18 +33,21 @@ const FIELDS: [(&str, u32, &str); 5] = [
 pub struct Expression {
     /// The parsed expression, which finds the matching times.
     pub pattern: Cron,
-    /// The expression in capitals, with single spaces.
+    /// The expression in capitals, with single spaces and short names, and without a year. It has
+    /// six fields only if the second isn't 0. Jobs save this text. Older versions read five fields
+    /// in the same way, and refuse six.
     pub text: String,
     /// An explanation of how the expression is read, if its author may have meant something else.
     pub warning: Option<String>,
 }
 
-/// Parses five fields, or a nickname such as `@daily`.
+/// Parses five fields, six that begin with the second, seven that end with `*` as the year, or a
+/// nickname such as `@daily`.
 ///
 /// # Errors
 ///
-/// Returns a message that says what is wrong with the text. It quotes at most one field, because a
-/// whole line of a crontab may have a password.
+/// Returns a message that says what is wrong with the text. It quotes at most one word that isn't a
+/// valid field, because a whole line of a crontab may have a password.
 pub fn parse(text: &str) -> Result<Expression, String> {
     let text = crate::trimmed(text)
         .split_whitespace()
@@ -43,34 +57,35 @@ pub fn parse(text: &str) -> Result<Expression, String> {
     if text.len() > MAX_EXPRESSION_BYTES {
         return Err("has more than 1,000 bytes".to_owned());
     }
-    let (pattern, warning) = match *text.split(' ').collect::<Vec<_>>() {
-        [nickname] if nickname.starts_with('@') => {
-            let unknown = "is no known nickname; write `@hourly`, `@daily`, `@weekly`, `@monthly` \
-                           or `@yearly`";
-            (read(nickname, false).ok_or(unknown)?, None)
-        }
+
+    let text = names::shortened(&text);
+    let expression = match *text.split(' ').collect::<Vec<_>>() {
+        [name] if name.starts_with('@') => nickname(name)?,
         [minute, hour, day, month, weekday]
             if !minute.starts_with('@') && !minute.contains('=') =>
         {
-            five_fields([minute, hour, day, month, weekday])?
+            crontab(["0", minute, hour, day, month, weekday])?
         }
-        ref words => {
-            let fields = "five fields: minute, hour, day, month and weekday, as in `0 2 * * *`";
-            return Err(format!("needs {fields}{}", advice_for_other_words(words)));
-        }
+        ref words => seconds::parse(words)?,
     };
-    let start = Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::UTC);
-    pattern
-        .find_next_occurrence(&start, false)
-        .map_err(|_| "matches no date")?;
+
+    if !matches_a_date(&expression.pattern) {
+        return Err(mistakes::NO_DATE.to_owned());
+    }
+    Ok(expression)
+}
+
+fn nickname(name: &str) -> Result<Expression, &'static str> {
+    let unknown = "is no known nickname; write `@hourly`, `@daily`, `@weekly`, `@monthly` or \
+                   `@yearly`";
     Ok(Expression {
-        pattern,
-        text,
-        warning,
+        pattern: read(name, false).ok_or(unknown)?,
+        text: name.to_owned(),
+        warning: None,
     })
 }
 
-/// Parses the five fields, and returns the pattern with an optional warning.
+/// Parses a second and the five fields of a crontab. The text of the result has only those five.
 ///
 /// In a crontab, a date has to match the day or the weekday. If one of the two begins with `*`, it
 /// has to match both.
@@ -78,13 +93,16 @@ pub fn parse(text: &str) -> Result<Expression, String> {
 /// Other schedulers apply that rule only to `*` and `*/1`. A step that covers the whole field, as
 /// in `1-7 * */7`, has no other use than to ask for the crontab's rule. So only the steps in
 /// between are ambiguous. They mean "or", with a warning.
-fn five_fields(fields: [&str; 5]) -> Result<(Cron, Option<String>), String> {
-    let [_, _, day, _, weekday] = fields;
+fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
+    let [.., day, _, weekday] = fields;
     let steps = [(step_of_star(day), 31), (step_of_star(weekday), 7)];
     let needs_both = steps
         .iter()
         .any(|(step, size)| step.is_some_and(|step| step == 1 || step >= *size));
-    let pattern = read(&fields.join(" "), needs_both).ok_or_else(|| wrong_field(fields))?;
+    let pattern = read(&fields.join(" "), needs_both).ok_or_else(|| {
+        mistakes::wrong_field(&fields).unwrap_or_else(|| "can't be read".to_owned())
+    })?;
+
     let is_ambiguous =
         !needs_both && !weekday.starts_with('+') && steps.iter().any(|(step, _)| step.is_some());
     let warning = if is_ambiguous {
@@ -119,7 +137,12 @@ fn five_fields(fields: [&str; 5]) -> Result<(Cron, Option<String>), String> {
             )
         })
     };
-    Ok((pattern, warning))
+
+    Ok(Expression {
+        pattern,
+        text: fields[1..].join(" "),
+        warning,
+    })
 }
 
 /// Returns the step of a field that begins with `*` or `?`.
@@ -137,18 +160,21 @@ fn has_step_above(field: &str, size: u32) -> bool {
         .any(|step| step > size)
 }
 
-/// Parses an expression with `croner`, configured as a crontab.
+fn matches_a_date(pattern: &Cron) -> bool {
+    let start = Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::UTC);
+    pattern.find_next_occurrence(&start, false).is_ok()
+}
+
+/// Parses six fields or a nickname with `croner`, configured as a crontab.
 fn read(text: &str, needs_day_and_weekday: bool) -> Option<Cron> {
     let parser = CronParser::builder()
-        .seconds(Seconds::Disallowed)
+        .seconds(Seconds::Optional)
         .year(Year::Disallowed)
         .sloppy_ranges(true);
     // As in cronie, only a minute or an hour that begins with `*` follows real time when the
     // clocks change. croner's own rule would also count `2-10/4`.
-    let has_wildcard = text
-        .split(' ')
-        .take(2)
-        .any(|field| field.starts_with(['*', '@']));
+    let mut minute_and_hour = text.split(' ').skip(1).take(2);
+    let has_wildcard = text.starts_with('@') || minute_and_hour.any(|field| field.starts_with('*'));
     let rule = if has_wildcard {
         FixedTimeRule::NoWildcard
     } else {
@@ -162,71 +188,9 @@ fn read(text: &str, needs_day_and_weekday: bool) -> Option<Cron> {
         .ok()
 }
 
-/// Returns whether `field` is valid at position `index`, with `*` in all other fields.
-fn is_valid(index: usize, field: &str) -> bool {
-    read(
-        &format!("{}{field}{}", "* ".repeat(index), " *".repeat(4 - index)),
-        false,
-    )
-    .is_some()
-}
-
-/// Returns the error message for the first invalid field.
-fn wrong_field(fields: [&str; 5]) -> String {
-    let mut fields = fields.into_iter().zip(FIELDS).enumerate();
-    let Some((index, (field, (name, _, values)))) =
-        fields.find(|(index, (field, _))| !is_valid(*index, field))
-    else {
-        return "can't be read".to_owned();
-    };
-    let mut ranges = field
-        .split([',', '/'])
-        .filter_map(|entry| entry.split_once('-'));
-    if ranges.any(|(from, to)| {
-        !is_valid(index, &format!("{from}-{to}")) && is_valid(index, &format!("{to}-{from}"))
-    }) {
-        let fix = "split it, as in `22-23,0-2` or `FRI-SUN,MON`";
-        return format!("has `{field}` as its {name}, and a range can't run backwards; {fix}");
-    }
-    format!("has `{field}` as its {name}; write {values}, or `*`, a list, a range or a step")
-}
-
-/// Returns the end of the error message for a text that isn't five fields. Recognizes lines of a
-/// crontab, and the formats of other schedulers.
-fn advice_for_other_words(words: &[&str]) -> &'static str {
-    let is_field = |word: &&str| {
-        is_valid(4, word)
-            || word
-                .chars()
-                .all(|c| c.is_ascii_digit() || "*,-/".contains(c))
-    };
-    match words {
-        [first, ..] if first.contains('=') => {
-            "; leave out the variable, and set a time zone with `tz`"
-        }
-        [first, ..]
-            if *first == "@EVERY"
-                || crate::parse(&first.to_lowercase()).is_ok_and(|time| !time.is_zero()) =>
-        {
-            "; for a fixed period, use `every`"
-        }
-        _ if words
-            .iter()
-            .any(|word| word.starts_with(',') || word.ends_with(',')) =>
-        {
-            "; remove the space from its list"
-        }
-        [first, ..] if first.starts_with('@') || !words.iter().skip(5).all(is_field) => {
-            "; leave out the command or the comment"
-        }
-        [_, _, _, _, _, year] if year.len() == 4 && year.starts_with("20") => {
-            "; leave out the year"
-        }
-        [_, _, "?", _, _, _] | [_, _, _, _, "?", _] => {
-            "; leave out the year, and write weekdays by name"
-        }
-        [_, _, _, _, _, _] => "; leave out the seconds, and write weekdays by name",
-        [_, _, _, _, _, _, _] => "; leave out the seconds and the year, and write weekdays by name",
-        _ => "",
-    }
+/// Parses `field` at position `index` of [`FIELDS`], with `*` in all other fields.
+fn read_field(index: usize, field: &str) -> Option<Cron> {
+    let mut fields = ["*"; 6];
+    *fields.get_mut(index)? = field;
+    read(&fields.join(" "), false)
 }

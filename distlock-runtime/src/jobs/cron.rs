@@ -206,6 +206,28 @@ mod tests {
         }
     }
 
+    /// The second doesn't decide whether a time is fixed or follows real time.
+    #[test]
+    fn seconds_follow_their_minute_through_summer_time() {
+        // Berlin's clocks change at 01:00 UTC. Each due time is in seconds after `start`.
+        for (expression, start, dues) in [
+            ("*/30 30 2 * * *", "03-28T00:00", [3_600, 88_200, 88_230]),
+            ("*/30 30 2 * * *", "10-31T00:00", [1_800, 1_830, 91_800]),
+            ("*/30 * * * * *", "03-28T00:59", [30, 60, 90]),
+            ("*/30 * * * * *", "10-31T00:59", [30, 60, 90]),
+            ("15 30 * * * *", "10-31T00:00", [1_815, 5_415, 9_015]),
+        ] {
+            let schedule = Schedule::cron(expression, "Europe/Berlin").unwrap();
+            let start = time(start);
+            let found: Vec<_> = schedule.after(start).take(3).collect();
+            assert_eq!(
+                found,
+                dues.map(|due| Seconds(start.0 + due)),
+                "{expression}"
+            );
+        }
+    }
+
     #[test]
     fn spelling_changes_no_schedule() {
         let text = |expression, tz| Schedule::cron(expression, tz).unwrap().to_string();
@@ -213,6 +235,7 @@ mod tests {
             text(" 0  2 * * mon\r\n", "europe/berlin\r"),
             text("0 2 * * MON", "Europe/Berlin")
         );
+        assert_eq!(text("0 0 2 * * Monday *", "UTC"), "0 2 * * MON in UTC");
         assert_eq!(
             Schedule::cron("@daily", "UTC").unwrap().next(Seconds(1)),
             Some(Seconds(86_400))
@@ -260,10 +283,10 @@ mod tests {
     #[test]
     fn a_mistake_is_named() {
         for (expression, tz, cause) in [
-            ("0 0 2 * * ?", "UTC", "leave out the seconds"),
+            ("0 0 2 * * 1", "UTC", "`0 0 2 * * MON` as in Spring"),
             ("0 2 * * ? *", "UTC", "leave out the year"),
             ("0 2 * * * 2027", "UTC", "leave out the year"),
-            ("0 0 2 * * ? 2027", "UTC", "the seconds and the year"),
+            ("0 0 2 * * ? 2027", "UTC", "leave out the year"),
             ("CRON_TZ=Europe/Berlin 0 2 * * *", "UTC", "`tz`"),
             ("0 2 * * * curl -u me:secret", "UTC", "command"),
             ("0 2 * * * # nightly", "UTC", "comment"),
@@ -283,7 +306,7 @@ mod tests {
                 "UTC",
                 "as its weekday, and a range can't run backwards",
             ),
-            ("0 2 * * monday", "UTC", "`SUN` to `SAT`"),
+            ("0 2 * * mondy", "UTC", "`SUN` to `SAT`"),
             ("0 0 30 2 *", "UTC", "matches no date"),
             ("0 2 * * *", "Berlin", "no time zone"),
         ] {

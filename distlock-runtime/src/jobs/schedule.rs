@@ -51,14 +51,26 @@ impl Schedule {
         }
     }
 
-    /// Makes a job due at the times of a cron expression with five fields, in a time zone such as
-    /// `Europe/Berlin` or `UTC`. It needs the Cargo feature `cron`.
+    /// Makes a job due at the times of a cron expression, in a time zone such as `Europe/Berlin` or
+    /// `UTC`. It needs the Cargo feature `cron`.
     ///
-    /// The fields take lists, ranges, steps, names, nicknames such as `@daily`, and Quartz's `?`,
-    /// `L` (the last day), `15W` (the nearest working day), `5L` (the last Friday) and `MON#1` (the
-    /// first Monday). `*/2 * MON` means odd days and each Monday, with a warning. A step above its
-    /// field's range, such as `*/90`, also gets a warning, and so does `MON/2`, which includes
-    /// Sunday.
+    /// Five fields are minute, hour, day, month and weekday, as in a crontab. Six fields begin with
+    /// the second, and may be followed by `*` for the year. `0 0 2 * * *` is the same schedule as
+    /// `0 2 * * *`.
+    ///
+    /// The fields take lists, ranges, steps, names such as `MON` or `Monday`, nicknames such as
+    /// `@daily`, and Quartz's `?`, `L` (the last day), `15W` (the nearest working day), `FRIL` (the
+    /// last Friday) and `MON#1` (the first Monday). A step above its field's range, such as `*/90`,
+    /// gets a warning.
+    ///
+    /// With five fields, Sunday is 0 or 7, and a date has to match the day or the weekday. `+`
+    /// before the weekday requires both. `*/2 * MON` means odd days and each Monday, with a
+    /// warning. `MON/2` includes Sunday, and also gets a warning.
+    ///
+    /// With seconds, an expression is refused if the crates `cron` and `croner`, Spring and Quartz
+    /// read its days differently, and the error has an expression for each reading. To avoid that,
+    /// write weekdays by name. If there is a day, too, write `+MON` if both must match, or `|MON`
+    /// if either may.
     ///
     /// A fixed time that daylight saving time skips is due when the gap ends. A fixed time that
     /// occurs twice is due the first time. An expression whose hour or minute begins with `*`
@@ -67,8 +79,8 @@ impl Schedule {
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if the expression can't be read or never matches, or the time
-    /// zone is unknown.
+    /// [`LockError::InvalidOption`] if the expression can't be read, is ambiguous or never matches,
+    /// or the time zone is unknown.
     #[cfg(feature = "cron")]
     pub fn cron(expression: &str, tz: &str) -> Result<Schedule, LockError> {
         Ok(Schedule {

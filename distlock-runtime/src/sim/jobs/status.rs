@@ -83,6 +83,27 @@ fn a_new_spelling_costs_no_missed_run() {
     });
 }
 
+#[cfg(feature = "cron")]
+#[test]
+fn schedules_with_and_without_seconds_share_a_due_time() {
+    script(async |world| {
+        until(SECOND).await;
+        for (name, expression) in [(0, "* * * * *"), (1, "*/20 * * * * *")] {
+            let schedule = Schedule::cron(expression, "UTC").unwrap();
+            world.join(name, schedule, SECOND).await;
+        }
+        until(150 * SECOND).await;
+
+        let dues: Vec<_> = world.runs().iter().map(|run| run.due.as_secs()).collect();
+        assert_eq!(dues, [20, 40, 60, 80, 100, 120, 140]);
+
+        let status = world.status().await;
+        assert_eq!(status.schedule, "*/20 * * * * * in UTC");
+        assert_eq!(status.next_due.map(since_beginning), Some(160 * SECOND));
+        assert_eq!(status.problem, None);
+    });
+}
+
 #[test]
 fn a_schedule_that_was_replaced_comes_back_as_a_new_one() {
     script(async |world| {

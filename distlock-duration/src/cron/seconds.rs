@@ -1,0 +1,237 @@
+//! Expressions that begin with the second, as in the crates `cron` and `croner`, Spring and Quartz.
+//!
+//! These schedulers count weekdays differently (`weekdays`). And if an expression has both a day
+//! and a weekday, `croner` is due when either matches, `cron` and Spring need both, and Quartz
+//! refuses it.
+//!
+//! So each dialect reads the expression, and its reading is written as a weekday field with only
+//! one meaning: names, after `+` for both or `|` for either. The expression is accepted if all
+//! readings are the same. Otherwise the error has the whole expression for each reading.
+
+use super::weekdays::Dialect;
+use super::{Expression, crontab, matches_a_date, mistakes, read_field};
+
+/// The valid fields of an expression with seconds.
+#[derive(Clone, Copy)]
+struct Fields<'a> {
+    second: &'a str,
+    minute: &'a str,
+    hour: &'a str,
+    day: &'a str,
+    month: &'a str,
+    /// The `+` or `|` before the weekday, or an empty text.
+    operator: &'a str,
+    weekday: &'a str,
+}
+
+/// The meaning of an expression in one dialect, as the operator and the weekday that express it.
+#[derive(PartialEq, Eq)]
+struct Reading<'a> {
+    operator: &'a str,
+    weekday: String,
+}
+
+/// Parses six fields, or seven with `*` as the year.
+pub(super) fn parse(words: &[&str]) -> Result<Expression, String> {
+    let fields = Fields::new(words)?;
+
+    let readings = fields.readings();
+    if readings.len() > 1 {
+        return Err(fields.ambiguity(&readings));
+    }
+
+    fields.expression()
+}
+
+impl<'a> Fields<'a> {
+    fn new(words: &[&'a str]) -> Result<Fields<'a>, String> {
+        if let Some(message) = mistakes::other_format(words) {
+            return Err(message);
+        }
+        let ([second, minute, hour, day, month, sixth]
+        | [second, minute, hour, day, month, sixth, "*"]) = *words
+        else {
+            return Err(mistakes::WRONG_COUNT.to_owned());
+        };
+
+        // The sixth word is checked first, because it tells whether this is a line of a crontab.
+        let (operator, weekday) = sixth.split_at(usize::from(sixth.starts_with(['+', '|'])));
+        if weekday.contains('+') || weekday.is_empty() || read_field(5, weekday).is_none() {
+            return Err(mistakes::wrong_sixth_word(weekday));
+        }
+        if let Some(message) = mistakes::wrong_field(&[second, minute, hour, day, month]) {
+            return Err(format!("{message}; its first field is the second"));
+        }
+        if operator == "|" && (is_unset(day) || is_unset(weekday)) {
+            return Err("has `|`, which needs both a day and a weekday; leave it out".to_owned());
+        }
+
+        Ok(Fields {
+            second,
+            minute,
+            hour,
+            day,
+            month,
+            operator,
+            weekday,
+        })
+    }
+
+    /// Returns the different readings, each with the dialects that share it.
+    fn readings(&self) -> Vec<(Reading<'a>, Vec<Dialect>)> {
+        let mut readings: Vec<(Reading<'a>, Vec<Dialect>)> = Vec::new();
+        for dialect in Dialect::ALL {
+            let Some(reading) = self.reading(dialect) else {
+                continue;
+            };
+            match readings.iter_mut().find(|(known, _)| *known == reading) {
+                Some((_, dialects)) => dialects.push(dialect),
+                None => readings.push((reading, vec![dialect])),
+            }
+        }
+        readings
+    }
+
+    /// Returns `None` if the expression is invalid in `dialect`.
+    fn reading(&self, dialect: Dialect) -> Option<Reading<'a>> {
+        let weekdays = dialect.weekdays(self.weekday)?;
+        let is_whole_month = read_field(3, self.day)?.pattern.days.values().len() == 31;
+        let is_daily = is_whole_month && weekdays.is_whole_week();
+
+        let operator = match (self.operator, dialect) {
+            ("", _) if is_unset(self.day) || is_unset(self.weekday) || is_daily => "",
+            ("", Dialect::Cron) if self.has_nth_weekday() => return None,
+            ("", Dialect::Cron | Dialect::Spring) => "+",
+            ("", Dialect::Croner) => "|",
+            (written, _) => written,
+        };
+        Some(Reading {
+            operator,
+            weekday: weekdays.to_string(),
+        })
+    }
+
+    /// Returns the error message that has an expression for each reading with a due time.
+    fn ambiguity(&self, readings: &[(Reading<'_>, Vec<Dialect>)]) -> String {
+        let mut choices = Vec::new();
+        for (reading, dialects) in readings {
+            let form = Fields {
+                operator: reading.operator,
+                weekday: &reading.weekday,
+                ..*self
+            };
+            let has_due_time = form
+                .expression()
+                .is_ok_and(|it| matches_a_date(&it.pattern));
+            if has_due_time {
+                choices.push(self.choice(&form, dialects));
+            }
+        }
+
+        if choices.is_empty() {
+            return mistakes::NO_DATE.to_owned();
+        }
+        format!(
+            "has days that schedulers read differently; write {}",
+            choices.join("; or ")
+        )
+    }
+
+    /// Describes `form`, which is how `dialects` read this expression.
+    fn choice(&self, form: &Fields<'_>, dialects: &[Dialect]) -> String {
+        let rule = match form.operator {
+            "+" => " if both the day and the weekday must match,",
+            "|" => " if either of the day and the weekday may match,",
+            _ => "",
+        };
+
+        let mut names = Vec::new();
+        for dialect in dialects {
+            match dialect {
+                Dialect::Cron if self.has_nth_weekday() => names.push("Quartz"),
+                // Quartz takes a weekday only with `?` as the day.
+                Dialect::Cron if self.day == "?" => names.extend(["the crate `cron`", "Quartz"]),
+                Dialect::Cron => names.push("the crate `cron`"),
+                Dialect::Spring => names.push("Spring"),
+                Dialect::Croner => names.push("`croner`"),
+            }
+        }
+        let commas = names.len().saturating_sub(2);
+        let names = names.join(" and ").replacen(" and ", ", ", commas);
+
+        format!("`{}`{rule} as in {names}", form.text())
+    }
+
+    /// Returns whether the weekday has `L` or `#`, which the crate `cron` refuses.
+    fn has_nth_weekday(&self) -> bool {
+        self.weekday.contains(['L', '#'])
+    }
+
+    /// Translates the fields to those of a crontab, and parses these.
+    fn expression(&self) -> Result<Expression, String> {
+        // A crontab means "either" without an operator, unless one of the fields begins with `*`.
+        let (day, weekday) = if self.operator == "|" {
+            (
+                without_star(self.day, "1-31"),
+                without_star(self.weekday, "0-7"),
+            )
+        } else {
+            (self.day.to_owned(), self.sixth())
+        };
+        let mut expression = crontab([
+            self.second,
+            self.minute,
+            self.hour,
+            &day,
+            self.month,
+            &weekday,
+        ])?;
+
+        if self.second.parse() != Ok(0_u8) {
+            expression.text = self.text();
+        }
+        expression.warning = expression.warning.or_else(|| self.warning());
+        Ok(expression)
+    }
+
+    /// Warns of a `W` that can fall on a Sunday at the end of a month. Spring then moves it to the
+    /// next month, which no expression of ours can say.
+    fn warning(&self) -> Option<String> {
+        let mut days = self.day.split(',');
+        let day = days.find(|day| ["28W", "29W", "30W", "31W"].contains(day))?;
+        Some(format!(
+            "if `{day}` is a Sunday that ends its month, it is due on the Friday before, unlike in \
+             Spring; for the last working day, write `LW`"
+        ))
+    }
+
+    fn text(&self) -> String {
+        let sixth = self.sixth();
+        [
+            self.second,
+            self.minute,
+            self.hour,
+            self.day,
+            self.month,
+            &sixth,
+        ]
+        .join(" ")
+    }
+
+    fn sixth(&self) -> String {
+        format!("{}{}", self.operator, self.weekday)
+    }
+}
+
+/// Returns whether a day or a weekday leaves the dates to the other of these two fields.
+fn is_unset(field: &str) -> bool {
+    matches!(field.split(',').next(), Some("*" | "?"))
+}
+
+/// Replaces a leading `*` or `?` by `range`, which has all values of the field.
+fn without_star(field: &str, range: &str) -> String {
+    match field.strip_prefix(['*', '?']) {
+        Some(step) => format!("{range}{step}"),
+        None => field.to_owned(),
+    }
+}
