@@ -202,23 +202,23 @@ impl Schedule {
 
     /// Returns the last due time from `first` to `now`.
     ///
-    /// `first` may be long ago, so this doesn't step through all due times. It searches a window
-    /// before `now`, and doubles the window until that has a due time.
+    /// `first` may be long ago, and each second since may be a due time. So this is a binary search.
     pub(super) fn latest(&self, first: Seconds, now: Seconds) -> Seconds {
         // The usual case needs no search.
         if self.next(first).is_none_or(|next| next > now) {
             return first;
         }
-        let mut spans = successors(Some(64_u64), |span| {
-            span.checked_mul(2)
-                .filter(|span| span / 2 < now.since(first).as_secs())
-        });
-        let found = spans.find_map(|span| {
-            self.after(Seconds(now.0.saturating_sub(span)))
-                .take_while(|due| *due <= now)
-                .last()
-        });
-        found.unwrap_or(first).max(first)
+
+        // The result is always in `latest..=limit`.
+        let (mut latest, mut limit) = (first, now);
+        while latest < limit {
+            let middle = Seconds(latest.0.midpoint(limit.0));
+            match self.next(middle).filter(|due| *due <= now) {
+                Some(due) => latest = due,
+                None => limit = middle,
+            }
+        }
+        latest
     }
 
     /// Returns the number of due times after `after` and up to `until`, with the last of them.
@@ -311,6 +311,14 @@ mod tests {
             let latest = every(60).latest(Seconds(60), Seconds(now));
             assert_eq!(latest, Seconds(expected), "at {now}");
         }
+    }
+
+    #[cfg(feature = "cron")]
+    #[test]
+    fn the_latest_of_millions_of_due_times_is_found() {
+        let january = Schedule::cron("* * * * JAN *", "UTC").unwrap();
+        let latest = january.latest(Seconds(0), Seconds(300 * 86_400));
+        assert_eq!(latest, Seconds(31 * 86_400 - 1));
     }
 
     #[test]
