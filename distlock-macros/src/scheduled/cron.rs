@@ -25,16 +25,26 @@ pub(super) fn check(args: &mut Args) {
     }
 }
 
-/// Returns whether a literal such as `"* 2 * * *"` has each minute of single hours. Its author
-/// has nearly always meant one run in each. A range of hours, such as `9-17`, doesn't count.
-pub(super) fn has_each_minute_of_an_hour(expression: &Expr) -> bool {
-    let text = Literal::of(expression).and_then(|literal| literal.text());
-    let text = text.unwrap_or_default();
-    let mut fields = text.split_whitespace();
-    fields.next() == Some("*")
-        && fields
-            .next()
-            .is_some_and(|hour| !["*", "*/1"].contains(&hour) && !hour.contains('-'))
+/// Returns the name of a warning if a literal has each minute of single hours, as `"* 2 * * *"`
+/// does, or each second of single minutes. Its author has nearly always meant one run in each. A
+/// range, such as `9-17`, doesn't count.
+pub(super) fn too_often(expression: &Expr) -> Option<&'static str> {
+    let text = Literal::of(expression)?.text()?;
+    let fields: Vec<_> = text.split_whitespace().collect();
+    let (second, minute, hour) = match *fields {
+        [minute, hour, _, _, _] => ("0", minute, hour),
+        [second, minute, hour, _, _, _, ..] => (second, minute, hour),
+        _ => return None,
+    };
+
+    let has_single_values =
+        |field: &str| !["*", "*/1", "0/1"].contains(&field) && !field.contains('-');
+    let has_each_minute = minute == "*" && has_single_values(hour);
+    if second == "*" && (has_single_values(minute) || has_each_minute) {
+        Some("job_runs_each_second")
+    } else {
+        has_each_minute.then_some("job_runs_each_minute")
+    }
 }
 
 /// Checks a cron expression.

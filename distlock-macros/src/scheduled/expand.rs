@@ -43,10 +43,9 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let mut used = spec.used(&function);
     let (params, warning) = neighbours::params(&mut function, krate, params::borrows_mutably);
     let too_often = match &schedule.times {
-        Times::Cron { expression, .. } if cron::has_each_minute_of_an_hour(expression) => Some(
-            warnings::lenient_warning(krate, "job_runs_each_minute", expression.span(), &[]),
-        ),
-        _ => None,
+        Times::Cron { expression, .. } => cron::too_often(expression)
+            .map(|name| warnings::lenient_warning(krate, name, expression.span(), &[])),
+        Times::Every(_) => None,
     };
     let call = call::bind(&function, &params, spec, false, false);
     let make_schedule = make_schedule(schedule, krate);

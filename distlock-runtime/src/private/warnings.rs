@@ -90,3 +90,10 @@ pub const fn failure_is_saved() {}
             if each minute is meant"
 )]
 pub const fn job_runs_each_minute() {}
+
+/// Warns of a cron expression such as `* 0 2 * * *`.
+#[deprecated(
+    note = "`*` as the second runs the job 60 times in each of these minutes; write `0` for one run, \
+            or `0-59` if each second is meant"
+)]
+pub const fn job_runs_each_second() {}

@@ -12,4 +12,7 @@ async fn poll() {}
 #[scheduled(key = "watch", cron = "* 9-17 * * *")]
 async fn watch() {}
 
+#[scheduled(key = "export", cron = "0 * 2 * * *")]
+async fn export() {}
+
 fn main() {}
