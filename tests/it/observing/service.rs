@@ -91,18 +91,21 @@ pub(crate) fn serve(arguments: &[&str]) {
             .unwrap();
     }
     run(arguments[1]);
+    // This is the stream of the log, so the test has read the whole log when it sees this line.
+    eprintln!("the end of the log");
 }
 
 /// Returns the lines that a part logs with the target `distlock`.
 async fn log_of(logger: &str, part: &str) -> Vec<String> {
     let child = Child::spawn("observing: serve", &[logger, part]).await;
     assert!(child.wait().await.status.success());
-    let has_all = async || child.output().contains("test result");
+    let has_all = async || child.output().contains("the end of the log");
     harness::eventually::eventually("the end of the output", has_all).await;
 
     let output = child.output();
     println!("{output}");
-    assert!(output.contains("request"), "the logger doesn't work");
+    let has_request = output.to_lowercase().contains("request");
+    assert!(has_request, "the logger doesn't work");
     let is_ours = |line: &&str| line.contains(" distlock]") || line.contains(r#":"distlock""#);
     output.lines().filter(is_ours).map(str::to_owned).collect()
 }

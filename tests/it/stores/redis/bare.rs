@@ -218,7 +218,11 @@ async fn a_lock_of_another_type_is_busy(#[values("single", "cluster", "redlock")
     topology.send(&["EXPIRE", "{k}", "600"]).await;
     let before = topology.send(&["DUMP", "{k}"]).await;
 
-    let mut refusals = vec![pay(locks.lock("{k}"), 1).await.unwrap_err()];
+    let mut refusals = Vec::new();
+    // Redlock saves no results.
+    if name != "redlock" {
+        refusals.push(pay(locks.lock("{k}"), 1).await.unwrap_err());
+    }
     for request in [
         locks.lock("{k}"),
         locks.lock("{k}").fencing_token(true),
