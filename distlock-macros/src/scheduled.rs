@@ -49,7 +49,9 @@ pub(crate) fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
             let krate = &spec.krate;
             // Around our expansion, `#[instrument]` would make one span for all runs.
             let ours = quote!(#krate::scheduled);
-            let reordered = neighbours::reordered(item, ours, args, |_, _| true);
+            let reordered = neighbours::reordered(item, ours, args, |function, _| {
+                expand::runs_can_move_self(function)
+            });
             reordered.unwrap_or_else(|| expand::expand(function, &spec, &schedule))
         }
         Err(error) => error.into_compile_error().into_iter().chain(item).collect(),

@@ -168,9 +168,7 @@ impl LockRequest {
     {
         // Without the attribute, the type of a closure names the function that contains it.
         let of_closure = type_name_of_val(&job).trim_end_matches("::{{closure}}");
-        let options = self
-            .options
-            .in_job(self.options.job().unwrap_or(of_closure));
+        let traced_as = self.options.job().unwrap_or(of_closure);
 
         let work = |run| {
             let work = job(run);
@@ -179,10 +177,10 @@ impl LockRequest {
         // The request may have been made before a test tool began to watch.
         let request = LockRequest {
             engine: scope::intercepted(self.engine),
-            options,
+            options: self.options.bookkeeping(),
             ..self
         };
-        match Box::pin(Job::new(request, schedule)?.run(work)).await {
+        match Box::pin(Job::new(request, schedule, traced_as)?.run(work)).await {
             Err(LockError::ShuttingDown) => Ok(()),
             ended => ended,
         }
@@ -218,11 +216,17 @@ struct Job {
     listed: Mutex<Time>,
     future_run: Mutex<FutureRun>,
     log: JobLog,
+    /// The function that the span of each run names.
+    traced_as: &'static str,
 }
 
 impl Job {
     /// Validates the keys and options now, so that a mistake doesn't wait for the first due time.
-    fn new(request: LockRequest, schedule: Schedule) -> Result<Job, LockError> {
+    fn new(
+        request: LockRequest,
+        schedule: Schedule,
+        traced_as: &'static str,
+    ) -> Result<Job, LockError> {
         schedule.check()?;
         let LockRequest {
             engine,
@@ -245,11 +249,8 @@ impl Job {
             gate: Gate::of(&locks, &name),
             last_turn: Mutex::default(),
             listed: Mutex::default(),
-            log: JobLog::new(
-                options.job().unwrap_or_default(),
-                &name,
-                locks.engine.shown_keys,
-            ),
+            log: JobLog::new(options.job(), &name, locks.engine.shown_keys),
+            traced_as,
             locks,
             name,
             keys,

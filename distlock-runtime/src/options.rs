@@ -58,7 +58,9 @@ pub struct Options {
     leads: bool,
     /// Whether refusals, long waits and long holds are normal for the call, and aren't reported.
     is_quiet: bool,
-    /// The function of the job whose bookkeeping this call is. Such a call has no spans.
+    /// Whether a job makes the call for its own bookkeeping. Such a call is in no trace.
+    is_bookkeeping: bool,
+    /// The annotated function of that job, for the log.
     job: Option<&'static str>,
 }
 
@@ -142,6 +144,7 @@ impl Options {
             transaction: None,
             leads: false,
             is_quiet: false,
+            is_bookkeeping: false,
             job: None,
         }
     }
@@ -280,7 +283,20 @@ impl Options {
         self.is_quiet
     }
 
-    /// Returns the options for a call that belongs to the bookkeeping of the job with this function.
+    /// Returns the options for a call that a job makes for its own bookkeeping.
+    #[cfg(feature = "idempotent")]
+    pub(crate) const fn bookkeeping(self) -> Options {
+        Options {
+            is_bookkeeping: true,
+            ..self
+        }
+    }
+
+    pub(crate) const fn is_bookkeeping(&self) -> bool {
+        self.is_bookkeeping
+    }
+
+    /// Returns the options for the calls of the job that has this annotated function.
     #[cfg(feature = "idempotent")]
     pub(crate) const fn in_job(self, function: &'static str) -> Options {
         Options {

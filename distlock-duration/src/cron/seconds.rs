@@ -159,7 +159,13 @@ impl<'a> Fields<'a> {
         let commas = names.len().saturating_sub(2);
         let names = names.join(" and ").replacen(" and ", ", ", commas);
 
-        format!("`{}`{rule} as in {names}", form.text())
+        // That scheduler is built on `croner`, so its users would otherwise choose this form.
+        let exception = if form.operator == "|" && self.operator.is_empty() {
+            " by default, but not in `tokio-cron-scheduler`, which needs both"
+        } else {
+            ""
+        };
+        format!("`{}`{rule} as in {names}{exception}", form.text())
     }
 
     /// Returns whether the weekday has `L` or `#`, which the crate `cron` refuses.

@@ -115,7 +115,8 @@ fn a_day_with_a_weekday_gets_a_form_for_both_and_for_either() {
         parse("0 0 9 1-7 * Mon").unwrap_err(),
         "has days that schedulers read differently; write `0 0 9 1-7 * +MON` if both the day and \
          the weekday must match, as in the crate `cron` and Spring; or `0 0 9 1-7 * |MON` if \
-         either of the day and the weekday may match, as in `croner`"
+         either of the day and the weekday may match, as in `croner` by default, but not in \
+         `tokio-cron-scheduler`, which needs both"
     );
     for (text, runs) in [
         ("0 0 9 1-7 * Mon", &[12, 124][..]),

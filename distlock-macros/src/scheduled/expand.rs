@@ -2,8 +2,8 @@
 
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote_spanned};
-use syn::Path;
 use syn::spanned::Spanned;
+use syn::{Path, Receiver};
 
 use super::{Schedule, Times, cron};
 use crate::check::Spec;
@@ -143,6 +143,34 @@ fn clone_all(params: &[Param], krate: &Path) -> Clones {
     clones
 }
 
+/// Returns whether the whole body compiles inside an `async move` block, as `#[instrument]` makes
+/// one. Otherwise the first run would move `self` away from the others.
+pub(super) fn runs_can_move_self(function: &Function) -> bool {
+    let Some(receiver) = function.sig.receiver() else {
+        return true;
+    };
+    if receiver.to_token_stream().to_string().contains('&') {
+        return true;
+    }
+    is_shared(receiver) && can_rename_self(function.body.clone())
+}
+
+fn is_shared(receiver: &Receiver) -> bool {
+    let mut tokens = receiver.to_token_stream().into_iter();
+    tokens.any(|token| matches!(token, TokenTree::Ident(it) if it == "Arc" || it == "Rc"))
+}
+
+/// Returns whether [`rename_moved_self`] finds each `self`. It stops at a nested `fn`, and doesn't
+/// look into a format string.
+fn can_rename_self(tokens: TokenStream) -> bool {
+    tokens.into_iter().all(|token| match token {
+        TokenTree::Group(group) => can_rename_self(group.stream()),
+        TokenTree::Ident(word) => word != "fn",
+        TokenTree::Literal(text) => !text.to_string().contains("{self"),
+        TokenTree::Punct(_) => true,
+    })
+}
+
 // Input:
 //     async fn report(self: Arc<Self>) { spawn(async move { self.write() }); }
 //
@@ -154,13 +182,9 @@ fn clone_all(params: &[Param], krate: &Path) -> Clones {
 /// anything was renamed.
 fn own_self(function: &mut Function) -> Option<Ident> {
     let receiver = function.sig.receiver()?;
-    let is_shared = receiver
-        .to_token_stream()
-        .into_iter()
-        .any(|token| matches!(token, TokenTree::Ident(it) if it == "Arc" || it == "Rc"));
     let name = Ident::new("self", receiver.self_token.span);
     let mut is_renamed = false;
-    if is_shared {
+    if is_shared(receiver) {
         function.body =
             rename_moved_self(std::mem::take(&mut function.body), false, &mut is_renamed);
     }

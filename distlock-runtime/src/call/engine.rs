@@ -5,7 +5,8 @@
 //! 1. *Closing*: new and waiting calls are refused. Holders may finish, and may take further locks
 //!    (`holders.rs`). This lasts until no call is active, or until the deadline.
 //! 2. *Closed*: all remaining leases are lost, which stops their functions. Nobody gets a lock.
-//! 3. The watchdog saves the remaining results, and releases the remaining locks.
+//! 3. The watchdog saves the remaining results, and releases the remaining locks. A lock with
+//!    `min_hold` is left to expire at the end of that time.
 //! 4. The store disconnects.
 //!
 //! A call is counted before it checks the flags, and a shutdown sets a flag before it reads the
@@ -165,7 +166,9 @@ impl Engine {
             self.failures.clone(),
         );
         context.is_quiet = options.is_quiet();
-        context.job = options.job();
+        if options.is_bookkeeping() {
+            context.untrace(options.job());
+        }
         if settings.at_most_once {
             // The gate of such a call may use the rest of `wait` after the lock is acquired, so it
             // needs the start time.

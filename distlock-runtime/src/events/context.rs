@@ -20,8 +20,10 @@ pub(crate) struct CallContext {
     pub(super) caller: Span,
     /// The path of the annotated function, if there is one.
     pub(crate) function: Option<&'static str>,
-    /// The function of the job that makes this call for its own bookkeeping.
-    pub(crate) job: Option<&'static str>,
+    /// The annotated function of the job that makes this call for its own bookkeeping.
+    job: Option<&'static str>,
+    /// Whether the call has spans.
+    is_traced: bool,
     pub(super) listener: Option<Arc<Listener>>,
     pub(super) shown: ShownKeys,
     /// The lock manager's rate limit for warnings.
@@ -86,6 +88,14 @@ impl CallContext {
         )
     }
 
+    /// Takes a call out of all traces, because a job makes it for its own bookkeeping. Some of these
+    /// requests last as long as the job, and would keep the caller's span open.
+    pub(crate) fn untrace(&mut self, job: Option<&'static str>) {
+        self.caller = Span::none();
+        self.job = job;
+        self.is_traced = false;
+    }
+
     /// Returns a placeholder without a span and without a listener.
     pub(crate) fn nobody() -> CallContext {
         CallContext::new(
@@ -108,6 +118,7 @@ impl CallContext {
         );
         CallContext {
             job: self.job,
+            is_traced: self.is_traced,
             ..context
         }
     }
@@ -128,6 +139,7 @@ impl CallContext {
             caller,
             function,
             job: None,
+            is_traced: true,
             listener,
             shown,
             failures,
@@ -176,7 +188,7 @@ impl CallContext {
 
     /// Opens the spans of a call for `key`, which begins to acquire its lock.
     pub(crate) fn spans(&self, key: &str) -> CallSpans {
-        if self.job.is_some() {
+        if !self.is_traced {
             return CallSpans::default();
         }
 

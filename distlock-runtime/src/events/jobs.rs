@@ -40,14 +40,15 @@ macro_rules! event {
 /// Logs and counts the events of one job. Unlike the metrics of locks, these have the key as a
 /// label: its cardinality is bounded by the number of jobs.
 pub(crate) struct JobLog {
-    function: &'static str,
+    /// The path of the annotated function, if there is one.
+    function: Option<&'static str>,
     key: String,
     shown: ShownKeys,
 }
 
 #[cfg_attr(not(feature = "metrics"), allow(unused_variables, clippy::unused_self))]
 impl JobLog {
-    pub(crate) fn new(function: &'static str, key: &str, shown: ShownKeys) -> JobLog {
+    pub(crate) fn new(function: Option<&'static str>, key: &str, shown: ShownKeys) -> JobLog {
         let log = JobLog {
             function,
             key: OneLine(&shown.in_event(key)).to_string(),
@@ -84,17 +85,21 @@ impl JobLog {
 
     /// Opens the span of a run of the job `key`. It begins a trace, because a job's task outlives
     /// whatever has started it.
-    pub(crate) fn span(&self, key: &str, run: &LoggedRun) -> RunSpan {
-        RunSpan(info_span!(
+    pub(crate) fn span(&self, function: &str, key: &str, run: &LoggedRun) -> RunSpan {
+        let span = info_span!(
             target: "distlock",
             parent: None,
             "job",
-            function = self.function,
+            function,
             key = self.shown.in_spans.then_some(key),
             due = run.due,
             attempt = run.attempt,
             otel.status_code = Empty,
-        ))
+        );
+        RunSpan {
+            span,
+            has_succeeded: false,
+        }
     }
 
     /// Logs the start of a run. Until the returned value is dropped, a gauge has `overrun`.
@@ -226,16 +231,27 @@ impl JobLog {
 }
 
 /// The span in which a job's function runs.
-pub(crate) struct RunSpan(Span);
+pub(crate) struct RunSpan {
+    span: Span,
+    has_succeeded: bool,
+}
 
 impl RunSpan {
     pub(crate) fn in_scope<T>(&self, poll: impl FnOnce() -> T) -> T {
-        self.0.in_scope(poll)
+        self.span.in_scope(poll)
     }
 
-    /// Marks the run as failed, in the way that `tracing-opentelemetry` reads.
-    pub(crate) fn fail(&self) {
-        self.0.record("otel.status_code", "ERROR");
+    pub(crate) fn succeed(mut self) {
+        self.has_succeeded = true;
+    }
+}
+
+impl Drop for RunSpan {
+    /// Marks a run that has failed or was stopped, in the way that `tracing-opentelemetry` reads.
+    fn drop(&mut self) {
+        if !self.has_succeeded {
+            self.span.record("otel.status_code", "ERROR");
+        }
     }
 }
 

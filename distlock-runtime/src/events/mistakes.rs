@@ -96,7 +96,8 @@ pub(crate) fn key_is_escaped(function: &'static str, key: &str, shown: ShownKeys
         key = &*shown.in_event(key),
         "a value in this key was percent-encoded, so with `keys=bare` the lock doesn't exclude code \
          that puts the value into its key as it is; if such code shares the lock, write the key as \
-         an expression, as in `key = format!(\"queue:{{name}}:lock\")`"
+         an expression, as in `key = format!(\"queue:{{name}}:lock\")`; the changed key has \
+         none of the results that were saved under this one"
     );
 }
 

@@ -338,13 +338,13 @@ impl Attempt<'_> {
                 .unwrap_or_else(|panic| Poll::Ready(Err(format!("panicked: {panic}"))))
         };
 
-        let span = self
-            .job
+        let job = self.job;
+        let span = job
             .log
-            .span(&self.job.name, &self.job.describe(self.id));
+            .span(job.traced_as, &job.name, &job.describe(self.id));
         let result = poll_fn(|cx| span.in_scope(|| poll(cx))).await;
-        if result.is_err() {
-            span.fail();
+        if result.is_ok() {
+            span.succeed();
         }
         result
     }

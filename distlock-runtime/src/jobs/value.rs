@@ -230,7 +230,7 @@ impl<T: Format> SharedValue<T> {
     ) -> Result<Option<Arc<Seen<T>>>, LockError> {
         let lock = || {
             let request = self.locks.lock(self.key()).release(Release::Confirmed);
-            request.with(|options| options.in_job(module_path!()))
+            request.with(Options::bookkeeping)
         };
         let replace = async {
             let found = self.read().await?;
@@ -266,7 +266,8 @@ impl<T: Format> SharedValue<T> {
 fn request(locks: &LockManager, key: String) -> Result<Arc<Request>, LockError> {
     locks.lock(&key).idempotent(Options::MIN_KEEP).check()?;
     // The default of `Store::replace_result` needs the lock although there is a result.
-    let prepared = locks.lock(key).prepare(Identity::default())?;
+    let request = locks.lock(key).with(Options::bookkeeping);
+    let prepared = request.prepare(Identity::default())?;
     Ok(prepared.acquisition.request)
 }
 

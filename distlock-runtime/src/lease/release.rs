@@ -1,15 +1,12 @@
 //! Sends one release for all locks of an acquisition, and merges the store's replies.
 
 use std::future::poll_fn;
-use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-
 use crate::options::Options;
 use crate::request::Acquisition;
-use crate::store::{Lock, Released, Renewed, Store, StoreError, last_answer};
+use crate::store::{Answer, Lock, Released, Renewed, Store, StoreError};
 use crate::sync::Mutex;
 
 /// The merged replies to a release.
@@ -47,15 +44,6 @@ pub(crate) async fn release(
     timeout: Duration,
 ) -> Result<ReleaseOutcome, StoreError> {
     let locks = acquisition.locks(timeout);
-    let rest = acquisition
-        .request
-        .left_until
-        .get()
-        .map(|end| end.remaining());
-    if let Some(rest) = rest.filter(|rest| !rest.is_zero()) {
-        return leave_for(store, &locks, rest).boxed().await;
-    }
-
     let tally = Mutex::new(Tally {
         open: locks.len(),
         outcome: Ok(ReleaseOutcome {
@@ -71,7 +59,15 @@ pub(crate) async fn release(
         let saves = locks.get(key).is_some_and(|lock| lock.save.is_some());
         tally.lock().add(key, saves, answer);
     };
-    let mut releasing = pin!(store.release(&locks, &answer));
+
+    let left_until = acquisition.request.left_until.get();
+    let rest = left_until.map_or(Duration::ZERO, |end| end.remaining());
+    let mut releasing = if rest.is_zero() {
+        store.release(&locks, &answer)
+    } else {
+        Box::pin(leave_for(rest, store, &locks, &answer))
+    };
+
     poll_fn(|cx| {
         let is_over = releasing.as_mut().poll(cx).is_ready();
         let mut tally = tally.lock();
@@ -86,29 +82,28 @@ pub(crate) async fn release(
     .await
 }
 
-/// Renews the locks for the last time, so that they expire after `rest`.
+/// Renews the locks for the last time, so that they expire after `rest`. It answers as a release
+/// does.
 async fn leave_for(
+    rest: Duration,
     store: &dyn Store,
     locks: &[Lock<'_>],
-    rest: Duration,
-) -> Result<ReleaseOutcome, StoreError> {
+    answer: Answer<'_, Released>,
+) {
     let ttl = rest.max(Options::MIN_TTL);
     let locks: Vec<_> = locks.iter().map(|lock| Lock { ttl, ..*lock }).collect();
 
-    let held = match last_answer(&locks, store, Store::renew).await {
-        Ok(renewed) => renewed == Renewed::Extended,
-        // A revoked lock expires by itself.
-        Err(error) if error.is_revoked() => false,
-        Err(error) => return Err(error),
+    let renewed = |index, reply: Result<Renewed, StoreError>| {
+        let held = match reply {
+            Ok(renewed) => Ok(renewed == Renewed::Extended),
+            // A revoked lock expires by itself.
+            Err(error) if error.is_revoked() => Ok(false),
+            Err(error) => Err(error),
+        };
+        let settled = true;
+        answer(index, held.map(|held| Released { held, settled }));
     };
-    Ok(ReleaseOutcome {
-        released: Released {
-            held,
-            settled: true,
-        },
-        lost_key: 0,
-        is_saved: false,
-    })
+    store.renew(&locks, &renewed).await;
 }
 
 impl Tally {

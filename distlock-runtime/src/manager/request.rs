@@ -94,7 +94,8 @@ impl LockRequest {
     /// holds the same key.
     ///
     /// A [shutdown](crate::LockManager::shutdown) neither waits for this time nor cuts it short. It
-    /// leaves the lock in the store, where it expires then.
+    /// leaves the lock in the store, where it expires then. On etcd, ZooKeeper and Kubernetes that
+    /// can take longer, as after a crash.
     ///
     /// # Examples
     ///

@@ -48,6 +48,11 @@ async fn report() {
     tracing::info!("writing the report");
 }
 
+#[scheduled(key = "hanging", every = "1h", max_hold = "1m")]
+async fn hanging() {
+    std::future::pending::<()>().await;
+}
+
 /// Runs a part of the service on a paused clock.
 fn run(part: &str) {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -74,6 +79,7 @@ async fn run_part(part: &str, store: &TestStore) {
             ship(42).instrument(request()).await.unwrap_err();
         }
         "job" => drop(store.fire("report", report().instrument(request())).await),
+        "hanging" => drop(store.fire("hanging", hanging()).await),
         "below" => drop(tokio::time::timeout(two_hours, instrumented_below()).await),
         "above" => drop(tokio::time::timeout(two_hours, instrumented_above()).await),
         _ => panic!("no part `{part}`"),
@@ -214,6 +220,18 @@ fn a_run_is_one_root_span(#[values("info", "trace")] filter: &str) {
     let function = attribute(&spans, "job", "function").unwrap();
     assert_eq!(function, "it::observing::service::report");
     assert_eq!(attribute(&spans, "job", "key"), None);
+    assert_eq!(spans[0].status, Status::Unset);
+}
+
+#[test]
+fn a_run_that_is_stopped_is_an_error() {
+    let spans = spans_of("hanging", "info");
+
+    assert_eq!(paths(&spans), ["job"]);
+    assert!(
+        matches!(spans[0].status, Status::Error { .. }),
+        "{spans:#?}"
+    );
 }
 
 #[rstest]
