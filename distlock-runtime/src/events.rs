@@ -67,7 +67,7 @@ macro_rules! event {
         for key in $reporter.keys.iter() {
             $level!(
                 target: "distlock",
-                parent: &$reporter.context.caller,
+                parent: &$reporter.context.caller(),
                 function = $reporter.context.logged_function(),
                 key = &*$reporter.context.shown.in_event(key.as_str()),
                 token = $reporter.token.as_str(),

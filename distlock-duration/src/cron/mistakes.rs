@@ -69,7 +69,9 @@ pub(super) fn other_format(words: &[&str]) -> Option<String> {
         {
             "leave out the year, and write weekdays by name"
         }
-        [_, _, _, _, _, _, year] if *year != "*" => "leave out the year, or write `*` for it",
+        [_, _, _, _, _, _, year] if *year != "*" => {
+            "leave out the year, or write `*` for it, and let the job itself skip other years"
+        }
         _ => return None,
     };
     Some(format!("{WRONG_COUNT}; {advice}"))

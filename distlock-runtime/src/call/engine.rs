@@ -166,6 +166,7 @@ impl Engine {
             self.failures.clone(),
         );
         context.is_quiet = options.is_quiet();
+        context.min_hold = settings.min_hold.unwrap_or_default();
         if options.is_bookkeeping() {
             context.untrace(options.job());
         }

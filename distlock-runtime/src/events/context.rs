@@ -12,12 +12,13 @@ use super::FailureLog;
 use super::listener::Listener;
 use crate::clock::Time;
 use crate::store::StoreError;
+use crate::sync::Mutex;
 
 /// The caller's span, the listener and the counters of one call.
 pub(crate) struct CallContext {
     /// The parent of the call's events, so that they have the fields of its request also when the
     /// watchdog logs them.
-    pub(super) caller: Span,
+    caller: Mutex<Span>,
     /// The path of the annotated function, if there is one.
     pub(crate) function: Option<&'static str>,
     /// The annotated function of the job that makes this call for its own bookkeeping.
@@ -32,6 +33,8 @@ pub(crate) struct CallContext {
     pub(crate) asked: Time,
     /// Whether long waits and holds are normal for this call.
     pub(crate) is_quiet: bool,
+    /// The part of a hold that isn't slow, because the call has asked for it.
+    pub(crate) min_hold: Duration,
     /// The number of milestones (`slow`) that the call's wait and its hold have passed.
     pub(super) wait_milestones: AtomicU8,
     pub(super) hold_milestones: AtomicU8,
@@ -91,7 +94,7 @@ impl CallContext {
     /// Takes a call out of all traces, because a job makes it for its own bookkeeping. Some of these
     /// requests last as long as the job, and would keep the caller's span open.
     pub(crate) fn untrace(&mut self, job: Option<&'static str>) {
-        self.caller = Span::none();
+        self.leave_caller();
         self.job = job;
         self.is_traced = false;
     }
@@ -110,7 +113,7 @@ impl CallContext {
     /// Returns a context with the same span and listener, and fresh counters.
     pub(crate) fn for_another_lock(&self) -> CallContext {
         let context = CallContext::new(
-            self.caller.clone(),
+            self.caller(),
             self.function,
             self.listener.clone(),
             self.shown,
@@ -136,7 +139,7 @@ impl CallContext {
             Time::default()
         };
         CallContext {
-            caller,
+            caller: Mutex::new(caller),
             function,
             job: None,
             is_traced: true,
@@ -145,6 +148,7 @@ impl CallContext {
             failures,
             asked,
             is_quiet: false,
+            min_hold: Duration::ZERO,
             wait_milestones: AtomicU8::new(0),
             hold_milestones: AtomicU8::new(0),
             attempts: AtomicU32::new(0),
@@ -179,6 +183,18 @@ impl CallContext {
     pub(super) fn warns_of_failure(&self, error: &StoreError) -> bool {
         !self.failing.swap(true, Ordering::Relaxed)
             && self.failures.allows_warning(error.is_transient())
+    }
+
+    /// Returns the parent of the call's events.
+    pub(super) fn caller(&self) -> Span {
+        self.caller.lock().clone()
+    }
+
+    /// Lets the caller's span close, although the call's lock is still held.
+    pub(crate) fn leave_caller(&self) {
+        // Closing a span runs the application's subscriber, so that happens outside of the mutex.
+        let caller = std::mem::replace(&mut *self.caller.lock(), Span::none());
+        drop(caller);
     }
 
     /// Returns the log field `function`.

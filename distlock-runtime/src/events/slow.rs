@@ -47,14 +47,15 @@ impl Reporter<'_> {
 
     /// Logs that the lock is still held, if the hold has passed a further milestone.
     pub(crate) fn still_held(self, held_for: Duration) {
-        if is_new_milestone(&self.context.hold_milestones, held_for) {
+        let excess = held_for.saturating_sub(self.context.min_hold);
+        if is_new_milestone(&self.context.hold_milestones, excess) {
             self.log_slow(Slow::Hold(held_for), "lock is still held");
         }
     }
 
     /// Logs a long hold when it is over.
     pub(super) fn hold_ended(self, held_for: Duration) {
-        if held_for >= MILESTONES[0] {
+        if held_for.saturating_sub(self.context.min_hold) >= MILESTONES[0] {
             self.log_slow(Slow::Hold(held_for), "lock was held for long");
         }
     }

@@ -31,6 +31,11 @@ async fn ship(id: u64) -> Result<(), LockError> {
     Ok(())
 }
 
+#[distributed_lock(key = "reminder", min_hold = "1m")]
+async fn remind() -> Result<(), LockError> {
+    Ok(())
+}
+
 #[scheduled(key = "below", every = "1h")]
 #[instrument(err)]
 async fn instrumented_below() -> Result<(), LockError> {
@@ -74,6 +79,11 @@ async fn run_part(part: &str, store: &TestStore) {
     let two_hours = Duration::from_secs(2 * 3_600);
     match part {
         "request" => pay(42).instrument(request()).await.unwrap(),
+        "min_hold" => {
+            remind().instrument(request()).await.unwrap();
+            info_span!("afterwards").in_scope(|| ());
+            tokio::time::sleep(two_hours).await;
+        }
         "refusal" => {
             store.refuse(u32::MAX);
             ship(42).instrument(request()).await.unwrap_err();
@@ -118,8 +128,11 @@ async fn log_of(logger: &str, part: &str) -> Vec<String> {
 
 #[rstest]
 #[tokio::test]
-async fn an_ordinary_call_logs_nothing(#[values("env_logger", "bunyan")] logger: &str) {
-    assert_eq!(log_of(logger, "request").await, [""; 0]);
+async fn an_ordinary_call_logs_nothing(
+    #[values("env_logger", "bunyan")] logger: &str,
+    #[values("request", "min_hold")] part: &str,
+) {
+    assert_eq!(log_of(logger, part).await, [""; 0]);
 }
 
 #[rstest]
@@ -209,6 +222,14 @@ fn the_body_runs_in_its_callers_span(#[case] filter: &str, #[case] expected: &[&
     assert_eq!(paths(&spans), expected);
     assert_eq!(attribute(&spans, "request", "user").unwrap(), "ada");
     assert_eq!(attribute(&spans, "ship", "carrier").unwrap(), "post");
+}
+
+#[test]
+fn min_hold_keeps_no_request_open() {
+    let spans = spans_of("min_hold", "info");
+
+    let names: Vec<_> = spans.iter().map(|span| &span.name).collect();
+    assert_eq!(names, ["request", "afterwards"]);
 }
 
 #[rstest]

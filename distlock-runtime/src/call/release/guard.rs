@@ -490,6 +490,10 @@ impl Drop for LockGuard {
     fn drop(&mut self) {
         // If the lease is retained, the last retention drops the moved guard, and this runs again.
         if !self.lease.clone().seal_or_defer(|| Box::new(self.take())) {
+            // Otherwise `min_hold` would count as time of the caller's request.
+            if self.lease.settings().min_hold.is_some() {
+                self.lease.request().context.leave_caller();
+            }
             return;
         }
         // The mark has to be closed before the next caller can get the lock.
