@@ -124,12 +124,17 @@ impl Connection {
         };
         let explained = |error| explain(error, address).nothing_done();
         let sent = Time::now();
-        let row = connection
+        let rows = connection
             .client
-            .query_typed_one(include_str!("sql/look.sql"), &[])
+            .query_typed(include_str!("sql/look.sql"), &[])
             .await
             .map_err(explained)?;
         *connection.health.latency.lock() = sent.age();
+        let Ok([row]) = <[Row; 1]>::try_from(rows) else {
+            let text = format!("{address} didn't describe the session in one row");
+            return Err(StoreError::unanswered(text).nothing_done());
+        };
+
         let pid = row.get(0);
         let is_direct = backend_pid::at_login(&connection.client) == Some(pid);
         check(&row, address, is_direct)?;
