@@ -260,6 +260,17 @@ fn info(url: &str, has_protocol: bool) -> Result<ConnectionInfo, LockError> {
     Ok(info.set_redis_settings(settings))
 }
 
+/// Stands in for a method that `redis` has from 1.0.5 on, and that then takes precedence. With an
+/// older version, `CLIENT LIST` shows the name of that crate in place of ours.
+#[allow(dead_code, reason = "only older versions of `redis` need it")]
+trait SetLibName: Sized {
+    fn set_lib_name(self, _name: &str, _version: &str) -> Self {
+        self
+    }
+}
+
+impl SetLibName for redis::RedisConnectionInfo {}
+
 /// Returns the position, from 1, of the first item that equals an earlier item.
 fn repeated<T: PartialEq>(items: &[T]) -> Option<usize> {
     let is_repeated = |(index, item)| items.iter().take(index).any(|earlier| earlier == item);
