@@ -111,6 +111,14 @@ pub(crate) fn runs(program: &str, argument: &str) -> bool {
         .is_ok_and(|output| output.status.success())
 }
 
+/// Returns the standard output of a command line.
+pub(crate) fn output_of(line: &str) -> Result<String, String> {
+    match captured(command(line).stderr(Stdio::inherit()))? {
+        (true, output) => Ok(output),
+        (false, _) => Err(format!("`{line}` has failed")),
+    }
+}
+
 /// Returns whether a command succeeded, and all that it printed.
 pub(crate) fn captured(command: &mut Command) -> Result<(bool, String), String> {
     let output = command.output().map_err(|why| {

@@ -7,7 +7,7 @@ use crate::needs::{self, STORES};
 use crate::programs::{self, test_selection};
 use crate::run::Run;
 use crate::tiers::{self, ALL_FEATURES, DEFAULT_FEATURES, Suite};
-use crate::{lints, plant, promises, robustness, setups, skips, windows};
+use crate::{lints, oldest, plant, promises, robustness, setups, skips, windows};
 
 type Part = fn(&Run);
 
@@ -20,6 +20,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("applications", applications),
     ("coverage", |run| with_tool(run, "coverage")),
     ("editor", |run| with_tool(run, "editor")),
+    ("oldest", oldest::test),
     ("setups", |run| {
         setups::record_and_compare(run, &[promises::RELEASED]);
     }),
@@ -134,10 +135,9 @@ fn applications(run: &Run) {
             "an application with its own TLS",
             "cargo run --manifest-path tests/applications/own_tls/Cargo.toml --target-dir target",
         );
-        run.step(
+        run.command(
             "an application with its own `redis`",
-            "cargo xtask full applications",
-            promises::oldest_redis,
+            "cargo run --manifest-path tests/applications/own_redis/Cargo.toml --target-dir target",
         );
     }
 }

@@ -8,6 +8,7 @@ mod robustness;
 mod skips;
 
 mod full;
+mod oldest;
 mod plant;
 mod setups;
 mod windows;

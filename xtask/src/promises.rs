@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::command::{BUILD_DIR, ROOT, TARGET, cargo, program, quietly, succeed};
+use crate::command::{BUILD_DIR, ROOT, TARGET, program, quietly, succeed};
 use crate::needs::{self, MACOS_RUST, OLDEST_RUST};
 use crate::programs;
 use crate::run::Run;
@@ -162,38 +162,4 @@ fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), Str
 fn build_folder(version: &str) -> PathBuf {
     let builds = std::env::var_os(BUILD_DIR).unwrap_or_else(|| TARGET.into());
     Path::new(&builds).join(format!("rust-{version}"))
-}
-
-/// Runs an application that depends on `redis` itself: on the version in our lock file, and on the
-/// oldest one that we allow.
-pub(crate) fn oldest_redis() -> Result<(), String> {
-    const MANIFEST: &str = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../tests/applications/own_redis/Cargo.toml"
-    );
-    let newest = version_after(
-        "name = \"redis\"\nversion = ",
-        include_str!("../../Cargo.lock"),
-    )?;
-    let oldest = version_after("\nredis = { version = ", include_str!("../../Cargo.toml"))?;
-    for version in [newest, oldest] {
-        println!("\n==> an application with redis {version}");
-        succeed(cargo().args([
-            "update",
-            "--manifest-path",
-            MANIFEST,
-            "redis",
-            "--precise",
-            version,
-        ]))?;
-        succeed(cargo().args(["run", "--manifest-path", MANIFEST, "--target-dir", TARGET]))?;
-    }
-    Ok(())
-}
-
-/// The version in quotes that follows a text.
-fn version_after<'a>(text: &str, file: &'a str) -> Result<&'a str, String> {
-    let rest = file.split_once(text).map(|(_, rest)| rest);
-    rest.and_then(|rest| rest.split('"').nth(1))
-        .ok_or_else(|| format!("there is no version after `{text}`"))
 }

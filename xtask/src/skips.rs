@@ -10,11 +10,10 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
-use std::process::Stdio;
 
 use serde_json::Value;
 
-use crate::command::{ROOT, captured, command, relative};
+use crate::command::{ROOT, output_of, relative};
 use crate::journal::{Tested, doc_target};
 use crate::run::Run;
 
@@ -156,13 +155,6 @@ fn has_tests(file: &str) -> Result<bool, String> {
         fs::read_to_string(Path::new(ROOT).join(file)).map_err(|why| format!("{file}: {why}"))?;
     let mut lines = code.lines().map(str::trim_start);
     Ok(lines.any(|line| BEGINNINGS.iter().any(|it| line.starts_with(it))))
-}
-
-fn output_of(line: &str) -> Result<String, String> {
-    match captured(command(line).stderr(Stdio::inherit()))? {
-        (true, output) => Ok(output),
-        (false, _) => Err(format!("`{line}` has failed")),
-    }
 }
 
 /// Returns a line for each violation of the rules. If there is none, it returns a line for each
