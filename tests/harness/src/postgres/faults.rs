@@ -76,7 +76,8 @@ impl Postgres {
 
 /// Of `17 (postgres: a b) T 1 ..`, the state is what follows the name.
 fn is_stopped(process: Pid) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
+    let path = format!("/proc/{}/stat", process.as_raw_nonzero());
+    let stat = std::fs::read_to_string(path).unwrap_or_default();
     stat.rsplit_once(") ")
         .is_none_or(|(_, rest)| rest.starts_with('T'))
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use rustix::net::sockopt::set_socket_linger;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -147,7 +148,7 @@ impl Link {
                     .await
                     .map(drop)
             }
-            End::Reset => client.set_zero_linger(),
+            End::Reset => reset_on_close(&client),
             End::Tripped(trip, command) => self.fail(trip, &command, client, server).await,
         }
     }
@@ -288,10 +289,10 @@ impl Link {
             }
             Trip::Reset => {
                 self.tripped.send_modify(|times| *times += 1);
-                client.set_zero_linger()?;
+                reset_on_close(&client)?;
             }
             Trip::ResetThenLate(time) => {
-                client.set_zero_linger()?;
+                reset_on_close(&client)?;
                 drop(client);
                 // The delay is the fault that the test asked for.
                 tokio::time::sleep(time).await;
@@ -327,4 +328,9 @@ impl State {
             Way::Replies => &mut self.replies,
         }
     }
+}
+
+/// Does the same as `TcpStream::set_zero_linger`, which the oldest supported Tokio lacks.
+fn reset_on_close(stream: &TcpStream) -> std::io::Result<()> {
+    Ok(set_socket_linger(stream, Some(Duration::ZERO))?)
 }
