@@ -21,6 +21,7 @@ macro_rules! forward_store {
     (@longest_result $inner:ident) => { fn longest_result(&self) -> usize { self.$inner.longest_result() } };
     (@carries_marks $inner:ident) => { fn carries_marks(&self) -> bool { self.$inner.carries_marks() } };
     (@keeps_write_order $inner:ident) => { fn keeps_write_order(&self, key: &str, other: &str) -> bool { self.$inner.keeps_write_order(key, other) } };
+    (@has_bare_keys $inner:ident) => { fn has_bare_keys(&self) -> bool { self.$inner.has_bare_keys() } };
     (@as_test_store $inner:ident) => { fn as_test_store(&self) -> Option<&dyn std::any::Any> { self.$inner.as_test_store() } };
     (@schema $inner:ident) => { fn schema(&self) -> Option<Arc<str>> { self.$inner.schema() } };
     (@migrate $inner:ident) => { fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> { self.$inner.migrate() } };

@@ -130,12 +130,12 @@ async fn serve_grpc(
     let service = PaymentsServer(shop);
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
     let mut server = tonic::transport::Server::builder();
-    let served = if has_layer {
+    let outcome = if has_layer {
         let router = server.layer(FinishLayer::new()).add_service(service);
         router.serve_with_incoming_shutdown(incoming, sigterm).await
     } else {
         let router = server.add_service(service);
         router.serve_with_incoming_shutdown(incoming, sigterm).await
     };
-    served.unwrap();
+    outcome.unwrap();
 }
