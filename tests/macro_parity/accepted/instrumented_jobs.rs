@@ -14,8 +14,8 @@ pub struct Reports(u64);
 impl Reports {
     #[scheduled(key = "borrowed", every = "1h")]
     #[instrument(err)]
-    async fn borrowed(&self, name: String) -> Result<(), LockError> {
-        self.write(&name).await;
+    async fn borrowed(&self) -> Result<(), LockError> {
+        self.write("borrowed").await;
         Ok(())
     }
 
@@ -46,7 +46,7 @@ fn send<T: Send>(_: T) {}
 
 fn main() {
     let reports = Arc::new(Reports(1));
-    send(reports.borrowed(String::new()));
+    send(reports.borrowed());
     send(reports.clone().shared());
     send(reports.formatted());
     send(Reports(1).owned());
