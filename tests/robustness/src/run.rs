@@ -245,7 +245,11 @@ async fn exercise(
     };
     let start = now();
     let standstill = job.stands_still(calm_since).await;
-    let (leftovers, mut timeouts) = stopped(clients).await;
+    // The job goes on while the clients stop, which can take longer than its history reaches back.
+    let (leftovers, mut timeouts) = tokio::select! {
+        stopped = stopped(clients) => stopped,
+        () = job.watch() => unreachable!("nobody tells it to end"),
+    };
     job.finish().await;
     timeouts.extend(standstill);
     timeouts.extend(not_free(world).await);
