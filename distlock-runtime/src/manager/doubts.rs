@@ -81,7 +81,7 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// Those of `lookup` and of [`resolve`](Self::resolve).
+    /// Returns the error of `lookup`, or any error of [`resolve`](Self::resolve).
     ///
     /// # Cancel safety
     ///

@@ -14,7 +14,7 @@ use crate::pay::Receipt;
 ///
 /// # Errors
 ///
-/// Those of [`App::pay`].
+/// Returns the same errors as [`App::pay`].
 pub async fn pay(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, Error> {
     // `FinishLayer` finishes only a `#[once]` function. In a task of their own, the other payments
     // survive a customer who hangs up, too, so that the drill compares like with like.

@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 
 use super::{LIBRARIES, is_library};
 
-/// It turns on the tests of the command. No user's lock file decides what the command is built with.
+/// The feature that turns on the tests of the command. No user's lock file decides what the command
+/// is built with.
 const COMMAND_FEATURE: &str = "all-stores";
 
 pub(super) fn of_workspace(members: &[&str]) -> String {
