@@ -38,6 +38,15 @@ pub(crate) fn start(
     name: &str,
     work: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<Handle> {
+    start_with(&mut Builder::new_current_thread(), name, work)
+}
+
+/// Like [`start`], for a current-thread runtime with the settings of `builder`.
+pub(crate) fn start_with(
+    builder: &mut Builder,
+    name: &str,
+    work: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<Handle> {
     #[cfg(test)]
     if crate::sim::now().is_some() {
         tokio::spawn(crate::sim::on_watchdog(work));
@@ -49,10 +58,7 @@ pub(crate) fn start(
         spawn(work);
         return Ok(Handle::current());
     }
-    let runtime = Builder::new_current_thread()
-        .enable_io()
-        .enable_time()
-        .build()?;
+    let runtime = builder.enable_io().enable_time().build()?;
     let handle = runtime.handle().clone();
     // A failed spawn drops the closure here, and dropping a runtime in an async context panics.
     let runtime = ManuallyDrop::new(runtime);

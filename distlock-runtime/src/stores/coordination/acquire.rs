@@ -24,10 +24,7 @@ impl<S: Service> CoordinatedStore<S> {
         let mut acquired = self.acquire_or_undo(locks).await;
         // The connection may have died while it was idle. A node that the first request has left
         // has our token, so the second one recognizes it.
-        for _ in 0..S::MAX_REPEATS {
-            if !acquired.as_ref().is_err_and(StoreError::is_interrupted) {
-                break;
-            }
+        if acquired.as_ref().is_err_and(StoreError::is_interrupted) {
             let again = |&lock| Lock {
                 asked_before: true,
                 ..lock

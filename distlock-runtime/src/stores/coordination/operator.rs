@@ -31,7 +31,10 @@ impl<S: Service> CoordinatedStore<S> {
         let describe = move |Listed { key, view }| async move {
             match view {
                 Some((view, result)) => Ok(status(&key, &view, result)),
-                None => self.status_of(&bare_lock(&key, "", timeout)).await,
+                None => {
+                    let lock = bare_lock(&key, "", timeout);
+                    repeat_if_interrupted(|| self.status_of(&lock)).await
+                }
             }
         };
         // The state is the listed keys that are still unread, and the service's next cursor. A page
@@ -43,7 +46,7 @@ impl<S: Service> CoordinatedStore<S> {
                     && let Some(from) = &cursor
                 {
                     let list = || self.service.keys(prefix, from, timeout);
-                    (keys, cursor) = repeat_if_interrupted(S::MAX_REPEATS, list).await?;
+                    (keys, cursor) = repeat_if_interrupted(list).await?;
                     keys.retain(|listed| listed.key.starts_with(prefix));
                 }
                 let page = keys.split_off(keys.len().saturating_sub(MAX_PAGE_LEN));
@@ -62,7 +65,7 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Revokes all current holders of a key, and returns them.
     pub(super) async fn revoke_holders(&self, lock: &Lock<'_>) -> Result<Vec<Holder>> {
-        let view = repeat_if_interrupted(S::MAX_REPEATS, || self.service.read(lock)).await?;
+        let view = repeat_if_interrupted(|| self.service.read(lock)).await?;
         let nodes: Vec<_> = holding(&view)
             .filter(|(_, holds)| *holds)
             .map(|(node, _)| node.clone())

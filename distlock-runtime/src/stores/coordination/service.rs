@@ -25,8 +25,6 @@ pub(crate) trait Service: Send + Sync + 'static {
 
     /// The limit on concurrent requests. This many are enough to keep the service busy.
     const MAX_IN_FLIGHT: usize;
-    /// How often an acquisition or a read is sent again after its connection was closed.
-    const MAX_REPEATS: usize = 1;
 
     /// The size of the longest result that the service can save.
     const MAX_RESULT_BYTES: usize = MAX_RESULT_BYTES;

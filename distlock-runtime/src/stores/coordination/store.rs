@@ -179,9 +179,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
-        Box::pin(
-            async move { repeat_if_interrupted(S::MAX_REPEATS, || self.service.ping(&lock)).await },
-        )
+        Box::pin(async move { repeat_if_interrupted(|| self.service.ping(&lock)).await })
     }
 
     fn may_overtake(&self) -> bool {
@@ -216,9 +214,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
-        Box::pin(
-            async move { repeat_if_interrupted(S::MAX_REPEATS, || self.saved_result(&lock)).await },
-        )
+        Box::pin(async move { repeat_if_interrupted(|| self.saved_result(&lock)).await })
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
@@ -244,9 +240,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
-        Box::pin(
-            async move { repeat_if_interrupted(S::MAX_REPEATS, || self.status_of(&lock)).await },
-        )
+        Box::pin(async move { repeat_if_interrupted(|| self.status_of(&lock)).await })
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
@@ -260,9 +254,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
         timeout: Duration,
     ) -> Pages<'a, String> {
         pages(String::new(), move |cursor| async move {
-            let page = repeat_if_interrupted(S::MAX_REPEATS, || {
-                self.service.results(prefix, &cursor, timeout)
-            });
+            let page = repeat_if_interrupted(|| self.service.results(prefix, &cursor, timeout));
             let (mut keys, next) = page.await?;
             keys.retain(|key| key.starts_with(prefix) && key.ends_with(suffix));
             Ok((keys, next))
@@ -289,17 +281,13 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 }
 
-/// Sends a request that is safe to repeat. Repeats it up to `repeats` times if its connection was
-/// closed, which may have happened while that was idle.
+/// Sends a request that is safe to repeat. Repeats it once if its connection was closed, which may
+/// have happened while that was idle.
 pub(crate) async fn repeat_if_interrupted<T, F: Future<Output = Result<T>>>(
-    repeats: usize,
     send: impl Fn() -> F,
 ) -> Result<T> {
-    for _ in 0..repeats {
-        match send().await {
-            Err(error) if error.is_interrupted() => {}
-            answer => return answer,
-        }
+    match send().await {
+        Err(error) if error.is_interrupted() => send().await,
+        answer => answer,
     }
-    send().await
 }

@@ -187,8 +187,8 @@ impl Client {
         let client = self.clone();
         self.runtime.spawn(async move {
             // These are a call's first requests, so their connection may have died while it was idle.
-            let grant = repeat_if_interrupted(1, || client.grant(class.seconds, time));
-            let read_hour = || repeat_if_interrupted(1, || client.read_hour(time));
+            let grant = repeat_if_interrupted(|| client.grant(class.seconds, time));
+            let read_hour = || repeat_if_interrupted(|| client.read_hour(time));
             let hour = OptionFuture::from(class.is_listed.then(read_hour));
             let (id, hour) = match join(grant, hour).await {
                 (Ok(Granted { id }), hour) => (id, hour),

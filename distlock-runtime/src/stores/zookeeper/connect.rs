@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use tokio::net::TcpStream;
+use tokio::runtime::Builder;
 use tokio::time::timeout;
 use tracing::warn;
 use zookeeper_client::{Client, Connector, Error, SaslOptions, SessionInfo, SessionState};
@@ -29,6 +30,7 @@ use crate::stores::net::names::{NameWatch, Trial};
 use crate::stores::net::target::Target;
 use crate::stores::net::url::Host;
 use crate::sync::Mutex;
+use crate::task;
 
 /// The interval at which a connection whose name has moved checks for requests in flight. New
 /// requests wait meanwhile.
@@ -105,9 +107,20 @@ impl Ensemble {
         Some(())
     }
 
-    /// Connects, and serves the connection until it ends. This is all that a connection's thread
-    /// does.
-    pub(super) async fn serve(self: Arc<Self>, attempt: ConnectAttempt<Session>) {
+    /// Starts the thread of a new connection.
+    pub(super) fn start(self: Arc<Self>, attempt: ConnectAttempt<Session>) {
+        // The crate's task opens a new socket in the very poll that finds its connection broken. In
+        // its next poll it would resume the session, and so take it from our next connection. With
+        // this interval, Tokio polls `serve` between the two, and that ends the runtime.
+        let mut builder = Builder::new_current_thread();
+        builder.event_interval(1);
+
+        // If no thread can be started, the attempt is dropped, and its callers get an error.
+        let _ = task::start_with(&mut builder, "distlock-zookeeper", self.serve(attempt));
+    }
+
+    /// Connects, and serves the connection until it ends.
+    async fn serve(self: Arc<Self>, attempt: ConnectAttempt<Session>) {
         let (connection, peer) = match self.connect().await {
             Ok(connected) => connected,
             Err(error) => return attempt.fail(self.target.explain_refusal(error)),

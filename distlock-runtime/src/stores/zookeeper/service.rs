@@ -59,10 +59,7 @@ impl ZooKeeper {
     pub(super) fn new(ensemble: Ensemble) -> ZooKeeper {
         let ensemble = Arc::new(ensemble);
         let served = ensemble.clone();
-        // If no thread can be started, the attempt is dropped, and its callers get an error.
-        let begin = move |attempt| {
-            let _ = task::start("distlock-zookeeper", served.clone().serve(attempt));
-        };
+        let begin = move |attempt| served.clone().start(attempt);
         ZooKeeper {
             link: Link::new(ensemble.target.to_string(), begin),
             sweeping: Sweeping::default(),
@@ -147,9 +144,6 @@ impl Service for ZooKeeper {
     const HAS_QUEUE: bool = true;
     const MAX_IN_FLIGHT: usize = 256;
     const MAX_RESULT_BYTES: usize = 512 << 10;
-    /// The client crate of a broken connection reconnects by itself until it is dropped. If that
-    /// request arrives late, it takes the session from our next connection.
-    const MAX_REPEATS: usize = 2;
 
     async fn disconnect(&self, is_idle: impl Fn() -> bool + Send) {
         self.sweeping.wait().await;
