@@ -41,7 +41,7 @@ use crate::lease::Watchdog;
 use crate::options::{Defaults, Options};
 use crate::queue::LocalQueues;
 use crate::request::{Identity, Request, Site, key_only};
-use crate::store::{MAX_RESULT_BYTES, Store, StoreError};
+use crate::store::{Lock, MAX_RESULT_BYTES, Store, StoreError, result_tail};
 use crate::sync::when;
 use crate::task::IoThread;
 use crate::{LockError, LostReason, events};
@@ -218,10 +218,40 @@ impl Engine {
     /// Removes a saved result, and returns whether there was one.
     pub(crate) async fn forget(&self, key: &Key) -> Result<bool, LockError> {
         self.ensure_open()?;
-        self.store
-            .forget(key_only(key.as_str(), self.defaults.command_timeout))
-            .await
-            .map_err(|source| LockError::store(format!("forget the result of `{key}`"), source))
+        let failed = |source| LockError::store(format!("forget the result of `{key}`"), source);
+        let lock = Lock {
+            is_of_holder: true,
+            ..key_only(key.as_str(), self.defaults.command_timeout)
+        };
+
+        match self.store.result(lock).await {
+            // Redis reads an empty result as none, so that one is deleted here.
+            Ok(seen) => self.delete_result(lock, &seen.unwrap_or_default()).await,
+            Err(error) if error.is_transient() => Err(error),
+            // A result that the store can't read, or that this user may not read, has to go, too.
+            Err(_) => self.store.forget(lock).await,
+        }
+        .map_err(failed)
+    }
+
+    /// Deletes the result of the lock's key if it is still `seen`, and returns whether it was. The
+    /// request may arrive late or twice, and must not delete a newer result then.
+    pub(super) async fn delete_result(
+        &self,
+        lock: Lock<'_>,
+        seen: &str,
+    ) -> Result<bool, StoreError> {
+        let naming = Lock {
+            result_tail: result_tail(seen),
+            ..lock
+        };
+        if self.store.forget(naming).await? {
+            return Ok(true);
+        }
+
+        // The store can't recognize a result that isn't UTF-8, or one that a wrapper has encrypted.
+        let is_unchanged = self.store.result(lock).await?.as_deref() == Some(seen);
+        Ok(is_unchanged && self.store.forget(lock).await?)
     }
 
     /// Registers a new call. Fails during a shutdown, and in a forked child.

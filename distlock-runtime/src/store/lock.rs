@@ -50,14 +50,17 @@ pub struct Lock<'a> {
     pub(crate) asked_at: u64,
     /// The change of a mark that the store may make with this acquisition or release.
     pub(crate) mark: Option<&'a Arc<MarkChange>>,
+    /// The [tail](result_tail) of the result that [`Store::forget`](super::Store::forget) means. A
+    /// built-in store deletes no other result. `None` means any.
+    pub(crate) result_tail: Option<&'a str>,
     /// Whether the lock is held only to replace its key's result.
     #[cfg_attr(
         not(any(feature = "postgres", feature = "test-util")),
         allow(dead_code)
     )]
     pub(crate) replaces_result: bool,
-    /// Whether this ping, read or replacement is made for a renewal or a release. Like those, it
-    /// doesn't wait for replicas.
+    /// Whether this ping, read or replacement is made for a renewal, a release or a deletion. Like
+    /// those, it doesn't wait for replicas.
     pub(crate) is_of_holder: bool,
     /// Whether [`Store::wait`](super::Store::wait) may do without a queue, and grant the lock in
     /// any order.
@@ -71,6 +74,16 @@ pub struct Lock<'a> {
 
 /// The [`Lock::next_try`] of a caller that waits in the store's queue if it is refused.
 pub(crate) const WILL_QUEUE: Option<Duration> = Some(Duration::ZERO);
+
+/// The length of a result's tail. The Lua script and the SQL statement have this number, too.
+const TAIL_BYTES: usize = 40;
+
+/// Returns the end of a result, by which a deletion names it. Each record ends with a random token,
+/// so the tail tells it from all others, however long it is. Returns `None` if the tail would begin
+/// inside a character.
+pub(crate) fn result_tail(result: &str) -> Option<&str> {
+    result.get(result.len().saturating_sub(TAIL_BYTES)..)
+}
 
 /// The result of a call, to be saved under the key of its lock.
 #[derive(Clone, Copy, Debug)]
@@ -103,11 +116,17 @@ impl<'a> Lock<'a> {
             save: None,
             asked_at: 0,
             mark: None,
+            result_tail: None,
             replaces_result: false,
             is_of_holder: false,
             allows_any_order: false,
             was_ours: false,
         }
+    }
+
+    /// Returns whether [`Store::forget`](super::Store::forget) may delete `result`.
+    pub(crate) fn may_forget(&self, result: &str) -> bool {
+        self.result_tail.is_none() || self.result_tail == result_tail(result)
     }
 
     /// Returns the part of the pause before the next try that a reservation covers: at most a

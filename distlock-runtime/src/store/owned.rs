@@ -14,6 +14,7 @@ pub(crate) struct OwnedLock {
     /// The fields of [`Save`]: `result`, `keep` and `late`.
     result: Option<(String, Duration, bool)>,
     mark: Option<Arc<MarkChange>>,
+    result_tail: Option<String>,
     /// All other fields. Its strings are empty.
     lock: Lock<'static>,
 }
@@ -28,12 +29,14 @@ impl OwnedLock {
                 .save
                 .map(|save| (save.result.to_owned(), save.keep, save.late)),
             mark: lock.mark.cloned(),
+            result_tail: lock.result_tail.map(str::to_owned),
             lock: Lock {
                 key: "",
                 token: "",
                 owner: "",
                 save: None,
                 mark: None,
+                result_tail: None,
                 ..*lock
             },
         }
@@ -52,6 +55,7 @@ impl OwnedLock {
             owner: &self.owner,
             save,
             mark: self.mark.as_ref(),
+            result_tail: self.result_tail.as_deref(),
             ..self.lock
         }
     }

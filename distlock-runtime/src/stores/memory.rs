@@ -253,9 +253,7 @@ impl Store for MemoryStore {
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
-        Box::pin(
-            async move { Ok(self.step_one(lock.key, |record, _| record.result.take().is_some())) },
-        )
+        Box::pin(async move { Ok(self.step_one(lock.key, |record, _| record.forget(&lock))) })
     }
 
     fn replace_result<'a>(

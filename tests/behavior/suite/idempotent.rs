@@ -14,6 +14,8 @@ tests![
     result_expires_under_load(Results),
     forget_under_load(Results),
     forget_any_key(Results),
+    forget_any_result(Results),
+    late_forget_spares_a_newer_result(Results),
     unreadable_result_is_an_error(Results),
     fingerprint_is_hashed(Results),
     replays_are_tracked(Results)
@@ -155,6 +157,51 @@ async fn forget_any_key(cx: &Context) {
     }
 }
 
+/// Not every text is a record that ends with a token.
+async fn forget_any_result(cx: &Context) {
+    let store = cx.locks.store();
+    let long = "x".repeat(store.longest_result());
+    for result in ["no record", &"ä".repeat(50), &"€".repeat(50), &long] {
+        save_text(cx, "k", result).await;
+        assert!(cx.other.forget("k").await.unwrap());
+        assert_eq!(cx.count("k", Entry::Result).await, 0);
+    }
+}
+
+async fn late_forget_spares_a_newer_result(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    pay(cx.locks.lock("k"), returns(1)).await.unwrap();
+    spy.inject(Fault::HoldRequestsTo("forget"));
+    let late = tokio::spawn(async move { locks.forget("k").await });
+    until("the deletion", async || spy.requests().contains(&"forget")).await;
+
+    assert!(cx.other.forget("k").await.unwrap());
+    assert_eq!(pay(cx.locks.lock("k"), returns(2)).await.unwrap(), 2);
+
+    spy.heal();
+    assert!(!late.await.unwrap().unwrap());
+    assert_eq!(replay(cx.other.lock("k")).await.unwrap(), 2);
+
+    // The store recognizes a result that is still there, so one deletion is enough.
+    let (locks, spy) = cx.spied().await;
+    assert!(locks.forget("k").await.unwrap());
+    assert_eq!(spy.requests(), ["result", "result", "forget"]);
+}
+
+/// Saves a text as the result of a free key, as another program could.
+async fn save_text(cx: &Context, key: &str, result: &str) {
+    let mut lock = Lock::new(key, "00000000-0000-4000-8000-000000000000", TTL);
+    (lock.save, lock.timeout) = (
+        Some(Save {
+            result,
+            keep: TTL,
+            late: true,
+        }),
+        LONG,
+    );
+    cx.locks.store().renew(&[lock], &|_, _| ()).await;
+}
+
 async fn unreadable_result_is_an_error(cx: &Context) {
     cx.locks
         .lock("text")
@@ -162,16 +209,7 @@ async fn unreadable_result_is_an_error(cx: &Context) {
         .run(async { Ok::<_, LockError>("a text".to_owned()) })
         .await
         .unwrap();
-    let mut lock = Lock::new("foreign", "00000000-0000-4000-8000-000000000000", TTL);
-    (lock.save, lock.timeout) = (
-        Some(Save {
-            result: "no record",
-            keep: TTL,
-            late: true,
-        }),
-        LONG,
-    );
-    cx.locks.store().renew(&[lock], &|_, _| ()).await;
+    save_text(cx, "foreign", "no record").await;
     for key in ["text", "foreign"] {
         let outcome = replay(cx.locks.lock(key)).await;
         assert!(

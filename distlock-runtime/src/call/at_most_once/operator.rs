@@ -147,7 +147,8 @@ impl Engine {
             Identity::default(),
         )?;
         let slot = MarkSlot::of(self.clone(), request);
-        let has_result = slot.result().await.map_err(failed)?.is_some();
+        let result = slot.result().await.map_err(failed)?;
+        let has_result = result.is_some();
         if has_result && matches!(what, Forget::Doubt(_)) {
             return Ok(false);
         }
@@ -198,11 +199,9 @@ impl Engine {
             is_cleared = swap.map_err(failed)? == Swap::Done;
             watched = Some(mark.text);
         }
-        // Delete only if there is a result. A delayed deletion could arrive after the next call has
-        // saved its own result.
-        if has_result {
+        if let Some(result) = &result {
             lease.map_or(Ok(()), Lease::ensure_held)?;
-            self.forget(key).await?;
+            slot.delete_result(result).await.map_err(failed)?;
         }
         Ok(has_result || is_cleared)
     }
@@ -313,10 +312,10 @@ pub(super) fn may_still_run(key: &str, mark: &StoredMark, remaining: Duration) -
 async fn mark_to_resolve(slot: &MarkSlot) -> Result<Option<StoredMark>, StoreError> {
     let stored = slot.read().await?;
     let mut mark = stored.clone().and_then(StoredMark::parse);
-    let Some(saved) = slot.result().await? else {
+    let Some(result) = slot.result().await? else {
         return Ok(mark);
     };
-    let Some(saved) = Record::parse(&saved)
+    let Some(saved) = Record::parse(&result)
         .ok()
         .filter(|saved| saved.get("resolved") == Ok(Some(true)))
     else {
@@ -336,9 +335,6 @@ async fn mark_to_resolve(slot: &MarkSlot) -> Result<Option<StoredMark>, StoreErr
         }
         mark = StoredMark::parse(write.text);
     }
-    slot.engine
-        .store
-        .forget(key_only(slot.key(), slot.timeout()))
-        .await?;
+    slot.delete_result(&result).await?;
     Ok(mark)
 }

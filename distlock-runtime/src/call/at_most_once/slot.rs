@@ -10,7 +10,7 @@ use crate::call::{Purpose, Retry, Swap};
 use crate::clock::Time;
 use crate::key::Key;
 use crate::options::{Options, Settings};
-use crate::request::Request;
+use crate::request::{Request, key_only};
 use crate::store::{LockStatus, Replacement, StoreError, key_is_busy};
 
 /// The limit on the compare-and-swaps of one change. Only few requests can race for a mark.
@@ -106,6 +106,12 @@ impl MarkSlot {
         self.engine
             .read_result(&self.call, self.read_purpose())
             .await
+    }
+
+    /// Deletes the saved result of the key that the mark belongs to, if it is still `seen`.
+    pub(super) async fn delete_result(&self, seen: &str) -> Result<bool, StoreError> {
+        let lock = key_only(self.key(), self.timeout());
+        self.engine.delete_result(lock, seen).await
     }
 
     /// Reads the status of the key that the mark belongs to. Returns `None` if the store doesn't

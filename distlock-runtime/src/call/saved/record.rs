@@ -17,6 +17,7 @@ use crate::key::Key;
 use crate::lease::{Lease, TOMBSTONE};
 use crate::request::{Fingerprint, Request};
 use crate::text::OneLine;
+use crate::token::Token;
 use crate::{LockError, events};
 
 /// The format that this version writes, and the newest one that it reads.
@@ -46,7 +47,8 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     member(&mut record, "error", error);
     identity_members(&mut record, request, token);
     member(&mut record, "result", result);
-    // The token makes the text unique, so a retried release recognizes its own record.
+    // The token makes the text unique, so a retried release recognizes its own record. It comes
+    // last, because a deletion names a record by its end.
     member(&mut record, "token", Some(token));
     record.push(b'}');
     String::from_utf8(record).unwrap_or_default()
@@ -174,6 +176,8 @@ impl Record<'_> {
         member(&mut record, "keep", Some(keep.as_millis()));
         member(&mut record, "resolved", Some(true));
         member(&mut record, "result", Some(result));
+        // A deletion names a record by its end, and an operator may save the same result twice.
+        member(&mut record, "revision", Some(Token::new(false).as_str()));
         record.push(b'}');
         String::from_utf8(record).unwrap_or_default()
     }

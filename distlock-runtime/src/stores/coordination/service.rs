@@ -107,7 +107,7 @@ pub(crate) trait Service: Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Deletes the key's result. Returns whether there was one.
+    /// Deletes the key's result if [`Lock::may_forget`] allows it. Returns whether it did.
     fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Result<bool>> + Send;
 
     /// Replaces or deletes the key's result in one write, if it is the expected one and the key has

@@ -266,19 +266,18 @@ impl Service for Etcd {
     }
 
     async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
-        let deletes = vec![
-            self.layout.result(lock.key).delete(),
-            self.layout.long_flag(lock.key).delete(),
-        ];
-        let answer = self
-            .send(Scope::key(lock.key), deletes, lock.timeout)
-            .await?;
-        Ok(answer
-            .answers
-            .iter()
-            .take(1)
-            .flat_map(|answer| &answer.delete)
-            .any(|deleted| deleted.count > 0))
+        // etcd can't compare a part of a value, so the deletion names the result's revision.
+        let is_meant = |found: &KeyValue| lock.may_forget(&String::from_utf8_lossy(&found.value));
+        let Some(found) = self.download(lock).await?.filter(is_meant) else {
+            return Ok(false);
+        };
+
+        let result = self.layout.result(lock.key);
+        let unchanged = result.clone().has_revision(found.mod_revision);
+        let deletes = vec![result.delete(), self.layout.long_flag(lock.key).delete()];
+        let txn = Op::when(vec![unchanged], deletes, Vec::new());
+        let answer = self.send(Scope::key(lock.key), vec![txn], lock.timeout);
+        Ok(answer.await?.take_nested(0).succeeded)
     }
 
     async fn replace_result(

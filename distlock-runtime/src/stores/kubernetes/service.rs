@@ -290,7 +290,7 @@ impl Service for Kubernetes {
         let Some(found) = self
             .get(lock)
             .await?
-            .filter(|found| found.result().is_some())
+            .filter(|found| found.result().is_some_and(|result| lock.may_forget(result)))
         else {
             return Ok(false);
         };

@@ -328,9 +328,10 @@ impl Builder<'_> {
 
     fn forget(&mut self) -> Query {
         // An expired row stays until the cleaning reaches it, and must not count as a result.
-        let sql = "DELETE FROM public.distlock_results WHERE key = $1 \
+        let sql = "DELETE FROM public.distlock_results \
+                   WHERE key = $1 AND ($2 IS NULL OR right(result, 40) = $2) \
                    RETURNING expires > clock_timestamp()";
-        self.prepared(sql, &[TEXT])
+        self.prepared(sql, &[TEXT, TEXT])
     }
 
     fn replace(&mut self) -> Query {

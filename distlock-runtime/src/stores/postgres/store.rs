@@ -524,8 +524,9 @@ impl Store for PostgresStore {
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
         Box::pin(async move {
+            let values: Values<'_> = &[&lock.key, &lock.result_tail];
             let rows = self
-                .query(&self.queries.forget, &[&lock.key], lock.timeout)
+                .query(&self.queries.forget, values, lock.timeout)
                 .await?;
             Ok(column::<bool>(&rows)?.contains(&true))
         })

@@ -345,6 +345,12 @@ impl Record {
         Ok(found)
     }
 
+    /// Deletes the result if it is the one that `lock` means, and returns whether it was.
+    pub(crate) fn forget(&mut self, lock: &Lock<'_>) -> bool {
+        let is_meant = |saved: &mut Saved| lock.may_forget(&saved.text);
+        self.result.take_if(is_meant).is_some()
+    }
+
     pub(crate) fn result(&self) -> Option<String> {
         self.result.as_ref().map(|saved| saved.text.to_string())
     }

@@ -344,7 +344,7 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
-        Box::pin(self.step_one(lock, |record, _, _| record.result.take().is_some()))
+        Box::pin(self.step_one(lock, |record, lock, _| record.forget(lock)))
     }
 
     fn replace_result<'a>(

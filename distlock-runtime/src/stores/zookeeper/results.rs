@@ -19,7 +19,7 @@ use zookeeper_client::{CreateMode, Error, MultiWriteError, Stat};
 use super::batches::Operation::{Create, Delete, SetData};
 use super::session::Session;
 use crate::clock::Time;
-use crate::store::{Replacement, SHORT_RESULT, Save, SavedResult};
+use crate::store::{Lock, Replacement, SHORT_RESULT, Save, SavedResult};
 use crate::stores::coordination::Replaced;
 
 /// The interval at which each folder is swept, by whichever process comes first.
@@ -69,21 +69,25 @@ impl Session {
         }
     }
 
-    /// Deletes a key's result. Returns whether there was one.
+    /// Deletes the result that `lock` means. Returns whether there was one.
     ///
     /// An expired result is left to the sweep, which relies on nobody else deleting it: a recreated
     /// znode could have the version that the sweep has read.
-    pub(super) async fn forget(&self, key: &str) -> Result<bool, Error> {
-        let path = &self.layout.result(key);
+    pub(super) async fn forget(&self, lock: &Lock<'_>) -> Result<bool, Error> {
+        let path = &self.layout.result(lock.key);
         let synced = self.client.sync("/");
         let found = self.client.get_data(path);
         synced.await?;
         let deleted = match found.await {
-            Ok((data, stat)) if self.decode(&data, &stat).is_none() => return Ok(false),
-            Ok(_) => self.client.delete(path, None).await,
+            Ok((data, stat)) => match self.decode(&data, &stat) {
+                Some((result, _)) if lock.may_forget(&result) => {
+                    self.client.delete(path, Some(stat.version)).await
+                }
+                _ => return Ok(false),
+            },
             Err(error) => Err(error),
         };
-        if deleted == Err(Error::NoNode) {
+        if matches!(deleted, Err(Error::NoNode | Error::BadVersion)) {
             Ok(false)
         } else {
             deleted.map(|()| true)

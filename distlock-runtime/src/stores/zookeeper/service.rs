@@ -327,7 +327,7 @@ impl Service for ZooKeeper {
 
     async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
         let call = self.call(lock.timeout).await?;
-        call.send(call.connection.forget(lock.key)).await
+        call.send(call.connection.forget(lock)).await
     }
 
     async fn replace_result(

@@ -67,6 +67,48 @@ async fn a_job_runs_on_a_store_that_cannot_compare_and_swap() {
     }
 }
 
+/// Returns results in another form than its inner store has, as a wrapper that encrypts them does.
+#[derive(Debug, Default)]
+struct Decoding(MemoryStore);
+
+impl Store for Decoding {
+    fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
+        Ok(())
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        self.0.acquire(locks)
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        self.0.renew(locks, answer)
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        self.0.release(locks, answer)
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        Box::pin(async move { Ok(self.0.result(lock).await?.map(|result| result + " ")) })
+    }
+
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+        self.0.forget(lock)
+    }
+}
+
+#[tokio::test]
+async fn forget_works_through_a_wrapper_that_changes_results() {
+    let builder = LockManager::builder().store(Decoding::default());
+    let locks = builder.build().await.unwrap();
+    for receipt in [1, 2] {
+        let request = locks.lock("k").idempotent(DAY);
+        let paid = request.run(async { Ok::<_, LockError>(receipt) }).await;
+        assert_eq!(paid.unwrap(), receipt);
+        assert!(locks.forget("k").await.unwrap());
+    }
+}
+
 /// Puts a tenant's name before each key.
 #[derive(Debug, Default)]
 struct Tenant(MemoryStore);

@@ -483,9 +483,10 @@ ELSE EXISTS (SELECT
     WHERE l.key = asked.key FOR UPDATE SKIP LOCKED) END;
 
 -- forget
--- Parameters: text. Prepared.
+-- Parameters: text, text. Prepared.
 DELETE FROM "public".distlock_results
 WHERE key = $1
+AND ($2 IS NULL OR right(result, 40) = $2)
 RETURNING expires > clock_timestamp();
 
 -- poll

@@ -9,7 +9,7 @@ use redis::Value;
 use crate::store::{Lock, MAX_RESULT_BYTES, Replacement, SHORT_RESULT, key_is_busy};
 use crate::stores::Result;
 use crate::stores::redis::protocol::command::Command;
-use crate::stores::redis::protocol::scripts::{self, ON_RESULT, REPLACE, plain_on_result};
+use crate::stores::redis::protocol::scripts::{self, FORGET, ON_RESULT, REPLACE, plain_on_result};
 use crate::stores::redis::transport::connection::Connection;
 
 impl Connection {
@@ -40,9 +40,17 @@ impl Connection {
         self.optional_text(&result)
     }
 
-    /// Deletes the saved result of a lock. Returns `true` if there was one.
+    /// Deletes the saved result that `lock` means. Returns `true` if there was one.
     pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
-        let removed = self.on_result("DEL", &[], lock).await?;
+        let removed = match lock.result_tail {
+            Some(tail) if self.link.capabilities.has_scripts => {
+                let in_cluster = self.endpoint.setup.in_cluster;
+                let command =
+                    |eval| scripts::forget(eval, lock, in_cluster, self.identity()).arg(tail);
+                self.call(&FORGET, command, lock.timeout).await?
+            }
+            _ => self.on_result("DEL", &[], lock).await?,
+        };
         Ok(self.number(&removed)? == 1)
     }
 

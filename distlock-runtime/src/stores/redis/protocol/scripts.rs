@@ -141,6 +141,7 @@ pub(crate) static ACQUIRE_ALL: Source = Source::new(include_str!("scripts/acquir
 pub(crate) static RENEW_ALL: Source = Source::new(include_str!("scripts/renew_all.lua"));
 pub(crate) static HEARTBEAT: Source = Source::new(include_str!("scripts/heartbeat.lua"));
 pub(crate) static REPLACE: Source = Source::new(include_str!("scripts/replace.lua"));
+pub(crate) static FORGET: Source = Source::new(include_str!("scripts/forget.lua"));
 pub(crate) static ON_RESULT: Source = Source::new(include_str!("scripts/on_result.lua"));
 pub(crate) static RAISE: Source = Source::new(include_str!("scripts/raise.lua"));
 
@@ -304,6 +305,19 @@ pub(crate) fn replace(
         Some(old) => command.arg(old),
         None => command,
     }
+}
+
+/// Adds the keys of `FORGET`. A cluster refuses a script with two keys while their slot migrates.
+pub(crate) fn forget(
+    eval: Command,
+    lock: &Lock<'_>,
+    in_cluster: bool,
+    identity: &Identity,
+) -> Command {
+    if in_cluster {
+        return eval.key_count(1).name(&identity.name_of(lock), RESULT);
+    }
+    eval.lock_and_result(lock, identity)
 }
 
 /// Builds a plain command on the key of a lock's saved result.

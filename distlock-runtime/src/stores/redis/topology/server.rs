@@ -313,7 +313,7 @@ impl Server {
     /// Reads a lock's saved result, and waits until enough replicas have it.
     pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>> {
         let connection = self.connected().await?;
-        let Some(replicas) = &self.replicas else {
+        let Some(replicas) = self.replicas.as_ref().filter(|_| !lock.is_of_holder) else {
             return connection.result(lock).await;
         };
         let route = replicas.connect(self.connect_timeout()).await?;
