@@ -413,12 +413,21 @@ fn deadline(attempt: &MarkedAttempt) -> Time {
 }
 
 /// Retries a request after transient errors, within the call's `wait`, and for at least one command
-/// timeout.
+/// timeout. A call without `wait` then retries as often as its `retry` says.
 async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
     attempt: &MarkedAttempt,
     request: impl Fn() -> F,
 ) -> Result<T, LockError> {
     let slot = &attempt.slot;
+    let settings = attempt.lease.settings();
+    let retries = if settings.wait.is_some() {
+        0
+    } else {
+        settings.retry
+    };
+    let mut backoff = settings.backoff.pauses();
+    let mut pauses = (0..retries).map(|_| backoff.next(None));
+
     let start = Time::now();
     let mut attempts = 0;
     loop {
@@ -428,15 +437,22 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
             Err(error) => error,
         };
         attempt.lease.reporter().failed(&source);
-        let until = deadline(attempt).max(start.saturating_add(slot.timeout()));
-        if !source.is_transient() || Time::now() >= until {
+
+        let end = deadline(attempt).max(start.saturating_add(slot.timeout()));
+        let until = if Time::now() < end {
+            Some(end)
+        } else {
+            pauses.next().map(Time::after)
+        };
+        let Some(until) = until.filter(|_| source.is_transient()) else {
             let operation = format!("mark the start of `{}`", attempt.lease.key());
             return Err(LockError::Store {
                 operation,
                 attempts,
                 source,
             });
-        }
+        };
+
         Box::pin(slot.engine.pause_after(&source, slot.request(), until)).await?;
         attempt.lease.ensure_held()?;
     }
