@@ -219,6 +219,9 @@ impl MarkedAttempt {
         if needless.is_none() && !needs_tombstone {
             return Ok(());
         }
+        // A late request of another process may have shortened the earlier mark.
+        let earlier = self.state.lock().earlier.clone();
+        let is_earlier = |text: &str| earlier.as_ref().is_some_and(|it| it.is_rewritten_as(text));
         let mut stored = needless;
         for _ in 0..MAX_SWAPS {
             let expiring = match &stored {
@@ -232,7 +235,9 @@ impl MarkedAttempt {
             };
             let swap = self.slot.swap(stored.as_deref(), &write, Purpose::Deletion);
             match swap.await? {
-                Swap::Found(Some(text)) if self.mark.is(&text) => stored = Some(text),
+                Swap::Found(Some(text)) if self.mark.is(&text) || is_earlier(&text) => {
+                    stored = Some(text);
+                }
                 // This request may be late. It must not touch the mark of a later attempt.
                 Swap::Found(_) | Swap::Done => return Ok(()),
             }

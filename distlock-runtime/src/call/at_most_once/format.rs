@@ -283,6 +283,12 @@ impl StoredMark {
         self.token == doubt.token && self.since == doubt.since
     }
 
+    /// Returns whether `text` is another write of this mark's attempt.
+    pub(super) fn is_rewritten_as(&self, text: &str) -> bool {
+        let head = self.text.rsplit_once(TAIL);
+        head.is_some_and(|(head, _)| text.starts_with(head))
+    }
+
     /// Returns whether the text tells nothing about its attempt's times.
     pub(super) fn is_unreadable(&self) -> bool {
         self.keep.is_zero()

@@ -9,10 +9,10 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::format::{StoredMark, Write, cut, mark_key};
-use super::slot::{DatedMark, MarkSlot, is_running};
+use super::slot::{DatedMark, MAX_SWAPS, MarkSlot, is_running};
 use crate::call::engine::Engine;
 use crate::call::saved::{Record, to_json};
-use crate::call::{Purpose, Swap};
+use crate::call::{Purpose, Retry, Swap};
 use crate::clock::Time;
 use crate::error::invalid;
 use crate::key::Key;
@@ -246,18 +246,42 @@ pub(super) async fn save_resolved(
 
     let result_end = Time::after(keep);
     let saving = lease.root_of(key).acquisition().saving(Some(saved));
-    if !save(&*slot.engine.store, &saving, None).await? {
+    let is_saved = with_retries(slot, || save(&*slot.engine.store, &saving, None));
+    if !is_saved.await? {
         return Err(StoreError::transient(
             "the lock was lost before the result was saved",
         ));
     }
 
-    // The mark may outlast the result. If this fails, the operator can resolve again.
-    let expiring = slot.expiring_with_result(&mark.text, Some(result_end));
-    let write = expiring.await?.unwrap_or_else(Write::deleted);
-    slot.swap(Some(&mark.text), &write, Purpose::Operator)
-        .await?;
-    Ok(())
+    with_retries(slot, || end_mark(slot, mark, result_end)).await
+}
+
+/// Repeats a request that may have timed out. A key with a result is no longer listed as a doubt,
+/// so nobody would come back to end its mark.
+async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
+    slot: &MarkSlot,
+    send: impl Fn() -> F,
+) -> Result<T, StoreError> {
+    let until = Time::after(2 * slot.timeout());
+    let engine = &slot.engine;
+    engine
+        .retry(slot.request(), Retry::Foreground, until, send)
+        .await
+}
+
+/// Ends `mark` with the key's result, which the store keeps until `result_end`.
+async fn end_mark(slot: &MarkSlot, mark: &StoredMark, result_end: Time) -> Result<(), StoreError> {
+    let mut stored = mark.text.clone();
+    for _ in 0..MAX_SWAPS {
+        let expiring = slot.expiring_with_result(&stored, Some(result_end));
+        let write = expiring.await?.unwrap_or_else(Write::deleted);
+        match slot.swap(Some(&stored), &write, Purpose::Operator).await? {
+            // A late request may have shortened the mark since it was read.
+            Swap::Found(Some(text)) if mark.is_rewritten_as(&text) => stored = text,
+            Swap::Found(_) | Swap::Done => return Ok(()),
+        }
+    }
+    Err(key_is_busy())
 }
 
 /// Returns how long `forget` has to wait until the attempt of a mark is certainly over. `watched`
