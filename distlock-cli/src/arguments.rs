@@ -206,7 +206,9 @@ Example:
     /// Deletes a saved result or ends a doubt, so that the next call does the work again. Refuses
     /// while the work may still be running
     #[command(after_help = "Example:
-  distlock forget order:42 --in-doubt")]
+  distlock forget order:42 --in-doubt
+
+A second payment needs a new key: a process that is still retrying its save can bring the result back.")]
     Forget(Forget),
     /// Creates or repairs the tables in PostgreSQL or MySQL
     Migrate,

@@ -234,6 +234,10 @@ impl LockManager {
     /// This never clears the mark of work that may still run. After a crash, it may wait for one
     /// `ttl` to be sure. It ignores `settle`, so end a doubt with `forget_doubt` instead.
     ///
+    /// **A second payment needs a new key.** A process that has had no reply to its save repeats
+    /// it, so a forgotten result can come back. The next call then gets that result, and doesn't
+    /// run.
+    ///
     /// The attribute percent-encodes some characters of its arguments.
     /// `distlock::key!("order:<id>")` makes the same key.
     ///
