@@ -22,6 +22,10 @@ const QUICK_PROGRAMS: &[&str] = &["behavior", "it", "portable"];
 const LONG_TESTS: &[&str] = &[
     "sim::at_most_once::a_crash_at_each_step_charges_once_if",
     "sim::at_most_once::a_crash_at_each_step_of_call_and_recovery",
+    "sim::each_request::a_retry_recovers_from_a_crash",
+    "sim::each_request::forget_doubt",
+    "sim::each_request::recover_allows",
+    "sim::each_request::resolve_replaces",
     "sim::jobs::five_replicas",
     "sim::jobs::load",
     "sim::jobs::losses",

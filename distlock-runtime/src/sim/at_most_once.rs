@@ -27,7 +27,7 @@ const WAIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 enum PayError {
-    Lock(LockError),
+    Lock(#[allow(dead_code, reason = "a failed assertion shows it")] LockError),
     Declined,
     Timeout,
 }
@@ -350,57 +350,5 @@ fn a_body_that_outlives_its_lease_is_not_repeated() {
         world.assert_charged_once("after `max_hold`").await;
         sleep(5 * TTL).await;
         assert_eq!(world.charges.lock().unwrap().len(), 1);
-    });
-}
-
-/// The mark is written, the call hears that only after its lease, and the store stays away for
-/// longer still.
-#[test]
-fn an_unconfirmed_mark_is_cleared_after_the_outage() {
-    lose_the_reply_to_the_mark(false);
-}
-
-#[test]
-fn the_mark_of_an_unanswered_acquisition_is_cleared_after_the_outage() {
-    lose_the_reply_to_the_mark(true);
-}
-
-fn lose_the_reply_to_the_mark(carries_marks: bool) {
-    run(0, async || {
-        let world = World::new(carries_marks);
-        let first = world.clone();
-        let process = Process::new(1, 0.0);
-        let call = process.spawn(async move {
-            let request = first.request().await.wait(TTL);
-            first.pay_by(request, Duration::ZERO, Answer::Receipt).await
-        });
-        let mark = Lock::new(MARK, "", TTL);
-        while world
-            .link
-            .server
-            .step(|store| now(store.result(mark)))
-            .unwrap()
-            .is_none()
-        {
-            sleep(Duration::from_micros(1)).await;
-        }
-        process.block(2 * TTL);
-        world.link.server.cut(4 * TTL);
-        let stopped = call.await.unwrap();
-        match stopped {
-            Err(PayError::Lock(LockError::Lost { .. })) if !carries_marks => {}
-            Err(PayError::Lock(LockError::Store { .. })) if carries_marks => {}
-            other => panic!("{other:?}"),
-        }
-        sleep(4 * TTL).await;
-        let second = async move {
-            let request = world
-                .request()
-                .await
-                .idempotent(Duration::from_secs(3_600))
-                .at_most_once();
-            request.run(async { Ok::<_, LockError>(()) }).await
-        };
-        Process::new(2, 0.0).spawn(second).await.unwrap().unwrap();
     });
 }

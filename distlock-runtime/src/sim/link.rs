@@ -1,21 +1,23 @@
 pub(super) mod batches;
+pub(super) mod fault;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use self::batches::{Batches, Kind};
+use self::fault::PlannedFault;
 use super::Process;
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Holder, Lock, LockStatus, OnWaitEvent, OwnedLock, Released, Renewed,
-    Shard, Store, StoreError, Unsupported, WaitEvent,
+    Acquired, Answer, Boxed, Holder, Lock, LockStatus, MarkChange, OnWaitEvent, OwnedLock,
+    Released, Renewed, Shard, Store, StoreError, Unsupported, WaitEvent,
 };
 use crate::stores::MemoryStore;
 
@@ -54,6 +56,11 @@ pub(super) struct Server {
     pub(super) carries_marks: AtomicBool,
     /// The number of requests that were sent to the server.
     pub(super) requests: AtomicUsize,
+    /// The numbers of those that only read.
+    pub(super) reads: Mutex<BTreeSet<usize>>,
+    /// The number of requests that the server has answered.
+    answered: watch::Sender<usize>,
+    pub(super) fault: OnceLock<PlannedFault>,
     /// Until when nothing reaches the server.
     cut: Mutex<Option<Instant>>,
     /// How many requests for each token are on their way.
@@ -64,6 +71,35 @@ pub(super) fn owned(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
     locks.iter().map(OwnedLock::new).collect()
 }
 
+/// Copies locks for the server, each with a mark of its own. So the caller learns that the server
+/// has changed a mark only from a reply, by [`confirm_marks`].
+fn sent(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
+    let copy = |lock: &Lock<'_>| {
+        let mark = lock.mark.map(|mark| {
+            Arc::new(MarkChange::new(
+                mark.key.clone(),
+                mark.text.clone(),
+                mark.keep,
+            ))
+        });
+        OwnedLock::new(&Lock {
+            mark: mark.as_ref(),
+            ..*lock
+        })
+    };
+    locks.iter().map(copy).collect()
+}
+
+fn confirm_marks(locks: &[Lock<'_>], sent: &[OwnedLock]) {
+    for (lock, sent) in locks.iter().zip(sent) {
+        if let (Some(mark), Some(sent)) = (lock.mark, sent.get().mark)
+            && sent.is_confirmed()
+        {
+            mark.confirm();
+        }
+    }
+}
+
 impl Server {
     pub(super) fn new(process: Arc<Process>) -> Arc<Server> {
         Arc::new(Server {
@@ -71,6 +107,9 @@ impl Server {
             locks: MemoryStore::new(),
             carries_marks: true.into(),
             requests: AtomicUsize::new(0),
+            reads: Mutex::default(),
+            answered: watch::Sender::default(),
+            fault: OnceLock::new(),
             cut: Mutex::default(),
             on_their_way: Mutex::default(),
         })
@@ -127,7 +166,7 @@ impl Link {
         timeout: Duration,
         request: impl FnOnce(&Server) -> T + Send + 'static,
     ) -> Result<T, StoreError> {
-        self.server.requests.fetch_add(1, Ordering::Relaxed);
+        let number = self.server.requests.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
         let (there, back) = (self.delay(), self.delay());
         let (request_is_lost, answer_is_lost) =
@@ -138,7 +177,14 @@ impl Link {
             if request_is_lost || server.is_cut() {
                 return std::future::pending().await;
             }
-            let done = request(&server);
+            let done = match server.fault.get().filter(|fault| fault.request == number) {
+                Some(fault) => fault.hit(&server, request).await,
+                None => Some(request(&server)),
+            };
+            let Some(done) = done else {
+                return std::future::pending().await;
+            };
+            server.answered.send_modify(|count| *count += 1);
             tokio::time::sleep(back).await;
             if answer_is_lost {
                 return std::future::pending().await;
@@ -149,6 +195,17 @@ impl Link {
             Ok(Ok(done)) => Ok(done),
             _ => Err(StoreError::unanswered("there was no answer in time")),
         }
+    }
+
+    /// The same for a request that changes nothing.
+    async fn read<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        request: impl FnOnce(&Server) -> T + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let number = self.server.requests.load(Ordering::Relaxed);
+        self.server.reads.lock().unwrap().insert(number);
+        self.ask(timeout, request).await
     }
 
     /// The same for a request that may bring locks.
@@ -216,12 +273,14 @@ impl Store for Link {
         for mark in locks.iter().filter_map(|lock| lock.mark) {
             mark.note_sent();
         }
-        let locks = owned(locks);
+        let sent = sent(locks);
         Box::pin(async move {
-            self.ask_for(locks, |server, locks| {
+            let acquire = |server: &Server, locks: Vec<Lock<'_>>| {
                 server.step(|store| now(store.acquire(&locks)))
-            })
-            .await?
+            };
+            let acquired = self.ask_for(sent.clone(), acquire).await?;
+            confirm_marks(locks, &sent);
+            acquired
         })
     }
 
@@ -260,7 +319,7 @@ impl Store for Link {
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
         let owned = OwnedLock::new(&lock);
         Box::pin(async move {
-            self.ask(lock.timeout, move |server| {
+            self.read(lock.timeout, move |server| {
                 server.step(|store| now(store.result(owned.get())))
             })
             .await?
@@ -295,7 +354,7 @@ impl Store for Link {
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
         let owned = OwnedLock::new(&lock);
         Box::pin(async move {
-            self.ask(lock.timeout, move |server| {
+            self.read(lock.timeout, move |server| {
                 server.step(|store| now(store.status(owned.get())))
             })
             .await?
@@ -382,7 +441,8 @@ impl Store for Link {
                     ..released
                 }
             };
-            let (all, timeout) = (owned(locks), locks[0].timeout);
+            let sent = sent(locks);
+            let (all, timeout) = (sent.clone(), locks[0].timeout);
             let answers = self.ask_in_batch(Kind::Releases, timeout, move |server| {
                 all.iter()
                     .map(|lock| release(server, lock))
@@ -390,6 +450,7 @@ impl Store for Link {
             });
             match answers.await {
                 Ok(answers) => {
+                    confirm_marks(locks, &sent);
                     answers
                         .into_iter()
                         .enumerate()

@@ -1,0 +1,320 @@
+//! Payments and an operator's commands, with a fault at each request in turn.
+//!
+//! A scenario first runs without a fault, to count its requests. Then it runs once for each request
+//! that is lost, unanswered or late. A late request is tried after each of the requests that follow
+//! it. A read has no effect, so it is only lost.
+//!
+//! A scenario checks the answers as it goes, and returns how many charges the order must have in
+//! the end. [`World::audit`] then checks the charges, the result, the locks and the mark.
+
+#![allow(
+    clippy::needless_pass_by_value,
+    reason = "the scenarios pass literals and closures"
+)]
+
+mod world;
+
+use std::iter::once;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use futures_util::future::try_join;
+use tokio::time::sleep;
+
+use self::world::{Body, Checked, Failure, KEY, MARK, Payer, SETTLE, TTL, World, expect};
+use super::link::fault::{Fault, PlannedFault};
+use super::run;
+use crate::store::CLEARED_MARK;
+use crate::{Doubt, LockError, Recovery};
+
+/// How many failed cases a test describes.
+const MAX_SHOWN: usize = 12;
+
+#[test]
+fn a_payment_is_replayed() {
+    for payer in [Payer::Waits, Payer::Retries] {
+        sweep(LateMark::IsRefused, async |world| {
+            world.expect_receipt(payer, 1).await?;
+            world.expect_receipt(payer, 1).await?;
+            Ok(1)
+        });
+    }
+}
+
+#[test]
+fn concurrent_payments_charge_once() {
+    sweep(LateMark::IsRefused, async |world| {
+        let pay = || world.expect_receipt(Payer::Waits, 1);
+        try_join(pay(), pay()).await?;
+        Ok(1)
+    });
+}
+
+#[test]
+fn a_long_payment_keeps_its_lock_and_its_mark() {
+    sweep(LateMark::IsRefused, async |world| {
+        let paid = world.pay(Payer::Waits, Body::ChargesSlowly).await;
+        expect("the payment", paid?, Some(1))?;
+        Ok(1)
+    });
+}
+
+#[test]
+fn a_declined_payment_leaves_no_doubt() {
+    sweep(LateMark::IsRefused, async |world| {
+        let declined = world.pay(Payer::Waits, Body::IsDeclined).await;
+        expect("the declined payment", declined?, None)?;
+        Ok(0)
+    });
+}
+
+#[test]
+fn a_declined_payment_can_be_repeated() {
+    for payer in [Payer::Waits, Payer::Retries] {
+        sweep(LateMark::MayStay, async |world| {
+            let declined = world.pay(payer, Body::IsDeclined).await;
+            expect("the declined payment", declined?, None)?;
+            world.expect_receipt(payer, 1).await?;
+            Ok(1)
+        });
+    }
+}
+
+/// The outage outlasts the call and its lease, so the mark has to be ended without the lock.
+#[test]
+fn an_outage_after_any_request_leaves_no_mark() {
+    let scenario = async |world: &World| {
+        // The call fails if the outage begins before its body.
+        drop(world.pay(Payer::GivesUp, Body::Charges).await);
+        Ok(world.last_charge().unwrap_or(0))
+    };
+    for carries_marks in [true, false] {
+        for request in 0..play(carries_marks, None, &scenario).requests.len() {
+            let fault = (request, Fault::Outage(4 * TTL));
+            let checked = play(carries_marks, Some(fault), &scenario).checked;
+            assert!(
+                checked.is_ok(),
+                "carries_marks = {carries_marks}, request {request}: {checked:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_retry_recovers_from_a_crash() {
+    for crash in [Body::CrashesBeforeCharge, Body::CrashesAfterCharge] {
+        sweep(LateMark::MayStay, async |world| {
+            world.leave_in_doubt(crash).await?;
+            world.expect_receipt(Payer::Recovers, 1).await?;
+            Ok(1)
+        });
+    }
+}
+
+#[test]
+fn resolve_ends_a_doubt() {
+    for body in [Body::TimesOutAfterCharge, Body::CrashesAfterCharge] {
+        sweep(LateMark::MayStay, async |world| {
+            world.leave_in_doubt(body).await?;
+            resolve(world, 1).await?;
+            world.expect_receipt(Payer::Waits, 1).await?;
+            Ok(1)
+        });
+    }
+}
+
+/// The operator corrects a wrong receipt, or enters the right one twice.
+#[test]
+fn resolve_replaces_its_own_result() {
+    for first in [7, 1] {
+        sweep(LateMark::MayStay, async |world| {
+            world.leave_in_doubt(Body::TimesOutAfterCharge).await?;
+            resolve(world, first).await?;
+            resolve(world, 1).await?;
+            world.expect_receipt(Payer::Waits, 1).await?;
+            Ok(1)
+        });
+    }
+}
+
+#[test]
+fn forget_allows_one_more_charge() {
+    for body in [Body::Charges, Body::TimesOutAfterCharge] {
+        sweep(LateMark::MayStay, async |world| {
+            world.pay(Payer::Waits, body).await?;
+            let forget = world.operate(async |locks| locks.forget(KEY).await);
+            forget.await?.expect("`forget`", true, false)?;
+            world.expect_receipt(Payer::Waits, 2).await?;
+            Ok(2)
+        });
+    }
+}
+
+#[test]
+fn forget_doubt_allows_the_first_charge() {
+    sweep(LateMark::MayStay, async |world| {
+        let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
+        let forget = world.operate(async |locks| locks.forget_doubt(&doubt).await);
+        forget.await?.expect("`forget_doubt`", true, false)?;
+        world.expect_receipt(Payer::Waits, 1).await?;
+        Ok(1)
+    });
+}
+
+#[test]
+fn recover_saves_the_charge_that_it_finds() {
+    sweep(LateMark::MayStay, async |world| {
+        let doubt = world.leave_in_doubt(Body::CrashesAfterCharge).await?;
+        recover(world, &doubt, Recovery::Found(1)).await?;
+        world.expect_receipt(Payer::Waits, 1).await?;
+        Ok(1)
+    });
+}
+
+#[test]
+fn recover_allows_the_first_charge_after_settle() {
+    sweep(LateMark::MayStay, async |world| {
+        let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
+        recover(world, &doubt, Recovery::NotDone).await?;
+        world.expect_receipt(Payer::Waits, 1).await?;
+        Ok(1)
+    });
+}
+
+/// The operator gives up, but a request of the command may still change the mark.
+#[test]
+fn a_retry_recovers_after_a_failed_lookup() {
+    sweep(LateMark::MayStay, async |world| {
+        let doubt = world.leave_in_doubt(Body::CrashesAfterCharge).await?;
+        let recover = world.operate(async |locks| {
+            let lookup = async { Err::<Option<u32>, _>(LockError::NotInstalled) };
+            Ok(locks.recover(&doubt, lookup).await.is_err())
+        });
+        recover
+            .await?
+            .expect("the failure of `recover`", true, true)?;
+        world.expect_receipt(Payer::Recovers, 1).await?;
+        Ok(1)
+    });
+}
+
+async fn resolve(world: &World, receipt: u32) -> Checked<()> {
+    let resolve = world.operate(async |locks| locks.resolve(KEY, &receipt).await);
+    resolve.await?.expect("`resolve`", true, true)
+}
+
+/// Calls `LockManager::recover` until it is no longer too early.
+async fn recover(world: &World, doubt: &Doubt, expected: Recovery<u32>) -> Checked<()> {
+    let recover = world.operate(async |locks| {
+        let lookup = || async { Ok::<_, LockError>(world.last_charge()) };
+        match locks.recover(doubt, lookup()).await? {
+            Recovery::TooEarly { .. } => sleep(TTL + SETTLE + Duration::from_millis(100)).await,
+            recovery => return Ok(recovery),
+        }
+        locks.recover(doubt, lookup()).await
+    });
+    recover
+        .await?
+        .expect("`recover`", expected, Recovery::Changed)
+}
+
+/// What becomes of a mark's first write that arrives after its attempt.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LateMark {
+    /// The scenario has only one attempt, which has to guard against its own write.
+    IsRefused,
+    /// It may cause the false doubt that the guarantees list.
+    MayStay,
+}
+
+/// Runs `scenario` with each fault at each request, on both kinds of store.
+fn sweep(late_mark: LateMark, scenario: impl AsyncFn(&World) -> Checked<u32>) {
+    let mut cases = 0;
+    let mut failures = Vec::new();
+    for carries_marks in [true, false] {
+        let play = |fault| play(carries_marks, fault, &scenario);
+        let faultless = play(None);
+        faultless
+            .checked
+            .expect("the scenario passes without a fault");
+
+        for (request, may_write) in faultless.requests.into_iter().enumerate() {
+            for fault in faults(may_write) {
+                let played = play(Some((request, fault)));
+                // Too few requests have followed, so this one was as good as lost.
+                if matches!(fault, Fault::Late(_)) && played.change.is_none() {
+                    break;
+                }
+
+                cases += 1;
+                let may_doubt = late_mark == LateMark::MayStay && played.has_late_mark(fault);
+                match played.checked {
+                    Ok(()) => {}
+                    Err(Failure::FalseDoubt(_)) if may_doubt => {}
+                    Err(Failure::FalseDoubt(text) | Failure::Other(text)) => {
+                        failures.push(format!(
+                            "carries_marks = {carries_marks}, request {request}, {fault:?}: {text}"
+                        ));
+                    }
+                }
+            }
+        }
+    }
+
+    println!("{cases} cases");
+    assert!(
+        failures.is_empty(),
+        "{} of {cases} cases have failed:\n{}",
+        failures.len(),
+        failures[..failures.len().min(MAX_SHOWN)].join("\n")
+    );
+}
+
+/// Returns the faults of one request. For a write, they never end.
+fn faults(may_write: bool) -> impl Iterator<Item = Fault> {
+    let of_writes = once(Fault::Unanswered).chain((1..).map(Fault::Late));
+    once(Fault::Lost).chain(of_writes.take_while(move |_| may_write))
+}
+
+/// One run of a scenario.
+struct Played {
+    checked: Checked<()>,
+    /// For each request, whether it may write.
+    requests: Vec<bool>,
+    /// The mark before and after the request with the fault, if the store has applied that.
+    change: Option<[Option<String>; 2]>,
+}
+
+impl Played {
+    /// Returns whether a late request has created a mark.
+    fn has_late_mark(&self, fault: Fault) -> bool {
+        let is_mark = |text: &Option<String>| text.as_ref().is_some_and(|it| it != CLEARED_MARK);
+        let has_created = |[before, after]: &[_; 2]| !is_mark(before) && is_mark(after);
+        matches!(fault, Fault::Late(_)) && self.change.as_ref().is_some_and(has_created)
+    }
+}
+
+fn play(
+    carries_marks: bool,
+    fault: Option<(usize, Fault)>,
+    scenario: &impl AsyncFn(&World) -> Checked<u32>,
+) -> Played {
+    run(0, async || {
+        let fault = fault.map(|(request, fault)| PlannedFault {
+            request,
+            fault,
+            watched: MARK,
+            change: OnceLock::new(),
+        });
+        let world = World::new(carries_marks, fault);
+        let checked = match scenario(&world).await {
+            Ok(charges) => world.audit(charges).await,
+            Err(failure) => Err(failure),
+        };
+        Played {
+            checked,
+            requests: world.requests(),
+            change: world.change(),
+        }
+    })
+}

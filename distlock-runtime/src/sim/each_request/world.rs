@@ -1,0 +1,288 @@
+//! The store, the payment provider, and the processes that use them. Each call and each command
+//! runs in a new process.
+
+use std::fmt::Debug;
+use std::future::pending;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::request::key_only;
+use crate::sim::link::fault::PlannedFault;
+use crate::sim::link::{Link, Server, now};
+use crate::sim::{APPLICATION, Process, beside, here};
+use crate::store::Store;
+use crate::{Doubt, LockError, LockManager};
+
+pub(super) const KEY: &str = "order";
+pub(super) const MARK: &str = "order%distlock.mark";
+pub(super) const TTL: Duration = Duration::from_secs(3);
+pub(super) const SETTLE: Duration = Duration::from_secs(1);
+
+/// A time that outlasts each retry in the background, each lock and each cleared mark.
+const QUIET: Duration = Duration::from_secs(120);
+
+/// How often an operator tries a command.
+const MAX_TRIES: usize = 4;
+
+pub(super) type Checked<T> = Result<T, Failure>;
+
+#[derive(Debug)]
+pub(super) enum Failure {
+    /// The key is in doubt without a reason, or will be once its result expires.
+    FalseDoubt(String),
+    Other(String),
+}
+
+pub(super) fn expect<T: PartialEq + Debug>(what: &str, found: T, expected: T) -> Checked<()> {
+    if found == expected {
+        return Ok(());
+    }
+    let text = format!("{what}: {found:?} instead of {expected:?}");
+    Err(Failure::Other(text))
+}
+
+/// The options of a payment.
+#[derive(Clone, Copy)]
+pub(super) enum Payer {
+    Waits,
+    Retries,
+    Recovers,
+    /// Waits for only one `ttl`.
+    GivesUp,
+}
+
+/// What the function of a payment does.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Body {
+    Charges,
+    /// Takes so long that the mark's horizon has to be moved.
+    ChargesSlowly,
+    IsDeclined,
+    TimesOutAfterCharge,
+    CrashesBeforeCharge,
+    CrashesAfterCharge,
+}
+
+enum PayError {
+    Lock(LockError),
+    Declined,
+    Timeout,
+}
+
+impl From<LockError> for PayError {
+    fn from(error: LockError) -> PayError {
+        PayError::Lock(error)
+    }
+}
+
+/// The answer to an operator's command.
+pub(super) struct Answer<T> {
+    value: T,
+    /// Whether an earlier try has failed, which may have done the work.
+    is_repeated: bool,
+}
+
+impl<T: PartialEq + Debug> Answer<T> {
+    /// Checks that the answer is `expected`, or else `if_done` after a failed try.
+    pub(super) fn expect(self, command: &str, expected: T, if_done: T) -> Checked<()> {
+        if self.is_repeated && self.value == if_done {
+            return Ok(());
+        }
+        expect(command, self.value, expected)
+    }
+}
+
+pub(super) struct World {
+    link: Link,
+    /// The number of charges. The receipt of a charge is its number.
+    charges: AtomicU32,
+}
+
+impl World {
+    /// `carries_marks` says whether the store creates and deletes marks with the lock's requests.
+    pub(super) fn new(carries_marks: bool, fault: Option<PlannedFault>) -> World {
+        let server = Server::new(Process::new(0, 0.0));
+        server.carries_marks.store(carries_marks, Ordering::Relaxed);
+        if let Some(fault) = fault {
+            server.fault.get_or_init(|| fault);
+        }
+        World {
+            link: Link {
+                server,
+                lost: 0.0,
+                late: 0.0,
+                flaw: None,
+                batches: None,
+            },
+            charges: AtomicU32::new(0),
+        }
+    }
+
+    /// Returns for each request so far whether it may write.
+    pub(super) fn requests(&self) -> Vec<bool> {
+        let server = &self.link.server;
+        let reads = server.reads.lock().unwrap();
+        let numbers = 0..server.requests.load(Ordering::Relaxed);
+        numbers.map(|number| !reads.contains(&number)).collect()
+    }
+
+    /// Returns [`PlannedFault::change`].
+    pub(super) fn change(&self) -> Option<[Option<String>; 2]> {
+        self.link.server.fault.get()?.change.get().cloned()
+    }
+
+    pub(super) fn last_charge(&self) -> Option<u32> {
+        Some(self.charges.load(Ordering::Relaxed)).filter(|receipt| *receipt > 0)
+    }
+
+    pub(super) async fn expect_receipt(&self, payer: Payer, receipt: u32) -> Checked<()> {
+        let paid = self.pay(payer, Body::Charges).await?;
+        expect("the receipt", paid, Some(receipt))
+    }
+
+    /// Makes a payment that ends without a result, and returns its doubt.
+    pub(super) async fn leave_in_doubt(&self, body: Body) -> Checked<Doubt> {
+        // The call of a crashed process never returns. After this time, its lock has expired.
+        if let Ok(paid) = timeout(3 * TTL, self.pay(Payer::Recovers, body)).await {
+            expect("the interrupted payment", paid?, None)?;
+            sleep(2 * TTL).await;
+        }
+
+        // A late acquisition sets the attempt's lock again, which hides the doubt for one `ttl`.
+        for _ in 0..2 {
+            let doubt = self.operate(async |locks| locks.doubt(KEY).await).await?;
+            if let Some(doubt) = doubt.value {
+                return Ok(doubt);
+            }
+            sleep(TTL).await;
+        }
+        Err(Failure::Other("the payment has left no doubt".to_owned()))
+    }
+
+    /// Makes a payment. Returns its receipt, or `None` after an error of its body.
+    pub(super) async fn pay(&self, payer: Payer, body: Body) -> Checked<Option<u32>> {
+        let paid = self.in_process(async |locks| {
+            // Each renewal multiplies the cases, so a slow body gets only a few.
+            let ttl = if body == Body::ChargesSlowly {
+                5 * TTL
+            } else {
+                TTL
+            };
+            let request = locks.lock(KEY).ttl(ttl);
+            let request = match payer {
+                Payer::Waits | Payer::Recovers => request.wait(10 * TTL),
+                Payer::GivesUp => request.wait(TTL),
+                Payer::Retries => request.retry(20),
+            };
+            let mut request = request
+                .idempotent(Duration::from_secs(86_400))
+                .at_most_once()
+                .definite(|error| matches!(error, PayError::Declined));
+            if matches!(payer, Payer::Recovers) {
+                request = request.recover(SETTLE, || async { Ok(self.last_charge()) });
+            }
+            request.run(self.run_body(body)).await
+        });
+
+        match paid.await {
+            Ok(receipt) => Ok(Some(receipt)),
+            Err(PayError::Declined | PayError::Timeout) => Ok(None),
+            Err(PayError::Lock(LockError::InDoubt { .. })) => {
+                Err(Failure::FalseDoubt("a payment is in doubt".to_owned()))
+            }
+            Err(PayError::Lock(error)) => Err(Failure::Other(format!("a payment: {error}"))),
+        }
+    }
+
+    async fn run_body(&self, body: Body) -> Result<u32, PayError> {
+        let work = if body == Body::ChargesSlowly {
+            22_000
+        } else {
+            20
+        };
+        sleep(Duration::from_millis(work)).await;
+
+        let charge = || self.charges.fetch_add(1, Ordering::Relaxed) + 1;
+        match body {
+            Body::Charges | Body::ChargesSlowly => Ok(charge()),
+            Body::IsDeclined => Err(PayError::Declined),
+            Body::TimesOutAfterCharge => {
+                charge();
+                Err(PayError::Timeout)
+            }
+            Body::CrashesBeforeCharge => crash().await,
+            Body::CrashesAfterCharge => {
+                charge();
+                crash().await
+            }
+        }
+    }
+
+    /// Runs an operator's command, and repeats it after an error that says so.
+    pub(super) async fn operate<T>(
+        &self,
+        command: impl AsyncFn(&LockManager) -> Result<T, LockError>,
+    ) -> Checked<Answer<T>> {
+        let mut tries = 0;
+        let mut is_repeated = false;
+        loop {
+            tries += 1;
+            let error = match self.in_process(&command).await {
+                Ok(value) => return Ok(Answer { value, is_repeated }),
+                Err(error) => error,
+            };
+
+            let pause = match error {
+                _ if tries == MAX_TRIES => None,
+                LockError::InDoubt { retry_after, .. } => retry_after,
+                LockError::Busy { .. } => Some(TTL),
+                _ => error.is_transient().then_some(TTL / 10),
+            };
+            is_repeated |= matches!(error, LockError::Store { .. });
+            sleep(pause.ok_or_else(|| Failure::Other(format!("a command: {error}")))?).await;
+        }
+    }
+
+    async fn in_process<T>(&self, work: impl AsyncFnOnce(&LockManager) -> T) -> T {
+        let process = async {
+            let builder = LockManager::builder().store(self.link.clone());
+            let locks = builder.command_timeout(TTL / 3).build().await.unwrap();
+            work(&locks).await
+        };
+        Process::new(1, 0.0)
+            .enter(APPLICATION, || beside(process))
+            .await
+    }
+
+    /// Checks what the provider and the store have once everything has come to rest.
+    pub(super) async fn audit(&self, charges: u32) -> Checked<()> {
+        sleep(QUIET).await;
+        let server = &self.link.server;
+        let result = |key| server.step(|store| now(store.result(key_only(key, TTL))).unwrap());
+
+        expect("the charges", self.charges.load(Ordering::Relaxed), charges)?;
+        let receipt = result(KEY).map(|text| {
+            let record: serde_json::Value = serde_json::from_str(&text).unwrap();
+            record["result"].clone()
+        });
+        expect(
+            "the saved receipt",
+            receipt,
+            self.last_charge().map(Into::into),
+        )?;
+        let holders = server.step(|store| store.holders(KEY));
+        expect("the holders", holders, Vec::new())?;
+
+        match result(MARK) {
+            Some(mark) => Err(Failure::FalseDoubt(format!("a mark is left: {mark}"))),
+            None => Ok(()),
+        }
+    }
+}
+
+async fn crash<T>() -> T {
+    here().crash();
+    pending().await
+}

@@ -1,0 +1,63 @@
+//! One fault at a chosen request.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::{Server, now};
+use crate::request::key_only;
+use crate::store::Store;
+
+/// What happens to a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+pub(crate) enum Fault {
+    Lost,
+    /// The server applies the request, and its reply is lost.
+    Unanswered,
+    /// The server applies this many other requests first.
+    Late(usize),
+    /// As `Unanswered`, and then nothing reaches the server for this time.
+    Outage(Duration),
+}
+
+/// The fault of one run, and what it has done.
+pub(crate) struct PlannedFault {
+    /// The number of the request, counted from 0 over all processes.
+    pub(crate) request: usize,
+    pub(crate) fault: Fault,
+    /// The key whose result is noted in `change`.
+    pub(crate) watched: &'static str,
+    /// The watched result before and after the request. Empty until the server has applied it.
+    pub(crate) change: OnceLock<[Option<String>; 2]>,
+}
+
+impl PlannedFault {
+    /// Lets the fault hit `request`. Returns its reply, unless that is lost.
+    pub(super) async fn hit<T>(
+        &self,
+        server: &Server,
+        request: impl FnOnce(&Server) -> T,
+    ) -> Option<T> {
+        match self.fault {
+            Fault::Lost => return None,
+            Fault::Unanswered => {}
+            Fault::Outage(time) => server.cut(time),
+            Fault::Late(others) => wait_for_more(server.answered.subscribe(), others).await,
+        }
+
+        let watched = key_only(self.watched, Duration::ZERO);
+        let read = || server.step(|store| now(store.result(watched))).unwrap();
+        let before = read();
+        let reply = request(server);
+        self.change.set([before, read()]).unwrap();
+
+        matches!(self.fault, Fault::Late(_)).then_some(reply)
+    }
+}
+
+async fn wait_for_more(mut count: watch::Receiver<usize>, more: usize) {
+    let target = *count.borrow() + more;
+    drop(count.wait_for(|count| *count >= target).await);
+}
