@@ -259,3 +259,26 @@ async fn batches_create_and_delete_marks() {
         .collect();
     assert_eq!(marks, ["lock:{order:3%25distlock.mark}:result"]);
 }
+
+/// Another program may have written the key of a result, and each call fails until that is gone.
+#[tokio::test]
+async fn a_full_server_forgets_any_value() {
+    const KEY: &str = "lock:{k}:result";
+    let server = Server::start().await;
+    let locks = connect(&server.url()).await;
+    let values: [(&str, &[u8]); 4] = [
+        ("SET", b"a text"),
+        ("SET", b""),
+        ("SET", b"no UTF-8: \xff"),
+        ("RPUSH", b"a list"),
+    ];
+    for (command, value) in values {
+        server.config("maxmemory", "0").await;
+        let written = server.query(cmd(command).arg(KEY).arg(value)).await;
+        let _: redis::Value = written.unwrap();
+        server.config("maxmemory", "1").await;
+
+        assert!(locks.forget("k").await.unwrap(), "{value:?}");
+        assert!(server.keys().await.is_empty(), "{value:?}");
+    }
+}
