@@ -21,13 +21,8 @@
 //!
 //! # Leases of earlier versions
 //!
-//! These have an empty listing and no state, and can't be closed. But their process gives them keys
-//! only for [`MAX_EXACT_SHARING`] after the grant, and gives up on a request after its timeout. So
-//! an empty one is revoked after a further [`MAX_REQUEST_DELAY`].
-//!
-//! A paused process may still send its request later. After the revocation, etcd refuses it. Each
-//! such transaction also writes the listing, so the store's history shows one that has arrived
-//! between the lookup and the revocation. Its keys are then written again from that history.
+//! These have no state, and can't be closed. Their process may still attach a mark, so they are left
+//! to expire.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -35,13 +30,10 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
-use tracing::{debug, warn};
+use tracing::debug;
 
-use super::batches::Scope;
-use super::leases::{LeaseFit, MAX_EXACT_SHARING, is_exact_length};
-use super::messages::{KeyValue, LeaseLookup, Op, Range, Revoked, TimeToLive, Txn};
-use super::sender::put;
-use super::{Client, Etcd};
+use super::Client;
+use super::messages::{KeyValue, LeaseLookup, Op, Range, TimeToLive, Txn};
 use crate::store::{Cause, StoreError};
 use crate::stores::Result;
 
@@ -61,12 +53,6 @@ const MIN_AGE: Duration = Duration::from_secs(2);
 /// When a process examines its own lease, counted from the previous try. After that, the lease has a
 /// long-lived key, and is left to the periodic pass.
 const OWN_TRIES_SECS: [u64; 4] = [15, 30, 60, 120];
-
-/// How long a request of an earlier version is assumed to be on its way.
-const MAX_REQUEST_DELAY: Duration = Duration::from_secs(60);
-
-/// The age from which the lease of an earlier version is revoked.
-pub(super) const MIN_UNCLOSABLE_AGE: Duration = MAX_EXACT_SHARING.saturating_add(MAX_REQUEST_DELAY);
 
 impl Client {
     /// Revokes a lease of this process once it is empty.
@@ -93,7 +79,7 @@ impl Client {
         let mut rest = Some(self.layout.lease_states());
         while let Some(range) = rest {
             let mut states;
-            (states, _, rest) = self.page(range).await?;
+            (states, rest) = self.page(range).await?;
             // Older leases have survived a pass, and a short-lived process gets through only a few.
             states.sort_unstable_by_key(|state| Reverse(state.mod_revision));
             let ids = states.iter().map(|state| state.lease).collect();
@@ -116,7 +102,7 @@ impl Client {
     async fn revoke_if_empty(&self, id: i64, min_age: Duration) -> Result<bool> {
         let closed = self.layout.closed_lease(id).key;
         let is_closed = |found: &TimeToLive| found.keys.iter().any(|key| key == closed.as_bytes());
-        let Some(mut found) = self.look_up(id, true).await? else {
+        let Some(mut found) = self.look_up(id).await? else {
             return Ok(true);
         };
         if found.age() < min_age || !self.is_empty(&found) {
@@ -131,29 +117,31 @@ impl Client {
                 Err(error) if error.is(Cause::LeaseNotFound) => return Ok(true),
                 closing => closing?,
             };
-            found = self.look_up(id, true).await?.unwrap_or_default();
+            found = self.look_up(id).await?.unwrap_or_default();
         }
         if !is_closed(&found) || !self.is_empty(&found) {
             return Ok(false);
         }
-        self.revoke(id, TIMEOUT).await.map(|_| true)
+        self.revoke(id, TIMEOUT).await.map(|()| true)
     }
 
-    /// Revokes a lease, and returns the revision at which its keys were deleted. Returns `None` if
-    /// it has expired, or another process has revoked it.
-    pub(super) async fn revoke(&self, id: i64, time: Duration) -> Result<Option<i64>> {
+    /// Revokes a lease, unless it has expired, or another process has revoked it.
+    pub(super) async fn revoke(&self, id: i64, time: Duration) -> Result<()> {
         match self
             .call("/etcdserverpb.Lease/LeaseRevoke", &id, time)
             .await
         {
-            Err(error) if error.is(Cause::LeaseNotFound) => Ok(None),
-            revoked => revoked.map(|revoked: Revoked| Some(revoked.revision())),
+            Err(error) if error.is(Cause::LeaseNotFound) => Ok(()),
+            revoked => revoked,
         }
     }
 
-    /// Returns the times of a lease, or `None` if it is gone.
-    async fn look_up(&self, id: i64, with_keys: bool) -> Result<Option<TimeToLive>> {
-        let lookup = LeaseLookup { id, with_keys };
+    /// Returns the times and the keys of a lease, or `None` if it is gone.
+    async fn look_up(&self, id: i64) -> Result<Option<TimeToLive>> {
+        let lookup = LeaseLookup {
+            id,
+            with_keys: true,
+        };
         let found: TimeToLive = self
             .call("/etcdserverpb.Lease/LeaseTimeToLive", &lookup, TIMEOUT)
             .await?;
@@ -169,8 +157,8 @@ impl Client {
             .all(|key| key.starts_with(folder.as_bytes()))
     }
 
-    /// Reads the first page of a range. Also returns the store's revision, and the rest of the range.
-    async fn page(&self, range: Range) -> Result<(Vec<KeyValue>, i64, Option<Range>)> {
+    /// Reads the first page of a range. Also returns the rest of the range.
+    async fn page(&self, range: Range) -> Result<(Vec<KeyValue>, Option<Range>)> {
         let first = Range {
             limit: MAX_PAGE_LEN,
             ..range.clone()
@@ -184,104 +172,7 @@ impl Client {
                 key: format!("{}\0", String::from_utf8_lossy(&last.key)),
                 ..range
             });
-        Ok((page, answer.revision(), rest))
-    }
-}
-
-impl Etcd {
-    /// Revokes the empty leases of earlier versions. Returns whether one was too young for that.
-    pub(super) async fn revoke_unclosable(&self) -> Result<bool> {
-        let mut has_young = false;
-        let mut rest = Some(self.layout.long_leases());
-        while let Some(range) = rest {
-            let (mut listings, revision);
-            (listings, revision, rest) = self.client.page(range).await?;
-            listings.retain(|listing| listing.value.is_empty());
-            // Processes that start together then examine different leases.
-            fastrand::shuffle(&mut listings);
-            let revoke = |listing| self.revoke_if_abandoned(listing, revision);
-            let mut revoking = stream::iter(listings)
-                .map(revoke)
-                .buffer_unordered(CONCURRENCY);
-            while let Some(is_young) = revoking.next().await {
-                match is_young {
-                    Err(error) if is_outage(&error) => return Err(error),
-                    is_young => has_young |= is_young.unwrap_or(false),
-                }
-            }
-        }
-        Ok(has_young)
-    }
-
-    /// Revokes the lease of a `listing` that was read at `revision`, if it is empty and gets no more
-    /// keys. Returns whether it is too young for that.
-    async fn revoke_if_abandoned(&self, listing: KeyValue, revision: i64) -> Result<bool> {
-        let (client, id) = (&self.client, listing.lease);
-        // The other leases have results, and end with them.
-        let found = client.look_up(id, false).await?;
-        let Some(found) = found.filter(|found| is_exact_length(found.granted)) else {
-            return Ok(false);
-        };
-        if found.age() < MIN_UNCLOSABLE_AGE {
-            return Ok(true);
-        }
-        let keys = client.look_up(id, true).await?;
-        if keys.is_some_and(|keys| client.is_empty(&keys))
-            && let Some(revoked) = client.revoke(id, TIMEOUT).await?
-        {
-            let length = Duration::from_secs(found.granted.unsigned_abs());
-            let restored = self.restore(&listing, revision, revoked, length).await;
-            restored.inspect_err(|error| {
-                warn!(
-                    target: "distlock",
-                    %error,
-                    "an empty lease of an earlier version was revoked, and it is unknown whether it \
-                     got a key at that very moment"
-                );
-            })?;
-        }
-        Ok(false)
-    }
-
-    /// Writes the results again that a lease has got after the revision `read`, and that its
-    /// revocation has deleted at the revision `revoked`.
-    async fn restore(
-        &self,
-        listing: &KeyValue,
-        read: i64,
-        revoked: i64,
-        length: Duration,
-    ) -> Result<()> {
-        let written_since = |range| Range {
-            revision: revoked - 1,
-            min_mod_revision: read + 1,
-            ..range
-        };
-        let name = Range::of(String::from_utf8_lossy(&listing.key).into_owned());
-        if self
-            .client
-            .get(written_since(name), TIMEOUT)
-            .await?
-            .is_empty()
-        {
-            return Ok(());
-        }
-        let written = self
-            .client
-            .get(written_since(self.layout.results()), TIMEOUT);
-        for lost in written.await? {
-            let [name, value] = [&lost.key, &lost.value].map(|it| String::from_utf8_lossy(it));
-            if lost.lease == listing.lease && self.layout.is_result(&name) {
-                let is_missing = Range::of(name.to_string()).has_revision(0);
-                let write = put(name.to_string(), value.into_owned(), length);
-                let txn = Op::when(vec![is_missing], vec![write], Vec::new());
-                // The revoked lease was exact. A loose one would add to the key's remaining time,
-                // and would not be revoked once it is empty.
-                self.send_with(Scope::key(&name), vec![txn], LeaseFit::Exact, TIMEOUT)
-                    .await?;
-            }
-        }
-        Ok(())
+        Ok((page, rest))
     }
 }
 

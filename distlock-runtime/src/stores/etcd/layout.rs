@@ -73,11 +73,6 @@ impl Layout {
         self.own(&format!("results/{key}"))
     }
 
-    /// Returns a range with all results and their flags.
-    pub(super) fn results(&self) -> Range {
-        Range::between(self.long_flag("").key, self.own("results0").key)
-    }
-
     /// Returns the empty key that flags a result as long. etcd can't report a value's length
     /// without the value.
     pub(super) fn long_flag(&self, key: &str) -> Range {
@@ -113,12 +108,6 @@ impl Layout {
     /// Returns the key that lists the lease `id` for revocation in the hour `end`.
     pub(super) fn long_lease(&self, end: i64, id: i64) -> String {
         self.own(&format!("leases/{end:010}.{id:x}")).key
-    }
-
-    /// Returns the range of all listed leases.
-    pub(super) fn long_leases(&self) -> Range {
-        // `:` is the character after `9`.
-        Range::between(self.leases_folder(), self.own("leases/:").key)
     }
 
     /// Returns the range of the listed leases that are due in `hour` or earlier.

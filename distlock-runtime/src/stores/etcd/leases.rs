@@ -54,12 +54,13 @@ const MAX_CHECKED_KEYS: u32 = 50;
 const SLOW_GRANT: Duration = Duration::from_secs(2);
 
 /// The longest time for which an exact lease is shared. See [`seconds`].
-pub(super) const MAX_EXACT_SHARING: Duration = Duration::from_secs(10);
+const MAX_EXACT_SHARING: Duration = Duration::from_secs(10);
 
 /// The length in seconds up to which an empty lease is left to expire.
 const MAX_UNREVOKED_SECS: i64 = 300;
 
-/// The value of a listing. Earlier versions leave it empty.
+/// The value of a listing. Some earlier versions revoke a lease whose listing is empty, without
+/// closing it.
 pub(super) const LISTED: &str = "2";
 
 /// How closely a lease fits the ttl of its keys.
@@ -309,21 +310,9 @@ fn seconds(ttl: Duration, fit: LeaseFit) -> i64 {
         .min(MAX_EXACT_SHARING)
         .max(floor)
         .max(Duration::from_millis(500));
-    let step = step(shared);
+    let step: u128 = 1 << (shared.as_secs() / 2).max(1).ilog2();
     i64::try_from(ttl.saturating_add(shared).as_millis().div_ceil(1_000) / step * step)
         .unwrap_or(i64::MAX)
-}
-
-/// Returns the number of seconds to which a lease that is shared for this long is rounded.
-fn step(shared: Duration) -> u128 {
-    1 << (shared.as_secs() / 2).max(1).ilog2()
-}
-
-/// Returns whether only an exact lease can have this length. Any other is a multiple of its step.
-pub(super) fn is_exact_length(seconds: i64) -> bool {
-    let length = Duration::from_secs(seconds.unsigned_abs());
-    let min_step = step(length / 102);
-    min_step > step(MAX_EXACT_SHARING) && u128::from(length.as_secs()) % min_step != 0
 }
 
 #[cfg(test)]
@@ -343,19 +332,6 @@ mod tests {
                 seconds(Duration::from_millis(millis), LeaseFit::Loose),
                 expected
             );
-        }
-    }
-
-    #[test]
-    fn a_lease_that_is_shared_for_long_never_counts_as_exact() {
-        for ttl in (1..=366 * 86_400).step_by(97).map(Duration::from_secs) {
-            assert!(!is_exact_length(seconds(ttl, LeaseFit::Loose)), "{ttl:?}");
-        }
-        for hours in [1, 24, 7 * 24, 30 * 24, 365 * 24] {
-            assert!(is_exact_length(seconds(
-                Duration::from_secs(hours * 3_600),
-                LeaseFit::Exact
-            )));
         }
     }
 }

@@ -42,15 +42,13 @@ pub(super) struct Range {
     pub(super) key: String,
     #[prost(string, tag = "2")]
     pub(super) end: String,
-    /// Only for reads, like the next three fields.
+    /// Only for reads, like the next two fields.
     #[prost(int64, tag = "3")]
     pub(super) limit: i64,
     #[prost(int64, tag = "4")]
     pub(super) revision: i64,
     #[prost(bool, tag = "8")]
     pub(super) keys_only: bool,
-    #[prost(int64, tag = "10")]
-    pub(super) min_mod_revision: i64,
     /// Only for watches.
     #[prost(int32, repeated, tag = "5")]
     pub(super) filters: Vec<i32>,
@@ -147,13 +145,6 @@ pub(super) struct TxnAnswer {
 pub(super) struct Granted {
     #[prost(int64, tag = "2")]
     pub(super) id: i64,
-}
-
-/// etcd's `LeaseRevokeResponse`.
-#[derive(Message)]
-pub(super) struct Revoked {
-    #[prost(message, optional, tag = "1")]
-    header: Option<Header>,
 }
 
 /// etcd's `LeaseTimeToLiveRequest`.
@@ -341,12 +332,6 @@ impl Txn {
             compare: vec![compare],
             ..Txn::of(success)
         }
-    }
-}
-
-impl Revoked {
-    pub(super) fn revision(&self) -> i64 {
-        self.header.as_ref().map_or(0, |header| header.revision)
     }
 }
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join, join3};
+use futures_util::future::join;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use tracing::debug;
@@ -14,7 +14,6 @@ use tracing::debug;
 use super::Etcd;
 use super::batches::{RequestKind, Scope};
 use super::diagnose::diagnose;
-use super::empty_leases::MIN_UNCLOSABLE_AGE;
 use super::leases::LeaseFit;
 use super::messages::{KeyValue, Op, Range, TimeToLive, TxnAnswer};
 use super::sender::put;
@@ -429,20 +428,15 @@ impl Service for Etcd {
     async fn maintain(&self) {
         let mut hour = None;
         loop {
-            let pass = join3(
+            let pass = join(
                 self.client.revoke_overdue(&mut hour, MAINTENANCE / 20),
                 self.client.revoke_empty(),
-                self.revoke_unclosable(),
             );
-            let (overdue, empty, unclosable) = self.sweeping.run(Box::pin(pass)).await;
-            let pause = match unclosable {
-                Ok(true) => MIN_UNCLOSABLE_AGE + Duration::from_secs(1),
-                _ => MAINTENANCE,
-            };
-            if let Err(error) = overdue.and(empty).and(unclosable) {
+            let (overdue, empty) = self.sweeping.run(Box::pin(pass)).await;
+            if let Err(error) = overdue.and(empty) {
                 debug!(target: "distlock", %error, "overdue or empty leases were not revoked");
             }
-            sleep(pause).await;
+            sleep(MAINTENANCE).await;
         }
     }
 }

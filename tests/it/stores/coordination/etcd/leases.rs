@@ -1,15 +1,11 @@
 //! The long leases of marks are revoked once they are empty, and never with a key.
 
-use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
 use tokio::time::sleep;
 
 use super::*;
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
-
-/// The length of a mark's lease, in seconds.
-const OF_A_MARK: u64 = YEAR.as_secs() + 8;
 
 async fn pay_once(locks: &LockManager, key: &str, outcome: Result<u8, LockError>) {
     let is_ok = outcome.is_ok();
@@ -18,17 +14,11 @@ async fn pay_once(locks: &LockManager, key: &str, outcome: Result<u8, LockError>
     assert!(is_ok == returned.is_ok(), "{returned:?}");
 }
 
-async fn times(etcd: &Etcd, id: &Value) -> (u64, u64) {
+/// Returns the length of a lease in seconds, or 0 if it is gone.
+async fn length(etcd: &Etcd, id: &Value) -> u64 {
     let found = etcd.post("lease/timetolive", &json!({ "ID": id })).await;
-    let number = |name| {
-        found[name]
-            .as_str()
-            .and_then(|text: &str| text.parse().ok())
-    };
-    (
-        number("grantedTTL").unwrap_or(0),
-        number("TTL").unwrap_or(0),
-    )
+    let seconds = found["grantedTTL"].as_str();
+    seconds.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the ids of the leases that last for about a year.
@@ -36,7 +26,7 @@ async fn long_leases(etcd: &Etcd) -> Vec<Value> {
     let all = etcd.post("lease/leases", &json!({})).await;
     let mut long = Vec::new();
     for lease in all["leases"].as_array().into_iter().flatten() {
-        if times(etcd, &lease["ID"]).await.0 >= YEAR.as_secs() {
+        if length(etcd, &lease["ID"]).await >= YEAR.as_secs() {
             long.push(lease["ID"].clone());
         }
     }
@@ -101,59 +91,6 @@ async fn a_closed_lease_gets_no_key() {
         );
     }
     assert!(locks.doubt("doubt").await.unwrap().is_some());
-}
-
-/// Sends the transaction with which `2e3d392` writes a result, or only the listing of its lease.
-async fn write_as_before(etcd: &Etcd, lease: u8, result: Option<&str>) {
-    let put = |key: String, value: &str| {
-        let [key, value] = [&*key, value].map(|text| BASE64_STANDARD.encode(text));
-        json!({ "requestPut": { "key": key, "value": value, "lease": lease } })
-    };
-    let mut puts = vec![put(format!("lock:%leases/0000008762.{lease:x}"), "")];
-    puts.extend(result.map(|key| put(format!("lock:%results/{key}"), "text")));
-    etcd.post("kv/txn", &json!({ "success": puts })).await;
-}
-
-/// This takes 90 s, because only its age tells that such a lease gets no more keys.
-#[tokio::test]
-async fn the_empty_leases_of_an_earlier_version_are_revoked() {
-    let (empty, in_doubt, of_results, late, young) = (1, 2, 3, b'~', 5);
-    let etcd = Options::single("").start().await;
-    let grant = async |id: u8, seconds: u64, result| {
-        etcd.post("lease/grant", &json!({ "ID": id, "TTL": seconds }))
-            .await;
-        write_as_before(&etcd, id, result).await;
-    };
-    grant(empty, OF_A_MARK, None).await;
-    grant(in_doubt, OF_A_MARK, Some("in doubt")).await;
-    grant(of_results, 243 << 17, None).await;
-    grant(late, OF_A_MARK, None).await;
-    while times(&etcd, &json!(late)).await.1 > OF_A_MARK - 72 {
-        sleep(Duration::from_secs(1)).await;
-    }
-    grant(young, OF_A_MARK, None).await;
-
-    // The first message with only this id looks the lease up, and the second one revokes it.
-    let proxy = Proxy::start_before(etcd.addresses[0].clone(), free_port()).await;
-    proxy.arm("\0\0\0\u{2}\u{8}~", 1, Trip::Late(Duration::from_secs(15)));
-    let _locks = connect(format!("etcd://{}", proxy.address())).await;
-    proxy.tripped(1).await;
-    write_as_before(&etcd, late, Some("late")).await;
-
-    eventually("the revocations", async || {
-        let long = long_leases(&etcd).await;
-        [empty, late]
-            .iter()
-            .all(|id| !long.contains(&json!(id.to_string())))
-    })
-    .await;
-    for id in [in_doubt, of_results, young] {
-        assert!(times(&etcd, &json!(id)).await.1 > 0, "lease {id}");
-    }
-    eventually("the late result", async || {
-        etcd.list("lock:%results/").await.len() == 2
-    })
-    .await;
 }
 
 #[tokio::test]
