@@ -44,6 +44,11 @@ const ROLES: &[(&str, Role)] = &[
     ("process exit", process_exit::exit),
     #[cfg(feature = "redis")]
     (
+        "redis: hold until input",
+        redis::full_memory::hold_until_input,
+    ),
+    #[cfg(feature = "redis")]
+    (
         "sentinel: lock on input",
         redis::sentinel::failover::lock_on_input,
     ),

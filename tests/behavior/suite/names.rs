@@ -15,7 +15,8 @@ tests![
     a_process_stays_while_its_name_swings_to_a_replica(Proxies),
     a_process_finds_the_new_primary_while_its_name_swings(Proxies),
     a_move_to_the_same_server_fails_no_call(Servers, Results),
-    rotating_answers_and_a_failing_resolver_cost_no_lock(Proxies)
+    rotating_answers_and_a_failing_resolver_cost_no_lock(Proxies),
+    a_dead_server_is_not_replaced_behind_a_withdrawn_name(Proxies)
 ];
 
 const ADDRESSES: [Ipv4Addr; 4] = [
@@ -204,4 +205,43 @@ async fn rotating_answers_and_a_failing_resolver_cost_no_lock(cx: &Context) {
         under(locks.lock("other").wait(LONG), yield_now()).await;
     }
     assert_eq!(call.finish().await.unwrap(), 7);
+}
+
+/// The server dies, its name is withdrawn, and an unrelated server gets its address.
+async fn a_dead_server_is_not_replaced_behind_a_withdrawn_name(cx: &Context) {
+    let unrelated = cx.on_other_servers().await;
+    let _held = hold(unrelated.other.lock("k")).await;
+    let (name, mut urls) = (Name::new(ADDRESSES[0]), [cx.url(), unrelated.url()]);
+    let _authorities = share_trust(&mut urls);
+    let (url, proxies) = by_name(&name, &urls[..1]).await;
+    let locks = cx.builder_at(&url).build().await.unwrap();
+
+    name.answer(&[]);
+    join_all(proxies.iter().map(Proxy::refuse)).await;
+    // No event tells that each idle connection has seen its end.
+    sleep(LOOKUP_PERIOD / 2).await;
+    let mut successors = Vec::new();
+    for (proxy, host) in proxies.iter().zip(hosts(&urls[1])) {
+        let address = proxy.address().parse().unwrap();
+        successors.push(Proxy::start_at(address, host.to_owned()).await);
+    }
+
+    // Only the unrelated server has a holder. With Sentinel and in a cluster, the name serves only
+    // to find the servers, so a call may still succeed on ours.
+    let meets_the_holder = async || {
+        let outcome = locks.lock("k").ttl(SHORT_TTL).acquire().await;
+        matches!(outcome, Err(LockError::Busy { holder, .. }) if holder == "other")
+    };
+    for _ in 0..5 {
+        assert!(!meets_the_holder().await, "the unrelated server is in use");
+        // A failure to connect is cached for a moment.
+        sleep(LOOKUP_PERIOD / 20).await;
+    }
+
+    name.answer(&ADDRESSES[..1]);
+    until("a call to succeed once the name is back", async || {
+        let guard = locks.lock("free").ttl(SHORT_TTL).acquire().await;
+        guard.is_ok()
+    })
+    .await;
 }

@@ -105,8 +105,9 @@ impl Servers {
         // The chosen endpoint moves to the front. The sort is stable, so the others keep their
         // order.
         endpoints.sort_by_key(|endpoint| Some(endpoint) != first.as_ref());
+        let unlisted = first.filter(|first| !endpoints.contains(first));
         let mut moved = None;
-        if let Some(first) = first.filter(|first| !endpoints.contains(first)) {
+        if let Some(first) = unlisted.clone() {
             if self.has_left(&first, &endpoints).await {
                 moved = Some(first.clone());
                 endpoints.push(first);
@@ -118,6 +119,20 @@ impl Servers {
         let has_choice = endpoints.len() > 1;
         for endpoint in endpoints {
             let found = self.open(&endpoint, has_choice).await;
+
+            // The address of a dead server may belong to an unrelated one by now.
+            if let Ok(found) = &found
+                && unlisted.as_ref() == Some(&endpoint)
+                && before.as_ref() != Some(&found.identity)
+            {
+                let text = format!(
+                    "{} is another server, at an address that its name lacks",
+                    found.server
+                );
+                errors.push(StoreError::transient(text));
+                continue;
+            }
+
             if let (Ok(found), Some(old)) = (&found, &moved)
                 && is_same_host(old, &endpoint)
             {

@@ -57,6 +57,9 @@ pub(crate) struct Names {
 }
 
 /// Tells a connection whether its host name has moved. The default never moves.
+///
+/// The address counts as in use while the watch lives. So drop it when the socket ends: the
+/// address of a dead server may soon belong to an unrelated one.
 #[derive(Clone, Default)]
 pub(crate) struct NameWatch(Option<Arc<Moved>>);
 
@@ -73,7 +76,7 @@ struct Peer {
 }
 
 struct Moved {
-    is_set: AtomicBool,
+    is_set: Arc<AtomicBool>,
     notify: Notify,
     /// The connection owns the trial, because the trial owns the store's [`Names`].
     trial: Trial,
@@ -157,7 +160,7 @@ impl Names {
         }
         self.start_thread();
         let moved = Arc::new(Moved {
-            is_set: AtomicBool::new(false),
+            is_set: Arc::default(),
             notify: Notify::new(),
             trial,
         });
@@ -209,18 +212,19 @@ impl Peer {
 }
 
 impl NameWatch {
-    pub(crate) fn has_moved(&self) -> bool {
-        self.0
-            .as_ref()
-            .is_some_and(|moved| moved.is_set.load(Ordering::Relaxed))
+    /// Returns the flag that is set when the name moves. The flag doesn't keep the address in use.
+    pub(crate) fn flag(&self) -> Arc<AtomicBool> {
+        let flag = self.0.as_ref().map(|moved| moved.is_set.clone());
+        flag.unwrap_or_default()
     }
 
     /// Waits until the name has moved.
     pub(crate) async fn moved(&self) {
-        match &self.0 {
-            Some(moved) => when(&moved.notify, || self.has_moved().then_some(())).await,
-            None => pending().await,
-        }
+        let Some(moved) = &self.0 else {
+            return pending().await;
+        };
+        let has_moved = || moved.is_set.load(Ordering::Relaxed).then_some(());
+        when(&moved.notify, has_moved).await;
     }
 }
 

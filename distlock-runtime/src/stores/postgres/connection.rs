@@ -32,7 +32,6 @@ use crate::clock::Time;
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::StoreError;
 use crate::stores::Result;
-use crate::stores::net::names::NameWatch;
 use crate::sync::Mutex;
 
 /// The lower bound of [`Health::grace`].
@@ -66,7 +65,8 @@ pub(super) struct Connection {
     client: Arc<Client>,
     /// The host and port, for messages and for [`Health::abandoned`].
     address: String,
-    peer: NameWatch,
+    /// Whether the host name has left this server.
+    has_moved: Arc<AtomicBool>,
     /// Whether a ping hasn't been answered.
     is_suspect: AtomicBool,
     /// The task that drives the socket. Aborting it closes the connection.
@@ -104,13 +104,13 @@ impl Connection {
         client: Client,
         driver: AbortHandle,
         address: &str,
-        peer: NameWatch,
+        has_moved: Arc<AtomicBool>,
         health: Arc<Health>,
     ) -> Result<Connection> {
         let mut connection = Connection {
             client: Arc::new(client),
             address: address.to_owned(),
-            peer,
+            has_moved,
             is_suspect: AtomicBool::new(false),
             driver,
             session: None,
@@ -195,7 +195,7 @@ impl Connection {
 
     /// Returns whether the connection has ended, or has to, because its host name has moved.
     pub(super) fn is_closed(&self) -> bool {
-        self.client.is_closed() || self.peer.has_moved()
+        self.client.is_closed() || self.has_moved.load(Ordering::Relaxed)
     }
 
     /// Starts a ping if any request has timed out since this connection's last reply.

@@ -223,11 +223,19 @@ impl Target {
             }
             Poll::Ready(())
         });
+        let has_moved = peer.flag();
         let driver = tokio::spawn(async move {
             messages.await;
-            drop(open);
+            drop((open, peer));
         });
-        Connection::open(client, driver.abort_handle(), address, peer, health.clone()).await
+        Connection::open(
+            client,
+            driver.abort_handle(),
+            address,
+            has_moved,
+            health.clone(),
+        )
+        .await
     }
 }
 

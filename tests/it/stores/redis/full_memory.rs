@@ -1,5 +1,7 @@
 //! A server at `maxmemory` refuses new locks. It still renews, releases and hands over.
 
+use harness::dns::MovingName;
+
 use super::*;
 
 #[rstest]
@@ -67,4 +69,40 @@ async fn a_shared_lock_is_granted_whole_or_not_at_all() {
         assert_eq!(server.keys().await, [""; 0]);
         server.config("maxmemory", "0").await;
     }
+}
+
+/// A role: holds a lock until its input ends.
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn hold_until_input(arguments: &[&str]) {
+    let manager = connect(arguments[0]).await;
+    let guard = hold(manager.lock("k").ttl(SHORT)).await;
+    emit("holds", "");
+
+    std::io::stdin().lines().next();
+    guard.release().await.unwrap();
+    emit("done", "");
+}
+
+#[tokio::test]
+async fn a_lock_follows_its_name_to_a_full_server() {
+    let (old, new) = (Server::start().await, Server::start().await);
+    let name = MovingName::new(old.address(), new.address()).await;
+    let environment = name.environment();
+    let environment = environment.each_ref().map(|(name, it)| (*name, &**it));
+    let url = old.url_at(&name.address());
+    let child = Child::spawn_with("redis: hold until input", &[&url], &environment).await;
+    child.event("holds").await;
+
+    // The new primary has the lock. Without an expiry there, it lasts however long the move takes.
+    let lock = redis_key("k");
+    new.set(&lock, &old.get(&lock).await.unwrap()).await;
+    new.config("maxmemory", "1").await;
+    name.move_to_second();
+
+    eventually("a renewal on the new server", async || {
+        new.pttl(&lock).await > 0
+    })
+    .await;
+    child.end_input();
+    child.event("done").await;
 }

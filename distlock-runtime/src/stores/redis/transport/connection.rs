@@ -242,7 +242,6 @@ impl Connection {
 impl Usable for Connection {
     fn is_usable(&self) -> bool {
         !self.link.broken.load(Ordering::Acquire)
-            && !self.link.peer.has_moved()
             && self
                 .endpoint
                 .primary

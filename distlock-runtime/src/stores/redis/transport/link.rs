@@ -19,9 +19,9 @@ use crate::stores::redis::protocol::command::Command;
 #[derive(Clone)]
 pub(crate) struct Link {
     transport: Transport,
-    /// Whether new commands have to go over another connection.
+    /// Whether new commands have to go over another connection: this one has failed, or its host
+    /// name has moved.
     pub(crate) broken: Arc<AtomicBool>,
-    pub(crate) peer: NameWatch,
     pub(crate) capabilities: Capabilities,
 }
 
@@ -31,7 +31,12 @@ enum Transport {
     Socket(Socket),
     /// For TLS whose certificates only the `redis` crate knows: those of the application's client,
     /// or the roots that are compiled in.
-    Tls(MultiplexedConnection),
+    Tls {
+        redis: MultiplexedConnection,
+        /// The crate resolves the name itself, so a watch that outlives the socket leads no new
+        /// connection to the old address.
+        _peer: NameWatch,
+    },
 }
 
 /// Logs in over `stream`, and detects the server's capabilities. Without a stream, the `redis`
@@ -42,9 +47,10 @@ pub(super) async fn establish(
     info: &ConnectionInfo,
 ) -> Result<Link, RedisError> {
     let settings = info.redis_settings();
-    let broken = Arc::new(AtomicBool::new(false));
+    let broken = peer.flag();
     let transport = if let Some(stream) = stream {
-        Transport::Socket(Socket::new(log_in(stream, settings).await?, broken.clone()))
+        let stream = log_in(stream, settings).await?;
+        Transport::Socket(Socket::new(stream, broken.clone(), peer))
     } else {
         let mut config = AsyncConnectionConfig::new()
             .set_connection_timeout(None)
@@ -60,16 +66,16 @@ pub(super) async fn establish(
                 Ok::<_, SendError>(())
             });
         }
-        Transport::Tls(
-            Client::open(info.clone())?
+        Transport::Tls {
+            redis: Client::open(info.clone())?
                 .get_multiplexed_async_connection_with_config(&config)
                 .await?,
-        )
+            _peer: peer,
+        }
     };
     let mut link = Link {
         transport,
         broken,
-        peer,
         capabilities: Capabilities::BASELINE,
     };
     // `HELLO` needs no ACL right. But only RESP3 guarantees that the server knows the command: a
@@ -98,7 +104,7 @@ impl Link {
     ) -> Result<Value, RedisError> {
         let reply = match &self.transport {
             Transport::Socket(socket) => socket.send(command, timeout).await,
-            Transport::Tls(redis) => {
+            Transport::Tls { redis, .. } => {
                 Box::pin(with_timeout(redis, timeout).send_packed_command(&command.for_redis()))
                     .await
             }
@@ -114,7 +120,7 @@ impl Link {
     ) -> Result<Vec<Value>, RedisError> {
         match &self.transport {
             Transport::Socket(socket) => socket.send_all(commands, timeout).await,
-            Transport::Tls(redis) => {
+            Transport::Tls { redis, .. } => {
                 let mut pipeline = redis::pipe();
                 for command in commands {
                     pipeline.add_command(command.for_redis());

@@ -47,6 +47,7 @@ use tokio::task::JoinSet;
 
 use self::queue::Queue;
 use super::stream::Stream;
+use crate::stores::net::names::NameWatch;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::replies::{End, parse};
 use crate::sync::{Mutex, MutexGuard};
@@ -98,8 +99,13 @@ struct Writer {
 }
 
 impl Socket {
-    /// Spawns the reader on the current runtime. `broken` is set when the connection ends.
-    pub(super) fn new(Stream { reader, writer }: Stream, broken: Arc<AtomicBool>) -> Socket {
+    /// Spawns the reader on the current runtime. When the connection ends, `broken` is set, and
+    /// `peer` is dropped.
+    pub(super) fn new(
+        Stream { reader, writer }: Stream,
+        broken: Arc<AtomicBool>,
+        peer: NameWatch,
+    ) -> Socket {
         let state = SocketState {
             queue: Queue::default(),
             writer: Some(Writer {
@@ -122,6 +128,7 @@ impl Socket {
             end: End::NEW,
             others_have_run: false,
             shared: shared.clone(),
+            _peer: peer,
         };
         let mut task = JoinSet::new();
         task.spawn(reader);
@@ -288,6 +295,7 @@ struct Reader {
     /// Whether the reader has already yielded for the pending write.
     others_have_run: bool,
     shared: Arc<Shared>,
+    _peer: NameWatch,
 }
 
 impl Future for Reader {

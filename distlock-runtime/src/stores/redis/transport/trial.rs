@@ -62,7 +62,13 @@ async fn try_to_write(info: ConnectionInfo, setup: Arc<Setup>, address: SocketAd
     let link = open_at(&info, &setup, address).await.map_err(failed)?;
     let lock = Lock::new("ping", "", Duration::ZERO);
     let name = setup.identity.name_of(&lock);
-    let write = Command::new("SET").name(&name, ":ping").arg("").arg("XX");
+
+    // A server at `maxmemory` refuses a `SET`, but renews and releases the locks that it has.
+    let write = if link.capabilities.has_scripts {
+        Command::new("PEXPIRE").name(&name, ":ping").number(1)
+    } else {
+        Command::new("DELIFEQ").name(&name, ":ping").arg("")
+    };
     match link.send(&write, Duration::MAX).await {
         Ok(_) => Ok(()),
         // Any node of a working cluster leads to the others.

@@ -9,6 +9,7 @@
 //! search that left this primary standing is younger than [`MAX_AGE`].
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -111,7 +112,8 @@ impl Service {
         let mut queries = Vec::new();
         for (index, (sentinel, connection)) in self.sentinels.iter().zip(connections).enumerate() {
             queries.push(async move {
-                let (vote, link) = match connection.take().filter(|link| !link.peer.has_moved()) {
+                let is_usable = |link: &Link| !link.broken.load(Ordering::Acquire);
+                let (vote, link) = match connection.take().filter(is_usable) {
                     Some(link) => (
                         timeout(PERIOD, query::vote(&link, &self.name))
                             .await

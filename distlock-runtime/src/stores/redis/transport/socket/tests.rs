@@ -13,7 +13,11 @@ fn share(size: usize) -> (Socket, Arc<AtomicBool>, DuplexStream) {
     let (reader, writer) = tokio::io::split(ours);
     let broken = Arc::new(AtomicBool::new(false));
     (
-        Socket::new(Stream::new((reader, writer)), broken.clone()),
+        Socket::new(
+            Stream::new((reader, writer)),
+            broken.clone(),
+            NameWatch::default(),
+        ),
         broken,
         server,
     )
@@ -173,6 +177,7 @@ async fn what_is_added_while_somebody_writes_is_written_too() {
             },
         )),
         Arc::default(),
+        NameWatch::default(),
     );
     // So large that its caller would write it at once.
     let large = Command::new("ECHO").arg(&"x".repeat(2 * FLUSH_BYTES));
@@ -221,7 +226,11 @@ impl AsyncWrite for FailsLater {
 async fn a_command_that_can_not_be_written_ends_the_connection() {
     let (reader, _server) = duplex(64);
     let broken = Arc::new(AtomicBool::new(false));
-    let socket = Socket::new(Stream::new((reader, FailsLater(10))), broken.clone());
+    let socket = Socket::new(
+        Stream::new((reader, FailsLater(10))),
+        broken.clone(),
+        NameWatch::default(),
+    );
     for number in 0..3 {
         assert!(
             socket
