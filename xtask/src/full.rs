@@ -139,6 +139,10 @@ fn applications(run: &Run) {
             "an application with its own `redis`",
             "cargo run --manifest-path tests/applications/own_redis/Cargo.toml --target-dir target",
         );
+        run.command(
+            "an application with a self-signed Redis",
+            "cargo run --manifest-path tests/applications/self_signed/Cargo.toml --target-dir target",
+        );
     }
 }
 

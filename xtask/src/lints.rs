@@ -12,6 +12,7 @@ const WORKSPACES: &[&str] = &[
     "examples/orms/Cargo.toml",
     "tests/applications/own_redis/Cargo.toml",
     "tests/applications/own_tls/Cargo.toml",
+    "tests/applications/self_signed/Cargo.toml",
 ];
 
 /// With `--cfg fuzzing`, it also checks the runtime's entry points for the fuzzers.

@@ -174,9 +174,9 @@ impl LockManagerBuilder {
     /// Connects with the settings of a client of the `redis` crate. Use this for settings that a
     /// URL can't express.
     ///
-    /// The client brings its own TLS and certificates, so `rediss://` needs a TLS feature of the
-    /// crate `redis`. distlock changes some of the client's TCP settings, so that it notices a
-    /// broken connection early.
+    /// `rediss://` needs a TLS feature of the crate `redis`. If the client has its own
+    /// certificates, that must be one for Tokio, such as `tokio-rustls-comp`. distlock changes some
+    /// of the client's TCP settings, so that it notices a broken connection early.
     pub fn redis_client(mut self, client: ::redis::Client) -> Self {
         self.source = Some(Source::RedisClient(Box::new(client)));
         self

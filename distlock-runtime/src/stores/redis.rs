@@ -11,7 +11,7 @@ mod protocol;
 
 use std::sync::Arc;
 
-use redis::Client;
+use redis::{Client, ConnectionAddr};
 
 use self::protocol::identity::Identity;
 use self::topology::cluster::Cluster;
@@ -58,10 +58,27 @@ pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn 
         // A client with native TLS needs no provider, so a missing one is no error here.
         let _ = super::net::tls::install_provider();
     }
+
+    let tls = match *info.addr() {
+        ConnectionAddr::TcpTls {
+            insecure,
+            tls_params: None,
+            ..
+        } => {
+            let trust = if insecure {
+                Trust::Unchecked
+            } else {
+                Trust::AuthorityAndName
+            };
+            Some(Tls::new(trust, &config.certificates, &[])?)
+        }
+        _ => None,
+    };
     Ok(over_one(
         Target::Server(Arc::new(info)),
         Arc::new(Setup {
-            tls: None,
+            tls,
+            has_own_client: true,
             ..setup(config)?
         }),
     ))
@@ -152,6 +169,7 @@ fn setup(config: &StoreConfig) -> Result<Setup, LockError> {
     Ok(Setup {
         config: config.clone(),
         tls: Some(tls),
+        has_own_client: false,
         has_batches: true,
         in_cluster: false,
         may_hide_shards: false.into(),

@@ -13,10 +13,13 @@ use super::certificates::Certificates;
 use crate::LockError;
 use crate::sync::Mutex;
 
-/// How much of the server's certificate is verified. The first two levels are the defaults of
-/// `psql`, without and with a root certificate.
+/// How much of the server's certificate is verified. `Anybody` and `Authority` are the
+/// defaults of `psql`, without and with a root certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trust {
+    /// The certificate isn't even parsed, as with `#insecure` in the `redis` crate. So it may be
+    /// an X.509 v1 certificate, which rustls can't parse.
+    Unchecked,
     /// Any certificate is accepted. The connection is only encrypted.
     Anybody,
     /// A known authority has signed the server's certificate.

@@ -26,7 +26,7 @@ pub(super) fn config(
     provider: Arc<CryptoProvider>,
 ) -> Result<ClientConfig, LockError> {
     let unusable = |error: Error| invalid("url", format!("TLS can't be set up: {error}"));
-    let authorities = if trust == Trust::Anybody {
+    let authorities = if matches!(trust, Trust::Unchecked | Trust::Anybody) {
         None
     } else {
         let roots = Arc::new(
@@ -46,7 +46,7 @@ pub(super) fn config(
     let algorithms = provider.signature_verification_algorithms;
     let verifier = Verifier {
         authorities,
-        checks_name: trust == Trust::AuthorityAndName,
+        trust,
         algorithms,
     };
     let builder = ClientConfig::builder_with_provider(provider)
@@ -146,13 +146,12 @@ fn form_of(text: &str) -> &'static str {
     }
 }
 
-/// Verifies a server's certificate as far as [`Trust`] asks. The signatures of the handshake are
-/// always verified.
+/// Verifies a server's certificate as far as [`Trust`] asks.
 #[derive(Debug)]
 struct Verifier {
     /// `None` accepts any certificate.
     authorities: Option<Arc<WebPkiServerVerifier>>,
-    checks_name: bool,
+    trust: Trust,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -172,7 +171,7 @@ impl ServerCertVerifier for Verifier {
             // rustls checks the name last, so this error means that the chain is valid.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if !self.checks_name => Ok(ServerCertVerified::assertion()),
+            )) if self.trust != Trust::AuthorityAndName => Ok(ServerCertVerified::assertion()),
             verified => verified,
         }
     }
@@ -183,6 +182,9 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if self.trust == Trust::Unchecked {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
         verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
@@ -192,6 +194,9 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if self.trust == Trust::Unchecked {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
         verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 

@@ -242,6 +242,13 @@ fn lacks_hello(error: &RedisError) -> bool {
     error.kind() == ErrorKind::RESP3NotSupported || error.detail().is_some_and(unknown)
 }
 
+/// Returns `true` if the `redis` crate was built without TLS for Tokio. It has no error kind for
+/// that.
+pub(crate) fn lacks_tls(error: &RedisError) -> bool {
+    error.kind() == ErrorKind::InvalidClientConfig
+        && error.to_string().contains("Cannot connect to TCP with TLS")
+}
+
 /// Returns `true` if a script accessed a key on another node. This happens in a cluster while a
 /// slot migrates.
 pub(crate) fn is_non_local(error: &RedisError) -> bool {

@@ -15,8 +15,10 @@ use crate::sync::Mutex;
 /// The configuration and state that all servers of one store share.
 pub(crate) struct Setup {
     pub(crate) config: StoreConfig,
-    /// `None` for the application's own client, which doesn't expose its certificates.
+    /// `None` if the application's own client has certificates, which it doesn't expose.
     pub(crate) tls: Option<Tls>,
+    /// Whether the settings are those of the application's own client.
+    pub(crate) has_own_client: bool,
     /// Whether scripts may be combined into batches.
     pub(crate) has_batches: bool,
     /// Whether the servers are the nodes of a cluster.

@@ -1,5 +1,7 @@
 //! Opens the TCP, TLS or Unix stream to a server or a sentinel.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use redis::io::tcp::socket2::SockRef;
 use redis::{ConnectionAddr, ConnectionInfo, RedisError};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -9,7 +11,11 @@ use super::client::Setup;
 use crate::stores::net::dial::dial;
 use crate::stores::net::names::{NameWatch, Trial};
 use crate::stores::net::tls::Tls;
-use crate::stores::redis::protocol::errors::with_hint_at_start;
+use crate::stores::redis::protocol::errors::{lacks_tls, with_hint_at_start};
+
+/// Set once the `redis` crate has shown that it was built without TLS for Tokio. The application
+/// chooses its features, and only an attempt to connect tells them.
+static CRATE_LACKS_TLS: AtomicBool = AtomicBool::new(false);
 
 /// The halves of an open connection.
 pub(super) struct Stream {
@@ -42,10 +48,24 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
     trial: Trial,
     greet: impl Fn(Option<Stream>, NameWatch) -> F,
 ) -> Result<T, RedisError> {
+    match connect_once(info, setup, &trial, &greet).await {
+        Err(error) if lacks_tls(&error) => {
+            CRATE_LACKS_TLS.store(true, Ordering::Relaxed);
+            Box::pin(connect_once(info, setup, &trial, &greet)).await
+        }
+        connected => connected,
+    }
+}
+
+async fn connect_once<T, F: Future<Output = Result<T, RedisError>>>(
+    info: &ConnectionInfo,
+    setup: &Setup,
+    trial: &Trial,
+    greet: &impl Fn(Option<Stream>, NameWatch) -> F,
+) -> Result<T, RedisError> {
     let with_hint = |error| with_hint_at_start(error, info.addr());
-    let (greet, trial) = (&greet, &trial);
     let (host, port) = match info.addr() {
-        ConnectionAddr::TcpTls { host, port, .. } if own_tls(info, setup).is_none() => {
+        ConnectionAddr::TcpTls { host, port, .. } if own_tls(setup).is_none() => {
             let peer = setup.names.watch_all(host, *port, trial.clone()).await;
             return greet(None, peer).await.map_err(with_hint);
         }
@@ -94,17 +114,18 @@ pub(super) async fn over_tcp(
     }
     #[cfg(target_os = "linux")]
     SockRef::from(&tcp).set_tcp_user_timeout(info.tcp_settings().user_timeout())?;
-    match (info.addr(), own_tls(info, setup)) {
+    match (info.addr(), own_tls(setup)) {
         (ConnectionAddr::TcpTls { host, .. }, Some(tls)) => secure(tls, host, tcp).await,
         (ConnectionAddr::TcpTls { .. }, None) => Ok(None),
         _ => Ok(Some(Stream::new(tcp.into_split()))),
     }
 }
 
-/// Returns our own TLS settings, unless only the `redis` crate can connect to `info`.
-fn own_tls<'a>(info: &ConnectionInfo, setup: &'a Setup) -> Option<&'a Tls> {
-    let is_insecure = matches!(info.addr(), ConnectionAddr::TcpTls { insecure: true, .. });
-    setup.tls.as_ref().filter(|_| !is_insecure)
+/// Returns our own TLS settings, unless the `redis` crate has to connect. The application's client
+/// keeps the TLS that the application has chosen for that crate, if there is any.
+fn own_tls(setup: &Setup) -> Option<&Tls> {
+    let is_ours = !setup.has_own_client || CRATE_LACKS_TLS.load(Ordering::Relaxed);
+    setup.tls.as_ref().filter(|_| is_ours)
 }
 
 /// Runs the TLS handshake. Returns `None` if the `redis` crate should try with its own roots: no
@@ -113,13 +134,10 @@ fn own_tls<'a>(info: &ConnectionInfo, setup: &'a Setup) -> Option<&'a Tls> {
 async fn secure(tls: &Tls, host: &str, tcp: TcpStream) -> std::io::Result<Option<Stream>> {
     use std::io::Error;
 
-    use redis::IntoConnectionInfo;
-
     let certificates = tls.certificates();
-    // The crate parses this URL only if the application has turned on its TLS.
     let has_fallback = certificates.roots.is_none()
         && certificates.client.is_none()
-        && "rediss://host".into_connection_info().is_ok();
+        && !CRATE_LACKS_TLS.load(Ordering::Relaxed);
     let (config, name) = match (tls.config(), host.to_owned().try_into()) {
         (Ok(config), Ok(name)) => (config, name),
         _ if has_fallback => return Ok(None),

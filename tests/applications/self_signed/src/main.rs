@@ -1,0 +1,77 @@
+//! Connects to a self-signed Redis in the way that distlock's own error message advises.
+
+use std::time::Duration;
+
+use distlock::{LockError, LockManager, LockManagerBuilder};
+use harness::certificates::Certificates;
+use harness::server::{Server, free_port};
+use redis::{Client, TlsCertificates};
+
+#[tokio::main]
+async fn main() {
+    let files = Certificates::new();
+    // Without extensions, OpenSSL 3.0 writes an X.509 v1 certificate, which rustls can't verify.
+    files.openssl("req -new -key stranger.key -subj /CN=old -out old.csr");
+    files.openssl("x509 -req -in old.csr -signkey stranger.key -days 2 -out old.pem");
+    let (_unknown, url) = redis_with_tls(&files.path("cert.pem"), &files.path("key.pem")).await;
+
+    // This comes first, while the process has yet to find out what the crate `redis` can do.
+    refused(LockManager::builder().url(&url), "`cacert`").await;
+    refused(with_client(&url), "UnknownIssuer").await;
+    let trusting = format!("{url}?cacert={}", files.path("ca.pem"));
+    take_turns(|| LockManager::builder().url(&trusting)).await;
+
+    for certificate in ["stranger.pem", "old.pem"] {
+        let key = files.path("stranger.key");
+        let (_server, url) = redis_with_tls(&files.path(certificate), &key).await;
+        take_turns(|| with_client(&format!("{url}/#insecure"))).await;
+    }
+
+    // Only the crate knows a client's own certificates, so nothing else may take their place.
+    let certificates = TlsCertificates {
+        client_tls: None,
+        root_cert: Some(files.pem("ca.pem")),
+    };
+    let client = Client::build_with_tls(url, certificates).unwrap();
+    let builder = LockManager::builder().redis_client(client);
+    refused(builder, "tokio-rustls-comp").await;
+}
+
+async fn redis_with_tls(certificate: &str, key: &str) -> (Server, String) {
+    let port = free_port().to_string();
+    let options = Server::options()
+        .directive("tls-port", &port)
+        .directive("tls-cert-file", certificate)
+        .directive("tls-key-file", key)
+        .directive("tls-auth-clients", "no");
+    (options.start().await, format!("rediss://localhost:{port}"))
+}
+
+fn with_client(url: &str) -> LockManagerBuilder {
+    LockManager::builder().redis_client(Client::open(url).unwrap())
+}
+
+async fn refused(builder: LockManagerBuilder, advice: &str) {
+    let error = builder.build().await.unwrap_err();
+    assert!(
+        !error.is_transient() && error.to_string().contains(advice),
+        "{error}"
+    );
+}
+
+async fn take_turns(builder: impl Fn() -> LockManagerBuilder) {
+    let holder = builder().build().await.unwrap();
+    let other = builder().build().await.unwrap();
+
+    let guard = holder.lock("k").acquire().await.unwrap();
+    let refusal = other.lock("k").acquire().await;
+    assert!(
+        matches!(refusal, Err(LockError::Busy { .. })),
+        "{refusal:?}"
+    );
+
+    let waiting = other.lock("k").wait(Duration::from_secs(60)).acquire();
+    let (next, released) = tokio::join!(waiting, guard.release());
+    released.unwrap();
+    next.unwrap().release().await.unwrap();
+}
