@@ -201,6 +201,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Such a store implements [`ping`](Self::ping). Its [`wait`](Self::wait) reports each request
     /// and each answer, and has its own timer: between two requests, distlock may poll it rarely,
     /// and during an outage not at all.
+    ///
+    /// A wrapper returns the inner store's shard unchanged. The shard also tells whether a failover
+    /// can lose a result, and keep the deletion of its mark.
     fn shard(&self, key: &str) -> Option<Shard> {
         None
     }
@@ -242,7 +245,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// `other`. That holds if both go through the same replication stream.
     #[doc(hidden)]
     fn keeps_write_order(&self, key: &str, other: &str) -> bool {
-        self.shard(key) == self.shard(other)
+        // A store without shards has one stream.
+        let stream = |key| self.shard(key).map_or(Some(0), |shard| shard.stream);
+        stream(key).is_some() && stream(key) == stream(other)
     }
 
     /// Returns whether other programs take the same locks by their own keys.
@@ -467,12 +472,19 @@ pub struct Shard {
     /// The number of concurrent acquisitions that saturates the shard. Further ones queue in the
     /// process.
     pub max_in_flight: usize,
+    /// The replication stream of the key's writes, or `None` if a proxy hides it. It is part of the
+    /// shard, because wrappers forward [`Store::shard`] and no hidden method.
+    pub(crate) stream: Option<u64>,
 }
 
 impl Shard {
     /// Describes a shard.
     pub const fn new(id: u64, max_in_flight: usize) -> Shard {
-        Shard { id, max_in_flight }
+        Shard {
+            id,
+            max_in_flight,
+            stream: Some(id),
+        }
     }
 }
 

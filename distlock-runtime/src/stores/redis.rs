@@ -101,11 +101,13 @@ fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, Loc
     if has_tls {
         super::net::tls::install_provider()?;
     }
+    let in_cluster = matches!(servers, Deployment::Cluster { .. });
     let setup = Arc::new(Setup {
         // In Redlock, a request to a slow server outlives its caller. If a failed batch resent that
         // request, it could arrive after its own release.
         has_batches: !matches!(servers, Deployment::Redlock(_)),
-        in_cluster: matches!(servers, Deployment::Cluster { .. }),
+        in_cluster,
+        may_be_sharded: in_cluster.into(),
         ..setup(config)?
     });
     let target = |info| Target::Server(Arc::new(configure(info)));
@@ -172,7 +174,7 @@ fn setup(config: &StoreConfig) -> Result<Setup, LockError> {
         has_own_client: false,
         has_batches: true,
         in_cluster: false,
-        may_hide_shards: false.into(),
+        may_be_sharded: false.into(),
         identity: Identity::new(prefix, config.keys.unwrap_or_default()),
         names: Names::default(),
         logged: Mutex::default(),

@@ -16,7 +16,7 @@ mod connecting;
 mod differential;
 mod fencing;
 mod foreign;
-mod full_memory;
+pub(crate) mod full_memory;
 mod in_doubt;
 mod managed;
 mod marks;
@@ -30,6 +30,7 @@ mod replicas;
 mod runtimes;
 mod secrets;
 pub(crate) mod sentinel;
+mod sharding_proxy;
 mod shared;
 mod store;
 #[cfg(feature = "tls")]

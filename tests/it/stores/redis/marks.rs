@@ -156,7 +156,7 @@ async fn marks_work_behind_a_sharded_endpoint() {
 }
 
 /// Requires that the mark of a success is still there, and won't outlast the result.
-async fn assert_mark_expires_first(locks: &LockManager, key: &str) {
+pub(super) async fn assert_mark_expires_first(locks: &LockManager, key: &str) {
     let expiry = async |key| locks.status(key).await.unwrap().result.unwrap().expires;
     let result = expiry(key.to_owned()).await.unwrap();
     let mark = expiry(format!("{key}%distlock.mark")).await.unwrap();

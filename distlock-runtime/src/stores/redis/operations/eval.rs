@@ -3,7 +3,6 @@
 //! A script is sent as `EVALSHA`. After a `NOSCRIPT` error it is resent as `EVAL`, within the same
 //! timeout.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redis::{RedisError, Value};
@@ -13,7 +12,7 @@ use crate::store::{Lock, MarkChange, StoreError};
 use crate::stores::Result;
 use crate::stores::redis::protocol::batches;
 use crate::stores::redis::protocol::command::Command;
-use crate::stores::redis::protocol::errors::{is_cross_slot, is_noscript};
+use crate::stores::redis::protocol::errors::{has_several_slots, is_cross_slot, is_noscript};
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::scripts::{self, RELEASE, Script, Source};
 use crate::stores::redis::transport::connection::{Connection, left, since, timeout_of};
@@ -166,29 +165,16 @@ impl Connection {
         command: fn(Command, &Lock<'_>, &MarkChange, &Identity) -> Command,
         lock: &Lock<'_>,
     ) -> Option<Result<Value>> {
-        let mark = lock.mark.filter(|_| self.has_all_keys())?;
+        let mark = lock.mark.filter(|_| self.endpoint.setup.has_one_shard())?;
         let command = |eval| {
             let command = command(eval, lock, mark, self.identity());
             self.batchable(command, &script.source, lock, true)
         };
         mark.note_sent();
         match self.call(&script.source, command, lock.timeout).await {
-            // A single endpoint may have shards behind it.
-            Err(error) if is_cross_slot(&error) => {
-                self.has_slots.store(true, Ordering::Relaxed);
-                self.endpoint
-                    .setup
-                    .may_hide_shards
-                    .store(true, Ordering::Relaxed);
-                None
-            }
+            Err(error) if is_cross_slot(&error) => None,
             reply => Some(reply),
         }
-    }
-
-    /// Returns whether one command may name the keys of several locks.
-    fn has_all_keys(&self) -> bool {
-        self.link.capabilities.is_standalone && !self.has_slots.load(Ordering::Relaxed)
     }
 
     /// Runs a script by its hash. If the server doesn't know the script, for example after a
@@ -205,6 +191,11 @@ impl Connection {
             let left = left(timeout, begin);
             reply = self.send(&command(script.by_text()), left).await;
         }
+
+        // A single endpoint may have shards behind it, whatever its `HELLO` says.
+        if reply.as_ref().is_err_and(has_several_slots) {
+            self.endpoint.setup.assume_shards();
+        }
         reply.map_err(|error| self.endpoint.explain(error, Some(script)))
     }
 
@@ -218,7 +209,7 @@ impl Connection {
         is_only: bool,
     ) -> Command {
         command.batch = batches::of(script, lock, is_only)
-            .filter(|_| self.has_all_keys() && self.endpoint.setup.has_batches);
+            .filter(|_| self.endpoint.setup.has_one_shard() && self.endpoint.setup.has_batches);
         command
     }
 }

@@ -1,35 +1,31 @@
 //! Sends the heartbeats that keep idle waiters in their queues.
 
 use std::slice::from_ref;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redis::Value;
 
 use crate::store::{Lock, Refusal};
 use crate::stores::Result;
-use crate::stores::redis::protocol::errors::{is_cross_slot, is_noscript};
+use crate::stores::redis::protocol::errors::is_noscript;
 use crate::stores::redis::protocol::scripts::{HEARTBEAT, heartbeat};
 use crate::stores::redis::protocol::value::owner;
 use crate::stores::redis::transport::connection::{Connection, timeout_of};
 use crate::stores::wait::heartbeats::Refusals;
 
 impl Connection {
-    /// Sends the heartbeats of all locks in one command. If the keys may be in several slots,
+    /// Sends the heartbeats of all locks in one command. If the keys may be on several shards,
     /// pipelines one command for each lock.
     pub(crate) async fn heartbeats(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
         let command = |eval, locks: &[Lock<'_>]| heartbeat(eval, locks, self.identity(), extra);
         let timeout = timeout_of(locks);
-        if !self.has_slots.load(Ordering::Relaxed) {
+        if self.endpoint.setup.has_one_shard() {
             match self
                 .call(&HEARTBEAT, |eval| command(eval, locks), timeout)
                 .await
             {
-                // Fall back to single commands. After `CROSSSLOT`, this connection always uses
-                // them.
-                Err(error) if !error.is_transient() => self
-                    .has_slots
-                    .store(is_cross_slot(&error), Ordering::Relaxed),
+                // The server may refuse the command because of one lock, or because of their slots.
+                Err(error) if !error.is_transient() => {}
                 reply => return Ok(self.refusals(&reply?)),
             }
         }

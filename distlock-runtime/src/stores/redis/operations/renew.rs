@@ -17,15 +17,15 @@ type Replies = Vec<Result<i64>>;
 
 impl Connection {
     /// Renews exclusive locks in one command. A shared lock, and a lock with a result to save, has
-    /// a command of its own. So has each lock in a cluster, where a command can't name several
-    /// slots.
+    /// a command of its own. So has each lock if there may be several shards.
     pub(crate) async fn renew(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
         if !self.link.capabilities.has_scripts {
             return self.renew_without_scripts(locks, begin).await;
         }
-        let is_exclusive = |lock: &Lock<'_>| {
-            !lock.mode.is_shared() && lock.save.is_none() && !self.endpoint.setup.in_cluster
-        };
+        if !self.endpoint.setup.has_one_shard() {
+            return self.run_all(renewal, locks, begin).await;
+        }
+        let is_exclusive = |lock: &Lock<'_>| !lock.mode.is_shared() && lock.save.is_none();
         if locks.len() > 1 && locks.iter().all(is_exclusive) {
             return self.renew_together(locks, begin).await;
         }

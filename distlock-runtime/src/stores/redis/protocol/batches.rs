@@ -8,8 +8,8 @@
 //! A batch returns for each member what the single script would. Nil means that the member has to
 //! be resent alone.
 //!
-//! Batches need a server whose `HELLO` says that it is standalone, since a proxy may route a script
-//! by its first key.
+//! Batches need a server that is known to have one shard, since a proxy may route a script by its
+//! first key.
 
 use std::sync::LazyLock;
 

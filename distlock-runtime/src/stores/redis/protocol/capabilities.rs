@@ -12,8 +12,9 @@ pub(crate) struct Capabilities {
     deletes: Deletes,
     /// Whether the server runs Lua scripts. Valkey may run without its Lua module.
     pub(crate) has_scripts: bool,
-    /// Whether the server reports the mode `standalone`, and so has all keys. A proxy may send a
-    /// whole script to the shard of its first key.
+    /// Whether the server is a Redis or Valkey in the mode `standalone`, and so has all keys. A
+    /// proxy may send a whole script to the shard of its first key. Envoy does, and reports that
+    /// mode, too.
     pub(crate) is_standalone: bool,
     /// Whether the server was a replica at the login.
     pub(crate) is_replica: bool,
@@ -40,7 +41,9 @@ impl Capabilities {
 
     /// Parses the reply to `HELLO`.
     pub(crate) fn of(hello: &Value) -> Capabilities {
-        let is_valkey = text(hello, "server").as_deref() == Some("valkey");
+        let server = text(hello, "server");
+        let is_redis = server.as_deref() == Some("redis");
+        let is_valkey = server.as_deref() == Some("valkey");
         let is_at_least =
             |version| text(hello, "version").is_some_and(|found| !older_than(&found, version));
         let deletes = match is_valkey {
@@ -58,7 +61,8 @@ impl Capabilities {
         Capabilities {
             deletes,
             has_scripts: !is_valkey || !is_at_least((9, 1)) || has_lua(),
-            is_standalone: text(hello, "mode").as_deref() == Some("standalone"),
+            is_standalone: (is_redis || is_valkey)
+                && text(hello, "mode").as_deref() == Some("standalone"),
             is_replica: text(hello, "role").as_deref() == Some("replica"),
         }
     }

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::slice::from_ref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join, join_all, join3};
@@ -40,9 +40,6 @@ pub(crate) struct RedisStore<S> {
     setup: Arc<Setup>,
     unanswered: Unanswered,
     waiters: Waiters,
-    /// Whether a command may only name keys of one slot. Set for a cluster, and after the first
-    /// `CROSSSLOT` error: a single endpoint may have shards behind it.
-    has_slots: AtomicBool,
 }
 
 impl<S: Servers> fmt::Debug for RedisStore<S> {
@@ -57,7 +54,6 @@ impl<S: Servers> RedisStore<S> {
             servers,
             unanswered: Unanswered::new(),
             waiters: Waiters::default(),
-            has_slots: setup.in_cluster.into(),
             setup,
         }
     }
@@ -96,11 +92,9 @@ impl<S: Servers> RedisStore<S> {
 
     /// Acquires several locks in one command if the server allows that, or else slot by slot.
     async fn acquire_several(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<AcquireReply> {
-        if !locks.is_empty() && !self.has_slots.load(Ordering::Relaxed) {
+        if !locks.is_empty() && self.setup.has_one_shard() {
             match self.acquire_slot(locks, kind).await {
-                Err(error) if is_cross_slot(&error) => {
-                    self.has_slots.store(true, Ordering::Relaxed);
-                }
+                Err(error) if is_cross_slot(&error) => {}
                 reply => return reply,
             }
         }
@@ -109,8 +103,16 @@ impl<S: Servers> RedisStore<S> {
 
     /// Acquires locks slot by slot, in ascending order, which is the same for all callers. If a
     /// slot isn't granted, releases the slots before it.
-    async fn acquire_by_slot(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<AcquireReply> {
-        let slots = Part::by(locks, |lock| self.setup.identity.slot(lock.key));
+    async fn acquire_by_slot<'a>(
+        &self,
+        locks: &[Lock<'a>],
+        kind: AcquireKind,
+    ) -> Result<AcquireReply> {
+        // A proxy may have its own hash, so there even the keys of one slot are acquired apart.
+        let apart = |lock: &Lock<'a>| (!self.setup.in_cluster).then_some(lock.key);
+        let slots = Part::by(locks, |lock| {
+            (self.setup.identity.slot(lock.key), apart(lock))
+        });
         let mut grants = Vec::with_capacity(slots.len());
         for slot in &slots {
             let refused = match self.acquire_slot(&slot.locks, kind).await {
@@ -242,18 +244,22 @@ impl<S: Servers> Store for RedisStore<S> {
         true
     }
 
-    fn keeps_write_order(&self, key: &str, other: &str) -> bool {
-        self.setup.config.replica_acks > 0
-            || self.servers.node(key) == self.servers.node(other)
-                && !self.setup.may_hide_shards.load(Ordering::Relaxed)
-    }
-
     fn connect(&self) -> Boxed<'_, Result<()>> {
         Box::pin(self.servers.connect())
     }
 
     fn shard(&self, key: &str) -> Option<Shard> {
-        Some(Shard::new(self.servers.node(key), MAX_IN_FLIGHT))
+        let node = self.servers.node(key);
+        let stream = if self.setup.config.replica_acks > 0 {
+            // No node loses a write that its replicas have confirmed.
+            Some(0)
+        } else {
+            (self.setup.in_cluster || self.setup.has_one_shard()).then_some(node)
+        };
+        Some(Shard {
+            stream,
+            ..Shard::new(node, MAX_IN_FLIGHT)
+        })
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {

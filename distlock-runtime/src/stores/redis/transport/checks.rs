@@ -2,7 +2,6 @@
 //! as a warning. It is an error if a command is missing or forbidden, or if the URL has the wrong
 //! scheme for the server.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redis::{RedisError, Value};
@@ -76,10 +75,6 @@ impl Connection {
         if self.endpoint.setup.in_cluster || self.link.capabilities.is_standalone {
             return Ok(());
         }
-        self.endpoint
-            .setup
-            .may_hide_shards
-            .store(true, Ordering::Relaxed);
         let get = |number: u32| {
             let key = format!("ping:{number}");
             let name = self

@@ -1,7 +1,7 @@
 //! The settings that all connections of a store share.
 
 use std::collections::HashSet;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use redis::{ConnectionAddr, ConnectionInfo};
 
@@ -23,12 +23,25 @@ pub(crate) struct Setup {
     pub(crate) has_batches: bool,
     /// Whether the servers are the nodes of a cluster.
     pub(crate) in_cluster: bool,
-    /// Whether the server may be a proxy with several shards behind it.
-    pub(crate) may_hide_shards: AtomicBool,
+    /// Whether the keys may be on several shards, so that one command must not name the keys of
+    /// unrelated locks. Set in a cluster, after a `CROSSSLOT` error, and by a connection to a server
+    /// that may be a proxy. It is never cleared.
+    pub(crate) may_be_sharded: AtomicBool,
     pub(crate) identity: Identity,
     pub(crate) names: Names,
     /// The warnings that checks have logged already, about any server.
     pub(crate) logged: Mutex<HashSet<String>>,
+}
+
+impl Setup {
+    /// Returns whether one command may name the keys of any locks.
+    pub(crate) fn has_one_shard(&self) -> bool {
+        !self.may_be_sharded.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn assume_shards(&self) {
+        self.may_be_sharded.store(true, Ordering::Relaxed);
+    }
 }
 
 pub(crate) fn is_tls(info: &ConnectionInfo) -> bool {

@@ -56,8 +56,6 @@ pub(crate) struct Connection {
     /// Whether the server has rejected its compare-and-delete command, so that releases use a
     /// script.
     pub(crate) refuses_native: AtomicBool,
-    /// Whether the server refuses a command with keys of several slots.
-    pub(crate) has_slots: AtomicBool,
     /// The send time of the first command that has timed out since the last reply, in nanoseconds.
     /// 0 if there is none.
     silent_since: AtomicU64,
@@ -73,10 +71,12 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>) -> Connection {
+        if !link.capabilities.is_standalone {
+            endpoint.setup.assume_shards();
+        }
         Connection {
             link,
             refuses_native: false.into(),
-            has_slots: endpoint.setup.in_cluster.into(),
             silent_since: 0.into(),
             opened: Time::now(),
             endpoint,

@@ -80,10 +80,13 @@ pub(super) async fn establish(
     };
     // `HELLO` needs no ACL right. But only RESP3 guarantees that the server knows the command: a
     // proxy might close the connection instead.
-    if settings.protocol().supports_resp3()
-        && let Ok(hello) = link.send(&Command::new("HELLO"), Duration::MAX).await
-    {
-        link.capabilities = Capabilities::of(&hello);
+    if settings.protocol().supports_resp3() {
+        match link.send(&Command::new("HELLO"), Duration::MAX).await {
+            Ok(hello) => link.capabilities = Capabilities::of(&hello),
+            // A lost reply must not make the server count as a proxy from now on.
+            Err(error) if error.is_io_error() => return Err(error),
+            Err(_) => {}
+        }
     }
     Ok(link)
 }

@@ -1,0 +1,254 @@
+//! A proxy that shards keys and never answers `CROSSSLOT`, as Envoy does. The proxy is a stand-in
+//! before two real servers.
+
+use std::io;
+
+use distlock::store::{
+    Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, Unsupported,
+};
+use distlock::{LockStatus, Mode::Read};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::marks::assert_mark_expires_first;
+use super::*;
+
+/// Envoy's reply to `HELLO`, without the fields that don't matter here.
+const HELLO: &str = "%2\r\n$6\r\nserver\r\n$17\r\nenvoy-redis-proxy\r\n\
+    $4\r\nmode\r\n$10\r\nstandalone\r\n";
+
+/// The keys of each script that has named keys of another shard than its own.
+type Misrouted = Arc<Mutex<Vec<Vec<String>>>>;
+
+struct Sharded {
+    url: String,
+    shards: [Server; 2],
+    misrouted: Misrouted,
+}
+
+impl Sharded {
+    /// The proxy ends with the test's runtime.
+    async fn start(protocol: &str) -> Sharded {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let sharded = Sharded {
+            url: format!(
+                "redis://{}?protocol={protocol}",
+                listener.local_addr().unwrap()
+            ),
+            shards: [Server::start().await, Server::start().await],
+            misrouted: Misrouted::default(),
+        };
+
+        let addresses = sharded.shards.each_ref().map(Server::address);
+        let misrouted = sharded.misrouted.clone();
+        tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                tokio::spawn(relay(client, addresses.clone(), misrouted.clone()));
+            }
+        });
+        sharded
+    }
+
+    fn home(&self, key: &str) -> &Server {
+        &self.shards[shard_of(&redis_key(key))]
+    }
+
+    fn assert_nothing_was_misrouted(&self) {
+        let misrouted = self.misrouted.lock().unwrap();
+        assert!(misrouted.is_empty(), "{:?}", misrouted.first());
+    }
+}
+
+/// Hashes the tag of a name. Like Envoy's hash, this one has nothing to do with the slot.
+fn shard_of(name: &str) -> usize {
+    let tag = name.split(['{', '}']).nth(1).unwrap_or(name);
+    tag.bytes().map(usize::from).sum::<usize>() % 2
+}
+
+/// Sends each command to the shard of its first key.
+async fn relay(client: TcpStream, shards: [String; 2], misrouted: Misrouted) -> io::Result<()> {
+    client.set_nodelay(true)?;
+    let mut client = BufReader::new(client);
+    let mut shards = [
+        BufReader::new(TcpStream::connect(&shards[0]).await?),
+        BufReader::new(TcpStream::connect(&shards[1]).await?),
+    ];
+    loop {
+        let command = read_frame(&mut client).await?;
+        let words = redis::parse_redis_value(&command).unwrap();
+        let words: Vec<String> = redis::from_redis_value(words).unwrap();
+        let keys = match words[0].as_str() {
+            "HELLO" => {
+                client.write_all(HELLO.as_bytes()).await?;
+                continue;
+            }
+            "CLIENT" | "INFO" | "PUBLISH" | "SUBSCRIBE" => {
+                client.write_all(b"-ERR unknown command\r\n").await?;
+                continue;
+            }
+            "EVAL" | "EVALSHA" => &words[3..][..words[2].parse().unwrap()],
+            _ => &words[1..2],
+        };
+
+        let shard = shard_of(&keys[0]);
+        if keys.iter().any(|key| shard_of(key) != shard) {
+            misrouted.lock().unwrap().push(keys.to_vec());
+        }
+
+        shards[shard].write_all(&command).await?;
+        let reply = read_frame(&mut shards[shard]).await?;
+        client.write_all(&reply).await?;
+    }
+}
+
+/// Reads one command or reply in RESP2.
+async fn read_frame(stream: &mut BufReader<TcpStream>) -> io::Result<Vec<u8>> {
+    let mut frame = Vec::new();
+    let mut missing = 1;
+    while missing > 0 {
+        let mut line = String::new();
+        stream.read_line(&mut line).await?;
+        let (kind, rest) = line
+            .split_at_checked(1)
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
+        frame.extend(line.as_bytes());
+        missing -= 1;
+
+        match (kind, rest.trim_end().parse::<usize>()) {
+            ("*", Ok(elements)) => missing += elements,
+            ("$", Ok(length)) => {
+                let mut text = vec![0; length + "\r\n".len()];
+                stream.read_exact(&mut text).await?;
+                frame.extend(text);
+            }
+            _ => {}
+        }
+    }
+    Ok(frame)
+}
+
+fn orders(count: u32) -> Vec<String> {
+    (0..count).map(|order| format!("order:{order}")).collect()
+}
+
+#[rstest]
+#[tokio::test]
+async fn each_of_several_keys_is_held(#[values("resp2", "resp3")] protocol: &str) {
+    let proxy = Sharded::start(protocol).await;
+    let (locks, other) = (connect(&proxy.url).await, connect(&proxy.url).await);
+    // The last two keys have the same slot, and are on different shards.
+    let mut keys = orders(6);
+    keys.extend(["order:198", "order:2160"].map(String::from));
+
+    let guard = hold(locks.lock_all(&keys).fencing_token(true)).await;
+    for key in &keys {
+        is_refused(other.lock(key)).await;
+    }
+    release(guard).await;
+    release(hold(other.lock_all(&keys).mode(Read)).await).await;
+    proxy.assert_nothing_was_misrouted();
+}
+
+#[rstest]
+#[tokio::test]
+async fn each_lock_is_renewed(#[values("resp2", "resp3")] protocol: &str) {
+    let proxy = Sharded::start(protocol).await;
+    let locks = connect(&proxy.url).await;
+    let keys = orders(8);
+    let guards = join_all(keys.iter().map(|key| hold(locks.lock(key).ttl(SHORT)))).await;
+
+    join_all(keys.iter().map(|key| until_renewed(proxy.home(key), key))).await;
+    join_all(guards.into_iter().map(release)).await;
+    proxy.assert_nothing_was_misrouted();
+}
+
+#[rstest]
+#[tokio::test]
+async fn many_waiters_get_their_heartbeats(#[values("resp2", "resp3")] protocol: &str) {
+    let proxy = Sharded::start(protocol).await;
+    let (locks, other) = (connect(&proxy.url).await, connect(&proxy.url).await);
+    let keys = orders(40);
+    let guards = join_all(keys.iter().map(|key| hold(locks.lock(key).ttl(FOR_EVER)))).await;
+
+    // The waiters give up after some rounds of heartbeats.
+    let waits = keys.iter().map(|key| other.lock(key).wait(3 * TIMEOUT));
+    for refused in join_all(waits.map(LockRequest::acquire)).await {
+        refused.unwrap_err();
+    }
+    join_all(guards.into_iter().map(release)).await;
+    proxy.assert_nothing_was_misrouted();
+}
+
+#[rstest]
+#[tokio::test]
+async fn each_order_is_charged_once(#[values("resp2", "resp3")] protocol: &str) {
+    let proxy = Sharded::start(protocol).await;
+    let locks = connect(&proxy.url).await;
+    let keys = orders(32);
+
+    for charged in join_all(keys.iter().map(|key| charge(&locks, key, 1))).await {
+        assert_eq!(charged, 1);
+    }
+    for key in &keys {
+        assert_eq!(charge(&locks, key, 2).await, 1, "{key}");
+    }
+    proxy.assert_nothing_was_misrouted();
+}
+
+async fn charge(locks: &LockManager, key: &str, receipt: u32) -> u32 {
+    let request = locks.lock(key).idempotent(FOR_EVER).at_most_once();
+    let charged = request.run(async { Ok::<_, LockError>(receipt) });
+    charged.await.unwrap()
+}
+
+/// Forwards only documented methods, as an application's wrapper does.
+#[derive(Debug)]
+struct Wrapper {
+    inner: Arc<dyn Store>,
+}
+
+impl Store for Wrapper {
+    harness::forward_store!(inner: check, connect, shard, ping, forget, replace_result, status);
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        self.inner.acquire(locks)
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        self.inner.renew(locks, answer)
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        self.inner.release(locks, answer)
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        self.inner.result(lock)
+    }
+}
+
+/// Charges `k` through a wrapper, and returns a lock manager without one.
+async fn charge_through_a_wrapper(url: &str) -> LockManager {
+    let locks = connect(url).await;
+    let inner = locks.store();
+    let wrapped = LockManager::builder().store(Wrapper { inner });
+    let wrapped = wrapped.ttl(FOR_EVER).command_timeout(LONG);
+    charge(&wrapped.build().await.unwrap(), "k", 1).await;
+    locks
+}
+
+/// A failover of the result's shard may lose the save, while the mark's shard keeps a deletion.
+#[rstest]
+#[tokio::test]
+async fn a_wrapper_keeps_the_mark(#[values("resp2", "resp3")] protocol: &str) {
+    let proxy = Sharded::start(protocol).await;
+    let locks = charge_through_a_wrapper(&proxy.url).await;
+    assert_mark_expires_first(&locks, "k").await;
+}
+
+#[tokio::test]
+async fn without_a_proxy_a_wrapper_deletes_the_mark() {
+    let server = Server::start().await;
+    charge_through_a_wrapper(&server.url()).await;
+    assert_eq!(server.keys().await, [result_of("k")]);
+}
