@@ -174,6 +174,10 @@ impl LockManagerBuilder {
     /// Connects with the settings of a client of the `redis` crate. Use this for settings that a
     /// URL can't express.
     ///
+    /// Give the client's URL `?protocol=resp3`. With that crate's default, RESP2, distlock can't
+    /// tell the server from a sharding proxy. It then sends no batches, and each successful
+    /// at-most-once call keeps its mark for as long as its result.
+    ///
     /// `rediss://` needs a TLS feature of the crate `redis`. If the client has its own
     /// certificates, that must be one for Tokio, such as `tokio-rustls-comp`. distlock changes some
     /// of the client's TCP settings, so that it notices a broken connection early.

@@ -35,8 +35,21 @@ pub(super) fn url(server: &Server) -> String {
     format!("redis://locks:password@{}", server.address())
 }
 
-/// Uses every feature on a key of `server`, and asserts that only the optional `INFO` was refused.
+/// Returns the options of a server that is set up as the documentation says, and has this user.
+fn documented_server(user: &str) -> Options {
+    Server::options()
+        .directive("appendonly", "yes")
+        .directive("appendfsync", "no")
+        .user(user)
+}
+
+/// Uses every feature on a key of `server`, and asserts that nothing was refused or warned of.
 async fn does_everything(server: &Server, key: &str, builder: impl Fn() -> LockManagerBuilder) {
+    events::listen();
+    // An earlier test may have had a server at the same address.
+    let warnings = || events::seen_with(Level::WARN, &server.address());
+    let earlier = warnings().len();
+
     let (manager, other) = (
         builder().build().await.unwrap(),
         builder().build().await.unwrap(),
@@ -58,13 +71,10 @@ async fn does_everything(server: &Server, key: &str, builder: impl Fn() -> LockM
         .await
         .unwrap();
     assert!(manager.forget(key).await.unwrap());
-    let log: Vec<std::collections::HashMap<String, redis::Value>> =
-        server.query(cmd("ACL").arg("LOG")).await.unwrap();
-    assert!(
-        log.iter()
-            .all(|entry| entry["object"] == redis::Value::BulkString(b"info".to_vec())),
-        "{log:?}"
-    );
+
+    assert_eq!(warnings().len(), earlier, "{:?}", warnings());
+    let log: Vec<redis::Value> = server.query(cmd("ACL").arg("LOG")).await.unwrap();
+    assert_eq!(log, []);
 }
 
 async fn assert_named(url: &str, rule: &str) {
@@ -81,7 +91,7 @@ fn set_rule(user: &str, rule: &str) -> redis::Cmd {
 
 #[tokio::test]
 async fn rules_for_one_server() {
-    let servers = followed(1, Server::options().user(&documented_acl())).await;
+    let servers = followed(1, documented_server(&documented_acl())).await;
     does_everything(&servers[0], "k", || {
         builder(url(&servers[0])).replica_acks(1)
     })
@@ -97,7 +107,7 @@ async fn rules_for_sentinels() {
         user: Some(asker),
         ..Passwords::default()
     };
-    let guarded = Guarded::start_with(0, Server::options().user(&rights), passwords).await;
+    let guarded = Guarded::start_with(0, documented_server(&rights), passwords).await;
     let query = "?sentinel_user=asker&sentinel_password=password";
     let url = format!(
         "redis-sentinel://locks:password@{}{query}#{SERVICE}",
@@ -126,7 +136,7 @@ async fn rules_for_a_cluster() {
     let cluster = Cluster::start_with(
         3,
         0,
-        Server::options().user(&documented_acl_with("cluster|nodes")),
+        documented_server(&documented_acl_with("cluster|nodes")),
     )
     .await;
     let (key, from, to) = (
@@ -202,7 +212,7 @@ async fn each_missing_rule_is_named() {
     let words: Vec<&str> = rights
         .split(' ')
         .skip(begin)
-        .filter(|word| *word != "-@all")
+        .filter(|word| !["-@all", "+info"].contains(word))
         .collect();
     assert!(
         words.len() >= 18 && FOR_CALLS.iter().all(|right| words.contains(right)),
@@ -229,6 +239,18 @@ async fn each_missing_rule_is_named() {
             "{right}: something was left behind"
         );
     }
+}
+
+#[tokio::test]
+async fn a_missing_info_is_logged() {
+    events::listen();
+    let server = documented_server(&without("+info")).start().await;
+    cycle(&connect(&url(&server)).await, "k").await;
+    let warnings = events::seen_with(Level::WARN, &server.address());
+    assert!(
+        warnings.iter().any(|text| text.contains("`+info`")),
+        "{warnings:?}"
+    );
 }
 
 #[tokio::test]
