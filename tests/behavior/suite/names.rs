@@ -228,12 +228,18 @@ async fn a_dead_server_is_not_replaced_behind_a_withdrawn_name(cx: &Context) {
 
     // Only the unrelated server has a holder. With Sentinel and in a cluster, the name serves only
     // to find the servers, so a call may still succeed on ours.
-    let meets_the_holder = async || {
-        let outcome = locks.lock("k").ttl(SHORT_TTL).acquire().await;
-        matches!(outcome, Err(LockError::Busy { holder, .. }) if holder == "other")
-    };
     for _ in 0..5 {
-        assert!(!meets_the_holder().await, "the unrelated server is in use");
+        // A call on this runtime would discard its dead connection first.
+        let request = locks.lock("k").ttl(SHORT_TTL);
+        let on_new_runtime = || {
+            let runtime = tokio::runtime::Runtime::new().unwrap();
+            runtime.block_on(async { request.acquire().await?.release().await })
+        };
+        let outcome = tokio::task::spawn_blocking(on_new_runtime).await.unwrap();
+        assert!(
+            !matches!(outcome, Err(LockError::Busy { holder, .. }) if holder == "other"),
+            "the unrelated server is in use"
+        );
         // A failure to connect is cached for a moment.
         sleep(LOOKUP_PERIOD / 20).await;
     }
