@@ -18,7 +18,7 @@ fn documented_acl_with(right: &str) -> String {
 }
 
 /// The same as [`documented_acl`] without one of its words.
-fn without(right: &str) -> String {
+pub(super) fn without(right: &str) -> String {
     let rights = documented_acl();
     assert!(
         rights.split(' ').any(|word| word == right),
@@ -239,18 +239,6 @@ async fn each_missing_rule_is_named() {
             "{right}: something was left behind"
         );
     }
-}
-
-#[tokio::test]
-async fn a_missing_info_is_logged() {
-    events::listen();
-    let server = documented_server(&without("+info")).start().await;
-    cycle(&connect(&url(&server)).await, "k").await;
-    let warnings = events::seen_with(Level::WARN, &server.address());
-    assert!(
-        warnings.iter().any(|text| text.contains("`+info`")),
-        "{warnings:?}"
-    );
 }
 
 #[tokio::test]

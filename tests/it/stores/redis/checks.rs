@@ -148,7 +148,7 @@ async fn a_reconnect_logs_only_new_risks() {
 #[tokio::test]
 async fn a_forbidden_info_is_only_a_warning() {
     events::listen();
-    let server = all_at_once().user(&acl::documented_acl()).start().await;
+    let server = all_at_once().user(&acl::without("+info")).start().await;
     let builder = builder(format!("redis://locks:password@{}", server.address()));
     let manager = builder.build().await.unwrap();
     manager
