@@ -9,4 +9,6 @@ pub(crate) mod postgres;
 mod mysql;
 #[cfg(any(feature = "etcd", feature = "zookeeper", feature = "kubernetes"))]
 mod coordination;
+#[cfg(feature = "redis")]
+mod batches;
 mod clock_steps;

@@ -1,0 +1,401 @@
+//! Requests that share a batch get the same answers, and leave the same data, as single requests.
+//!
+//! A walk has [`LANES`] lanes, each with its own keys. In each round, all lanes send their random
+//! requests at once, so that these share batches. Then the same requests go one by one to a second
+//! set of keys.
+
+use std::sync::Mutex;
+use std::time::{Duration, SystemTime};
+
+use distlock::store::{Acquired, Lock, LockMode, Renewed, Save, Store};
+use distlock::{LockError, LockManager};
+use fastrand::Rng;
+use futures_util::future::join_all;
+use harness::server::Server;
+
+use crate::fixture::{LONG, connect};
+
+const SEEDS: u64 = 6;
+const ROUNDS: usize = 12;
+const LANES: usize = 24;
+
+/// The keys of a lane. Only payments use the last one.
+const KEYS: [&str; 3] = ["a", "b", "c"];
+
+/// Nothing expires within a walk. The two times are far enough apart to tell them in the store.
+const TIMES: [Duration; 2] = [Duration::from_secs(3_600), Duration::from_secs(36_000)];
+
+/// Each caller asks in one mode.
+const CALLERS: [LockMode; 8] = [
+    LockMode::Exclusive,
+    LockMode::Exclusive,
+    LockMode::Exclusive,
+    LockMode::Read,
+    LockMode::Read,
+    LockMode::Permits(2),
+    LockMode::Permits(2),
+    LockMode::Permits(3),
+];
+
+#[derive(Clone, Debug)]
+struct Request {
+    ask: Ask,
+    caller: usize,
+    keys: &'static [&'static str],
+    /// The ttl, and for how long a result is kept.
+    time: Duration,
+}
+
+#[derive(Clone, Debug)]
+enum Ask {
+    Acquire {
+        idempotent: bool,
+        fenced: bool,
+    },
+    Renew,
+    Release {
+        save: Option<String>,
+    },
+    Replace {
+        old: Option<String>,
+        new: String,
+    },
+    /// A whole at-most-once call, because only a call can ask for a mark.
+    Pay {
+        receipt: Option<u32>,
+    },
+}
+
+/// The requests of one lane so far.
+#[derive(Default)]
+struct Lane {
+    /// Each with its answer, for the message of a failure.
+    history: Vec<String>,
+    /// The granted acquisitions that no release has followed yet.
+    held: Vec<Request>,
+}
+
+impl Lane {
+    /// Returns the requests of the next round: one, or acquisitions of several callers.
+    fn draw(&mut self, random: &mut Rng) -> Vec<Request> {
+        let mut request = Request::acquisition(random.usize(..CALLERS.len()), random);
+        request.ask = match random.u8(..16) {
+            0..=2 => return vec![request],
+            3..=5 => {
+                let callers = (0..3).map(|step| (request.caller + step) % CALLERS.len());
+                return callers.map(|it| Request::acquisition(it, random)).collect();
+            }
+            6 => Ask::Renew,
+            7..=12 => {
+                // Most releases are those of a holder.
+                if !self.held.is_empty() && random.u8(..5) > 0 {
+                    request = self.held.swap_remove(random.usize(..self.held.len()));
+                }
+                let saves = request.has_one_exclusive_key() && random.bool();
+                Ask::Release {
+                    save: saves.then(|| result(random)),
+                }
+            }
+            13 => {
+                request.keys = &request.keys[..1];
+                Ask::Replace {
+                    old: random.bool().then(|| result(random)),
+                    new: result(random),
+                }
+            }
+            _ => {
+                request.keys = if random.u8(..4) == 0 {
+                    &KEYS[..1]
+                } else {
+                    &KEYS[2..]
+                };
+                Ask::Pay {
+                    receipt: (random.u8(..3) > 0).then(|| random.u32(..)),
+                }
+            }
+        };
+        vec![request]
+    }
+}
+
+/// Returns one of a few results. The last one is too long for the reply to an acquisition.
+fn result(random: &mut Rng) -> String {
+    match random.u8(..6) {
+        5 => "long".repeat(3_000),
+        number => format!("result {}", number % 3),
+    }
+}
+
+impl Request {
+    fn acquisition(caller: usize, random: &mut Rng) -> Request {
+        let keys = random
+            .choice([&KEYS[..1], &KEYS[1..2], &KEYS[..2]])
+            .unwrap();
+        let is_exclusive = !CALLERS[caller].is_shared();
+        Request {
+            ask: Ask::Acquire {
+                idempotent: is_exclusive && random.bool(),
+                fenced: is_exclusive && random.u8(..6) == 0,
+            },
+            caller,
+            keys,
+            time: TIMES[usize::from(random.u8(..6) == 0)],
+        }
+    }
+
+    fn has_one_exclusive_key(&self) -> bool {
+        self.keys.len() == 1 && !CALLERS[self.caller].is_shared()
+    }
+}
+
+/// One set of keys of a lane.
+struct Side<'a> {
+    manager: &'a LockManager,
+    prefix: String,
+    /// Whether a request for several locks is sent as one. Such a release is a batch, too.
+    is_batched: bool,
+}
+
+impl Side<'_> {
+    /// Sends a request. The answer has its details after a colon.
+    async fn answer(&self, request: &Request) -> String {
+        let store = self.manager.store();
+        let keys: Vec<_> = request.keys.iter().map(|key| self.key(key)).collect();
+        let token = format!("{:08}-0000-4000-8000-000000000000", request.caller);
+        let owner = format!("caller-{}", request.caller);
+        let lock = |key| {
+            let mut lock = Lock::new(key, &token, request.time);
+            (lock.mode, lock.owner, lock.timeout) = (CALLERS[request.caller], &owner, LONG);
+            lock
+        };
+        let mut locks: Vec<_> = keys.iter().map(|key| lock(key.as_str())).collect();
+
+        match &request.ask {
+            Ask::Acquire { idempotent, fenced } => {
+                locks[0].idempotent = *idempotent;
+                for lock in &mut locks {
+                    lock.fenced = *fenced;
+                }
+                acquire(&*store, &locks).await
+            }
+            Ask::Renew => self.each_lock(&*store, &locks, Held::Renew).await,
+            Ask::Release { save } => {
+                locks[0].save = save.as_deref().map(|result| Save {
+                    result,
+                    keep: request.time,
+                    late: false,
+                });
+                self.each_lock(&*store, &locks, Held::Release).await
+            }
+            Ask::Replace { old, new } => {
+                locks[0].mode = LockMode::Exclusive;
+                let found = store.replace_result(locks[0], old.as_deref(), new, request.time);
+                let found = found.await.map_err(|error| error.is_transient());
+                format!("found {:?}", found.map(|it| it.as_deref().map(summary)))
+            }
+            Ask::Pay { receipt } => self.pay(&keys[0], *receipt, request.time).await,
+        }
+    }
+
+    fn key(&self, key: &str) -> String {
+        format!("{}:{key}", self.prefix)
+    }
+
+    /// Renews or releases locks, and returns for each whether it was held.
+    async fn each_lock(&self, store: &dyn Store, locks: &[Lock<'_>], ask: Held) -> String {
+        let answers = Mutex::new(vec![None; locks.len()]);
+        let size = if self.is_batched { locks.len() } else { 1 };
+        for (first, locks) in locks.chunks(size).enumerate() {
+            let note = |index: usize, held| answers.lock().unwrap()[first + index] = Some(held);
+            match ask {
+                Held::Renew => {
+                    let answer =
+                        |index, it: Result<_, _>| note(index, it.unwrap() == Renewed::Extended);
+                    store.renew(locks, &answer).await;
+                }
+                Held::Release => {
+                    store
+                        .release(locks, &|index, it| note(index, it.unwrap().held))
+                        .await;
+                }
+            }
+        }
+        format!("held {:?}", answers.into_inner().unwrap())
+    }
+
+    /// Makes an at-most-once call. Without a receipt, its function fails, and leaves a doubt.
+    async fn pay(&self, key: &str, receipt: Option<u32>, keep: Duration) -> String {
+        let call = self.manager.lock(key).idempotent(keep).at_most_once();
+        let paid = call.run(async { receipt.ok_or(LockError::NotInstalled) });
+        // The text after an error's kind has keys and times.
+        let paid = format!("{:?}", paid.await);
+        paid.split(':').next().unwrap().to_owned()
+    }
+
+    /// Describes the holders, the results and the marks of the lane's keys.
+    async fn data(&self) -> Vec<String> {
+        let store = self.manager.store();
+        let hours = |time: Duration| time.as_secs().div_ceil(3_700);
+        let mut data = Vec::new();
+        for name in KEYS
+            .into_iter()
+            .chain(["a%distlock.mark", "c%distlock.mark"])
+        {
+            let key = self.key(name);
+            let mut lock = Lock::new(&key, "", LONG);
+            lock.timeout = LONG;
+            let status = store.status(lock).await.unwrap();
+
+            for holder in status.holders {
+                let hours = holder.remaining.map(hours);
+                data.push(format!(
+                    "{name}: {} {:?} {hours:?} h",
+                    holder.owner, holder.mode
+                ));
+            }
+            if let Some(saved) = status.result {
+                let left = saved.expires.unwrap().duration_since(SystemTime::now());
+                let text = summary(&store.result(lock).await.unwrap().unwrap());
+                data.push(format!("{name}: {text} {} h", hours(left.unwrap())));
+            }
+        }
+        data.sort();
+        data
+    }
+}
+
+/// A request for locks that the caller may hold.
+#[derive(Clone, Copy)]
+enum Held {
+    Renew,
+    Release,
+}
+
+async fn acquire(store: &dyn Store, locks: &[Lock<'_>]) -> String {
+    match store.acquire(locks).await.unwrap() {
+        Acquired::Granted(grant) => format!("granted, fenced {}", grant.fencing_token.is_some()),
+        Acquired::Refused(refusal) => format!("refused: no. {} is held", refusal.index),
+        Acquired::Done(result) => format!("done {}", summary(&result)),
+    }
+}
+
+/// Shortens a result. The records of calls differ in their tokens and times.
+fn summary(result: &str) -> String {
+    if result.starts_with('{') {
+        return "a record".to_owned();
+    }
+    format!("`{result:.12}` of {} bytes", result.len())
+}
+
+/// Compares the two sides in one walk, and returns the number of requests.
+async fn walk(manager: &LockManager, seed: u64) -> usize {
+    let sides = |name, is_batched| -> Vec<_> {
+        let side = |lane| Side {
+            manager,
+            prefix: format!("{name}:{seed}:{lane}"),
+            is_batched,
+        };
+        (0..LANES).map(side).collect()
+    };
+    let (batched, single) = (sides("batched", true), sides("single", false));
+    let mut lanes: Vec<Lane> = (0..LANES).map(|_| Lane::default()).collect();
+    let mut random = Rng::with_seed(seed);
+
+    for _ in 0..ROUNDS {
+        let round: Vec<_> = lanes.iter_mut().map(|it| it.draw(&mut random)).collect();
+        // One task polls all requests, so they are ready at once.
+        let answers = join_all(batched.iter().zip(&round).map(|(side, requests)| {
+            join_all(requests.iter().map(async |it| (it, side.answer(it).await)))
+        }));
+        for ((lane, side), answered) in lanes.iter_mut().zip(&single).zip(answers.await) {
+            repeat_one_by_one(lane, side, answered).await;
+        }
+    }
+
+    for ((lane, batched), single) in lanes.iter().zip(&batched).zip(&single) {
+        let (history, prefix) = (lane.history.join("\n"), &batched.prefix);
+        let (of_batches, of_singles) = tokio::join!(batched.data(), single.data());
+        assert_eq!(of_batches, of_singles, "{prefix} after\n{history}");
+    }
+    lanes.iter().map(|lane| lane.history.len()).sum()
+}
+
+/// Requires that a lane's requests of one round get the same answers if each is sent alone.
+async fn repeat_one_by_one(
+    lane: &mut Lane,
+    side: &Side<'_>,
+    mut answered: Vec<(&Request, String)>,
+) {
+    // The store may take rival acquisitions in any order. A refusal changes nothing, so the grants
+    // can go first. Only the details of a refusal depend on that order.
+    answered.sort_by_key(|(_, answer)| !answer.starts_with("granted"));
+    let compared_parts = if answered.len() > 1 { 1 } else { 2 };
+    let compared = |answer: &str| answer.split(':').take(compared_parts).collect::<String>();
+
+    for (request, in_batch) in answered {
+        let alone = side.answer(request).await;
+        lane.history
+            .push(format!("{:.200}: {alone}", format!("{request:?}")));
+        assert_eq!(
+            compared(&in_batch),
+            compared(&alone),
+            "{} after\n{}",
+            side.prefix,
+            lane.history.join("\n")
+        );
+        if alone.starts_with("granted") {
+            lane.held.push(request.clone());
+        }
+    }
+}
+
+async fn compare(url: &str) {
+    let manager = connect(url).await;
+    let mut requests = 0;
+    for seed in 0..SEEDS {
+        requests += walk(&manager, seed).await;
+    }
+    println!("{requests} requests were compared");
+}
+
+#[tokio::test]
+async fn answers_agree_on_redis() {
+    let server = Server::start().await;
+    let monitor = server.monitor().await;
+    compare(&server.url()).await;
+
+    // A script is sent once with its text, and then by its hash.
+    let folder = "../distlock-runtime/src/stores/redis/protocol/scripts/batches";
+    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
+    for file in std::fs::read_dir(folder).unwrap() {
+        let text = std::fs::read_to_string(file.unwrap().path()).unwrap();
+        let header = text.lines().next().unwrap();
+        assert!(monitor.count(&[header]).await > 0, "never sent: {header}");
+    }
+}
+
+#[cfg(feature = "postgres")]
+#[tokio::test]
+async fn answers_agree_on_postgres() {
+    let options = harness::postgres::Postgres::options().setting("log_statement", "all");
+    let server = options.start().await;
+    compare(&server.url()).await;
+
+    // The log has each statement with its parameters. The members of a batch are JSON objects.
+    let log = server.log();
+    let batches: Vec<_> = log.split("LOG:").filter(|it| it.contains("},{")).collect();
+    for (name, part) in [
+        (
+            "batch_acquire.sql",
+            "ON CONFLICT DO NOTHING RETURNING key, token, fence",
+        ),
+        ("batch_acquire_marking.sql", "ARRAY(TABLE marked)"),
+        ("batch_ask.sql", "WINDOW by_key"),
+        ("batch_release.sql", "SET expires = '-infinity' WHERE ctid"),
+        ("batch_release_shares.sql", "SELECT share.ctid"),
+        ("batch_replace.sql", "TABLE created UNION ALL TABLE updated"),
+    ] {
+        let was_sent = batches.iter().any(|batch| batch.contains(part));
+        assert!(was_sent, "never sent for several members: {name}");
+    }
+}
