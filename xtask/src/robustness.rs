@@ -4,7 +4,8 @@ use crate::command::built;
 use crate::needs;
 use crate::run::{Run, two_at_a_time};
 
-/// All topologies, from the highest load on the processors to the lowest.
+/// All topologies but `bare`, which the quick tier runs. The order is from the highest load on the
+/// processors to the lowest.
 pub(crate) const TOPOLOGIES: &[&str] = &[
     "kubernetes",
     "zookeeper",
@@ -18,7 +19,7 @@ pub(crate) const TOPOLOGIES: &[&str] = &[
     "single",
 ];
 
-pub(crate) const REDIS_TOPOLOGIES: &[&str] = &["cluster", "sentinel", "redlock", "single"];
+pub(crate) const REDIS_TOPOLOGIES: &[&str] = &["cluster", "sentinel", "redlock", "single", "bare"];
 
 pub(crate) const FIXED_SEED: &str = "--minutes 0.25 --seed 1";
 

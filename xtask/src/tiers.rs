@@ -89,7 +89,11 @@ pub(crate) fn quick(run: &Run) {
     };
 
     test_quick(run, programs, |_| true);
-    robustness::test(run, &["single"], &format!("--no-clock-faults {FIXED_SEED}"));
+    robustness::test(
+        run,
+        &["single", "bare"],
+        &format!("--no-clock-faults {FIXED_SEED}"),
+    );
     println!("\n{LEFT_OUT}");
 }
 

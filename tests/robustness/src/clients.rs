@@ -12,6 +12,9 @@ use crate::scale;
 use crate::settings::{Plant, Topology};
 use crate::world::World;
 
+/// The threads of the first client, and of those that replace it.
+const THREADS: u32 = 4;
+
 pub(crate) struct Clients {
     pub(crate) all: Vec<Client>,
     folder: PathBuf,
@@ -44,10 +47,10 @@ impl Clients {
             plant,
             count: 0.into(),
         };
-        for _ in 0..many {
+        for at in 0..many {
             let links = world.links().await;
             let clock = world.has_clock_faults.then(FakeClock::new);
-            let (number, child) = clients.spawn(world, &links, clock.as_ref()).await;
+            let (number, child) = clients.spawn(world, at, &links, clock.as_ref()).await;
             clients.all.push(Client {
                 number,
                 child,
@@ -65,7 +68,7 @@ impl Clients {
     pub(crate) async fn replace(&mut self, world: &World, at: usize) {
         self.all[at].child.kill();
         let (number, child) = self
-            .spawn(world, &self.all[at].links, self.all[at].clock.as_ref())
+            .spawn(world, at, &self.all[at].links, self.all[at].clock.as_ref())
             .await;
         (self.all[at].number, self.all[at].child) = (number, child);
     }
@@ -73,6 +76,7 @@ impl Clients {
     async fn spawn(
         &self,
         world: &World,
+        at: usize,
         links: &[Proxy],
         clock: Option<&FakeClock>,
     ) -> (u64, Child) {
@@ -88,6 +92,8 @@ impl Clients {
             seed: self.seed.wrapping_add(number),
             acks: world.acks,
             scale: scale::get(),
+            // Only with several threads do calls race for a connection, a batch or a local queue.
+            threads: if at == 0 { THREADS } else { 1 },
             topology: world.topology,
             plant: self.plant,
         };

@@ -235,7 +235,7 @@ fn of_server(random: &mut Rng, topology: Topology) -> Fault {
 /// What a server of each topology goes through, beside what all do.
 fn of_topology(topology: Topology) -> &'static [FaultKind] {
     match topology {
-        Topology::Single => &[
+        Topology::Single | Topology::Bare => &[
             FaultKind::Freeze,
             FaultKind::Restart,
             FaultKind::RestartWithData,

@@ -181,7 +181,7 @@ impl Report {
         match self.topology {
             // A failover takes many seconds, and affects all keys.
             Topology::Sentinel => 0.6,
-            Topology::Single => 0.5,
+            Topology::Single | Topology::Bare => 0.5,
             // A fault hits the keys of one primary.
             Topology::Cluster => 0.4,
             // Only a clock step ends a lock early.
@@ -194,7 +194,7 @@ impl Report {
     fn max_repeated(&self) -> f64 {
         match self.topology {
             // A flush or a restart loses all charges, and clients retry those of two seconds.
-            Topology::Single => 0.2,
+            Topology::Single | Topology::Bare => 0.2,
             // Most losses are failovers, which lose only the replica's lag.
             Topology::Sentinel | Topology::Cluster => 0.15,
             // A clock step excuses only a call with `recover` whose effect is still hidden.

@@ -18,8 +18,8 @@ pub(crate) struct Settings {
     /// What the plan is drawn from; without it each run has another.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Where the locks are: single, sentinel, cluster, redlock, postgres, mysql, etcd, zookeeper,
-    /// kubernetes or file. `all` divides the time among those of this build.
+    /// Where the locks are: single, bare, sentinel, cluster, redlock, postgres, mysql, etcd,
+    /// zookeeper, kubernetes or file. `all` divides the time among those of this build.
     #[arg(long, default_value = "all", value_parser = choice)]
     topology: Choice,
     /// How many client processes there are, with up to ten tasks each.
@@ -84,6 +84,8 @@ fn choice(text: &str) -> Result<Choice, String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Topology {
     Single,
+    /// One Redis with `keys=bare`.
+    Bare,
     Sentinel,
     Cluster,
     Redlock,
@@ -143,6 +145,7 @@ impl Topology {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Topology::Single => "single",
+            Topology::Bare => "bare",
             Topology::Sentinel => "sentinel",
             Topology::Cluster => "cluster",
             Topology::Redlock => "redlock",
@@ -168,7 +171,10 @@ impl Topology {
     }
 
     pub(crate) fn has_only_exclusive_locks(self) -> bool {
-        matches!(self, Topology::Redlock | Topology::Kubernetes)
+        matches!(
+            self,
+            Topology::Bare | Topology::Redlock | Topology::Kubernetes
+        )
     }
 
     /// Whether the store can save results, which idempotent calls, at-most-once calls and

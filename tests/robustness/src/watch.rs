@@ -59,8 +59,8 @@ pub(crate) async fn watch(world: &World) {
         // The connection ends with the server.
         if let Some(backend) = world.backend() {
             backend.watch(world).await;
-        } else if world.topology == Topology::Single {
-            let _ = look_into_redis(world, &world.url(&[])).await;
+        } else if matches!(world.topology, Topology::Single | Topology::Bare) {
+            let _ = look_into_redis(world, &world.servers()[0].url()).await;
         } else {
             let _ = list_locks(world).await;
         }
@@ -111,13 +111,28 @@ async fn look_into_redis(world: &World, url: &str) -> redis::RedisResult<()> {
         .await?;
     loop {
         let sent = now();
-        let (time, entries): (i64, Vec<Entry>) = cmd("EVAL")
+        let (time, mut entries): (i64, Vec<Entry>) = cmd("EVAL")
             .arg(LOOK)
             .arg(0)
             .query_async(&mut connection)
             .await?;
+        if world.topology == Topology::Bare {
+            for (name, ..) in &mut entries {
+                *name = tagged(name);
+            }
+        }
         note(world, sent, time, &entries);
         sleep(scaled(PAUSE)).await;
+    }
+}
+
+/// Converts the name of a bare lock, or of its helper key, to the layout that the checks read.
+fn tagged(name: &str) -> String {
+    let name = name.strip_prefix("lock:").unwrap_or(name);
+    let helper = name.strip_prefix("distlock:{");
+    match helper.and_then(|name| name.split_once('}')?.1.rsplit_once(':')) {
+        Some((key, suffix)) => format!("lock:{{{key}}}:{suffix}"),
+        None => format!("lock:{{{name}}}"),
     }
 }
 
@@ -195,6 +210,15 @@ mod tests {
             1_000,
             5_000_000,
         )
+    }
+
+    #[test]
+    fn bare_names_are_read_as_tagged_ones() {
+        assert_eq!(tagged("lock:x:1"), "lock:{x:1}");
+        assert_eq!(
+            tagged("lock:distlock:{lock:x:1}x:1:fence"),
+            "lock:{x:1}:fence"
+        );
     }
 
     #[test]

@@ -72,13 +72,14 @@ impl World {
         };
         let mut acks = 0;
         let servers = match topology {
-            Topology::Single | Topology::Redlock => {
+            Topology::Single | Topology::Bare | Topology::Redlock => {
                 let mut servers = Vec::new();
-                for _ in 0..if topology == Topology::Single {
-                    1
-                } else {
+                let count = if topology == Topology::Redlock {
                     SERVERS
-                } {
+                } else {
+                    1
+                };
+                for _ in 0..count {
                     servers.push(options.clone().start().await);
                 }
                 Servers::Plain(servers)
@@ -215,6 +216,9 @@ impl World {
                     .filter_map(|url| url.strip_prefix("redis://"))
                     .collect();
                 format!("redlock://{}", hosts.join(","))
+            }
+            Servers::Plain(_) if self.topology == Topology::Bare => {
+                format!("{}?keys=bare", urls[0])
             }
             Servers::Plain(_) => urls[0].clone(),
             Servers::Guarded(guarded) => guarded.url(),

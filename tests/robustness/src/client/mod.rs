@@ -23,6 +23,7 @@ use distlock::{Backoff, LockError, LockManager, LockManagerBuilder};
 use fastrand::Rng;
 use harness::process::emit;
 use redis::AsyncConnectionConfig;
+use tokio::runtime::{Builder, Runtime};
 
 use self::bodies::Worker;
 use self::store::{ClientStore, Planted};
@@ -67,6 +68,8 @@ pub(crate) struct Orders {
     /// How many replicas have to confirm a lock.
     pub(crate) acks: u32,
     pub(crate) scale: u32,
+    /// How many threads run its tasks.
+    pub(crate) threads: u32,
     pub(crate) topology: Topology,
     pub(crate) plant: Option<Plant>,
 }
@@ -79,6 +82,7 @@ impl Orders {
             self.seed,
             u64::from(self.acks),
             u64::from(self.scale),
+            u64::from(self.threads),
         ];
         let plant = self
             .plant
@@ -107,6 +111,7 @@ impl Orders {
             seed,
             acks,
             scale,
+            threads,
         ] = arguments
         else {
             panic!("{arguments:?}")
@@ -120,6 +125,7 @@ impl Orders {
             seed: number_of(seed),
             acks: acks.parse().expect("a number"),
             scale: scale.parse().expect("a number"),
+            threads: threads.parse().expect("a number"),
             topology: Topology::from_str(topology, false).expect("a topology"),
             plant: Plant::from_str(plant, false).ok(),
         }
@@ -130,13 +136,8 @@ impl Orders {
 pub(crate) fn play(arguments: &[String]) {
     let orders = Orders::parse(arguments);
     scale::set(orders.scale);
-    // On one thread, so that what stops it stops all of it, as it does a whole machine.
-    let runtime = || {
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .expect("a runtime")
-    };
+    let threads = orders.threads;
+    let runtime = || runtime(threads);
     // The first runtime opens files for signals that stay open as long as the process lives.
     drop(runtime());
     // So does the reactor of the ZooKeeper client, which also has a thread.
@@ -150,6 +151,15 @@ pub(crate) fn play(arguments: &[String]) {
     drop(runtime);
     let leaks: Vec<_> = tasks.into_iter().chain(leaks::left_over(&before)).collect();
     emit("leaks", leaks.join("; "));
+}
+
+fn runtime(threads: u32) -> Runtime {
+    let mut builder = Builder::new_current_thread();
+    if threads > 1 {
+        builder = Builder::new_multi_thread();
+        builder.worker_threads(threads as usize);
+    }
+    builder.enable_all().build().expect("a runtime")
 }
 
 /// Emits what was wrong with calls, and returns what they left in the runtime.
