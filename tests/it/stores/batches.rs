@@ -4,6 +4,7 @@
 //! requests at once, so that these share batches. Then the same requests go one by one to a second
 //! set of keys.
 
+use std::iter::successors;
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
@@ -25,17 +26,25 @@ const KEYS: [&str; 3] = ["a", "b", "c"];
 /// Nothing expires within a walk. The two times are far enough apart to tell them in the store.
 const TIMES: [Duration; 2] = [Duration::from_secs(3_600), Duration::from_secs(36_000)];
 
-/// Each caller asks in one mode.
-const CALLERS: [LockMode; 8] = [
-    LockMode::Exclusive,
+/// The modes of the callers, who come in groups of [`GROUP`].
+const MODES: [LockMode; 5] = [
     LockMode::Exclusive,
     LockMode::Exclusive,
     LockMode::Read,
-    LockMode::Read,
-    LockMode::Permits(2),
     LockMode::Permits(2),
     LockMode::Permits(3),
 ];
+const GROUP: usize = 3;
+const CALLERS: usize = MODES.len() * GROUP;
+
+fn mode(caller: usize) -> LockMode {
+    MODES[caller / GROUP]
+}
+
+/// Returns the next caller of the same group.
+fn neighbour(caller: usize) -> usize {
+    caller - caller % GROUP + (caller + 1) % GROUP
+}
 
 #[derive(Clone, Debug)]
 struct Request {
@@ -78,18 +87,31 @@ struct Lane {
 impl Lane {
     /// Returns the requests of the next round: one, or acquisitions of several callers.
     fn draw(&mut self, random: &mut Rng) -> Vec<Request> {
-        let mut request = Request::acquisition(random.usize(..CALLERS.len()), random);
+        let mut request = Request::acquisition(random.usize(..CALLERS), random);
         request.ask = match random.u8(..16) {
             0..=2 => return vec![request],
-            3..=5 => {
-                let callers = (0..3).map(|step| (request.caller + step) % CALLERS.len());
+            3 => {
+                let callers = (0..3).map(|step| (request.caller + 2 * step) % CALLERS);
                 return callers.map(|it| Request::acquisition(it, random)).collect();
+            }
+            4..=5 => {
+                let group = successors(Some(request.caller), |it| Some(neighbour(*it)));
+                let same_for = |caller| Request {
+                    caller,
+                    ..request.clone()
+                };
+                return group.take(GROUP).map(same_for).collect();
             }
             6 => Ask::Renew,
             7..=12 => {
-                // Most releases are those of a holder.
-                if !self.held.is_empty() && random.u8(..5) > 0 {
-                    request = self.held.swap_remove(random.usize(..self.held.len()));
+                // Most releases are for a held lock: by its holder, or by another caller.
+                if let Some(index) = random.choice(0..self.held.len()) {
+                    request = self.held[index].clone();
+                    if random.u8(..3) == 0 {
+                        request.caller = neighbour(request.caller);
+                    } else {
+                        self.held.swap_remove(index);
+                    }
                 }
                 let saves = request.has_one_exclusive_key() && random.bool();
                 Ask::Release {
@@ -131,7 +153,7 @@ impl Request {
         let keys = random
             .choice([&KEYS[..1], &KEYS[1..2], &KEYS[..2]])
             .unwrap();
-        let is_exclusive = !CALLERS[caller].is_shared();
+        let is_exclusive = !mode(caller).is_shared();
         Request {
             ask: Ask::Acquire {
                 idempotent: is_exclusive && random.bool(),
@@ -144,7 +166,7 @@ impl Request {
     }
 
     fn has_one_exclusive_key(&self) -> bool {
-        self.keys.len() == 1 && !CALLERS[self.caller].is_shared()
+        self.keys.len() == 1 && !mode(self.caller).is_shared()
     }
 }
 
@@ -165,7 +187,7 @@ impl Side<'_> {
         let owner = format!("caller-{}", request.caller);
         let lock = |key| {
             let mut lock = Lock::new(key, &token, request.time);
-            (lock.mode, lock.owner, lock.timeout) = (CALLERS[request.caller], &owner, LONG);
+            (lock.mode, lock.owner, lock.timeout) = (mode(request.caller), &owner, LONG);
             lock
         };
         let mut locks: Vec<_> = keys.iter().map(|key| lock(key.as_str())).collect();
@@ -235,7 +257,7 @@ impl Side<'_> {
     /// Describes the holders, the results and the marks of the lane's keys.
     async fn data(&self) -> Vec<String> {
         let store = self.manager.store();
-        let hours = |time: Duration| time.as_secs().div_ceil(3_700);
+        let hours = |time: Duration| (time.as_secs() + 1_800) / 3_600;
         let mut data = Vec::new();
         for name in KEYS
             .into_iter()
