@@ -54,10 +54,10 @@ pub use self::operator::TriggeredRun;
 pub(crate) use self::operator::note_revocation;
 use self::order::FutureRun;
 pub use self::run::JobOutcome;
-use self::run::{PAUSED, Run, RunId};
+use self::run::{Run, RunId, SkipReason};
 pub use self::schedule::Schedule;
 pub use self::state::JobProblem;
-use self::state::{State, StateRecord};
+use self::state::{State, StateRecord, Wait};
 pub use self::status::{JobPause, JobRunStatus, JobStatus};
 use self::time::{Millis, Seconds};
 use self::triggers::{Announcements, Subscription};
@@ -298,9 +298,7 @@ impl Job {
         for run in changed.added.iter().filter(|run| !run.has_finished()) {
             self.report(run);
         }
-        if cfg!(feature = "metrics") {
-            self.state.with_latest(|state| self.set_gauges(state));
-        }
+        self.set_gauges(Wait::None);
         if changed.was_restored {
             self.log.state_was_restored();
             if let Err(error) = Box::pin(self.list()).await {
@@ -317,14 +315,18 @@ impl Job {
     }
 
     /// Sets the gauges by which the alerts tell whether the job needs a person.
-    fn set_gauges(&self, state: &State) {
-        let health = state.health(Some(&self.schedule), Millis::now());
-        let end = |run: Option<&Run>| Some(run?.ended?.0);
-        self.log.health(
-            end(state.success.as_ref()),
-            end(health.failure()),
-            health.overdue_time().map(|time| time.0),
-        );
+    fn set_gauges(&self, wait: Wait) {
+        if !cfg!(feature = "metrics") {
+            return;
+        }
+
+        self.state.with_latest(|state| {
+            let health = state.health(Some(&self.schedule), wait, Millis::now());
+            let success = state.success.as_ref().and_then(|run| run.ended);
+            let [success, failure, overdue] = [success, health.failure(), health.overdue_time()]
+                .map(|time| time.map(|time| time.0));
+            self.log.health(success, failure, overdue);
+        });
     }
 
     /// Logs and counts an outcome.
@@ -336,7 +338,9 @@ impl Job {
             JobOutcome::Succeeded => self.log.succeeded(&logged, took),
             JobOutcome::Failed => self.log.failed(&logged, took, error),
             JobOutcome::Interrupted => self.log.interrupted(&logged, run.owner.as_deref()),
-            JobOutcome::Skipped if run.is_skipped_because(PAUSED) => self.log.paused(&logged),
+            JobOutcome::Skipped if run.skip_reason() == Some(SkipReason::Paused) => {
+                self.log.paused(&logged)
+            }
             JobOutcome::Skipped => self.log.skipped(&logged, run.count, error),
             JobOutcome::Queued | JobOutcome::Running => {
                 debug_assert!(false, "only a run that is over is reported");

@@ -10,6 +10,8 @@ pub(crate) mod service;
 mod metered;
 #[cfg(feature = "metrics")]
 mod job_alerts;
+#[cfg(feature = "metrics")]
+mod job_model;
 mod slow;
 
 use std::sync::Mutex;

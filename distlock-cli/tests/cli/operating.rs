@@ -31,6 +31,22 @@ async fn yearly_job(server: &Server, key: &str, result: Result<(), &'static str>
     locks
 }
 
+/// Starts a yearly job that catches up its last due time, and waits until that run has failed.
+async fn failed_job(server: &Server, key: &str) -> LockManager {
+    let earlier = LockManager::connect(server.url()).await.unwrap();
+    let save = earlier.lock(format!("{key}@status")).idempotent(YEAR);
+    let state = json!({ "schedule": format!("every {}s", YEAR.as_secs()), "since": 1 });
+    let state = async { Ok::<_, LockError>(state) };
+    save.name("distlock job").run(state).await.unwrap();
+
+    let locks = yearly_job(server, key, Err("no paper")).await;
+    eventually("the failure", async || {
+        locks.jobs(key).await.unwrap()[0].last_error.is_some()
+    })
+    .await;
+    locks
+}
+
 #[tokio::test]
 async fn trigger_with_wait_exits_with_the_outcome() {
     let server = Server::start().await;
@@ -143,8 +159,9 @@ async fn each_empty_answer_names_the_store_and_the_prefix() {
 #[tokio::test]
 async fn status_exits_with_1_for_each_problem() {
     let server = Server::start().await;
-    let locks = yearly_job(&server, "fails", Err("no paper")).await;
+    let locks = yearly_job(&server, "triggered", Err("no paper")).await;
     let _held = locks.lock("tenant:acme").acquire().await.unwrap();
+    assert_eq!(run(&server, "trigger triggered --wait").await.code, Some(1));
     let well = run(&server, "status").await;
     assert!(
         well.code == Some(0) && well.stdout.contains("tenant:acme"),
@@ -152,7 +169,7 @@ async fn status_exits_with_1_for_each_problem() {
         well.stdout
     );
 
-    run(&server, "trigger fails --wait").await;
+    failed_job(&server, "fails").await;
     let charge = locks.lock("order:1").idempotent(YEAR).at_most_once();
     let _ = charge
         .run(async { Err::<(), _>(LockError::NotInstalled) })
@@ -192,8 +209,7 @@ async fn status_exits_with_1_for_each_problem() {
 #[tokio::test]
 async fn status_fits_a_screen_and_has_the_longest_hold_and_the_failed_job() {
     let server = Server::start().await;
-    let locks = yearly_job(&server, "z-fails", Err("no paper")).await;
-    run(&server, "trigger z-fails --wait").await;
+    let locks = failed_job(&server, "z-fails").await;
     let long = "x".repeat(500);
     let mut guards = vec![locks.lock("oldest").acquire().await.unwrap()];
     for number in 0..100 {

@@ -12,6 +12,10 @@ use crate::text::OneLine;
 /// The gauge of the time at which the run in progress counts as hanging.
 const OVERRUN: &str = "distlock_job_overrun_timestamp_seconds";
 
+const FAILURE: &str = "distlock_job_failure_timestamp_seconds";
+
+const OVERDUE: &str = "distlock_job_overdue_timestamp_seconds";
+
 /// The fields that name a run in the log.
 pub(crate) struct LoggedRun {
     pub(crate) due: u64,
@@ -179,8 +183,8 @@ impl JobLog {
 
     pub(crate) fn state_was_restored(&self) {
         self.advise(
-            "the store has lost the state of a job, or its latest changes; this replica has \
-             restored what it has seen of them",
+            "the store has lost the state of a job, or its latest changes, or an operator has \
+             removed the job; this replica has restored what it has seen",
             "check the store's persistence, and whether the job is paused or resumed as it should be",
         );
     }
@@ -204,12 +208,9 @@ impl JobLog {
         if let Some(success) = success {
             self.set_gauge("distlock_job_last_success_timestamp_seconds", success);
         }
-        self.set_gauge(
-            "distlock_job_failure_timestamp_seconds",
-            failure.unwrap_or(0),
-        );
+        self.set_gauge(FAILURE, failure.unwrap_or(0));
         if let Some(overdue) = overdue {
-            self.set_gauge("distlock_job_overdue_timestamp_seconds", overdue);
+            self.set_gauge(OVERDUE, overdue);
         }
     }
 
@@ -227,6 +228,16 @@ impl JobLog {
             metrics::counter!("distlock_job_runs_total", "key" => key, "result" => result)
                 .increment(runs);
         });
+    }
+}
+
+#[cfg(feature = "metrics")]
+impl Drop for JobLog {
+    /// Keeps a job that was stopped from firing alerts. A series can't be removed. But PromQL's
+    /// `max` ignores a NaN, and no time is later than one.
+    fn drop(&mut self) {
+        self.set_gauge(FAILURE, 0);
+        super::meters::record(|| metrics::gauge!(OVERDUE, "key" => self.key.clone()).set(f64::NAN));
     }
 }
 

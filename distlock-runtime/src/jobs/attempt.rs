@@ -20,9 +20,9 @@ use futures_util::future::{Either, select};
 use serde_json::Value;
 
 use super::gate::{Permit, Priority};
-use super::run::{JobOutcome, LOCK_HELD, MAX_ERROR_CHARS, REVOKED, Run, RunId, TOO_LATE};
+use super::run::{JobOutcome, MAX_ERROR_CHARS, Run, RunId, SkipReason};
 use super::start::Decision;
-use super::state::State;
+use super::state::{State, Wait};
 use super::time::{Millis, Seconds};
 use super::value::RESULT_NAME;
 use super::{Job, JobRun, MAX_SLEEP, Work};
@@ -146,8 +146,7 @@ impl Attempt<'_> {
             Err(NoOutcome::Error(LockError::Busy { .. })) => return Err(NoOutcome::Held),
             // The store has refused to save the outcome, and keeps a tombstone in its place.
             Err(NoOutcome::Error(LockError::UnreadableResult { .. })) => {
-                let reason = "the store has refused to save its outcome";
-                Run::skipped(id, reason, Seconds::now())
+                Run::skipped(id, SkipReason::NotSaved, Seconds::now())
             }
             Err(other) => return Err(other),
         };
@@ -192,7 +191,7 @@ impl Attempt<'_> {
         let time_to_start = job.last_start(id, true).remaining();
         // A run that is too late even for a repeat needs no lock to be skipped.
         if time_to_start.is_zero() {
-            return self.skip_without_lock(TOO_LATE).await;
+            return self.skip_without_lock(SkipReason::TooLate).await;
         }
         let outer = current_lease()?;
         let run = async {
@@ -213,7 +212,7 @@ impl Attempt<'_> {
             return ended;
         };
         match error {
-            LockError::Busy { .. } => self.skip_without_lock(LOCK_HELD).await,
+            LockError::Busy { .. } => self.skip_without_lock(SkipReason::LockHeld).await,
             LockError::Lost { reason, .. } if *reason == LostReason::HeldTooLong => {
                 let failure = Err("it was stopped after `max_hold`".to_owned());
                 self.ended(failure).map_or(ended, Ok)
@@ -223,7 +222,7 @@ impl Attempt<'_> {
             {
                 // `revoke` also marks the run in the state, but an older version doesn't. If the
                 // outer lock was revoked, the outcome may not be saved, so record the skip first.
-                let skip = Run::skipped(id, REVOKED, Seconds::now());
+                let skip = Run::skipped(id, SkipReason::Revoked, Seconds::now());
                 let _ = job.record_outcome(&skip).await;
                 Ok(skip)
             }
@@ -232,7 +231,7 @@ impl Attempt<'_> {
     }
 
     /// Returns the outcome of a run that can't get the job's lock in time, unless it may still start.
-    async fn skip_without_lock(&self, reason: &str) -> Result<Run, NoOutcome> {
+    async fn skip_without_lock(&self, reason: SkipReason) -> Result<Run, NoOutcome> {
         let job = self.job;
         let skip = |state: &State| job.outcome_without_start(state, self.id, reason, Millis::now());
         Box::pin(job.look(skip)).await?.ok_or(NoOutcome::JobIsBusy)
@@ -253,7 +252,7 @@ impl Attempt<'_> {
     }
 
     /// Marks each trigger as taken while the call waits for the job's lock, so that its author
-    /// knows of this replica. Never returns.
+    /// knows of this replica. The gauges show that wait, too. Never returns.
     async fn take_triggers(&self) {
         let job = self.job;
         let take = |state: &mut State| {
@@ -263,6 +262,8 @@ impl Attempt<'_> {
         if job.locks.sleep(LONG_WAIT).await.is_ok() {
             while self.is_waiting() {
                 let _ = Box::pin(job.change(Purpose::Progress, take)).await;
+                job.set_gauges(Wait::ForLock);
+
                 // The end of the run looks for a trigger, so this wake-up isn't lost.
                 job.triggers.wake.notified().await;
             }

@@ -1,10 +1,10 @@
-//! What operators do to a job: trigger, pause and resume it. Each is one change of the job's state.
+//! What operators do to a job: trigger, pause, resume and remove it. Each is one change of the job's state.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::JobRunStatus;
-use super::run::{JobOutcome, NOT_ANNOUNCED, NOT_TAKEN, Run, RunId};
-use super::state::{State, StateRecord};
+use super::run::{JobOutcome, Run, RunId, SkipReason};
+use super::state::{State, StateRecord, Wait};
 use super::status::PATIENCE;
 use super::time::{Millis, Seconds};
 use super::triggers::Announcements;
@@ -132,8 +132,9 @@ impl LockManager {
         }
         if let Err(error) = Announcements::of(self).announce(&key, PATIENCE).await {
             // An earlier trigger that this one has joined stays.
-            let withdraw =
-                |state: &mut State| state.withdraw_trigger(own, NOT_ANNOUNCED, Seconds::now());
+            let withdraw = |state: &mut State| {
+                state.withdraw_trigger(own, SkipReason::NotAnnounced, Seconds::now())
+            };
             let _ = self.change_job(&key, withdraw).await;
             return Err(error);
         }
@@ -254,8 +255,9 @@ impl LockManager {
             let needs_replica = state.running.is_none() && !is_waiting;
             match run.outcome {
                 JobOutcome::Queued if needs_replica && is_timed_out => {
-                    let withdraw =
-                        |state: &mut State| state.withdraw_trigger(id, NOT_TAKEN, Seconds::now());
+                    let withdraw = |state: &mut State| {
+                        state.withdraw_trigger(id, SkipReason::NotTaken, Seconds::now())
+                    };
                     self.change_job(key, withdraw).await?;
                     continue;
                 }
@@ -263,7 +265,7 @@ impl LockManager {
                 JobOutcome::Queued | JobOutcome::Running if until_end => {
                     last_sign_of_life = Time::now();
                 }
-                _ if run.is_skipped_because(NOT_TAKEN) => {
+                _ if run.skip_reason() == Some(SkipReason::NotTaken) => {
                     return Err(LockError::NoReplica {
                         key: key.to_owned(),
                         polls: state.trigger_poll.is_some(),
@@ -298,7 +300,7 @@ fn check_due_time(state: &State, time: Duration) -> Result<Seconds, LockError> {
     if time.subsec_nanos() == 0 && (is_in_history || state.may_be_due_at(due)) {
         return Ok(due);
     }
-    let health = state.health(None, now);
+    let health = state.health(None, Wait::None, now);
     let next = health
         .schedule()
         .and_then(|(_, it)| Some(it.date(it.next(due)?)));

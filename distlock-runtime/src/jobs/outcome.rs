@@ -16,8 +16,8 @@ use futures_util::future::{Either, select};
 
 use super::attempt::{Attempt, Ended, MAX_END_DELAY, NoOutcome, Source};
 use super::gate::{Permit, Priority};
-use super::run::{BLOCKED, Run, RunId};
-use super::state::State;
+use super::run::{Run, RunId, SkipReason};
+use super::state::{State, Wait};
 use super::time::Seconds;
 use super::{Job, JobRun, Work};
 use crate::LockError;
@@ -64,6 +64,7 @@ impl Job {
                         return Ok(Some(Ended { run, source }));
                     }
                     is_elsewhere = true;
+                    self.set_gauges(Wait::ForLock);
                 }
                 Err(NoOutcome::Held | NoOutcome::JobIsBusy) => {}
                 Err(NoOutcome::Error(error)) => {
@@ -111,7 +112,7 @@ impl Job {
 
     /// Waits at the gate. An announcement makes the wait urgent, because a trigger may wait behind
     /// this step.
-    async fn enter_unless_woken(
+    pub(super) async fn enter_unless_woken(
         &self,
         priority: Priority,
         time: Duration,
@@ -237,7 +238,11 @@ impl Job {
             let running = state.running.as_ref();
             if running.is_some_and(|running| running.token == run.token) {
                 let now = Seconds::now();
-                state.end(&self.schedule, &Run::skipped(run.id, BLOCKED, now), now);
+                state.end(
+                    &self.schedule,
+                    &Run::skipped(run.id, SkipReason::Blocked, now),
+                    now,
+                );
             }
             Ok(())
         };

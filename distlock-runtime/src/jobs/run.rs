@@ -14,19 +14,49 @@ use super::value::{number, text};
 /// The length to which a saved error is truncated.
 pub(super) const MAX_ERROR_CHARS: usize = 500;
 
-// The reasons for a skip. Each completes the sentence "The run was skipped, because ..".
-// Processes compare `PAUSED` and `NOT_TAKEN` with saved text, so these two never change.
-pub(super) const PAUSED: &str = "the job was paused";
-pub(super) const NOT_TAKEN: &str = "no replica took the trigger in time";
-pub(super) const MISSED: &str =
-    "a run took too long, or no replica was up, could reach the store or had time for it";
-pub(super) const NOT_ANNOUNCED: &str = "the trigger's author couldn't tell the replicas";
-pub(super) const LOCK_HELD: &str = "the job's lock was held until it was too late to start";
-pub(super) const TOO_LATE: &str = "it was too late to start";
-pub(super) const OVERTAKEN: &str = "a later due time has run";
-pub(super) const REVOKED: &str = "it was revoked while it ran";
-pub(super) const TRIGGER_LOST: &str = "the store has lost the trigger";
-pub(super) const BLOCKED: &str = "it has lost its lock, and still blocks its thread";
+/// Tells why a run was skipped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SkipReason {
+    Paused,
+    NotTaken,
+    Missed,
+    NotAnnounced,
+    LockHeld,
+    TooLate,
+    Overtaken,
+    Revoked,
+    TriggerLost,
+    Blocked,
+    NotSaved,
+}
+
+impl SkipReason {
+    /// Returns the saved form, which completes the sentence "The run was skipped, because ..".
+    fn text(self) -> &'static str {
+        match self {
+            SkipReason::Paused => "the job was paused",
+            SkipReason::NotTaken => "no replica took the trigger in time",
+            SkipReason::Missed => {
+                "a run took too long, or no replica was up, could reach the store or had time for it"
+            }
+            SkipReason::NotAnnounced => "the trigger's author couldn't tell the replicas",
+            SkipReason::LockHeld => "the job's lock was held until it was too late to start",
+            SkipReason::TooLate => "it was too late to start",
+            SkipReason::Overtaken => "a later due time has run",
+            SkipReason::Revoked => "it was revoked while it ran",
+            SkipReason::TriggerLost => "the store has lost the trigger",
+            SkipReason::Blocked => "it has lost its lock, and still blocks its thread",
+            SkipReason::NotSaved => "the store has refused to save its outcome",
+        }
+    }
+
+    /// Reads a saved reason that a rule depends on. These two texts are part of the format, and
+    /// the others are only shown.
+    fn parse(text: &str) -> Option<SkipReason> {
+        let reasons = [SkipReason::Paused, SkipReason::NotTaken];
+        reasons.into_iter().find(|reason| reason.text() == text)
+    }
+}
 
 /// Tells how far a run of a job has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -187,10 +217,10 @@ impl Run {
         }
     }
 
-    pub(super) fn skipped(id: RunId, reason: &str, now: Seconds) -> Run {
+    pub(super) fn skipped(id: RunId, reason: SkipReason, now: Seconds) -> Run {
         Run {
             ended: Some(now),
-            error: Some(reason.to_owned()),
+            error: Some(reason.text().to_owned()),
             ..Run::new(id, JobOutcome::Skipped)
         }
     }
@@ -210,8 +240,12 @@ impl Run {
         Some(self.start? + self.took?)
     }
 
-    pub(super) fn is_skipped_because(&self, reason: &str) -> bool {
-        self.outcome == JobOutcome::Skipped && self.error.as_deref() == Some(reason)
+    /// Returns why the run was skipped, if a rule depends on that reason.
+    pub(super) fn skip_reason(&self) -> Option<SkipReason> {
+        if self.outcome != JobOutcome::Skipped {
+            return None;
+        }
+        SkipReason::parse(self.error.as_deref()?)
     }
 
     /// Returns this start of a run with its outcome, and without what only a run in progress has.

@@ -259,9 +259,7 @@ impl Schedule {
     pub(super) fn pause_after(&self, due: Seconds, attempt: u32, has_failed: bool) -> Duration {
         let period = self.next(due).unwrap_or(Seconds::NEVER).since(due);
         let max_pause = period.min(self.start_within.unwrap_or(period)) / (2 * self.attempts);
-        let pause = FIRST_PAUSE
-            .saturating_mul(2_u32.saturating_pow(attempt - 1))
-            .min(max_pause);
+        let pause = max_pause_after(attempt).min(max_pause);
         if has_failed {
             pause
         } else {
@@ -272,6 +270,11 @@ impl Schedule {
 
 /// Describes the due times. The text is saved in the state, so that a replica can tell whether the
 /// schedule has changed.
+/// Returns the longest backoff after a failed attempt, whatever the schedule.
+pub(super) fn max_pause_after(attempt: u32) -> Duration {
+    FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(attempt - 1))
+}
+
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.times {

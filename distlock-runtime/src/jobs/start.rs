@@ -16,7 +16,7 @@
 use std::time::Duration;
 
 use super::Job;
-use super::run::{JobOutcome, OVERTAKEN, PAUSED, REVOKED, Run, RunId, TOO_LATE, TRIGGER_LOST};
+use super::run::{JobOutcome, Run, RunId, SkipReason};
 use super::state::{State, TRIGGER_WINDOW};
 use super::time::{Millis, Seconds};
 
@@ -40,7 +40,7 @@ impl Job {
         if state.running.as_ref() == Some(run) {
             return Decision::Start;
         }
-        if let Some(outcome) = self.outcome_without_start(state, run.id, TOO_LATE, now) {
+        if let Some(outcome) = self.outcome_without_start(state, run.id, SkipReason::TooLate, now) {
             return Decision::Ended(outcome);
         }
         if let Some(earlier) = self.run_before(state, run.id, now) {
@@ -55,13 +55,14 @@ impl Job {
         &self,
         state: &State,
         id: RunId,
-        too_late: &str,
+        too_late: SkipReason,
         now: Millis,
     ) -> Option<Run> {
         let known = state.find(id);
         if let Some(outcome) = known.filter(|run| run.is_over()) {
             return Some(outcome.clone());
         }
+
         let is_repeat = known.is_some_and(|run| run.start.is_some());
         let pause = state.pause_at(now);
         let stays_revoked = |run: &Run| {
@@ -69,13 +70,23 @@ impl Job {
             let was_paused = state.pause_at(run.start.unwrap_or_default()).is_some();
             run.is_revoked && (was_paused || self.is_stale(id, now.seconds()))
         };
-        let reason = match id.due_time() {
-            _ if known.is_some_and(stays_revoked) => REVOKED,
-            None if is_repeat && pause.is_some_and(|pause| pause.since > id.time()) => PAUSED,
-            Some(due) if pause.is_some() || state.was_paused_at(due) => PAUSED,
-            Some(due) if state.started > due && self.run_counts(state.started, now) => OVERTAKEN,
-            None if known.is_none() => TRIGGER_LOST,
-            _ if now.seconds() >= self.last_start(id, is_repeat) => too_late,
+        let is_too_late = now.seconds() >= self.last_start(id, is_repeat);
+
+        let reason = match id {
+            _ if known.is_some_and(stays_revoked) => SkipReason::Revoked,
+            RunId::Trigger { .. } if known.is_none() => SkipReason::TriggerLost,
+            RunId::Trigger { .. } if is_repeat && pause.is_some_and(|it| it.since > id.time()) => {
+                SkipReason::Paused
+            }
+            RunId::Due { due, .. } if state.was_paused_at(due) => SkipReason::Paused,
+            // A pause doesn't excuse an earlier due time that couldn't have started anyway.
+            RunId::Due { .. } if pause.is_some() && !is_too_late => SkipReason::Paused,
+            RunId::Due { due, .. }
+                if state.started > due && self.run_counts(state.started, now) =>
+            {
+                SkipReason::Overtaken
+            }
+            _ if is_too_late => too_late,
             _ => return None,
         };
         Some(Run::skipped(id, reason, now.seconds()))
@@ -93,7 +104,7 @@ impl Job {
         // The clock of the trigger's author may be ahead, and no due time starts early.
         let due = state.unreached_due_time(&self.schedule, id.time().min(now).seconds())?;
         let earlier = RunId::Due { due, attempt: 1 };
-        let may_start = self.outcome_without_start(state, earlier, TOO_LATE, now);
+        let may_start = self.outcome_without_start(state, earlier, SkipReason::TooLate, now);
         (may_start.is_none() && earlier.time() < id.time())
             .then(|| Run::new(earlier, JobOutcome::Queued))
     }

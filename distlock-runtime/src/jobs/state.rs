@@ -19,9 +19,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::health::JobProblem;
+pub(super) use self::health::Wait;
 pub(super) use self::stored::{LISTED, StateRecord, era};
 use super::Schedule;
-use super::run::{JobOutcome, MISSED, NOT_TAKEN, PAUSED, Run, RunId};
+use super::run::{JobOutcome, Run, RunId, SkipReason};
 use super::schedule::MAX_SKEW;
 use super::time::{Millis, Seconds};
 
@@ -66,7 +67,8 @@ pub(super) struct State {
     pub(super) trigger: Option<Run>,
     /// The latest pause, which may be over.
     pub(super) pause: Option<Pause>,
-    /// The last run that has finished, and the last one that has succeeded.
+    /// The last run that has finished, and the last one that has succeeded. A triggered run counts
+    /// only if it [ends an alarm](State::ends_alarm).
     pub(super) last: Option<Run>,
     pub(super) success: Option<Run>,
     /// The last runs and skips, the oldest first.
@@ -121,16 +123,16 @@ impl State {
 
     /// Begins a pause, or replaces the end of the current one.
     pub(super) fn begin_pause(&mut self, owner: &str, now: Millis, until: Option<Millis>) {
-        // No replica may have come to the due times of an earlier pause yet. They stay paused.
-        let has_unreached = |pause: &&Pause| {
-            let schedule = Schedule::parse(&self.schedule);
-            let first =
-                schedule.and_then(|known| known.next(self.reached.max(pause.since.seconds())));
-            first.is_some_and(|due| self.was_paused_at(due))
+        // The last due time may have fallen into an earlier pause. If no replica has come to it
+        // yet, it has to stay paused.
+        let schedule = Schedule::parse(&self.schedule);
+        let unreached = schedule.and_then(|it| self.unreached_due_time(&it, now.seconds()));
+        let earlier = if unreached.is_some_and(|due| self.was_paused_at(due)) {
+            self.pause.as_ref()
+        } else {
+            self.pause_at(now)
         };
-        let earlier = self
-            .pause_at(now)
-            .or(self.pause.as_ref().filter(has_unreached));
+
         self.pause = Some(Pause {
             owner: owner.to_owned(),
             since: earlier.map_or(now, |pause| pause.since),
@@ -142,10 +144,24 @@ impl State {
     /// Ends the pause that is in force. Returns whether there was one.
     pub(super) fn end_pause(&mut self, now: Millis) -> bool {
         let was_paused = self.pause_at(now).is_some();
-        if let Some(pause) = self.pause.as_mut().filter(|_| was_paused) {
+        if was_paused && let Some(pause) = &mut self.pause {
             (pause.until, pause.changed) = (Some(now), now);
         }
         was_paused
+    }
+
+    /// Applies what time alone changes. Each reader does that before it uses the state.
+    pub(super) fn apply_time(&mut self, now: Seconds) {
+        self.expire_trigger(now);
+
+        // A resumption has happened, even if the operator's clock has dated it in our future.
+        if let Some(pause) = &mut self.pause
+            && pause
+                .until
+                .is_some_and(|until| until <= pause.changed && until.seconds() > now)
+        {
+            pause.until = Some(now.millis());
+        }
     }
 
     /// Queues the triggered run `id`, unless one is queued already. Returns the one that is.
@@ -162,7 +178,7 @@ impl State {
     }
 
     /// Skips the queued trigger if it has waited too long: for a replica, or for another run.
-    pub(super) fn expire_trigger(&mut self, now: Seconds) {
+    fn expire_trigger(&mut self, now: Seconds) {
         let Some(Run { id, is_taken, .. }) = self.trigger else {
             return;
         };
@@ -175,12 +191,12 @@ impl State {
         let patience = TRIGGER_PATIENCE.saturating_add(self.trigger_poll.unwrap_or_default());
         let patience = free_since.unwrap_or_default().max(asked) + patience;
         if now > patience.min(asked + TRIGGER_WINDOW) {
-            self.withdraw_trigger(id, NOT_TAKEN, now);
+            self.withdraw_trigger(id, SkipReason::NotTaken, now);
         }
     }
 
     /// Skips the trigger `id` for `reason`, unless it has started.
-    pub(super) fn withdraw_trigger(&mut self, id: RunId, reason: &str, now: Seconds) {
+    pub(super) fn withdraw_trigger(&mut self, id: RunId, reason: SkipReason, now: Seconds) {
         if self.trigger.take_if(|trigger| trigger.id == id).is_some() {
             self.add_to_history(Run::skipped(id, reason, now));
         }
@@ -260,9 +276,10 @@ impl State {
             return;
         }
         self.add_to_history(run.clone());
-        if run.outcome == JobOutcome::Succeeded && self.is_backfill(run) {
+        if run.id.is_trigger() && !self.ends_alarm(run) {
             return;
         }
+
         // The outcome of a blocked run may come after those of later runs.
         let is_latest = |known: &Option<Run>| {
             own_start.is_some()
@@ -278,14 +295,16 @@ impl State {
         }
     }
 
-    /// Returns whether `run` redoes a period that says nothing about the job's health: one before
-    /// the last run's, or that one if it has succeeded.
-    fn is_backfill(&self, run: &Run) -> bool {
-        let (Some(due), Some(last)) = (run.id.redone(), &self.last) else {
-            return false;
-        };
-        let last_due = last.id.due().seconds();
-        due < last_due || due == last_due && last.outcome == JobOutcome::Succeeded
+    /// Returns whether a triggered run makes up for the due times before it. It has to succeed, and
+    /// must not redo a period before the latest one that was meant to run.
+    fn ends_alarm(&self, run: &Run) -> bool {
+        let history = self.history.iter();
+        let unpaused = history.filter(|run| run.skip_reason() != Some(SkipReason::Paused));
+        let latest = unpaused
+            .filter_map(|run| run.id.due_time())
+            .fold(self.started, Seconds::max);
+
+        run.outcome == JobOutcome::Succeeded && run.id.redone().is_none_or(|due| due >= latest)
     }
 
     /// Moves the run in progress to the history, as an interrupted one.
@@ -321,7 +340,11 @@ impl State {
         let in_pause = pause
             .and_then(|pause| pause.until)
             .map_or(until, last_second_before);
-        for (end, reason) in [(before_pause, MISSED), (in_pause, PAUSED), (until, MISSED)] {
+        for (end, reason) in [
+            (before_pause, SkipReason::Missed),
+            (in_pause, SkipReason::Paused),
+            (until, SkipReason::Missed),
+        ] {
             if let Some((count, due)) = schedule.count(after, end.min(until)) {
                 let skip = Run::skipped(RunId::Due { due, attempt: 1 }, reason, now);
                 self.add_to_history(Run { count, ..skip });

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::run::{JobOutcome, Run};
-use super::state::{JobProblem, LISTED, State, StateRecord};
+use super::state::{JobProblem, LISTED, State, StateRecord, Wait};
 use super::time::{Millis, Seconds};
 use super::value::SharedValue;
 use crate::{LockError, LockManager};
@@ -25,7 +25,7 @@ pub struct JobStatus {
     /// The job's key.
     pub key: String,
     /// Why the job needs a person, if it does: a due time has passed without a success, or a run
-    /// hangs. A pause, an attempt that will be retried and a late catch-up are no problem.
+    /// hangs. A pause, an attempt that will be retried and a triggered run that fails are no problem.
     pub problem: Option<JobProblem>,
     /// The schedule that is in use, such as `every 3600s` or `0 2 * * * in Europe/Berlin`.
     pub schedule: String,
@@ -51,7 +51,8 @@ pub struct JobStatus {
     pub queued: Option<JobRunStatus>,
     /// The last 20 runs and skips, the latest first.
     pub history: Vec<JobRunStatus>,
-    /// When the last run that has ended was due.
+    /// When the last run that has ended was due. A triggered run that fails, or that redoes an
+    /// older period, is only in the [`history`](Self::history).
     pub last_due: Option<SystemTime>,
     /// When the last run ended.
     pub last_end: Option<SystemTime>,
@@ -123,35 +124,48 @@ impl LockManager {
         if !state.is_job() {
             return Ok(None);
         }
-        let abandoned = self.check_running(&key, &mut state).await?;
-        Ok(Some(JobStatus::new(key, &state, abandoned.as_ref())))
+
+        self.check_running(&key, &mut state).await?;
+        let wait = self.find_wait(&key, &state).await?;
+        Ok(Some(JobStatus::new(key, &state, wait)))
+    }
+
+    /// Finds out whether a job seems overdue only because a replica waits for the job's lock. That
+    /// replica holds the lock of the due time.
+    async fn find_wait(&self, job: &str, state: &State) -> Result<Wait, LockError> {
+        let health = state.health(None, Wait::None, Millis::now());
+        if health.problem() == Some(JobProblem::Overdue)
+            && let Some(id) = health.expected_run()
+            && self.status(id.key(job)).await?.is_held()
+        {
+            return Ok(Wait::ForLock);
+        }
+        Ok(Wait::None)
     }
 
     /// Corrects `state` if its run in progress is over, and no replica has recorded that yet.
-    /// Returns that run if it was interrupted, and no replica has taken it over.
     pub(super) async fn check_running(
         &self,
         job: &str,
         state: &mut State,
-    ) -> Result<Option<Run>, LockError> {
-        let Some(run) = state.running.clone() else {
-            return Ok(None);
+    ) -> Result<(), LockError> {
+        let Some(id) = state.running.as_ref().map(|run| run.id) else {
+            return Ok(());
         };
-        let call = self.status(run.id.key(job)).await?;
+
+        let call = self.status(id.key(job)).await?;
         if call.result.is_some() {
-            let saved = SharedValue::new(self, run.id.key(job), PATIENCE)?;
-            state.record(&Run::parse_outcome(run.id, &saved.read().await?.value));
-            return Ok(None);
+            let saved = SharedValue::new(self, id.key(job), PATIENCE)?;
+            state.record(&Run::parse_outcome(id, &saved.read().await?.value));
+        } else if !call.is_held() {
+            state.interrupt();
         }
-        if call.is_held() {
-            return Ok(None);
-        }
-        state.interrupt();
-        Ok(Some(run))
+        Ok(())
     }
 
     /// Returns the status of each job whose key begins with `prefix`, sorted by key. A job stays in
-    /// this list for up to a year after its last replica has ended.
+    /// this list for up to a year after its last replica has ended, unless you
+    /// [`forget`](Self::forget) it.
     ///
     /// # Errors
     ///
@@ -181,11 +195,11 @@ impl LockManager {
 }
 
 impl JobStatus {
-    fn new(key: String, state: &State, abandoned: Option<&Run>) -> JobStatus {
+    fn new(key: String, state: &State, wait: Wait) -> JobStatus {
         let now = Millis::now();
         let time = |seconds: Option<Seconds>| seconds?.millis().to_system_time();
-        let health = state.health(None, now);
-        let problem = health.problem(abandoned);
+        let health = state.health(None, wait, now);
+        let problem = health.problem();
         let (text, schedule) = health.schedule().unzip();
         let next_due = schedule.and_then(|schedule| schedule.next(now.seconds()));
         let pause = state.pause_at(now).map(|pause| JobPause {

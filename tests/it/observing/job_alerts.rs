@@ -23,7 +23,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Each case with the second at which it is judged, and its problem.
-const CASES: [(&str, u32, Option<JobProblem>); 13] = [
+const CASES: [(&str, u32, Option<JobProblem>); 15] = [
     ("each run succeeds", 130 * 60, None),
     ("the run has failed for good", 70 * 60, Some(Failed)),
     ("a further attempt is seconds away", 60 * 60 + 5, None),
@@ -35,10 +35,12 @@ const CASES: [(&str, u32, Option<JobProblem>); 13] = [
         Some(Overdue),
     ),
     ("another holder keeps the lock", 500 * 60, Some(Overdue)),
+    ("another holder delays the run", 100 * 60, None),
     ("a catch-up runs past the next due time", 130 * 60, None),
     ("a run hangs", 130 * 60, Some(Hanging)),
     ("each repeat is interrupted", 130 * 60, Some(Overdue)),
     ("an old schedule has had the last run", 40 * 60, None),
+    ("no replica: the job has failed", 200 * 60, Some(Overdue)),
     ("no replica: a run was interrupted", 90 * 60, Some(Overdue)),
     ("no replica: a trigger was interrupted", 30 * 60, None),
 ];
@@ -87,6 +89,7 @@ impl World {
                 works(SECOND);
                 self.locks.trigger_job("job").await.unwrap();
             }
+            "no replica: the job has failed" => self.stop_at(65, fails(hourly())).await,
             "the job is paused after a failure" => {
                 fails(hourly());
                 self.until(65).await;
@@ -98,7 +101,7 @@ impl World {
                 self.until(90).await;
                 punctual();
             }
-            "another holder keeps the lock" => {
+            "another holder keeps the lock" | "another holder delays the run" => {
                 works(SECOND);
                 std::mem::forget(self.locks.lock("job").acquire().await.unwrap());
             }
@@ -154,7 +157,8 @@ async fn judge(case: &str, second: u32) -> (Option<JobProblem>, BTreeMap<String,
     let values = recorder.snapshotter().snapshot().into_vec().into_iter();
     let gauges = values.filter_map(|(key, _, _, value)| match value {
         DebugValue::Gauge(time) if key.key().name().starts_with("distlock_job_") => {
-            let since_start = (time.0 - f64::from(START)).max(0.0);
+            // Unlike `max`, `clamp` keeps a NaN.
+            let since_start = (time.0 - f64::from(START)).clamp(0.0, f64::MAX);
             Some((key.key().name().to_owned(), since_start))
         }
         _ => None,
@@ -196,10 +200,14 @@ fn the_status_and_the_alerts_judge_alike() {
         let runtime = builder.enable_time().start_paused(true).build().unwrap();
         let (problem, gauges) = runtime.block_on(judge(case, second));
         assert_eq!(problem, expected, "{case}");
-        // Without a replica, Prometheus has no gauges.
-        if !case.starts_with("no replica") {
-            tests.push(format!("  {}", alert_test(case, second, expected, &gauges)));
-        }
+
+        // A job whose task was stopped fires no alert.
+        let alert = if case.starts_with("no replica") {
+            None
+        } else {
+            expected
+        };
+        tests.push(format!("  {}", alert_test(case, second, alert, &gauges)));
     }
     let rules = "../../docs/observability/prometheus/alerts.yml";
     let tests = tests.join(",\n");

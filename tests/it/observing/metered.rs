@@ -341,5 +341,9 @@ fn a_gauge_tells_when_a_run_hangs_and_a_pause_raises_no_alert() {
     assert_eq!(running[overrun], hour(2));
     assert_eq!(paused[overrun], DebugValue::Gauge(0.0.into()));
     assert_eq!(paused["skipped"], DebugValue::Counter(0));
-    assert_eq!(paused["distlock_job_overdue_timestamp_seconds"], hour(6));
+    let after_grace = DebugValue::Gauge(f64::from(START + 5 * 3_600 + 5 * 60).into());
+    assert_eq!(
+        paused["distlock_job_overdue_timestamp_seconds"],
+        after_grace
+    );
 }

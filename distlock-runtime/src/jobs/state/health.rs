@@ -1,32 +1,30 @@
 //! The one rule that says whether a job needs a person. `JobStatus::problem` and the gauges behind
 //! the alerts both come from here.
 //!
-//! The rule judges by what a job achieves. Take the first due time after the last success:
+//! The rule looks at the first due time after the last success that no pause excuses. The job's
+//! state tells the [`Standing`] of that due time, and [`Health::alarm`] tells from when it is a
+//! problem. So only a success ends an alarm.
 //!
-//! | That due time | Problem |
-//! |---|---|
-//! | falls into a pause, or could still start when that began | none. The due times after the pause count |
-//! | hasn't come, or may still start | none |
-//! | is running, for less than a period since its first start | none, however late that start was |
-//! | has failed, and gets a further attempt | none |
-//! | has failed for good | failed |
-//! | was skipped, or nobody has started it in time | overdue |
-//! | was interrupted, and no replica has taken it over | overdue |
-//! | is running for longer than a period | hanging |
-//!
-//! A triggered run that fails or hangs counts, too. During a rolling deployment a job has several
-//! schedules, and is overdue only by all that may be in use.
+//! During a rolling deployment a job has several schedules, and has a problem only by all that may
+//! be in use.
 
 use std::time::Duration;
 
 use super::State;
 use crate::jobs::Schedule;
-use crate::jobs::run::{JobOutcome, PAUSED, Run};
+use crate::jobs::run::{JobOutcome, Run, RunId, SkipReason};
+use crate::jobs::schedule::max_pause_after;
 use crate::jobs::time::{Millis, Seconds};
 
-/// How long after its due time or its start a run may go without a replica, before that shows. The
-/// other replicas first look at a run after a few seconds.
-const GRACE: Duration = Duration::from_secs(10);
+/// How long nothing may run although a run could start. It covers a restart of all replicas.
+const GRACE: Duration = Duration::from_secs(5 * 60);
+
+/// The number of interruptions in a row from which a repeat no longer counts as progress. A
+/// rolling deployment may cause one or two.
+const MAX_INTERRUPTIONS: usize = 3;
+
+/// How long after its due time a schedule without a run counts as replaced by another.
+const LAPSE: Duration = Duration::from_secs(2);
 
 /// Tells why a job [needs a person](crate::JobStatus::problem).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -37,20 +35,58 @@ pub enum JobProblem {
     /// A due time has passed without a success: it was skipped or interrupted, or no replica has
     /// started it.
     Overdue,
-    /// The last run has failed, and gets no further attempt.
+    /// The run of a due time has failed, and gets no further attempt.
     Failed,
 }
 
-/// The schedules by which a job is judged, each with the time after which its due times count.
+/// What has become of a due time that has no success.
+enum Standing {
+    /// It gets no further attempt, and the job's last run has failed at `since`.
+    Failed { since: Seconds },
+    /// It gets no further attempt, because it was skipped.
+    Skipped,
+    /// Its runs keep being interrupted. They may be what kills their process.
+    Crashing,
+    /// Its run is in progress, and takes longer than a period from `overrun` on.
+    Running { overrun: Seconds },
+    /// It waits for another run, or for another holder of the job's locks.
+    Blocked,
+    /// Nothing runs, and nothing keeps it from starting from `since` on. That may be in the future.
+    Ready { since: Seconds },
+}
+
+/// A problem that a job has from a time on, unless its state changes before.
+#[derive(Clone, Copy)]
+struct Alarm {
+    problem: JobProblem,
+    from: Seconds,
+}
+
+/// A job's state with what else the rule needs.
 pub(in crate::jobs) struct Health<'a> {
     state: &'a State,
+    /// The schedules by which the job is judged, each with the time after which its due times count.
     schedules: Vec<(&'a str, Schedule, Seconds)>,
     now: Millis,
+    wait: Wait,
+}
+
+/// Tells whether a replica has come to a due time, and waits. The state doesn't show that.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::jobs) enum Wait {
+    None,
+    /// Somebody else holds a lock that the run needs.
+    ForLock,
 }
 
 impl State {
     /// Prepares the rule for the time `now`. `own` is a schedule that needn't be parsed again.
-    pub(in crate::jobs) fn health(&self, own: Option<&Schedule>, now: Millis) -> Health<'_> {
+    pub(in crate::jobs) fn health(
+        &self,
+        own: Option<&Schedule>,
+        wait: Wait,
+        now: Millis,
+    ) -> Health<'_> {
         // A replica of the old deployment may have had the last run. So beside the schedule of that
         // run, the deployed one counts. If the state doesn't name it, any newer one may be it.
         let current_since = self.schedules.get(&self.schedule);
@@ -58,66 +94,67 @@ impl State {
             let may_be_deployed = self.deployed.is_empty() && Some(*since) > current_since;
             **text == self.schedule || **text == self.deployed || may_be_deployed
         };
+
         let schedules = self.schedules.iter().filter(may_be_in_use);
         let schedules = schedules.filter_map(|(text, since)| {
             let own = own.filter(|own| own.to_string() == *text).cloned();
-            Some((
-                text.as_str(),
-                own.or_else(|| Schedule::parse(text))?,
-                *since,
-            ))
+            let schedule = own.or_else(|| Schedule::parse(text))?;
+            Some((text.as_str(), schedule, *since))
         });
+
         Health {
             state: self,
             schedules: schedules.collect(),
             now,
+            wait,
         }
     }
 }
 
 impl Health<'_> {
-    /// Applies the rule. `abandoned` is the run that was in progress, if no replica holds its lock.
-    pub(in crate::jobs) fn problem(&self, abandoned: Option<&Run>) -> Option<JobProblem> {
-        let (state, now) = (self.state, self.now.seconds());
-        let overrun = state.running.as_ref().and_then(|run| run.overrun);
+    /// Returns why the job needs a person now, if it does.
+    pub(in crate::jobs) fn problem(&self) -> Option<JobProblem> {
+        // A run that hangs holds up all others, also if it was triggered or the job is paused.
+        let now = self.now.seconds();
+        let overrun = self.state.running.as_ref().and_then(|run| run.overrun);
         if overrun.is_some_and(|overrun| overrun <= now) {
             return Some(JobProblem::Hanging);
         }
-        if state.pause_at(self.now).is_some() {
-            return None;
-        }
-        // While replicas come to each due time, a failure says more than its consequence.
-        let failure = self.failure();
-        let after = self.after_pauses(failure.map_or(Seconds(0), end_of).max(self.last_success()));
-        let is_abandoned = abandoned.is_some_and(|run| {
-            let start = run.start.unwrap_or_default().seconds();
-            !run.id.is_trigger() && start + GRACE <= now && self.last_success() < start
-        });
-        if is_abandoned || self.overdue_after(after).is_some_and(|time| time <= now) {
-            return Some(JobProblem::Overdue);
-        }
-        failure.map(|_| JobProblem::Failed)
-    }
 
-    /// Returns the last run that gets no further attempt, if it has failed and the job isn't paused.
-    pub(in crate::jobs) fn failure(&self) -> Option<&Run> {
-        let state = self.state;
-        let may_be_retried = |due: Seconds| {
-            let is_running = self.running(due).is_some();
-            let may_start = |schedule| self.now.seconds() < self.last_start(schedule, due);
-            let mut schedules = self.schedules.iter().map(|(_, schedule, _)| schedule);
-            state.done < due && (is_running || schedules.any(may_start))
+        // That no replica has come to a due time since a failure says more than the failure.
+        let Some(failure) = self.failure() else {
+            return self.problem_after(self.last_success());
         };
-        let finished = state.history.iter().rev().filter(|run| run.has_finished());
-        let mut runs = state.last.iter().chain(finished);
-        let last = runs.find(|run| !run.id.due_time().is_some_and(may_be_retried))?;
-        let is_paused = state.pause_at(self.now).is_some();
-        (last.outcome == JobOutcome::Failed && !is_paused).then_some(last)
+        self.problem_after(failure).or(Some(JobProblem::Failed))
     }
 
-    /// Returns the time from which the job is overdue, unless a run succeeds before.
+    /// Returns when the last run has failed, if the job needs a person for that.
+    pub(in crate::jobs) fn failure(&self) -> Option<Seconds> {
+        match self.standing(self.first_open_due_time()?) {
+            Standing::Failed { since } if self.state.pause_at(self.now).is_none() => Some(since),
+            _ => None,
+        }
+    }
+
+    /// Returns the time from which the job is overdue or hangs, unless its state changes before.
     pub(in crate::jobs) fn overdue_time(&self) -> Option<Seconds> {
-        self.overdue_after(self.after_pauses(self.last_success()))
+        // One failed due time has its own alert. A second one makes the job overdue.
+        let after = match self.failure() {
+            Some(_) => self.first_open_due_time()?,
+            None => self.last_success(),
+        };
+        Some(self.alarm_after(after)?.from)
+    }
+
+    /// Returns the run that the replicas should be starting now.
+    pub(in crate::jobs) fn expected_run(&self) -> Option<RunId> {
+        let (_, schedule) = self.schedule()?;
+        let now = self.now.seconds();
+        let first = schedule.next(self.state.done).filter(|due| *due <= now)?;
+
+        let due = schedule.latest(first, now);
+        let attempt = self.failed_attempts(due).saturating_add(1);
+        Some(RunId::Due { due, attempt })
     }
 
     /// Returns the schedule that is in use. That is the one of the last run, unless its next due
@@ -126,71 +163,140 @@ impl Health<'_> {
         let state = self.state;
         let rank = |(text, schedule, since): &&(&str, Schedule, Seconds)| {
             let next = schedule.next(state.reached.max(*since));
-            let has_lapsed = next.is_some_and(|next| next + GRACE / 5 <= self.now.seconds());
+            let has_lapsed = next.is_some_and(|next| next + LAPSE <= self.now.seconds());
             (has_lapsed, *text != state.schedule)
         };
         let (text, schedule, _) = self.schedules.iter().min_by_key(rank)?;
         Some((text, schedule))
     }
 
-    /// Moves `after` past the due times that pauses excuse. A job that was overdue before a pause
-    /// is still overdue after it.
-    fn after_pauses(&self, after: Seconds) -> Seconds {
-        // The state keeps only the latest pause, but the history has the due times of earlier ones.
-        let history = self.state.history.iter();
-        let later = history.filter(|run| run.id.due_time() > Some(after));
-        let paused = later.take_while(|run| run.error.as_deref() == Some(PAUSED));
-        let after = paused
-            .filter_map(|run| run.id.due_time())
-            .last()
-            .unwrap_or(after);
-        let Some(pause) = &self.state.pause else {
-            return after;
-        };
-        let overdue = self.overdue_after(after);
-        let was_overdue = overdue.is_some_and(|time| time.millis() < pause.since);
-        if was_overdue && self.state.pause_at(self.now).is_none() {
-            after
-        } else {
-            after.max(pause.until.unwrap_or(self.now).seconds())
-        }
-    }
-
     fn last_success(&self) -> Seconds {
         self.state.success.as_ref().map_or(Seconds(0), end_of)
     }
 
-    /// Returns when the first due time after `after` has passed without a success, by each schedule.
-    fn overdue_after(&self, after: Seconds) -> Option<Seconds> {
-        let of_schedule = |(_, schedule, since): &(&str, Schedule, Seconds)| {
-            let due = schedule.next(after.max(*since))?;
-            let next = schedule.next(due)?;
-            let has_failed = |run: &Run| run.id.due_time() >= Some(due) && run.has_finished();
-            let has_failed = self.state.last.as_ref().is_some_and(has_failed);
-            // After a failure, the next due time gets its chance.
-            let running = self
-                .running(due)
-                .or(self.running(next).filter(|_| has_failed));
-            Some(if let Some(run) = running {
-                // A repeat doesn't get a new period, or a run that kills its process would never show.
-                let starts = self.state.history.iter().chain([run]);
-                let starts = starts.filter(|earlier| earlier.id == run.id);
-                let first_start = starts.filter_map(|run| run.start).min()?.seconds();
-                first_start.max(due) + next.since(due)
-            } else if has_failed {
-                next
-            } else if self.state.done >= due {
-                due
-            } else {
-                self.last_start(schedule, due)
-            })
-        };
-        self.schedules.iter().filter_map(of_schedule).max()
+    /// Returns the first due time without a success. That is the last run's at the latest, which
+    /// may be of a schedule that has been replaced since.
+    fn first_open_due_time(&self) -> Option<Seconds> {
+        let after = self.after_pauses(self.last_success());
+        let next =
+            |(_, schedule, since): &(&str, Schedule, Seconds)| schedule.next(after.max(*since));
+        let first = self.schedules.iter().filter_map(next).max();
+
+        let failed = self.failed_run().and_then(|run| run.id.due_time());
+        first.into_iter().chain(failed).min()
     }
 
-    fn running(&self, due: Seconds) -> Option<&Run> {
-        let running = self.state.running.as_ref();
-        running.filter(|run| run.id.due_time() == Some(due))
+    fn problem_after(&self, after: Seconds) -> Option<JobProblem> {
+        let alarm = self.alarm_after(after)?;
+        (alarm.from <= self.now.seconds()).then_some(alarm.problem)
+    }
+
+    /// Returns the alarm for the first due time after `after` that no pause excuses.
+    fn alarm_after(&self, after: Seconds) -> Option<Alarm> {
+        self.alarm_of_all(self.after_pauses(after))
+    }
+
+    /// Moves `after` past the due times that pauses excuse.
+    fn after_pauses(&self, mut after: Seconds) -> Seconds {
+        // The state keeps only the latest pause, but the history has the due times of earlier ones.
+        for run in &self.state.history {
+            match run.id.due_time() {
+                Some(due) if due > after && run.skip_reason() == Some(SkipReason::Paused) => {
+                    after = due
+                }
+                Some(due) if due > after => break,
+                _ => {}
+            }
+        }
+        let Some(pause) = &self.state.pause else {
+            return after;
+        };
+
+        // An alarm from before the pause comes back when the pause ends.
+        let is_over = self.state.pause_at(self.now).is_none();
+        let alarm = self.alarm_of_all(after);
+        if is_over && alarm.is_some_and(|alarm| alarm.from.millis() <= pause.since) {
+            return after;
+        }
+        after.max(pause.until.unwrap_or(self.now).seconds())
+    }
+
+    /// Returns the alarm for the first due time after `after`, by the most lenient schedule.
+    fn alarm_of_all(&self, after: Seconds) -> Option<Alarm> {
+        let of_schedule = |(_, schedule, since): &(&str, Schedule, Seconds)| {
+            Some(self.alarm(schedule, schedule.next(after.max(*since))?))
+        };
+        let alarms = self.schedules.iter().filter_map(of_schedule);
+        alarms.max_by_key(|alarm| alarm.from)
+    }
+
+    /// The rule: returns from when a due time without a success needs a person.
+    fn alarm(&self, schedule: &Schedule, due: Seconds) -> Alarm {
+        let too_late = self.last_start(schedule, due);
+        let (problem, from) = match self.standing(due) {
+            Standing::Failed { since } => (JobProblem::Failed, since),
+            Standing::Skipped | Standing::Crashing => (JobProblem::Overdue, due),
+            Standing::Running { overrun } => (JobProblem::Hanging, overrun),
+            Standing::Blocked => (JobProblem::Overdue, too_late),
+            Standing::Ready { since } => (JobProblem::Overdue, too_late.min(since + GRACE)),
+        };
+        Alarm { problem, from }
+    }
+
+    /// Reads the standing of a due time from the state.
+    fn standing(&self, due: Seconds) -> Standing {
+        let state = self.state;
+        let is_of_due = |run: &&Run| run.id.due_time() == Some(due);
+
+        let runs = state.history.iter().rev().filter(is_of_due);
+        let interruptions = runs.take_while(|run| run.outcome == JobOutcome::Interrupted);
+        if interruptions.count() >= MAX_INTERRUPTIONS {
+            return Standing::Crashing;
+        }
+
+        if let Some(run) = state.running.as_ref().filter(is_of_due) {
+            let overrun = run.overrun.unwrap_or(Seconds::NEVER);
+            return Standing::Running { overrun };
+        }
+
+        // A later due time also ends the attempts that are left.
+        if state.done >= due || state.reached > due {
+            return match self.failed_run() {
+                Some(run) if run.id.due_time() >= Some(due) => {
+                    Standing::Failed { since: end_of(run) }
+                }
+                _ => Standing::Skipped,
+            };
+        }
+
+        if state.running.is_some() || self.wait == Wait::ForLock {
+            return Standing::Blocked;
+        }
+        let since = self.ready_since(due);
+        Standing::Ready { since }
+    }
+
+    /// Returns from when an attempt at `due` can start: after the last run, and after a backoff.
+    fn ready_since(&self, due: Seconds) -> Seconds {
+        let last_run = self.state.history.iter().rfind(|run| run.start.is_some());
+        let free_since = last_run.map_or(due, end_of).max(due);
+        match self.failed_attempts(due) {
+            0 => free_since,
+            attempts => free_since + max_pause_after(attempts),
+        }
+    }
+
+    /// Returns the job's last run, if it has failed.
+    fn failed_run(&self) -> Option<&Run> {
+        let last = self.state.last.as_ref();
+        last.filter(|run| run.outcome == JobOutcome::Failed)
+    }
+
+    fn failed_attempts(&self, due: Seconds) -> u32 {
+        match self.failed_run() {
+            Some(run) if run.id.due_time() == Some(due) => run.id.attempt(),
+            _ => 0,
+        }
     }
 
     /// Returns the time at which it is too late for an attempt at `due`.
@@ -201,7 +307,8 @@ impl Health<'_> {
     }
 }
 
-/// Returns when a run has ended, or else when it was due.
+/// Returns when a run has ended. An interrupted run has no end, so its start counts.
 fn end_of(run: &Run) -> Seconds {
-    run.id.time().seconds().max(run.ended.unwrap_or_default())
+    let end = run.ended.or(run.start.map(Millis::seconds));
+    run.id.time().seconds().max(end.unwrap_or_default())
 }

@@ -55,7 +55,7 @@ impl StateRecord {
     /// Reads the state, and writes nothing.
     pub(in crate::jobs) async fn read(&self) -> Result<State, LockError> {
         let mut state = self.state.read().await?.value.clone();
-        state.expire_trigger(Seconds::now());
+        state.apply_time(Seconds::now());
         Ok(state)
     }
 
@@ -78,7 +78,7 @@ impl StateRecord {
             if let Some(later) = later {
                 state.restore(&later.value);
             }
-            state.expire_trigger(Seconds::now());
+            state.apply_time(Seconds::now());
             Ok(Changed {
                 output: change(state)?,
                 added: std::mem::take(&mut state.added),

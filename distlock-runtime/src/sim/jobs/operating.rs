@@ -203,6 +203,25 @@ fn a_pause_lets_a_run_finish_and_outlasts_a_deployment() {
 }
 
 #[test]
+fn a_resumption_from_a_fast_clock_counts_at_once() {
+    script(async |world| {
+        world.join(0, Schedule::every(10 * SECOND), SECOND).await;
+        until(5 * SECOND).await;
+        world.pause(None).await;
+        until(25 * SECOND).await;
+
+        let Replica { process, locks } = world.process(8, 40).await;
+        let resume = process.spawn(async move { locks.resume_job("job").await });
+        assert!(resume.await.unwrap().unwrap());
+        assert_eq!(world.status().await.pause, None);
+
+        until(45 * SECOND).await;
+        let dues: Vec<_> = world.runs().iter().map(|run| run.due.as_secs()).collect();
+        assert_eq!(dues, [30, 40]);
+    });
+}
+
+#[test]
 fn a_pause_ends_after_its_time() {
     script(async |world| {
         world.three_replicas(SECOND).await;

@@ -2,13 +2,22 @@
 
 use super::traps::{hourly, script};
 use super::*;
+use crate::JobProblem::{self, Overdue};
 
 impl World {
     /// Runs the hourly job until minute 70.
-    async fn run_once(&self) {
+    pub(super) async fn run_once(&self) {
         let old = self.join(0, hourly(), SECOND).await;
         until(70 * MINUTE).await;
         old.shut_down(MINUTE).await;
+    }
+
+    /// Checks the job's problem at each of some minutes.
+    async fn assert_problems(&self, expected: &[(u32, Option<JobProblem>)]) {
+        for &(minute, problem) in expected {
+            until(minute * MINUTE).await;
+            assert_eq!(self.status().await.problem, problem, "at minute {minute}");
+        }
     }
 }
 
@@ -29,10 +38,104 @@ fn a_canary_costs_no_missed_run() {
 fn a_job_without_a_replica_becomes_overdue() {
     script(async |world| {
         world.run_once().await;
-        for (minute, is_overdue) in [(175, false), (185, true)] {
+        for (minute, is_overdue) in [(124, false), (126, true)] {
             until(minute * MINUTE).await;
             assert_eq!(world.status().await.is_overdue, is_overdue);
         }
+    });
+}
+
+#[cfg(feature = "cron")]
+#[test]
+fn a_monthly_job_without_a_replica_is_overdue_after_minutes() {
+    script(async |world| {
+        let monthly = Schedule::cron("0 2 1 * *", "UTC").unwrap();
+        let replica = world.join(0, monthly, SECOND).await;
+        sleep(MINUTE).await;
+        replica.shut_down(MINUTE).await;
+
+        let problems = [
+            (124, None),
+            (126, Some(Overdue)),
+            (28 * 24 * 60, Some(Overdue)),
+        ];
+        world.assert_problems(&problems).await;
+    });
+}
+
+#[test]
+fn a_further_attempt_without_a_replica_is_overdue() {
+    script(async |world| {
+        let job = (Schedule::every(PERIOD).attempts(3), SECOND);
+        let replica = world.start(0, 0, job, || Err("no paper".to_owned())).await;
+        until(PERIOD + 3 * SECOND).await;
+        replica.process.crash();
+
+        let problems = [(24 * 60 + 5, None), (24 * 60 + 6, Some(Overdue))];
+        world.assert_problems(&problems).await;
+    });
+}
+
+#[test]
+fn a_long_backoff_is_no_problem() {
+    script(async |world| {
+        let job = (Schedule::every(PERIOD).attempts(10), SECOND);
+        world.start(0, 0, job, || Err("no paper".to_owned())).await;
+
+        // The nine pauses take 85 minutes, and the last one takes half of that.
+        let calm: Vec<_> = (0..85).map(|minute| (24 * 60 + minute, None)).collect();
+        world.assert_problems(&calm).await;
+        world
+            .assert_problems(&[(26 * 60, Some(JobProblem::Failed))])
+            .await;
+    });
+}
+
+#[test]
+fn a_job_that_keeps_killing_its_process_is_overdue_while_it_runs() {
+    script(async |world| {
+        until(PERIOD - MINUTE).await;
+        for crashes in 0..6 {
+            let replica = world.join(crashes, Schedule::every(PERIOD), HOUR).await;
+            sleep(2 * MINUTE).await;
+
+            let status = world.status().await;
+            assert!(status.running.is_some(), "{status:?}");
+            assert_eq!(status.problem, (crashes >= 3).then_some(Overdue));
+            replica.process.crash();
+        }
+
+        world.join(6, Schedule::every(PERIOD), SECOND).await;
+        world.assert_problems(&[(25 * 60, None)]).await;
+    });
+}
+
+#[test]
+fn a_due_time_that_waits_for_another_holder_is_no_problem() {
+    script(async |world| {
+        let replica = world.join(0, hourly(), SECOND).await;
+        until(59 * MINUTE).await;
+
+        let judge = async {
+            world.assert_problems(&[(80, None)]).await;
+            replica.process.crash();
+            world.assert_problems(&[(82, Some(Overdue))]).await;
+        };
+        tokio::join!(world.hold_lock(30 * MINUTE), judge);
+    });
+}
+
+#[test]
+fn a_new_schedule_does_not_end_a_failure() {
+    script(async |world| {
+        let fail = || Err("no paper".to_owned());
+        let failing = world.start(0, 0, (hourly(), SECOND), fail).await;
+        until(70 * MINUTE).await;
+        failing.shut_down(MINUTE).await;
+        world.join(1, Schedule::every(3 * HOUR), SECOND).await;
+
+        let problems = [(175, Some(JobProblem::Failed)), (185, None)];
+        world.assert_problems(&problems).await;
     });
 }
 

@@ -11,7 +11,7 @@ impl World {
     }
 
     /// Holds the job's lock for `time`, in another process.
-    async fn hold_lock(&self, time: Duration) {
+    pub(super) async fn hold_lock(&self, time: Duration) {
         let hold = async move |locks: LockManager| {
             let _guard = locks.lock("job").acquire().await.unwrap();
             sleep(time).await;

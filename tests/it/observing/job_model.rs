@@ -1,0 +1,283 @@
+//! Compares the rule that says whether a job needs a person with a model, for sequences of events.
+//!
+//! A real job runs on virtual time. After each event, `JobStatus::problem`, which the command shows,
+//! and the job's gauges have to agree with [`Model`].
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, UNIX_EPOCH};
+
+use distlock::test_util::{TestStore, follow_tokio_clock};
+use distlock::{JobOutcome, JobProblem, LockManager, Schedule};
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use self::Ending::{Failure, Success};
+
+const START: Duration = Duration::from_secs(1_798_761_600);
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const PERIOD: Duration = Duration::from_secs(15 * 60);
+
+/// A due time is judged this late, when a replica could still start it.
+const JUDGED_AFTER: Duration = Duration::from_secs(6 * 60);
+const START_WITHIN: Duration = Duration::from_secs(7 * 60);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ending {
+    Success,
+    Failure,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    /// The next due time comes, and a replica is up.
+    Due(Ending),
+    /// The next due time comes, and no replica is up. One comes back for the next run.
+    Missed,
+    Trigger(Ending),
+    /// An operator redoes the latest period outside a pause.
+    RedoLatest(Ending),
+    /// An operator redoes the period before that.
+    RedoOlder(Ending),
+    PauseOrResume,
+}
+
+const EVENTS: [Event; 10] = [
+    Event::Due(Success),
+    Event::Due(Failure),
+    Event::Missed,
+    Event::Trigger(Success),
+    Event::Trigger(Failure),
+    Event::RedoLatest(Success),
+    Event::RedoLatest(Failure),
+    Event::RedoOlder(Success),
+    Event::RedoOlder(Failure),
+    Event::PauseOrResume,
+];
+
+#[derive(Default)]
+struct Model {
+    alarm: Option<JobProblem>,
+    is_paused: bool,
+}
+
+impl Model {
+    /// Returns why the job needs a person after `event`.
+    fn after(&mut self, event: Event) -> Option<JobProblem> {
+        match event {
+            Event::Due(_) | Event::Missed if self.is_paused => {}
+            Event::Due(Success) | Event::Trigger(Success) | Event::RedoLatest(Success) => {
+                self.alarm = None;
+            }
+            Event::Due(Failure) => self.alarm = Some(JobProblem::Failed),
+            Event::Missed => self.alarm = Some(JobProblem::Overdue),
+            Event::Trigger(Failure) | Event::RedoLatest(Failure) | Event::RedoOlder(_) => {}
+            Event::PauseOrResume => self.is_paused = !self.is_paused,
+        }
+        if self.is_paused { None } else { self.alarm }
+    }
+}
+
+/// A job with at most one replica, and its operator.
+struct World {
+    locks: LockManager,
+    begin: Instant,
+    replica: Option<JoinHandle<()>>,
+    fails: Arc<AtomicBool>,
+    is_paused: bool,
+    /// The number of the last due time, and of the last one outside a pause.
+    period: u32,
+    unpaused_period: u32,
+}
+
+impl World {
+    /// Returns a job whose first run has succeeded.
+    async fn new() -> World {
+        follow_tokio_clock(UNIX_EPOCH + START);
+        let locks = LockManager::builder().store(TestStore::new()).build().await;
+        let mut world = World {
+            locks: locks.unwrap(),
+            begin: Instant::now(),
+            replica: None,
+            fails: Arc::default(),
+            is_paused: false,
+            period: 0,
+            unpaused_period: 0,
+        };
+        world.play(Event::Due(Success)).await;
+        world
+    }
+
+    async fn play(&mut self, event: Event) {
+        match event {
+            Event::Due(ending) => {
+                self.prepare_run(ending).await;
+                self.pass_due_time().await;
+            }
+            Event::Missed => {
+                self.replica.take().inspect(JoinHandle::abort);
+                self.pass_due_time().await;
+            }
+            Event::Trigger(ending) => self.trigger(None, ending).await,
+            Event::RedoLatest(ending) => self.trigger(Some(self.unpaused_period), ending).await,
+            Event::RedoOlder(ending) => self.trigger(Some(self.unpaused_period - 1), ending).await,
+            Event::PauseOrResume if self.is_paused => {
+                assert!(self.locks.resume_job("job").await.unwrap());
+                self.is_paused = false;
+            }
+            Event::PauseOrResume => {
+                self.locks.pause_job("job", None).await.unwrap();
+                self.is_paused = true;
+            }
+        }
+        sleep(2 * SECOND).await;
+    }
+
+    /// Sets the ending of the next run. Starts a replica if none is up, once it is too late for that
+    /// to catch up the last due time.
+    async fn prepare_run(&mut self, ending: Ending) {
+        self.fails.store(ending == Failure, Ordering::Relaxed);
+        if self.replica.is_some() {
+            return;
+        }
+        sleep_until(self.begin + self.period * PERIOD + START_WITHIN + MINUTE).await;
+
+        let fails = self.fails.clone();
+        let work = move |_| {
+            let fails = fails.load(Ordering::Relaxed);
+            async move { if fails { Err("no paper") } else { Ok(()) } }
+        };
+        let schedule = Schedule::every(PERIOD).start_within(START_WITHIN);
+        let job = self.locks.lock("job").schedule(schedule, work);
+        self.replica = Some(tokio::spawn(async { job.await.unwrap() }));
+        sleep(2 * SECOND).await;
+    }
+
+    async fn pass_due_time(&mut self) {
+        self.period += 1;
+        if !self.is_paused {
+            self.unpaused_period = self.period;
+        }
+        sleep_until(self.begin + self.period * PERIOD + JUDGED_AFTER).await;
+    }
+
+    async fn trigger(&mut self, redone: Option<u32>, ending: Ending) {
+        self.prepare_run(ending).await;
+        let triggered = match redone {
+            Some(period) => {
+                let due = UNIX_EPOCH + START + period * PERIOD;
+                self.locks.trigger_job_for("job", due).await
+            }
+            None => self.locks.trigger_job("job").await,
+        };
+
+        let outcome = triggered.unwrap().wait().await.unwrap().outcome;
+        assert_eq!(outcome == JobOutcome::Succeeded, ending == Success);
+    }
+}
+
+/// A recorder that keeps the value of each gauge.
+#[derive(Default)]
+struct Gauges(Mutex<HashMap<String, Arc<AtomicU64>>>);
+
+impl Gauges {
+    /// Returns whether the expressions of `DistlockJobFailed` and `DistlockJobOverdue` hold.
+    fn alerts(&self, now: Duration) -> (bool, bool) {
+        let gauges = self.0.lock().unwrap();
+        let time = |name: &str| {
+            let bits = &gauges[&format!("distlock_job_{name}_timestamp_seconds")];
+            f64::from_bits(bits.load(Ordering::Relaxed))
+        };
+        (
+            time("failure") > time("last_success"),
+            now.as_secs_f64() > time("overdue"),
+        )
+    }
+}
+
+impl Recorder for Gauges {
+    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn register_counter(&self, _: &Key, _: &Metadata<'_>) -> Counter {
+        Counter::noop()
+    }
+
+    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
+        let mut gauges = self.0.lock().unwrap();
+        Gauge::from_arc(gauges.entry(key.name().to_owned()).or_default().clone())
+    }
+
+    fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
+        Histogram::noop()
+    }
+}
+
+async fn compare(events: &[Event]) {
+    let gauges = Gauges::default();
+    let _local = metrics::set_default_local_recorder(&gauges);
+    let (mut world, mut model) = (World::new().await, Model::default());
+
+    for (index, &event) in events.iter().enumerate() {
+        world.play(event).await;
+        let (expected, played) = (model.after(event), &events[..=index]);
+
+        let status = world.locks.job_status("job").await.unwrap().unwrap();
+        assert_eq!(status.problem, expected, "after {played:?}");
+
+        // A job may fire both alerts. One whose task is stopped fires none.
+        let (has_failed, is_overdue) = gauges.alerts(START + world.begin.elapsed());
+        let agrees = match expected {
+            Some(JobProblem::Failed) if world.replica.is_some() => has_failed,
+            Some(_) if world.replica.is_some() => is_overdue,
+            _ => !has_failed && !is_overdue,
+        };
+        assert!(
+            agrees,
+            "failed: {has_failed}, overdue: {is_overdue} after {played:?}"
+        );
+    }
+}
+
+fn check(events: &[Event]) {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(compare(events));
+}
+
+#[test]
+fn each_sequence_of_three_events_agrees_with_the_model() {
+    for first in EVENTS {
+        for second in EVENTS {
+            for third in EVENTS {
+                check(&[first, second, third]);
+            }
+        }
+    }
+}
+
+/// The state keeps only the latest pause, so several pauses need longer sequences.
+#[test]
+fn each_sequence_of_pauses_and_missed_times_agrees_with_the_model() {
+    for bits in 0..1 << 7 {
+        let event = |bit: u8| [Event::Missed, Event::PauseOrResume][bits >> bit & 1];
+        let events: Vec<_> = (0..7).map(event).chain([Event::Trigger(Failure)]).collect();
+        check(&events);
+    }
+}
+
+#[test]
+fn long_random_sequences_agree_with_the_model() {
+    let mut random = fastrand::Rng::with_seed(1);
+    for _ in 0..60 {
+        // This many events push the first ones out of the history.
+        let events: Vec<_> = (0..30).map(|_| random.choice(EVENTS).unwrap()).collect();
+        check(&events);
+    }
+}
