@@ -204,7 +204,7 @@ Example:
         result: Box<RawValue>,
     },
     /// Deletes a saved result or ends a doubt, so that the next call does the work again. Refuses
-    /// while the work may still be running
+    /// while the work may still be running. Also removes a job that has left the code
     #[command(after_help = "Example:
   distlock forget order:42 --in-doubt
 

@@ -19,6 +19,7 @@ pub mod private;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 mod revoke;
+mod forget;
 #[cfg(feature = "idempotent")]
 mod jobs;
 mod manager;

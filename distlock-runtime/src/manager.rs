@@ -41,7 +41,6 @@ pub use self::operator::LockList;
 pub use self::request::LockRequest;
 use crate::call::Engine;
 use crate::clock::Time;
-use crate::key::Key;
 use crate::options::{Defaults, Options};
 use crate::store::{Store, Unsupported};
 #[cfg(feature = "postgres")]
@@ -225,50 +224,6 @@ impl LockManager {
             keys: keys.into_iter().map(Into::into).collect(),
             options: Options::new(),
         }
-    }
-
-    /// Removes the saved result of an idempotent call, and clears the mark of one with
-    /// `at_most_once`. So the next call does the work again. Returns whether there was a result or
-    /// a mark.
-    ///
-    /// This never clears the mark of work that may still run. After a crash, it may wait for one
-    /// `ttl` to be sure. It ignores `settle`, so end a doubt with `forget_doubt` instead.
-    ///
-    /// **A second payment needs a new key.** A process that has had no reply to its save repeats
-    /// it, so a forgotten result can come back. The next call then gets that result, and doesn't
-    /// run.
-    ///
-    /// The attribute percent-encodes some characters of its arguments.
-    /// `distlock::key!("order:<id>")` makes the same key.
-    ///
-    /// # Errors
-    ///
-    /// - [`LockError::InvalidKey`] if the key is empty or too long.
-    /// - [`LockError::Busy`] if the key has a mark, and a call holds it or may still be running,
-    ///   or if the wait would exceed a minute.
-    /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use distlock::{LockError, LockManager};
-    /// use std::time::Duration;
-    ///
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
-    /// let locks = LockManager::in_memory();
-    /// let request = locks.lock("order:42").idempotent(Duration::from_secs(60));
-    /// request.run(async { Ok::<(), LockError>(()) }).await?;
-    /// assert!(locks.forget("order:42").await?);
-    /// assert!(!locks.forget("order:42").await?);
-    /// # Ok(()) }
-    /// ```
-    pub async fn forget(&self, key: impl Into<String>) -> Result<bool, LockError> {
-        let key = Key::new(key.into())?;
-        #[cfg(feature = "idempotent")]
-        if Box::pin(self.forget_with_mark(&key)).await? {
-            return Ok(true);
-        }
-        self.engine.forget(&key).await
     }
 
     /// Creates the tables of a store that needs them, such as PostgreSQL. You can call it at each

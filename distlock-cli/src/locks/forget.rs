@@ -9,7 +9,7 @@ use crate::failure::{BUSY, Failure, NEGATIVE, Outcome, note};
 use crate::output::brief;
 use crate::target::Target;
 
-/// Deletes the saved result or the doubt of a key, and prints what it has deleted.
+/// Deletes the saved result, the doubt or the job of a key, and prints what it has deleted.
 pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     let Target { locks, output, .. } = target;
     let key = &what.key;
@@ -28,6 +28,7 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
             "the attempt hasn't recorded its end; making sure that it has stopped can take its ttl",
         );
     }
+    let was_job = !what.in_doubt && matches!(locks.job_status(key).await, Ok(Some(_)));
     let forgotten = match &doubt {
         _ if is_other => false,
         _ if !what.in_doubt => locks.forget(key).await?,
@@ -36,8 +37,8 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     };
     let said = match (forgotten, &doubt) {
         (true, Some(_)) => "isn't in doubt any more; the next call does the work. Deleted:",
-        (true, None) if key.ends_with("%distlock.job") => {
-            "is deleted, so the job is off the list until a replica starts it, or has run it for up to an hour"
+        (true, None) if was_job => {
+            "is removed from the jobs; a replica that still has the job puts it back"
         }
         (true, None) => "has no saved result now; the next call does the work again",
         (false, _) if is_other => "is in doubt about another attempt; nothing was deleted:",

@@ -1,7 +1,7 @@
 //! Formats the overview. Each section and each cell has a limit, so that it fits one screen however
 //! much the store has.
 
-use distlock::{Doubt, JobOutcome, JobRunStatus, JobStatus, LockStatus};
+use distlock::{Doubt, JobOutcome, JobProblem, JobRunStatus, JobStatus, LockStatus};
 
 use super::{Overview, held_since};
 use crate::escape::printable;
@@ -18,6 +18,9 @@ const MAX_NAME_CHARS: usize = 28;
 
 const LEGEND: &str =
     "+ succeeded   T succeeded after a trigger   F failed   ! interrupted   . skipped";
+
+const OVERDUE_ADVICE: &str =
+    "If an overdue job has left the code, remove it: `distlock forget KEY`\n";
 
 pub(super) fn overview(target: &Target, overview: &Overview) -> String {
     let used = overview.longest.len() + overview.doubts.len().min(MAX_DOUBTS);
@@ -119,6 +122,15 @@ fn jobs(jobs: &[JobStatus], rows: usize) -> String {
             job.running.is_none(),
         )
     });
+
+    // The advice takes the place of a row, so that the screen doesn't grow.
+    let is_overdue = |job: &JobStatus| job.problem == Some(JobProblem::Overdue);
+    let (advice, rows) = if jobs.iter().any(is_overdue) {
+        (OVERDUE_ADVICE, rows - 1)
+    } else {
+        ("", rows)
+    };
+
     let keys = Keys::new(sorted.iter().take(rows).map(|job| &job.key));
     let row = |job: &JobStatus| {
         let error = job.last_error.as_ref().filter(|_| job.running.is_none());
@@ -135,7 +147,7 @@ fn jobs(jobs: &[JobStatus], rows: usize) -> String {
     let table = fitted(heading, sorted.into_iter().take(rows).map(row));
     let paused = jobs.iter().filter(|job| job.pause.is_some()).count();
     let rest = rest(jobs.len(), rows, "--jobs");
-    format!("{count}, {paused} paused{rest}\n{table}{LEGEND}\n")
+    format!("{count}, {paused} paused{rest}\n{table}{LEGEND}\n{advice}")
 }
 
 fn symbol(run: &JobRunStatus) -> char {

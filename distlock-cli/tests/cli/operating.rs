@@ -204,6 +204,16 @@ async fn status_exits_with_1_for_each_problem() {
         stdout.contains("HANGS, running for") && !stdout.contains("hangs@"),
         "{stdout}"
     );
+
+    // The advice ends the alarm of the job that has no replica.
+    assert!(stdout.contains("`distlock forget KEY`"), "{stdout}");
+    let Ended { code, stdout, .. } = run(&server, "forget stopped").await;
+    assert!(code == Some(0) && stdout.contains("is removed"), "{stdout}");
+    let stdout = run(&server, "status").await.stdout;
+    assert!(
+        !stdout.contains("stopped") && !stdout.contains("forget"),
+        "{stdout}"
+    );
 }
 
 #[tokio::test]

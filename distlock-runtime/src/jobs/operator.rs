@@ -195,6 +195,20 @@ impl LockManager {
         self.change_and_announce(&key.into(), resume).await
     }
 
+    /// Removes the job with this key, and returns whether there was one.
+    pub(crate) async fn forget_job(&self, key: &str) -> Result<bool, LockError> {
+        match self.job_status(key).await {
+            Ok(Some(_)) => {}
+            Err(error) if error.is_transient() => return Err(error),
+            // Most keys aren't jobs, and their users may have no right to read a job's state.
+            Ok(None) | Err(_) => return Ok(false),
+        }
+
+        // The entry in the list of jobs expires by itself, and `jobs` ignores it until then.
+        self.change_and_announce(key, State::unregister).await?;
+        Ok(true)
+    }
+
     /// Changes the state of a job, and has its replicas read it. They then raise no alert during a
     /// pause, and can restore it if the store loses it.
     async fn change_and_announce<T>(

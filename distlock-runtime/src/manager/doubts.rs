@@ -207,7 +207,7 @@ impl LockManager {
 
     /// Clears the mark of `key`, and deletes its result. Returns `false`, and does nothing, if
     /// there is no mark.
-    pub(super) async fn forget_with_mark(&self, key: &Key) -> Result<bool, LockError> {
+    pub(crate) async fn forget_with_mark(&self, key: &Key) -> Result<bool, LockError> {
         let failed = |source| LockError::store(format!("forget the result of `{key}`"), source);
         Ok(self.engine.has_mark(key).await.map_err(failed)?
             && self.forget_marked(key, Forget::All).await?)

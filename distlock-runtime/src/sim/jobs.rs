@@ -6,6 +6,7 @@ mod losses;
 mod older;
 mod operating;
 mod order;
+mod removal;
 mod status;
 mod takeover;
 mod traps;

@@ -10,6 +10,7 @@ const LAYERS: &[&str] = &[
     "private",
     "postgres",
     "revoke",
+    "forget",
     "jobs",
     "manager",
     "call",

@@ -36,6 +36,16 @@ impl State {
         self.trigger_poll = trigger_poll;
     }
 
+    /// Removes the job. A replica that comes later finds a new job, and so catches nothing up.
+    ///
+    /// The pause and the cursors stay, because a replica may still have the job.
+    pub(in crate::jobs) fn unregister(&mut self) {
+        self.schedule.clear();
+        self.schedules.clear();
+        self.deployed.clear();
+        self.interrupt();
+    }
+
     /// Makes `schedule` the current one. If it is new, its due times count after `start`. A start
     /// after `now` comes from a clock that was wrong.
     fn adopt(&mut self, schedule: &Schedule, start: Seconds, now: Seconds) {

@@ -1,0 +1,88 @@
+//! `forget` with the key of a job.
+
+use super::traps::{hourly, script};
+use super::*;
+
+impl World {
+    async fn forget(&self) -> bool {
+        let forget = async |locks: LockManager| locks.forget("job").await;
+        self.operate(forget).await.unwrap()
+    }
+
+    async fn is_known(&self) -> bool {
+        let status = self.operate(async |locks| locks.job_status("job").await);
+        status.await.unwrap().is_some()
+    }
+}
+
+#[test]
+fn a_job_that_comes_back_catches_nothing_up() {
+    script(async |world| {
+        world.run_once().await;
+        until(150 * MINUTE).await;
+        assert!(world.forget().await);
+        assert!(!world.is_known().await && !world.forget().await);
+
+        until(270 * MINUTE).await;
+        world.join(1, hourly(), SECOND).await;
+        sleep(MINUTE).await;
+        assert_eq!(world.status().await.problem, None);
+        assert_eq!(world.dues_at(305).await, [60, 300]);
+        assert_eq!(world.history().await, [(60, Succeeded), (300, Succeeded)]);
+    });
+}
+
+#[test]
+fn an_interrupted_run_is_removed_with_its_job() {
+    script(async |world| {
+        let replica = world.join(0, hourly(), 10 * MINUTE).await;
+        until(61 * MINUTE).await;
+        replica.process.crash();
+        until(70 * MINUTE).await;
+        assert!(world.forget().await);
+
+        world.join(1, hourly(), SECOND).await;
+        assert_eq!(world.dues_at(125).await, [60, 120]);
+    });
+}
+
+#[test]
+fn replicas_put_their_job_back_and_repeat_no_run() {
+    // Before, during and after the first run.
+    for (minute, replicas) in [(30, 1), (62, 1), (62, 3), (70, 3)] {
+        script(async |world| {
+            for name in 0..replicas {
+                world.join(name, hourly(), 5 * MINUTE).await;
+            }
+            until(minute * MINUTE).await;
+            assert!(world.forget().await);
+
+            until(80 * MINUTE).await;
+            assert_eq!(world.status().await.problem, None);
+            assert_eq!(world.dues_at(130).await, [60, 120]);
+            assert_eq!(world.history().await, [(60, Succeeded), (120, Succeeded)]);
+        });
+    }
+}
+
+#[test]
+fn the_pause_stays_whether_or_not_a_replica_is_up() {
+    for is_restarted in [false, true] {
+        script(async |world| {
+            let replica = world.join(0, hourly(), SECOND).await;
+            until(70 * MINUTE).await;
+            world.pause(None).await;
+            if is_restarted {
+                replica.shut_down(MINUTE).await;
+            }
+
+            assert!(world.forget().await);
+            if is_restarted {
+                world.join(1, hourly(), SECOND).await;
+            }
+
+            assert_eq!(world.dues_at(185).await, [60]);
+            assert!(world.status().await.pause.is_some());
+        });
+    }
+}
