@@ -4,7 +4,7 @@
 //! behind that request of all other jobs, and under overload every run would be too late. So a step
 //! first waits here, where waiting costs nothing, and gives up here if it becomes too late.
 //!
-//! A *step* is the start of a run, its end, or a read of the job's state. The job's function runs
+//! A *step* is the start of a run, its end, a registration, or a read of the job's state. The job's function runs
 //! without a [`Permit`].
 //!
 //! # The limit
@@ -59,7 +59,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) enum Priority {
     /// The start of a triggered run, and any step that has waited long enough.
     Urgent,
-    /// A registration, or a read of the state after an announcement.
+    /// A step that an announcement has made necessary.
     Woken,
     /// The start of a due time.
     Due {
@@ -76,6 +76,8 @@ pub(super) enum Priority {
     End,
     /// A look at what another replica has done, or a skip.
     Idle,
+    /// The registration of a job that isn't due yet.
+    Registration,
 }
 
 /// The gate of one lock manager.

@@ -1,6 +1,7 @@
 //! The loop of a replica.
 //!
-//! 1. Register the schedule in the job's state, and look for a missed due time to catch up.
+//! 1. Register the schedule in the job's state, and look for a missed due time to catch up. That
+//!    lets the runs of all other jobs go first.
 //! 2. Sleep until the next due time. If several have passed, only the latest one runs.
 //! 3. Get the outcome of its first attempt (`outcome`), unless the next due time comes first.
 //! 4. After a failure with attempts left, back off and repeat step 3. Otherwise go to step 2.
@@ -11,13 +12,13 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join, select};
 
 use super::attempt::{Ended, Source};
-use super::gate::Priority;
+use super::gate::{Permit, Priority};
 use super::run::{JobOutcome, RunId};
 use super::running::RunningGuard;
-use super::state::{State, era};
+use super::state::{State, Wait, era};
 use super::time::{Millis, Seconds};
 use super::{Job, JobRun, MAX_SLEEP, Work};
 use crate::LockError;
@@ -41,11 +42,15 @@ impl Job {
         mut work: impl FnMut(JobRun) -> F,
     ) -> Result<(), LockError> {
         let _running = RunningGuard::enter(&self);
+        let mut registered = era();
         let mut after = Box::pin(self.register()).await?;
         self.triggers.start_polling()?;
         self.log_start(after);
+
         loop {
-            after = self.wait_for_due_time(after, &mut work).await?;
+            after = self
+                .wait_for_due_time(after, &mut registered, &mut work)
+                .await?;
             self.run_due(after, &mut work).await?;
         }
     }
@@ -54,20 +59,10 @@ impl Job {
     /// after which this replica runs due times: its start, or just before a missed due time.
     async fn register(&self) -> Result<Seconds, LockError> {
         let start = Seconds::now();
-        let trigger_poll = self.locks.engine.defaults.trigger_poll;
-        let add_schedule = |state: &mut State| {
-            state.register(&self.schedule, start, era(), trigger_poll);
-            Ok(state.clone())
-        };
-        let save = async || {
-            let _permit = self.gate.enter(Priority::Woken, Duration::MAX).await?;
-            let state = self.change(Purpose::Progress, add_schedule).await?;
-            self.list().await.map(|()| state)
-        };
         let mut has_failed = false;
-        let state = loop {
-            match save().await {
-                Ok(state) => break state,
+        let missed = loop {
+            match self.try_to_register(start).await {
+                Ok(missed) => break missed,
                 Err(error) => {
                     if !has_failed && error.is_transient() && !self.locks.engine.is_closing() {
                         self.log.state_not_saved(&error);
@@ -77,12 +72,55 @@ impl Job {
                 }
             }
         };
-        self.track_run(state.started, Seconds::now());
-        if state.next_in_line().is_some() {
+        Ok(missed.map_or(start, Seconds::before))
+    }
+
+    /// Saves the schedule and lists the job. Returns the due time that has to be caught up.
+    async fn try_to_register(&self, start: Seconds) -> Result<Option<Seconds>, LockError> {
+        let _permit = self.turn_to_register(start).await?;
+
+        let trigger_poll = self.locks.engine.defaults.trigger_poll;
+        let add_schedule = |state: &mut State| {
+            state.register(&self.schedule, start, era(), trigger_poll);
+            let missed = state.missed_due_time(&self.schedule, start);
+            Ok((missed, state.started, state.next_in_line().is_some()))
+        };
+        let list = async {
+            // The listing takes one or two requests, so its time lets the gate widen.
+            let begin = Time::now();
+            self.list().await?;
+            self.gate.observe(begin.age());
+            Ok::<_, LockError>(())
+        };
+        let (changed, listed) = join(self.change(Purpose::Progress, add_schedule), list).await;
+        let (missed, started, has_work) = changed?;
+        listed?;
+
+        self.track_run(started, Seconds::now());
+        if has_work {
             self.triggers.wake.notify_one();
         }
-        let missed = state.missed_due_time(&self.schedule, start);
-        Ok(missed.map_or(start, Seconds::before))
+        Ok(missed)
+    }
+
+    /// Waits until no other step needs a permit, but only until the job's own next due time. The
+    /// registration then counts as the first part of that run's start.
+    async fn turn_to_register(&self, start: Seconds) -> Result<Option<Permit>, LockError> {
+        let until_due = self.next_due(start).remaining();
+        let permit = self
+            .enter_unless_woken(Priority::Registration, until_due)
+            .await?;
+        if permit.is_some() {
+            return Ok(permit);
+        }
+
+        // Among the jobs that have waited equally long, those that can start at once go first.
+        let priority = Priority::Due {
+            last_turn: *self.last_turn.lock(),
+            is_foreign: true,
+            draw: u32::MAX,
+        };
+        self.enter_unless_woken(priority, Duration::MAX).await
     }
 
     /// Logs the schedule with its first due time after `after`, or that the job is paused.
@@ -102,13 +140,14 @@ impl Job {
     }
 
     /// Sleeps until a due time later than `after` has come. If several have, returns the latest.
+    /// `registered` is the era of the last registration.
     async fn wait_for_due_time<F: Work>(
         &self,
         mut after: Seconds,
+        registered: &mut u64,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Seconds, LockError> {
         let mut next = self.next_due(after);
-        let mut registered = era();
         loop {
             let now = Seconds::now();
             if now + MIN_CLOCK_STEP < after {
@@ -122,12 +161,16 @@ impl Job {
             if now >= next {
                 return Ok(self.schedule.latest(next, now));
             }
-            self.idle(next.remaining(), work).await?;
+
             // Rewrite the records once in each era, so that they don't expire between rare runs.
-            if registered != era() {
-                registered = era();
+            if *registered != era() {
+                *registered = era();
                 Box::pin(self.register()).await?;
             }
+
+            // The end of a pause changes the gauges, but not the state.
+            self.set_gauges(Wait::None);
+            self.idle(next.remaining(), work).await?;
         }
     }
 

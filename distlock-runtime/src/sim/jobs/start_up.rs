@@ -1,0 +1,112 @@
+//! A replica with many jobs registers them, and one of its jobs is due each second.
+
+use serde_json::Value;
+
+use super::older::get_or_save;
+use super::*;
+use crate::clock::unix_millis;
+use crate::sim::link::now;
+use crate::store::Store;
+
+/// The simulated store needs several seconds to register this many jobs.
+const JOBS: usize = 1_000;
+
+/// The time from the world's beginning to the next multiple of 100 days.
+const UNTIL_NEW_ERA: Duration = Duration::from_secs(81 * 86_400);
+
+/// The delay of each run of the frequent job.
+type Delays = Arc<Mutex<Vec<Duration>>>;
+
+impl World {
+    /// Starts a replica whose clock is `ahead`. It has `JOBS` jobs with `period`, and behind those
+    /// the frequent one.
+    async fn start_many(&self, ahead: Duration, period: Duration) -> Delays {
+        let ahead = ahead.as_secs().try_into().unwrap();
+        let Replica { process, locks } = self.process(0, ahead).await;
+        for number in 0..JOBS {
+            let work = |_| async { Ok::<_, LockError>(()) };
+            let job = locks.lock(format!("job:{number}"));
+            process.spawn(job.schedule(Schedule::every(period), work));
+        }
+
+        let delays = Delays::default();
+        let noted = delays.clone();
+        let work = move |run: JobRun| {
+            let now = UNIX_EPOCH + Duration::from_millis(unix_millis());
+            noted
+                .lock()
+                .unwrap()
+                .push(now.duration_since(run.due).unwrap());
+            async { Ok::<_, LockError>(()) }
+        };
+        process.spawn(
+            locks
+                .lock("frequent")
+                .schedule(Schedule::every(SECOND), work),
+        );
+        delays
+    }
+
+    /// Returns the era in the list's entry of the last rare job.
+    async fn listed_era(&self) -> Value {
+        let key = format!("job:{}%distlock.job", JOBS - 1);
+        let read = async move |locks| get_or_save(&locks, &key, Value::Null).await;
+        self.operate(read).await
+    }
+}
+
+fn assert_punctual(delays: &Delays, runs: usize) {
+    let delays = delays.lock().unwrap();
+    assert_eq!(delays.len(), runs, "{delays:?}");
+    assert!(
+        delays.iter().all(|delay| *delay < SECOND / 10),
+        "{delays:?}"
+    );
+}
+
+#[test]
+fn a_due_run_does_not_wait_for_the_registration_of_other_jobs() {
+    run(0, async || {
+        let world = World::new();
+        let delays = world.start_many(Duration::ZERO, 365 * PERIOD).await;
+        until(20 * SECOND + SECOND / 2).await;
+
+        assert_punctual(&delays, 20);
+        assert_eq!(world.listed_era().await, 208);
+    });
+}
+
+#[test]
+fn a_new_era_delays_no_run() {
+    run(0, async || {
+        let world = World::new();
+        let ahead = UNTIL_NEW_ERA - 30 * SECOND;
+        let delays = world.start_many(ahead, 365 * PERIOD).await;
+        until(29 * SECOND).await;
+        assert_eq!(world.listed_era().await, 208);
+
+        until(100 * SECOND + SECOND / 2).await;
+        assert_punctual(&delays, 100);
+        assert_eq!(world.listed_era().await, 209);
+    });
+}
+
+#[test]
+fn jobs_that_are_due_with_a_new_era_register_after_their_runs() {
+    run(0, async || {
+        let world = World::new();
+        world.start_many(UNTIL_NEW_ERA - 30 * SECOND, PERIOD).await;
+
+        // The simulated store starts 150 runs a second, and far fewer beside their registrations.
+        until(38 * SECOND).await;
+        for number in 0..JOBS {
+            let key = format!("job:{number}@{}", (BEGINNING + UNTIL_NEW_ERA).as_secs());
+            let lock = crate::request::key_only(&key, SECOND);
+            let outcome = world.server.step(|store| now(store.result(lock)));
+            assert!(outcome.unwrap().is_some(), "{key} hasn't run");
+        }
+
+        until(60 * SECOND).await;
+        assert_eq!(world.listed_era().await, 209);
+    });
+}
