@@ -70,6 +70,7 @@ const PAGES: [(&str, &str, &[Scenario]); 7] = [
             operations::LISTS,
             operations::LEADERS,
             jobs::SCENARIO,
+            jobs::START_UP,
             jobs::OVERLOAD,
             idle::SCENARIO,
         ],

@@ -1,7 +1,8 @@
-//! The start of scheduled jobs beside hand-written code that only takes a lock, and jobs in overload.
+//! The start of scheduled jobs beside hand-written code that only takes a lock.
 
 mod by_hand;
 mod overload;
+mod start_up;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,6 +19,7 @@ use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 pub(super) use self::overload::OVERLOAD;
+pub(super) use self::start_up::START_UP;
 use super::Scenario;
 use super::service::{Store, seconds};
 use crate::statistics::Spread;

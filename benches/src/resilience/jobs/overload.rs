@@ -8,7 +8,7 @@ use harness::server::free_port;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::{Registered, Starts, fill_histories, next_due, numbers, schedule};
+use super::{Starts, fill_histories, next_due, numbers, schedule};
 use crate::resilience::Scenario;
 use crate::resilience::service::{Store, seconds};
 
@@ -16,7 +16,7 @@ pub(in crate::resilience) const OVERLOAD: Scenario = Scenario {
     name: "jobload",
     title: "Too many jobs",
     about: "One replica has empty jobs with a full history, which are all due every 2 s. The narrow link carries 2 MB of requests in a \
-            second. The figures are from ten due times after the start-up. Meanwhile the same \
+            second. The figures are from ten due times, which begin 8 s after the replica's start. Meanwhile the same \
             lock manager takes an ordinary lock every 50 ms.",
     columns: &[
         "runs for each due time",
@@ -39,7 +39,7 @@ const PERIOD: Duration = seconds(2);
 
 const ROUNDS: u32 = 10;
 
-/// The time for the registered jobs to fall into step.
+/// The time from the start of the replica until the first due time that counts.
 const WARM_UP: Duration = seconds(8);
 
 async fn run(case: &str) -> String {
@@ -56,9 +56,7 @@ async fn run(case: &str) -> String {
     };
     let locks = store.connect_at(&address).await;
     let (starts, mut tasks) = (Starts::default(), JoinSet::new());
-    let registered = Registered::install();
     schedule(&locks, jobs, PERIOD, &starts, &mut tasks);
-    registered.reach(jobs).await;
     sleep(WARM_UP).await;
     let last = next_due(PERIOD) + PERIOD * (ROUNDS - 1);
     let (failures, slowest) = lock_until(&locks, last + PERIOD).await;
