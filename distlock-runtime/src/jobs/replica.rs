@@ -9,6 +9,7 @@
 //! A trigger wakes the replica from both sleeps (`triggers`). It then does step 3 for the run that
 //! is next in line.
 
+use std::ops::Range;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -31,6 +32,10 @@ const MIN_CLOCK_STEP: Duration = Duration::from_secs(2);
 
 /// The backoff after a permanent store error. It is long, because each retry is logged.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(10);
+
+/// How long a registration lets all other steps go first, in seconds. Under constant overload it
+/// would never get a turn. Each job draws its own time, so that they don't all come at once.
+const REGISTRATION_PATIENCE: Range<u64> = 60..600;
 
 /// How often a replica that runs a job checks that the job is still on the list of jobs.
 const LISTING_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -103,12 +108,13 @@ impl Job {
         Ok(missed)
     }
 
-    /// Waits until no other step needs a permit, but only until the job's own next due time. The
-    /// registration then counts as the first part of that run's start.
+    /// Waits until no other step needs a permit, but only until the job's own next due time, and
+    /// for some minutes at most. The registration then counts as the first part of a run's start.
     async fn turn_to_register(&self, start: Seconds) -> Result<Option<Permit>, LockError> {
-        let until_due = self.next_due(start).remaining();
+        let patience = Duration::from_secs(fastrand::u64(REGISTRATION_PATIENCE));
+        let patience = patience.min(self.next_due(start).remaining());
         let permit = self
-            .enter_unless_woken(Priority::Registration, until_due)
+            .enter_unless_woken(Priority::Registration, patience)
             .await?;
         if permit.is_some() {
             return Ok(permit);

@@ -268,13 +268,13 @@ impl Schedule {
     }
 }
 
-/// Describes the due times. The text is saved in the state, so that a replica can tell whether the
-/// schedule has changed.
 /// Returns the longest backoff after a failed attempt, whatever the schedule.
 pub(super) fn max_pause_after(attempt: u32) -> Duration {
     FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(attempt - 1))
 }
 
+/// Describes the due times. The text is saved in the state, so that a replica can tell whether the
+/// schedule has changed.
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.times {

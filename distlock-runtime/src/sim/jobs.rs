@@ -33,6 +33,8 @@ const HOUR: Duration = Duration::from_secs(3_600);
 struct World {
     server: Arc<Server>,
     runs: Arc<Mutex<Vec<Run>>>,
+    /// The share of the requests and answers that are late.
+    late: f64,
 }
 
 /// Its times are ages of the world.
@@ -56,6 +58,7 @@ impl World {
         World {
             server: Server::new(Process::new(0, 0.0)),
             runs: Arc::default(),
+            late: 0.0,
         }
     }
 
@@ -90,7 +93,7 @@ impl World {
         let link = Link {
             server: self.server.clone(),
             lost: 0.0,
-            late: 0.0,
+            late: self.late,
             flaw: None,
             batches: None,
         };

@@ -16,12 +16,12 @@ use crate::jobs::run::{JobOutcome, Run, RunId, SkipReason};
 use crate::jobs::schedule::max_pause_after;
 use crate::jobs::time::{Millis, Seconds};
 
-/// How long nothing may run although a run could start. It covers a restart of all replicas.
+/// How long nothing may run although a run could start.
 const GRACE: Duration = Duration::from_secs(5 * 60);
 
 /// The number of interruptions in a row from which a repeat no longer counts as progress. A
-/// rolling deployment may cause one or two.
-const MAX_INTERRUPTIONS: usize = 3;
+/// rolling deployment may cause a few, when old replicas take the run over from each other.
+const MAX_INTERRUPTIONS: usize = 5;
 
 /// How long after its due time a schedule without a run counts as replaced by another.
 const LAPSE: Duration = Duration::from_secs(2);
@@ -47,6 +47,8 @@ enum Standing {
     Skipped,
     /// Its runs keep being interrupted. They may be what kills their process.
     Crashing,
+    /// Its run is in progress again, after an interruption.
+    Repeating { first_start: Seconds },
     /// Its run is in progress, and takes longer than a period from `overrun` on.
     Running { overrun: Seconds },
     /// It waits for another run, or for another holder of the job's locks.
@@ -232,10 +234,13 @@ impl Health<'_> {
 
     /// The rule: returns from when a due time without a success needs a person.
     fn alarm(&self, schedule: &Schedule, due: Seconds) -> Alarm {
+        let period = schedule.next(due).unwrap_or(Seconds::NEVER).since(due);
         let too_late = self.last_start(schedule, due);
+
         let (problem, from) = match self.standing(due) {
             Standing::Failed { since } => (JobProblem::Failed, since),
             Standing::Skipped | Standing::Crashing => (JobProblem::Overdue, due),
+            Standing::Repeating { first_start } => (JobProblem::Overdue, first_start + period),
             Standing::Running { overrun } => (JobProblem::Hanging, overrun),
             Standing::Blocked => (JobProblem::Overdue, too_late),
             Standing::Ready { since } => (JobProblem::Overdue, too_late.min(since + GRACE)),
@@ -249,14 +254,22 @@ impl Health<'_> {
         let is_of_due = |run: &&Run| run.id.due_time() == Some(due);
 
         let runs = state.history.iter().rev().filter(is_of_due);
-        let interruptions = runs.take_while(|run| run.outcome == JobOutcome::Interrupted);
-        if interruptions.count() >= MAX_INTERRUPTIONS {
+        let interrupted: Vec<_> = runs
+            .take_while(|run| run.outcome == JobOutcome::Interrupted)
+            .collect();
+        if interrupted.len() >= MAX_INTERRUPTIONS {
             return Standing::Crashing;
         }
 
         if let Some(run) = state.running.as_ref().filter(is_of_due) {
-            let overrun = run.overrun.unwrap_or(Seconds::NEVER);
-            return Standing::Running { overrun };
+            return match interrupted.last() {
+                Some(first) => Standing::Repeating {
+                    first_start: first.start.map_or(due, Millis::seconds),
+                },
+                None => Standing::Running {
+                    overrun: run.overrun.unwrap_or(Seconds::NEVER),
+                },
+            };
         }
 
         // A later due time also ends the attempts that are left.

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use super::State;
 use crate::jobs::Schedule;
+use crate::jobs::run::JobOutcome;
 use crate::jobs::time::Seconds;
 
 /// The cap on the number of schedules in a state, not counting the writer's.
@@ -43,7 +44,10 @@ impl State {
         self.schedule.clear();
         self.schedules.clear();
         self.deployed.clear();
+
+        // The history keeps these runs. They must cause no repeat and no alarm.
         self.interrupt();
+        self.last.take_if(|run| run.outcome == JobOutcome::Failed);
     }
 
     /// Makes `schedule` the current one. If it is new, its due times count after `start`. A start

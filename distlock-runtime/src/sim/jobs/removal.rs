@@ -33,6 +33,21 @@ fn a_job_that_comes_back_catches_nothing_up() {
 }
 
 #[test]
+fn a_failure_is_removed_with_its_job() {
+    script(async |world| {
+        let fail = || Err("no paper".to_owned());
+        let failing = world.start(0, 0, (hourly(), SECOND), fail).await;
+        until(70 * MINUTE).await;
+        failing.shut_down(MINUTE).await;
+        assert!(world.forget().await);
+
+        world.join(1, hourly(), SECOND).await;
+        sleep(MINUTE).await;
+        assert_eq!(world.status().await.problem, None);
+    });
+}
+
+#[test]
 fn an_interrupted_run_is_removed_with_its_job() {
     script(async |world| {
         let replica = world.join(0, hourly(), 10 * MINUTE).await;

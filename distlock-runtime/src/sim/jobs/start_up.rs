@@ -1,5 +1,6 @@
 //! A replica with many jobs registers them, and one of its jobs is due each second.
 
+use futures_util::FutureExt;
 use serde_json::Value;
 
 use super::older::get_or_save;
@@ -108,5 +109,36 @@ fn jobs_that_are_due_with_a_new_era_register_after_their_runs() {
 
         until(60 * SECOND).await;
         assert_eq!(world.listed_era().await, 209);
+    });
+}
+
+#[test]
+fn constant_overload_does_not_starve_a_catch_up() {
+    run(0, async || {
+        let mut world = World::new();
+        let daily = || Schedule::every(PERIOD);
+        let old = world.join(0, daily(), SECOND).await;
+        sleep(MINUTE).await;
+        old.shut_down(MINUTE).await;
+        until(PERIOD + HOUR).await;
+
+        // This store is so slow that some of these jobs always wait for their turn.
+        world.late = 0.5;
+        let Replica { process, locks } = world.process(1, 0).await;
+        for number in 0..60 {
+            let work = |_| async { Ok::<_, LockError>(()) };
+            let job = locks.lock(format!("job:{number}"));
+            process.spawn(job.schedule(Schedule::every(10 * SECOND), work));
+        }
+        sleep(MINUTE).await;
+
+        let runs = world.runs.clone();
+        let work = move |run| take_steps(runs.clone(), run, 1, SECOND).map(Ok::<_, LockError>);
+        process.spawn(locks.lock("job").schedule(daily(), work));
+        sleep(MINUTE - SECOND).await;
+        assert!(world.runs().is_empty(), "the replica isn't overloaded");
+
+        sleep(10 * MINUTE).await;
+        assert_eq!(world.runs().len(), 1);
     });
 }

@@ -95,17 +95,17 @@ fn a_long_backoff_is_no_problem() {
 fn a_job_that_keeps_killing_its_process_is_overdue_while_it_runs() {
     script(async |world| {
         until(PERIOD - MINUTE).await;
-        for crashes in 0..6 {
+        for crashes in 0..7 {
             let replica = world.join(crashes, Schedule::every(PERIOD), HOUR).await;
             sleep(2 * MINUTE).await;
 
             let status = world.status().await;
             assert!(status.running.is_some(), "{status:?}");
-            assert_eq!(status.problem, (crashes >= 3).then_some(Overdue));
+            assert_eq!(status.problem, (crashes >= 5).then_some(Overdue));
             replica.process.crash();
         }
 
-        world.join(6, Schedule::every(PERIOD), SECOND).await;
+        world.join(7, Schedule::every(PERIOD), SECOND).await;
         world.assert_problems(&[(25 * 60, None)]).await;
     });
 }
