@@ -339,7 +339,7 @@ impl Job {
             JobOutcome::Failed => self.log.failed(&logged, took, error),
             JobOutcome::Interrupted => self.log.interrupted(&logged, run.owner.as_deref()),
             JobOutcome::Skipped if run.skip_reason() == Some(SkipReason::Paused) => {
-                self.log.paused(&logged)
+                self.log.paused(&logged);
             }
             JobOutcome::Skipped => self.log.skipped(&logged, run.count, error),
             JobOutcome::Queued | JobOutcome::Running => {

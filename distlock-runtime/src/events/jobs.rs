@@ -233,8 +233,8 @@ impl JobLog {
 
 #[cfg(feature = "metrics")]
 impl Drop for JobLog {
-    /// Keeps a job that was stopped from firing alerts. A series can't be removed. But PromQL's
-    /// `max` ignores a NaN, and no time is later than one.
+    /// Keeps a job that was stopped from firing alerts. A series can't be removed. But the
+    /// alerts' `max` ignores a NaN, and no time is later than one.
     fn drop(&mut self) {
         self.set_gauge(FAILURE, 0);
         super::meters::record(|| metrics::gauge!(OVERDUE, "key" => self.key.clone()).set(f64::NAN));

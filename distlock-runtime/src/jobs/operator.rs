@@ -133,7 +133,7 @@ impl LockManager {
         if let Err(error) = Announcements::of(self).announce(&key, PATIENCE).await {
             // An earlier trigger that this one has joined stays.
             let withdraw = |state: &mut State| {
-                state.withdraw_trigger(own, SkipReason::NotAnnounced, Seconds::now())
+                state.withdraw_trigger(own, SkipReason::NotAnnounced, Seconds::now());
             };
             let _ = self.change_job(&key, withdraw).await;
             return Err(error);
@@ -270,7 +270,7 @@ impl LockManager {
             match run.outcome {
                 JobOutcome::Queued if needs_replica && is_timed_out => {
                     let withdraw = |state: &mut State| {
-                        state.withdraw_trigger(id, SkipReason::NotTaken, Seconds::now())
+                        state.withdraw_trigger(id, SkipReason::NotTaken, Seconds::now());
                     };
                     self.change_job(key, withdraw).await?;
                     continue;

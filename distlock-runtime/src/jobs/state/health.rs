@@ -204,7 +204,7 @@ impl Health<'_> {
         for run in &self.state.history {
             match run.id.due_time() {
                 Some(due) if due > after && run.skip_reason() == Some(SkipReason::Paused) => {
-                    after = due
+                    after = due;
                 }
                 Some(due) if due > after => break,
                 _ => {}

@@ -81,7 +81,7 @@ fn a_due_run_does_not_wait_for_the_registration_of_other_jobs() {
 fn a_new_era_delays_no_run() {
     run(0, async || {
         let world = World::new();
-        let ahead = UNTIL_NEW_ERA - 30 * SECOND;
+        let ahead = UNTIL_NEW_ERA.saturating_sub(30 * SECOND);
         let delays = world.start_many(ahead, 365 * PERIOD).await;
         until(29 * SECOND).await;
         assert_eq!(world.listed_era().await, 208);
@@ -96,7 +96,9 @@ fn a_new_era_delays_no_run() {
 fn jobs_that_are_due_with_a_new_era_register_after_their_runs() {
     run(0, async || {
         let world = World::new();
-        world.start_many(UNTIL_NEW_ERA - 30 * SECOND, PERIOD).await;
+        world
+            .start_many(UNTIL_NEW_ERA.saturating_sub(30 * SECOND), PERIOD)
+            .await;
 
         // The simulated store starts 150 runs a second, and far fewer beside their registrations.
         until(38 * SECOND).await;
@@ -135,7 +137,7 @@ fn constant_overload_does_not_starve_a_catch_up() {
         let runs = world.runs.clone();
         let work = move |run| take_steps(runs.clone(), run, 1, SECOND).map(Ok::<_, LockError>);
         process.spawn(locks.lock("job").schedule(daily(), work));
-        sleep(MINUTE - SECOND).await;
+        sleep(59 * SECOND).await;
         assert!(world.runs().is_empty(), "the replica isn't overloaded");
 
         sleep(10 * MINUTE).await;

@@ -94,7 +94,7 @@ fn a_long_backoff_is_no_problem() {
 #[test]
 fn a_job_that_keeps_killing_its_process_is_overdue_while_it_runs() {
     script(async |world| {
-        until(PERIOD - MINUTE).await;
+        until(PERIOD.saturating_sub(MINUTE)).await;
         for crashes in 0..7 {
             let replica = world.join(crashes, Schedule::every(PERIOD), HOUR).await;
             sleep(2 * MINUTE).await;

@@ -29,13 +29,11 @@ impl<S: Service> CoordinatedStore<S> {
     /// Lists the status of each key with `prefix`.
     pub(super) fn pages<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         let describe = move |Listed { key, view }| async move {
-            match view {
-                Some((view, result)) => Ok(status(&key, &view, result)),
-                None => {
-                    let lock = bare_lock(&key, "", timeout);
-                    repeat_if_interrupted(|| self.status_of(&lock)).await
-                }
+            if let Some((view, result)) = view {
+                return Ok(status(&key, &view, result));
             }
+            let lock = bare_lock(&key, "", timeout);
+            repeat_if_interrupted(|| self.status_of(&lock)).await
         };
         // The state is the listed keys that are still unread, and the service's next cursor. A page
         // of the service can be much longer than one of ours.
