@@ -28,7 +28,7 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
             "the attempt hasn't recorded its end; making sure that it has stopped can take its ttl",
         );
     }
-    let was_job = !what.in_doubt && matches!(locks.job_status(key).await, Ok(Some(_)));
+    let job = locks.job_status(key).await.ok().flatten();
     let forgotten = match &doubt {
         _ if is_other => false,
         _ if !what.in_doubt => locks.forget(key).await?,
@@ -37,7 +37,7 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     };
     let said = match (forgotten, &doubt) {
         (true, Some(_)) => "isn't in doubt any more; the next call does the work. Deleted:",
-        (true, None) if was_job => {
+        (true, None) if job.is_some() => {
             "is removed from the jobs; a replica that still has the job puts it back"
         }
         (true, None) => "has no saved result now; the next call does the work again",
@@ -56,8 +56,13 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
             format!("`{}` {said}\n{attempt}", printable(key))
         },
     )?;
-    if locks.status(key).await.is_ok_and(|status| status.is_held()) {
-        note("the lock is held, so its holder may still save a result");
+
+    match job {
+        Some(job) if job.pause.is_some() => note("the job stays paused if it comes back"),
+        None if locks.status(key).await.is_ok_and(|status| status.is_held()) => {
+            note("the lock is held, so its holder may still save a result");
+        }
+        _ => {}
     }
     Ok(if forgotten { 0 } else { NEGATIVE })
 }

@@ -20,7 +20,7 @@ const LEGEND: &str =
     "+ succeeded   T succeeded after a trigger   F failed   ! interrupted   . skipped";
 
 const OVERDUE_ADVICE: &str =
-    "If an overdue job has left the code, remove it: `distlock forget KEY`\n";
+    "Overdue job: start a replica. If it has left the code: `distlock forget KEY`\n";
 
 pub(super) fn overview(target: &Target, overview: &Overview) -> String {
     let used = overview.longest.len() + overview.doubts.len().min(MAX_DOUBTS);

@@ -179,13 +179,16 @@ impl Health<'_> {
     /// Returns the first due time without a success. That is the last run's at the latest, which
     /// may be of a schedule that has been replaced since.
     fn first_open_due_time(&self) -> Option<Seconds> {
-        let after = self.after_pauses(self.last_success());
-        let next =
-            |(_, schedule, since): &(&str, Schedule, Seconds)| schedule.next(after.max(*since));
-        let first = self.schedules.iter().filter_map(next).max();
-
+        let first = self.next_due_time(self.after_pauses(self.last_success()));
         let failed = self.failed_run().and_then(|run| run.id.due_time());
         first.into_iter().chain(failed).min()
+    }
+
+    /// Returns the first due time after `after`, by the most lenient schedule.
+    fn next_due_time(&self, after: Seconds) -> Option<Seconds> {
+        let next =
+            |(_, schedule, since): &(&str, Schedule, Seconds)| schedule.next(after.max(*since));
+        self.schedules.iter().filter_map(next).max()
     }
 
     fn problem_after(&self, after: Seconds) -> Option<JobProblem> {
@@ -193,9 +196,15 @@ impl Health<'_> {
         (alarm.from <= self.now.seconds()).then_some(alarm.problem)
     }
 
-    /// Returns the alarm for the first due time after `after` that no pause excuses.
+    /// Returns the alarm for the first due time after `after` that no pause excuses, by the most
+    /// lenient schedule.
     fn alarm_after(&self, after: Seconds) -> Option<Alarm> {
-        self.alarm_of_all(self.after_pauses(after))
+        let after = self.after_pauses(after);
+        let of_schedule = |(_, schedule, since): &(&str, Schedule, Seconds)| {
+            Some(self.alarm(schedule, schedule.next(after.max(*since))?))
+        };
+        let alarms = self.schedules.iter().filter_map(of_schedule);
+        alarms.max_by_key(|alarm| alarm.from)
     }
 
     /// Moves `after` past the due times that pauses excuse.
@@ -214,22 +223,13 @@ impl Health<'_> {
             return after;
         };
 
-        // An alarm from before the pause comes back when the pause ends.
+        // A due time from before the pause counts again when the pause ends.
         let is_over = self.state.pause_at(self.now).is_none();
-        let alarm = self.alarm_of_all(after);
-        if is_over && alarm.is_some_and(|alarm| alarm.from.millis() <= pause.since) {
+        let next = self.next_due_time(after);
+        if is_over && next.is_some_and(|due| due.millis() < pause.since) {
             return after;
         }
         after.max(pause.until.unwrap_or(self.now).seconds())
-    }
-
-    /// Returns the alarm for the first due time after `after`, by the most lenient schedule.
-    fn alarm_of_all(&self, after: Seconds) -> Option<Alarm> {
-        let of_schedule = |(_, schedule, since): &(&str, Schedule, Seconds)| {
-            Some(self.alarm(schedule, schedule.next(after.max(*since))?))
-        };
-        let alarms = self.schedules.iter().filter_map(of_schedule);
-        alarms.max_by_key(|alarm| alarm.from)
     }
 
     /// The rule: returns from when a due time without a success needs a person.

@@ -143,6 +143,8 @@ fn a_new_schedule_does_not_end_a_failure() {
 fn a_pause_excuses_only_its_own_due_times() {
     for (pauses, is_overdue) in [
         (&[(185, 186)][..], true),
+        (&[(121, 122), (130, 131)], true),
+        (&[(121, 186)], true),
         (&[(110, 186)], false),
         (&[(110, 181), (185, 186)], false),
     ] {
