@@ -52,6 +52,7 @@ pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn 
     config
         .certificates
         .none_for("a client of the `redis` crate has its own certificates")?;
+
     let info = configure(own.get_connection_info().clone());
     #[cfg(feature = "tls-no-provider")]
     if is_tls(&info) {
@@ -74,6 +75,7 @@ pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn 
         }
         _ => None,
     };
+
     Ok(over_one(
         Target::Server(Arc::new(info)),
         Arc::new(Setup {
@@ -97,10 +99,12 @@ fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, Loc
             .certificates
             .none_for("the URL asks for no TLS; begin it with `rediss`")?;
     }
+
     #[cfg(feature = "tls-no-provider")]
     if has_tls {
         super::net::tls::install_provider()?;
     }
+
     let in_cluster = matches!(servers, Deployment::Cluster { .. });
     let setup = Arc::new(Setup {
         // In Redlock, a request to a slow server outlives its caller. If a failed batch resent that
@@ -110,6 +114,7 @@ fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, Loc
         may_be_sharded: in_cluster.into(),
         ..setup(config)?
     });
+
     let target = |info| Target::Server(Arc::new(configure(info)));
     Ok(match servers {
         Deployment::One(info) => over_one(target(info), setup),
@@ -160,6 +165,7 @@ fn setup(config: &StoreConfig) -> Result<Setup, LockError> {
         ],
         &[PoolSize],
     )?;
+
     let prefix = config.redis_prefix()?.to_owned();
     if prefix.contains(['{', '}']) {
         return Err(invalid(
@@ -167,6 +173,7 @@ fn setup(config: &StoreConfig) -> Result<Setup, LockError> {
             "it must not contain braces, which mark the part of a name that decides on its slot",
         ));
     }
+
     let tls = Tls::new(Trust::AuthorityAndName, &config.certificates, &[])?;
     Ok(Setup {
         config: config.clone(),

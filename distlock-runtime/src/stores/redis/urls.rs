@@ -59,9 +59,11 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
             text.contains("protocol="),
         )?));
     }
+
     let (transport, topology) = scheme.split_once('-').unwrap_or((&scheme, ""));
     let service = split_off_service(&mut url, topology)?;
     let query = Query::read(&url, transport == "rediss", topology == "sentinel")?;
+
     let (hosts, path) = url
         .location
         .split_at(url.location.find('/').unwrap_or(url.location.len()));
@@ -76,6 +78,7 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
                 + "@"
         })
         .unwrap_or_default();
+
     // The `redis` crate validates the login, the host and the database.
     let server = |host: &dyn std::fmt::Display| {
         info(
@@ -83,6 +86,7 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
             !query.protocol.is_empty(),
         )
     };
+
     if topology.is_empty() {
         if hosts.contains(',') {
             return bad_url(
@@ -91,16 +95,19 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
         }
         return Ok(Deployment::One(server(&hosts)?));
     }
+
     if login.matches('@').count() > 1 {
         return bad_url(
             "user and password stand in front of all hosts, once, and an `@` in them is written \
              `%40`",
         );
     }
+
     let hosts = Host::list(hosts, if topology == "sentinel" { 26379 } else { 6379 })?;
     if let Some(number) = repeated(&hosts) {
         return bad_url(format!("its server no. {number} stands there twice"));
     }
+
     let first = || server(&hosts.first().map(Host::to_string).unwrap_or_default());
     match topology {
         "sentinel" => {
@@ -112,6 +119,7 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
                 .iter()
                 .map(sentinel)
                 .collect::<Result<_, LockError>>()?;
+
             Ok(Deployment::Service {
                 name: service_name(service)?,
                 sentinels,
@@ -144,6 +152,7 @@ pub(super) fn redlock(urls: &[String]) -> Result<Deployment, LockError> {
         )),
     };
     let servers: Vec<_> = urls.iter().zip(1..).map(server).collect::<Result<_, _>>()?;
+
     let addresses: Vec<_> = servers
         .iter()
         .map(|info| info.addr().to_string().to_ascii_lowercase())
@@ -169,12 +178,14 @@ fn scheme(given: &str) -> Result<String, LockError> {
             "that of a Redis server must begin with `redis://`, `rediss://` or `redis+unix://`",
         );
     }
+
     let scheme = scheme
         .replacen("valkey", "redis", 1)
         .replacen("redlock", "redis-redlock", 1);
     if scheme.starts_with("rediss") && !cfg!(feature = "tls-no-provider") {
         return bad_url(format!("`{scheme}://` needs the feature `tls` of distlock"));
     }
+
     Ok(scheme)
 }
 
@@ -188,6 +199,7 @@ fn split_off_service<'a>(url: &mut Url<'a>, topology: &str) -> Result<&'a str, L
             "the query (`?..`) has to stand in front of the name of the service (`#..`); {ENCODE}"
         ));
     }
+
     let part = if url.query.is_empty() {
         &mut url.location
     } else {
@@ -195,6 +207,7 @@ fn split_off_service<'a>(url: &mut Url<'a>, topology: &str) -> Result<&'a str, L
     };
     let (rest, service) = part.split_once('#').unwrap_or((part, ""));
     *part = rest;
+
     match service {
         // The `redis` crate reads `#insecure` as an option that turns certificate checks off.
         "insecure" if topology.is_empty() => bad_url(INSECURE),
@@ -212,6 +225,7 @@ fn service_name(name: &str) -> Result<String, LockError> {
             "the name of the service is missing: it has the form {form}"
         ));
     }
+
     // Redis documents these characters for `sentinel monitor`.
     if !name
         .chars()
@@ -221,6 +235,7 @@ fn service_name(name: &str) -> Result<String, LockError> {
             "the name of the service, behind `#`, may only have letters, digits, `.`, `-` and `_`",
         );
     }
+
     Ok(name.to_owned())
 }
 
@@ -242,6 +257,7 @@ fn info(url: &str, has_protocol: bool) -> Result<ConnectionInfo, LockError> {
                 format!("{form}, and can't be read otherwise: {error}"),
             )
         })?;
+
     if let (Some(_), ConnectionAddr::Tcp(host, port)) = (plain, info.addr().clone()) {
         info = info.set_addr(ConnectionAddr::TcpTls {
             host,
@@ -250,6 +266,7 @@ fn info(url: &str, has_protocol: bool) -> Result<ConnectionInfo, LockError> {
             tls_params: None,
         });
     }
+
     let mut settings = info
         .redis_settings()
         .clone()
@@ -287,12 +304,14 @@ fn quorum(all: Vec<ConnectionInfo>) -> Result<Deployment, LockError> {
         );
         return Err(invalid("redlock", reason));
     }
+
     if servers > MAX_SERVERS {
         return Err(invalid(
             "redlock",
             format!("at most {MAX_SERVERS} servers are possible"),
         ));
     }
+
     if servers.is_multiple_of(2) {
         warn!(
             target: "distlock",
@@ -300,5 +319,6 @@ fn quorum(all: Vec<ConnectionInfo>) -> Result<Deployment, LockError> {
             "an even number of servers survives no more losses than one less would"
         );
     }
+
     Ok(Deployment::Redlock(all))
 }

@@ -120,5 +120,6 @@ pub(crate) fn of(
     } else {
         (&SHARING, is(&SHARE.source))
     };
+
     may_join.then(|| Lazy::force(batch))
 }

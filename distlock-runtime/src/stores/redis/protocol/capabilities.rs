@@ -46,11 +46,13 @@ impl Capabilities {
         let is_valkey = server.as_deref() == Some("valkey");
         let is_at_least =
             |version| text(hello, "version").is_some_and(|found| !older_than(&found, version));
+
         let deletes = match is_valkey {
             true if is_at_least((9, 0)) => Deletes::Valkey,
             false if is_at_least((8, 4)) => Deletes::Redis,
             _ => Deletes::ByScript,
         };
+
         let has_lua = || match field(hello, "modules") {
             Some(Value::Array(modules)) => modules
                 .iter()

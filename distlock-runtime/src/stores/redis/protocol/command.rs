@@ -43,6 +43,7 @@ impl<'a> Iterator for Arguments<'a> {
             [_, tens, ones, b'\r', ..] => (2, usize::from(10 * (tens - b'0') + (ones - b'0'))),
             _ => decimal(self.0.get(1..)?),
         };
+
         let (first, rest) = self
             .0
             .split_at_checked("$\r\n\r\n".len() + digits + length)?;
@@ -101,6 +102,7 @@ impl Command {
             parts.iter().map(|part| part.len()).sum(),
             &mut self.text,
         );
+
         for part in parts {
             self.text.extend_from_slice(part.as_bytes());
         }

@@ -48,6 +48,7 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
         ErrorKind::Server(_) | ErrorKind::Extension => StoreError::transient(text),
         _ => StoreError::permanent(text),
     };
+
     // Omit a source that quotes the request, which may contain the password.
     if mentions(&error, QUOTED) {
         explained
@@ -93,6 +94,7 @@ pub(crate) fn explain_with(
         );
         return StoreError::permanent(text).with_source(error);
     }
+
     let Some(right) = missing_right(&error, prefix, script) else {
         return explain(error, address);
     };
@@ -123,9 +125,11 @@ fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> O
             None => "one of the rights that waiting and fencing tokens need".to_owned(),
         });
     }
+
     if !detail.to_ascii_lowercase().contains("no permissions") && !detail.contains("can't access") {
         return None;
     }
+
     if detail.contains("the keys") || detail.contains("a key") {
         return Some(format!("the right `~{prefix}*`"));
     }
@@ -201,6 +205,7 @@ fn describe(error: &RedisError, address: &str) -> String {
     if error.is_io_error() {
         return format!("the connection to {address} broke or could not be made ({error})");
     }
+
     match (error.code(), unquoted(error)) {
         (Some("MOVED"), Some(detail)) => {
             format!(
@@ -272,6 +277,7 @@ pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) ->
     if !io_error(&error).is_some_and(ended) {
         return error;
     }
+
     let hint = if matches!(address, ConnectionAddr::TcpTls { .. }) {
         "as it does where the server misses or does not trust our certificate, see \
          `client_certificate`"

@@ -53,6 +53,7 @@ impl Identity {
         if !self.is_bare() {
             return Ok(());
         }
+
         let only_exclusive = "with `keys=bare` there are only exclusive locks, because other \
             programs expect a string at the key; use a second lock manager without that setting";
         let (option, reason) = match lock.mode {

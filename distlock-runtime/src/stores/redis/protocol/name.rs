@@ -65,6 +65,7 @@ impl<'a> Name<'a> {
         if self.layout == KeyLayout::Tagged {
             return ["", &self.key];
         }
+
         let after_brace = self.key.split_once('{').map(|(_, rest)| rest);
         match after_brace.and_then(|rest| rest.split_once('}')) {
             Some((tag, _)) if !tag.is_empty() => ["", tag],
@@ -108,6 +109,7 @@ fn tag_in(slot: u16) -> u32 {
     const LIMIT: u32 = 110_000;
     static BY_SLOT: LazyLock<Vec<u32>> = LazyLock::new(|| {
         let mut by_slot = vec![0; SLOTS.into()];
+        // The numbers descend, so the smallest one of each slot is written last.
         for number in (0..LIMIT).rev() {
             let slot = slot_of(["", itoa::Buffer::new().format(number)]);
             if let Some(smallest) = by_slot.get_mut(usize::from(slot)) {
@@ -116,6 +118,7 @@ fn tag_in(slot: u16) -> u32 {
         }
         by_slot
     });
+
     BY_SLOT.get(usize::from(slot)).copied().unwrap_or_default()
 }
 
@@ -134,6 +137,7 @@ impl Pattern<'_> {
         let store_prefix = literal(store_prefix);
         let [start, end] = [self.prefix, self.suffix.unwrap_or_default()]
             .map(|part| literal(&Name::new(layout, "", part).key));
+
         match (layout, self.suffix) {
             (KeyLayout::Tagged, None) => format!("{store_prefix}{{{start}*}}"),
             (KeyLayout::Tagged, Some(_)) => format!("{store_prefix}{{{start}*{end}}}{RESULT}"),
@@ -151,6 +155,7 @@ impl Pattern<'_> {
             Some(_) => name.strip_suffix(RESULT)?,
             None => name,
         };
+
         match (layout, self.suffix) {
             (KeyLayout::Tagged, _) => {
                 Some(decode_hash_tag(name.strip_prefix('{')?.strip_suffix('}')?))

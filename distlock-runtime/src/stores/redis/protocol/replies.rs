@@ -26,8 +26,10 @@ impl End {
             let rest = bytes.get(self.length..)?;
             let end = rest.iter().position(|byte| *byte == b'\n')?;
             let (kind, line) = rest.get(..=end)?.split_first()?;
+
             self.length += line.len() + 1;
             self.values -= 1;
+
             // A value that is nil has a length of -1.
             let count = || number::<usize>(line).unwrap_or(0);
             match kind {
@@ -46,6 +48,7 @@ impl End {
                 _ => {}
             }
         }
+
         (self.length <= bytes.len()).then(|| std::mem::replace(self, End::NEW).length)
     }
 }
@@ -64,6 +67,7 @@ pub(crate) fn parse(reply: &[u8]) -> Result<Value, RedisError> {
         }
         line => scalar(line),
     };
+
     frequent.map_or_else(|| parse_redis_value(reply), Ok)
 }
 

@@ -195,6 +195,7 @@ impl Source {
             for (name, part) in PARTS {
                 whole = whole.replace(&format!("-- include {name}\n"), &with_lf(part));
             }
+
             let hashed = redis::Script::new(&whole);
             (whole, hashed)
         })
@@ -250,6 +251,7 @@ impl Script {
         let mut command = eval
             .key_count(1 + self.helpers.len() + usize::from(has_result) + further)
             .name(name, "");
+
         for helper in self.helpers {
             command = command.name(name, helper);
         }
@@ -355,6 +357,7 @@ pub(crate) fn acquire_all(
             .filter_map(|(helper, needed)| needed.then_some(*helper))
     };
     let result = locks.iter().find(|lock| lock.idempotent);
+
     let mut command =
         eval.key_count(locks.len() * (1 + helpers().count()) + usize::from(result.is_some()));
     for helper in [""].into_iter().chain(helpers()) {
@@ -365,6 +368,7 @@ pub(crate) fn acquire_all(
     if let Some(lock) = result {
         command = command.name(&identity.name_of(lock), RESULT);
     }
+
     command = command.ttl_and_fence(first, identity);
     command = if identity.is_bare() {
         command.arg("bare")
@@ -406,6 +410,7 @@ pub(crate) fn heartbeat(
         .arg(&identity.name)
         .number(millis(MAX_SILENCE))
         .number(millis(extra.min(PATIENCE)));
+
     locks.iter().fold(command, |command, lock| {
         command
             .value(lock)

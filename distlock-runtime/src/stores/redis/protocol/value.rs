@@ -83,12 +83,14 @@ pub(crate) fn holder(value: &str, mode: LockMode) -> Holder {
     else {
         return holder;
     };
+
     let (marks, is_revoked) = marks
         .strip_suffix(".revoked")
         .map_or((marks, false), |marks| (marks, true));
     let since = marks
         .split_once("--")
         .and_then(|(_, time)| from_unix_millis(time.parse().ok()?));
+
     Holder {
         token: Some(token.to_owned()),
         since,

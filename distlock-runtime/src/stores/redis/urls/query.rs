@@ -87,6 +87,7 @@ impl Query {
                 _ => return Err(parameter.unsupported()),
             }
         }
+
         // All sentinels speak RESP2, which is enough for our queries. Without a library name, our
         // user needs one right less.
         let login = RedisConnectionInfo::default().set_skip_set_lib_name();
@@ -98,6 +99,7 @@ impl Query {
                 return bad_url("there is a `sentinel_user` without a `sentinel_password`");
             }
         };
+
         Ok(Query {
             protocol,
             sentinel_login,
