@@ -68,6 +68,7 @@ impl Connection {
             .arg("PX")
             .number(millis(lock.ttl));
         set.is_deferrable = true;
+
         match self.send(&set, lock.timeout).await {
             Ok(Value::Okay) => Ok(AcquireReply::Granted(Grant::default())),
             // The caller joins the queue next, so it doesn't need the holder's name.
@@ -94,12 +95,14 @@ impl Connection {
             .number(0)
             .number(399);
         let commands = [holder, Command::new("PTTL").name(name, "")];
+
         // The SET was refused, so a failure of these commands leaves nothing to undo.
         let explain = |error| self.explain(error).nothing_done();
         let replies = self
             .send_all(&commands, lock.timeout)
             .await
             .map_err(explain)?;
+
         if let Some(Err(error)) = replies.first()
             && is_wrong_type(error)
         {
@@ -109,12 +112,14 @@ impl Connection {
             {
                 return self.refused("", remaining, 0, false);
             }
+
             // A shared lock is a sorted set. The script checks whether all of its leases have
             // expired.
             return self
                 .acquire_by_script(&since(begin, lock), AcquireKind::Retry)
                 .await;
         }
+
         let replies: Result<Vec<_>, _> = replies.into_iter().collect();
         match replies.map_err(explain)?.as_slice() {
             [found, remaining] => {
@@ -126,11 +131,13 @@ impl Connection {
                     if self.link.capabilities.has_scripts {
                         return self.acquire_by_script(&lock, AcquireKind::Retry).await;
                     }
+
                     let mut renewed = self.renew_without_scripts(&[lock], Time::now()).await;
                     if renewed.pop().unwrap_or_else(too_few)? == 1 {
                         return Ok(AcquireReply::Granted(Grant::default()));
                     }
                 }
+
                 self.refused(&found, remaining, 0, false)
             }
             other => Err(self.unexpected(&Value::Array(other.to_vec()))),
@@ -144,6 +151,7 @@ impl Connection {
             _ if lock.mode.is_shared() => &SHARE,
             _ => &ACQUIRE,
         };
+
         let marking = match kind {
             AcquireKind::First => self.eval_with_mark(script, acquire_marking, lock).await,
             AcquireKind::Retry | AcquireKind::Wait => None,
@@ -161,10 +169,12 @@ impl Connection {
                 .await?
             }
         };
+
         let status = elements(&reply).first().unwrap_or(&reply);
         if let Some(mark) = lock.mark.filter(|_| *status == Value::Int(3)) {
             mark.confirm();
         }
+
         self.parse_reply(&reply, from_ref(lock), kind).await
     }
 
@@ -173,6 +183,7 @@ impl Connection {
         let Some(first) = locks.first() else {
             return Ok(AcquireReply::Granted(Grant::default()));
         };
+
         let has_result = locks.iter().any(|lock| lock.idempotent);
         let command = |eval| {
             let command = acquire_all(eval, first, locks, self.identity());
@@ -183,6 +194,7 @@ impl Connection {
                 self.batchable(command, &ACQUIRE_ALL, first, false)
             }
         };
+
         let reply = self.call(&ACQUIRE_ALL, command, timeout_of(locks)).await?;
         self.parse_reply(&reply, locks, AcquireKind::Retry).await
     }
@@ -263,6 +275,7 @@ impl Connection {
         } else {
             owner(holder)
         };
+
         let remaining = match remaining {
             Value::Int(-1) if holder.is_empty() => {
                 let found = "a value that is not a string, or an empty one";
@@ -287,6 +300,7 @@ impl Connection {
             Value::Int(millis) => Duration::from_millis(u64::try_from(*millis).unwrap_or(0)),
             other => return Err(self.unexpected(other)),
         };
+
         let refusal = Refusal {
             index,
             holder: name,

@@ -33,11 +33,13 @@ impl Connection {
                 vec![Finding::unknown("settings", error.to_string(), fix)]
             }
         };
+
         if !self.identity().is_bare()
             && let Err(error) = self.try_to_publish(timeout).await
         {
             findings.push(waiters_poll(&error));
         }
+
         findings
     }
 }
@@ -57,10 +59,12 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
         }
         None => Finding::ok(name, good),
     };
+
     let version = match (info.field("valkey_version"), info.field("redis_version")) {
         (Some(version), _) => format!("Valkey {version}"),
         (None, version) => format!("Redis {}", version.unwrap_or("of an unknown version")),
     };
+
     // Without a memory limit, no policy evicts anything yet.
     let eviction = if info.field("maxmemory") == Some("0") {
         Severity::Warning
@@ -77,6 +81,7 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
         Replication::Acks(1..) => Severity::Warning,
         _ => Severity::Error,
     };
+
     let role = judged(ServerCheck::Role, "replicas", Severity::Error, "");
     let mut findings = vec![
         judged(ServerCheck::Version, "version", age, &version),
@@ -98,6 +103,7 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
             role
         },
     ];
+
     // Managed services omit fields. Report a missing field as unknown, not as good.
     for (finding, field) in findings.iter_mut().zip([
         "redis_version",
@@ -113,6 +119,7 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
             );
         }
     }
+
     findings
 }
 
@@ -122,6 +129,7 @@ fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
         .field("connected_slaves")
         .and_then(|count| count.parse().ok())
         .unwrap_or_default();
+
     match (connected, replication) {
         (0, Replication::Acks(0) | Replication::Quorum) => {
             Finding::ok("replicas", "none, so no failover loses a lock")

@@ -38,9 +38,11 @@ impl Connection {
         if !self.link.capabilities.has_scripts {
             return self.free_unwaited(lock).await;
         }
+
         let Some(mark) = lock.mark.filter(|_| lock.save.is_some()) else {
             return self.run(&RELEASE, lock).await;
         };
+
         match self
             .eval_with_mark(&RELEASE, scripts::release_unmarking, lock)
             .await
@@ -77,18 +79,21 @@ impl Connection {
         if let [lock] = locks {
             return vec![self.run(script(lock), &since(begin, lock)).await];
         }
+
         let left = || left(timeout_of(locks), begin);
         let command = |lock: &Lock<'_>, eval: fn(&Source) -> Command| {
             let script = script(lock);
             let command = script.command(eval(&script.source), lock, self.identity());
             self.batchable(command, &script.source, lock, false)
         };
+
         let replies = async {
             let commands: Vec<_> = locks
                 .iter()
                 .map(|lock| command(lock, Source::by_hash))
                 .collect();
             let mut replies = self.send_all(&commands, left()).await?;
+
             // Resend only the commands that got `NOSCRIPT`. A batch may have run the others, and a
             // second release would report the lock as lost.
             let (missing, commands): (Vec<_>, Vec<_>) = replies
@@ -103,8 +108,10 @@ impl Connection {
                     *reply = again;
                 }
             }
+
             Ok(replies)
         };
+
         match replies.await {
             Ok(replies) => replies
                 .into_iter()
@@ -134,12 +141,14 @@ impl Connection {
     /// rejects writes.
     pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         let command = |name| Command::new(name).name(&self.identity().name_of(lock), ":ping");
+
         // Without scripts, our user may lack the right to `PEXPIRE`.
         let ping = if self.link.capabilities.has_scripts {
             command("PEXPIRE").number(1)
         } else {
             command("PTTL")
         };
+
         self.request(&ping, lock.timeout).await.map(drop)
     }
 
@@ -170,6 +179,8 @@ impl Connection {
             let command = command(eval, lock, mark, self.identity());
             self.batchable(command, &script.source, lock, true)
         };
+
+        // The caller may be cancelled during the request, so the mark is noted as sent first.
         mark.note_sent();
         match self.call(&script.source, command, lock.timeout).await {
             Err(error) if is_cross_slot(&error) => None,

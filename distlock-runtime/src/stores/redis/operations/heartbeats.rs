@@ -19,6 +19,7 @@ impl Connection {
     pub(crate) async fn heartbeats(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
         let command = |eval, locks: &[Lock<'_>]| heartbeat(eval, locks, self.identity(), extra);
         let timeout = timeout_of(locks);
+
         if self.endpoint.setup.has_one_shard() {
             match self
                 .call(&HEARTBEAT, |eval| command(eval, locks), timeout)
@@ -29,12 +30,14 @@ impl Connection {
                 reply => return Ok(self.refusals(&reply?)),
             }
         }
+
         let mut commands: Vec<_> = locks
             .iter()
             .map(|lock| command(HEARTBEAT.by_hash(), from_ref(lock)))
             .collect();
         let explain = |error| self.explain(error);
         let mut replies = self.send_all(&commands, timeout).await.map_err(explain)?;
+
         // After `NOSCRIPT`, resend the pipeline with one `EVAL`, which loads the script for the
         // commands behind it.
         let unknown = replies
@@ -46,6 +49,7 @@ impl Connection {
             *first = command(HEARTBEAT.by_text(), from_ref(lock));
             replies = self.send_all(&commands, timeout).await.map_err(explain)?;
         }
+
         Ok(replies
             .into_iter()
             .map(|reply| self.refusals(&reply.ok()?).pop()?)
@@ -62,6 +66,7 @@ impl Connection {
             let remaining = Duration::from_millis(u64::try_from(*remaining).ok()?);
             Some(Refusal::by(owner(&self.text(holder).ok()?), remaining))
         };
+
         reply
             .as_sequence()
             .unwrap_or_default()

@@ -29,6 +29,7 @@ impl Connection {
         let reply = self.eval(script, lock).await?;
         let (holders, waiters, result): (Callers, Callers, i64) =
             from_redis_value_ref(&reply).map_err(|_| self.unexpected(&reply))?;
+
         let mut status = LockStatus::new(lock.key);
         for (kind, value, remaining) in &holders {
             let value = String::from_utf8_lossy(value);
@@ -42,6 +43,7 @@ impl Connection {
                 });
                 continue;
             }
+
             let remaining = duration(*remaining).ok_or_else(|| {
                 StoreError::foreign("a value without an expiry, or of another type")
             })?;
@@ -51,12 +53,14 @@ impl Connection {
                 ..holder
             });
         }
+
         for (kind, value, _) in &waiters {
             status.waiters.push(Waiter::new(
                 owner(&String::from_utf8_lossy(value)),
                 mode(kind),
             ));
         }
+
         // `result` is a `PTTL`, so -2 means that no result is saved.
         status.result = (result != -2).then(|| SavedResult::lasting(duration(result)));
         Ok(status)
@@ -76,9 +80,11 @@ impl Connection {
             .arg(&pattern.glob(*layout, prefix))
             .arg("COUNT")
             .number(COUNT);
+
         let reply = self.request(&scan, timeout).await?;
         let (next, found): (u64, Vec<Vec<u8>>) =
             from_redis_value_ref(&reply).map_err(|_| self.unexpected(&reply))?;
+
         let key = |name: &Vec<u8>| {
             pattern.key_in(*layout, str::from_utf8(name).ok()?.strip_prefix(prefix)?)
         };

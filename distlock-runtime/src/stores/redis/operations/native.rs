@@ -29,6 +29,7 @@ impl Connection {
                 reply => return self.int_reply(reply, &FREE_UNWAITED),
             }
         }
+
         self.run(&FREE_UNWAITED, lock).await
     }
 
@@ -49,6 +50,7 @@ impl Connection {
                 .number(millis(lock.ttl))
         };
         let renewals: Vec<_> = locks.iter().map(renew).collect();
+
         let was_set = |reply| match reply {
             Ok(Value::Okay) => Ok(1),
             Ok(Value::Nil) => Ok(0),

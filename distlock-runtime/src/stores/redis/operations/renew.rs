@@ -25,17 +25,21 @@ impl Connection {
         if !self.endpoint.setup.has_one_shard() {
             return self.run_all(renewal, locks, begin).await;
         }
+
         let is_exclusive = |lock: &Lock<'_>| !lock.mode.is_shared() && lock.save.is_none();
         if locks.len() > 1 && locks.iter().all(is_exclusive) {
             return self.renew_together(locks, begin).await;
         }
+
         let (exclusive, shared): (Vec<Lock<'_>>, Vec<_>) =
             locks.iter().partition(|lock| is_exclusive(lock));
         if exclusive.len() < 2 {
             return self.run_all(renewal, locks, begin).await;
         }
+
         let together = self.renew_together(&exclusive, begin);
         let (exclusive, shared) = join(together, self.run_all(renewal, &shared, begin)).await;
+
         // Merge the replies back into the order of `locks`.
         let mut exclusive = exclusive.into_iter();
         let mut shared = shared.into_iter();
@@ -73,6 +77,7 @@ impl Connection {
         let Value::Array(lost) = lost else {
             return None;
         };
+
         let mut replies = vec![Ok(1); locks];
         for pair in lost.chunks(2) {
             let [Value::Int(index), why] = pair else {
@@ -80,6 +85,7 @@ impl Connection {
             };
             *replies.get_mut(usize::try_from(*index).ok()?)? = self.number(why);
         }
+
         Some(replies)
     }
 }

@@ -92,6 +92,7 @@ impl Replicas {
         timeout: Duration,
     ) -> Result<()> {
         let begin = Time::now();
+
         // Send the script's text. After a `NOSCRIPT`, `WAIT` would have no write to wait for.
         let renewals = locks.iter().map(|lock| {
             let script = write(lock);
@@ -101,14 +102,17 @@ impl Replicas {
             )
         });
         let member = connection.acks.join(renewals.collect());
+
         let (wait, limit) = split_timeout(timeout);
         let Ok(_leader) = tokio::time::timeout(limit, connection.acks.leader.lock()).await else {
             return Err(self.timed_out(connection, wait));
         };
+
         // An earlier leader has sent our renewals while we waited for the mutex.
         if let Some(reply) = member.take_result() {
             return reply;
         }
+
         let sent = self.send_batch(connection, left(timeout, begin)).await;
         member.take_result().unwrap_or(sent)
     }
@@ -126,11 +130,13 @@ impl Replicas {
             .number(u64::from(self.count))
             .number(millis(wait_time));
         let commands: Vec<_> = renewals.chain([wait]).collect();
+
         let mut replies = match connection.send_all(&commands, timeout).await {
             Ok(replies) => replies,
             Err(error) if error.is_timeout() => return Err(self.timed_out(connection, wait_time)),
             Err(error) => return Err(connection.explain(error)),
         };
+
         let enough = match replies.pop().unwrap_or(Ok(Value::Nil)) {
             Ok(Value::Int(count)) if count >= i64::from(self.count) => Ok(()),
             Ok(Value::Int(count)) => Err(StoreError::transient(format!(
@@ -142,6 +148,7 @@ impl Replicas {
             Ok(other) => Err(connection.unexpected(&other)),
             Err(error) => Err(connection.explain(error)),
         };
+
         let mut replies = replies.into_iter();
         for member in members {
             match are_held(connection, &member.renewals, replies.by_ref()) {
@@ -150,6 +157,7 @@ impl Replicas {
                 reply => member.complete(reply),
             }
         }
+
         enough
     }
 
@@ -173,6 +181,7 @@ fn are_held(
 ) -> Result<()> {
     // Consume all of them before an early return, so that the next member reads its own.
     let replies: Vec<_> = renewals.iter().zip(replies).collect();
+
     for ((script, _), renewed) in replies {
         if connection.int_reply(renewed, script)? != 1 {
             let text = format!(
@@ -182,6 +191,7 @@ fn are_held(
             return Err(StoreError::transient(text));
         }
     }
+
     Ok(())
 }
 

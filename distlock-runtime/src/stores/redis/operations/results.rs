@@ -36,6 +36,7 @@ impl Connection {
                 result => Ok(result),
             }
         };
+
         let result = self.downloads.run(bytes, lock.timeout, read).await?;
         self.optional_text(&result)
     }
@@ -77,6 +78,7 @@ impl Connection {
             let command = with_arguments(plain_on_result(name, lock, self.identity()));
             return self.request(&command, lock.timeout).await;
         }
+
         let command = |eval| with_arguments(scripts::on_result(eval, name, lock, self.identity()));
         self.call(&ON_RESULT, command, lock.timeout).await
     }

@@ -95,15 +95,18 @@ impl Unanswered {
         // lock first and lose its reply. `release` would then find nothing, and report a loss to a
         // holder that never lost its lock.
         let mut held = release.await?.held;
+
         let (connections, origin) = self.0.change(lock, |entry| match entry {
             Some(entry) => (entry.connections(), entry.origin(lock)),
             None => (Vec::new(), Origin::Unknown),
         });
+
         // If the lock's origin is known, the caller needn't wait for old connections, which may
         // hang.
         if !held || origin == Origin::Unknown {
             held |= self.release_behind(&since(begin, lock), &connections).await;
         }
+
         if held {
             self.0.change(lock, |entry| Entry::freed(entry, origin));
         }
@@ -127,6 +130,7 @@ impl Unanswered {
                 .change(lock, |entry| Entry::resolve(entry, connection, has_reply));
             reply.is_ok_and(|freed| freed == 1)
         });
+
         join_all(releases).await.contains(&true)
     }
 }
@@ -156,6 +160,7 @@ impl InFlight<'_> {
         else {
             return;
         };
+
         let granted = matches!(reply, Ok(AcquireReply::Granted(_)));
         for lock in self.locks {
             self.unanswered.0.change(lock, |entry| {
@@ -173,6 +178,7 @@ impl Drop for InFlight<'_> {
         let Some(connection) = self.sent_on.take() else {
             return;
         };
+
         for lock in self.locks {
             self.unanswered
                 .0
@@ -189,6 +195,7 @@ impl Entry {
         {
             *oldest = None;
         }
+
         self.requests.push(Some(connection.clone()));
     }
 
@@ -212,6 +219,7 @@ impl Entry {
         let Some(Entry { requests, .. }) = entry else {
             return;
         };
+
         let is_sent_on = |request: &Option<Arc<_>>| {
             request
                 .as_ref()
@@ -224,6 +232,7 @@ impl Entry {
                 *request = None;
             }
         }
+
         if requests.is_empty() {
             *entry = None;
         }
