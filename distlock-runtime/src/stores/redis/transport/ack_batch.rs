@@ -39,6 +39,7 @@ impl AckBatch {
             renewals,
             result: Mutex::default(),
         });
+
         let mut waiting = self.waiting.lock();
         waiting.retain(|other| other.strong_count() > 0);
         waiting.push(Arc::downgrade(&member));

@@ -36,17 +36,20 @@ impl Connection {
     pub(crate) async fn check(&self) {
         let address = self.address();
         let config = &self.endpoint.setup.config;
+
         if !self.link.capabilities.has_scripts {
             let text = "this Valkey runs no scripts, so a call that has to wait fails; load its \
                         module for Lua";
             self.warn(ServerCheck::Scripts, text);
         }
+
         if BY_INFO
             .iter()
             .all(|check| config.skipped_checks.contains(check))
         {
             return;
         }
+
         let info = match self
             .send(&Command::new("INFO"), config.connect_timeout())
             .await
@@ -64,6 +67,7 @@ impl Connection {
                 return self.warn(ServerCheck::Eviction, text);
             }
         };
+
         for (check, finding) in Info(&info).problems() {
             self.warn(check, &finding);
         }
@@ -75,6 +79,7 @@ impl Connection {
         if self.endpoint.setup.in_cluster || self.link.capabilities.is_standalone {
             return Ok(());
         }
+
         let get = |number: u32| {
             let key = format!("ping:{number}");
             let name = self
@@ -83,6 +88,7 @@ impl Connection {
             Command::new("GET").name(&name, ":ping")
         };
         let commands: Vec<_> = (0..SAMPLE_KEYS).map(get).collect();
+
         let mut errors = self.probe(&commands).await?.into_iter().flatten();
         match errors.find(|error| error.code() == Some("MOVED")) {
             Some(moved) => Err(self.explain(moved)),
@@ -112,7 +118,9 @@ impl Connection {
         } else {
             commands.push(on_key("DELIFEQ").arg(""));
         }
+
         let errors = self.probe(&commands).await?;
+
         // The ACL of the code that shares bare keys allows those, but not the helper keys, which a
         // release may name. A user who may at least read them can inspect locks.
         let of_read = errors.get(1).and_then(Option::as_ref);
@@ -124,6 +132,7 @@ impl Connection {
             ))
             .because(Cause::IncompleteRights));
         }
+
         // A user may be limited to other keys than ours. Redis checks the command before the key.
         let is_refused = |error: &RedisError| is_unsupported(error) && !is_forbidden_key(error);
         let mut refusals = errors.into_iter().map(|error| error.filter(is_refused));
@@ -207,6 +216,7 @@ impl Info<'_> {
             };
             findings.push((ServerCheck::Version, text));
         }
+
         if let Some(policy) = self
             .field("maxmemory_policy")
             .filter(|policy| *policy != "noeviction")
@@ -218,11 +228,13 @@ impl Info<'_> {
             );
             findings.push((ServerCheck::Eviction, text));
         }
+
         if self.field("role") == Some("slave") {
             let text = "this Redis is a replica, and refuses locks until it is promoted; connect \
                         to its primary";
             findings.push((ServerCheck::Role, text.to_owned()));
         }
+
         if self.field("aof_enabled") == Some("0") && !self.is_loading() {
             let text = "Redis has `appendonly no`: after a restart, two callers can hold the same \
                         lock, and saved results are gone; set `appendonly yes`, or, on a service \
@@ -230,6 +242,7 @@ impl Info<'_> {
                         `replica_acks`";
             findings.push((ServerCheck::Persistence, text.to_owned()));
         }
+
         findings
     }
 }

@@ -55,10 +55,12 @@ pub(crate) fn configure(info: ConnectionInfo) -> ConnectionInfo {
     if tcp.keepalive().is_none() {
         tcp = tcp.set_keepalive(keepalive());
     }
+
     #[cfg(target_os = "linux")]
     if tcp.user_timeout().is_none() {
         tcp = tcp.set_user_timeout(std::time::Duration::from_secs(20));
     }
+
     info.set_tcp_settings(tcp)
 }
 
@@ -67,6 +69,7 @@ pub(crate) fn with_login(info: &ConnectionInfo, login: Option<&Credentials>) -> 
     let Some(Credentials { user, password }) = login else {
         return info.clone();
     };
+
     let mut settings = info.redis_settings().clone().set_password(password);
     if let Some(user) = user {
         settings = settings.set_username(user);

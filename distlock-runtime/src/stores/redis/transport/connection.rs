@@ -159,6 +159,7 @@ impl Connection {
             let mut replies = Box::pin(self.send_all(from_ref(command), timeout)).await?;
             return replies.pop().unwrap_or(Ok(Value::Nil));
         }
+
         let reply = self.link.send(command, timeout).await;
         self.update_health(reply.as_ref().err(), timeout);
         reply
@@ -181,8 +182,10 @@ impl Connection {
         } else {
             commands
         };
+
         let replies = self.link.send_all(commands, timeout).await;
         self.update_health(replies.as_ref().err(), timeout);
+
         let extract = |reply: Value| {
             let reply = reply.extract_error();
             if let Err(error) = &reply {
@@ -217,6 +220,7 @@ impl Connection {
                 false
             }
         };
+
         if broken {
             self.link.broken.store(true, Ordering::Release);
         }

@@ -51,6 +51,7 @@ impl Connector {
             Target::Server(info) => describe(info),
             Target::Service(service) => service.describe(),
         };
+
         Connector {
             target,
             endpoint: Arc::new(Endpoint {
@@ -84,6 +85,7 @@ impl Connector {
             ConnectionAddr::Tcp(host, _) => Some(host.as_str()),
             _ => None,
         });
+
         Finding::of_transport(
             servers.iter().all(is_tls),
             hosts,
@@ -110,8 +112,10 @@ impl Connector {
             let backoff = Duration::from_millis(fastrand::u64(20..50));
             tokio::time::sleep(backoff.min(self.connect_timeout() / 8)).await;
         }
+
         let last_try = Instant::now() + self.connect_timeout();
         let login = self.endpoint.setup.config.credentials().await?;
+
         let mut stagger = Duration::from_millis(500);
         let mut tries = JoinSet::new();
         loop {
@@ -123,12 +127,14 @@ impl Connector {
                 let login = login.clone();
                 tries.spawn(async move { connector.open(login.as_ref()).await });
             }
+
             let Ok(ended) = timeout(stagger, tries.join_next()).await else {
                 continue;
             };
             let connection = ended
                 .and_then(Result::ok)
                 .ok_or_else(|| self.timed_out())??;
+
             if again && self.has_checks {
                 // Callers wait for the connection, so the check runs in the background.
                 let connection = connection.clone();
@@ -149,6 +155,7 @@ impl Connector {
             Err(error) => return error,
         };
         wakeups.subscribed();
+
         let (failed_over, renamed) = (pin!(moved(&endpoint)), pin!(peer.moved()));
         let mut messages = pin!(
             subscription
@@ -160,6 +167,7 @@ impl Connector {
                 message.get_payload_bytes(),
             )));
         }
+
         StoreError::transient(format!("the subscription at {} ended", endpoint.address))
     }
 
@@ -170,6 +178,7 @@ impl Connector {
         if subscribes && let Err(error) = self.subscription().await {
             findings.push(waiters_poll(&error));
         }
+
         if let Target::Server(info) = &self.target
             && let ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } = info.addr()
             && let Ok(Ok(addresses)) = timeout(self.connect_timeout(), resolve((host.as_str(), *port))).await
@@ -183,6 +192,7 @@ impl Connector {
                 "use a name that leads to the primary alone",
             ));
         }
+
         findings
     }
 
@@ -197,11 +207,13 @@ impl Connector {
                 (primary.info(), self.endpoint_of(primary))
             }
         };
+
         let trial = trial::of_server(&info, &endpoint.setup);
         let info = with_login(&info, login.as_ref());
         let opened = connect(&info, &endpoint.setup, trial, |stream, peer| {
             subscribe(stream, &info, &endpoint).map_ok(|subscription| (subscription, peer))
         });
+
         match handshake(time, opened).await {
             Some(Ok((subscription, peer))) => Ok((subscription, peer, endpoint)),
             Some(Err(error)) => Err(endpoint.explain(error, None).nothing_done()),
@@ -237,6 +249,7 @@ impl Connector {
                 (link, self.endpoint_of(primary))
             }
         };
+
         Ok(Arc::new(Connection::new(link, endpoint)))
     }
 }
@@ -251,6 +264,7 @@ async fn subscribe(
         Some(stream) => PubSub::new(info.redis_settings(), SharedStream::new(stream)).await?,
         None => Client::open(info.clone())?.get_async_pubsub().await?,
     };
+
     subscription
         .subscribe(endpoint.setup.identity.channel())
         .await?;

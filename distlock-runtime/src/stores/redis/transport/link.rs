@@ -66,6 +66,7 @@ pub(super) async fn establish(
                 Ok::<_, SendError>(())
             });
         }
+
         Transport::Tls {
             redis: Client::open(info.clone())?
                 .get_multiplexed_async_connection_with_config(&config)
@@ -73,11 +74,13 @@ pub(super) async fn establish(
             _peer: peer,
         }
     };
+
     let mut link = Link {
         transport,
         broken,
         capabilities: Capabilities::BASELINE,
     };
+
     // `HELLO` needs no ACL right. But only RESP3 guarantees that the server knows the command: a
     // proxy might close the connection instead.
     if settings.protocol().supports_resp3() {
@@ -88,6 +91,7 @@ pub(super) async fn establish(
             Err(_) => {}
         }
     }
+
     Ok(link)
 }
 

@@ -21,6 +21,7 @@ pub(super) async fn log_in(
     // The crate's constructor runs the handshake. Dropping its connection leaves us as the only
     // owner of the stream.
     drop(MultiplexedConnection::new(settings, SharedStream(shared.0.clone())).await?);
+
     let stream =
         Arc::into_inner(shared.0).ok_or_else(|| io::Error::from(io::ErrorKind::BrokenPipe))?;
     Ok(stream.into_inner())

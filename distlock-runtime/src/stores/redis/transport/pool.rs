@@ -106,6 +106,7 @@ impl Pool {
             ))
         };
         let mut attempt = self.join_attempt(&runtime()?).ok_or_else(ended)?;
+
         // The attempt applies the connect timeout itself, and knows whether the server is silent or
         // just slow.
         let limit = if timeout < self.connector.connect_timeout() {
@@ -126,6 +127,7 @@ impl Pool {
         self.ensure_slot(runtime);
         let mut slots = self.slots.write();
         let slot = slots.iter_mut().find(|slot| slot.id == runtime.id())?;
+
         let again = slot.attempt.has_begun();
         let (attempt, sender) = slot.attempt.join();
         if let Some(sender) = sender {
@@ -134,6 +136,7 @@ impl Pool {
                 async move { sender.send_replace(Some(pool.connector.connect(again).await)) },
             );
         }
+
         Some(attempt)
     }
 
@@ -143,9 +146,11 @@ impl Pool {
         if has_one(&self.slots.read()) {
             return;
         }
+
         // Create the slot before locking. A runtime that is shutting down drops the watcher inside
         // `spawn`, and the watcher's `SlotRemover` takes the same lock.
         let slot = Slot::new(runtime, self);
+
         let mut slots = self.slots.write();
         // Another thread of the same runtime may have added a slot since the check above.
         if !slot.watcher.is_finished() && !has_one(&slots) {
@@ -162,11 +167,13 @@ impl Slot {
             pool: Arc::downgrade(pool),
             number,
         };
+
         let connector = pool.connector.clone();
         let watcher = runtime.spawn(async move {
             let _remover = remover;
             connector.watch().await;
         });
+
         Slot {
             number,
             id: runtime.id(),
@@ -194,6 +201,7 @@ impl Drop for SlotRemover {
         let Some(pool) = self.pool.upgrade() else {
             return;
         };
+
         let left: Vec<_> = pool
             .slots
             .write()

@@ -128,6 +128,7 @@ impl Service {
                 Event::Sentinel(index, self.vote_of(sentinel).await)
             })));
         }
+
         let mut grace = None;
         loop {
             let is_over = queries.is_empty() || grace.is_some_and(|grace| grace <= Instant::now());
@@ -143,6 +144,7 @@ impl Service {
                     link,
                 ));
             }
+
             let next = match grace.filter(|_| !is_over) {
                 Some(grace) => timeout_at(grace, queries.next()).await,
                 None => Ok(queries.next().await),
@@ -163,6 +165,7 @@ impl Service {
                 Ok(Some(None)) | Err(_) => {}
                 Ok(None) => return Err(election.explain(&self.name, &self.names)),
             }
+
             if grace.is_none() && election.has_primary() {
                 grace = Some(Instant::now() + GRACE);
             }

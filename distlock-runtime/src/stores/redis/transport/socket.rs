@@ -121,6 +121,7 @@ impl Socket {
             state: Mutex::new(state),
             broken,
         });
+
         let reader = Reader {
             stream: reader,
             chunk: Box::new([0; READ_BYTES]),
@@ -130,6 +131,7 @@ impl Socket {
             shared: shared.clone(),
             _peer: peer,
         };
+
         let mut task = JoinSet::new();
         task.spawn(reader);
         Socket {
@@ -153,6 +155,7 @@ impl Socket {
             self.shared.send(state, is_alone);
             reply
         };
+
         in_time(timeout, reply).await
     }
 
@@ -172,6 +175,7 @@ impl Socket {
             self.shared.send(state, is_alone);
             replies
         };
+
         in_time(timeout, try_join_all(replies)).await
     }
 
@@ -202,6 +206,7 @@ impl SocketState {
             // The sender is dropped here, so the caller fails at once.
             return reply;
         }
+
         if may_batch {
             self.queue.add(command, caller);
         } else {
@@ -230,8 +235,10 @@ impl Shared {
         let Some(mut writer) = state.writer.take() else {
             return;
         };
+
         state.queue.close_batches();
         writer.bytes.append(&mut state.queue.unsent);
+
         // Unlock for the system call, so that other threads can queue commands meanwhile.
         drop(state);
         let written = writer.write(cx);
@@ -239,13 +246,16 @@ impl Shared {
             // Some commands are lost, so later replies would go to the wrong callers.
             return self.end();
         }
+
         let mut state = self.state.lock();
         // The reader has ended the connection while the mutex was unlocked.
         if state.has_ended {
             return;
         }
+
         state.writer = Some(writer);
         let was_full = mem::replace(&mut state.is_full, written.is_pending());
+
         // Another thread may have queued commands and found the writer taken. And if the socket has
         // just become full, the reader has to retry the write with its own waker.
         let has_more = state.queue.has_unsent() && !mem::replace(&mut state.reader_writes, true);
@@ -259,10 +269,12 @@ impl Shared {
     /// Ends the connection. All callers get an error.
     fn end(&self) {
         self.broken.store(true, Ordering::Release);
+
         let mut state = self.state.lock();
         state.has_ended = true;
         let ended = (state.writer.take(), mem::take(&mut state.queue));
         drop(state);
+
         // Drop outside the mutex, because dropping the senders runs the callers' wakers.
         drop(ended);
     }
@@ -278,6 +290,7 @@ impl Writer {
             }
             self.bytes.drain(..written);
         }
+
         // TLS has a buffer of its own.
         Pin::new(&mut self.stream).poll_flush(cx)
     }
@@ -304,11 +317,13 @@ impl Future for Reader {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = &mut *self;
         this.write_for_all(cx);
+
         loop {
             let mut chunk = ReadBuf::new(&mut *this.chunk);
             let read = ready!(Pin::new(&mut this.stream).poll_read(cx, &mut chunk));
             let has_ended = read.is_err() || chunk.filled().is_empty();
             this.received.extend_from_slice(chunk.filled());
+
             // Dispatch first, so that replies which arrived before the end reach their callers.
             if this.dispatch().is_err() || has_ended {
                 return Poll::Ready(());
@@ -323,6 +338,7 @@ impl Reader {
     fn write_for_all(&mut self, cx: &mut Context<'_>) {
         let mut state = self.shared.state.lock();
         state.reader.clone_from(cx.waker());
+
         if state.is_full || state.reader_writes && mem::replace(&mut self.others_have_run, true) {
             state.reader_writes = false;
             self.others_have_run = false;
@@ -344,12 +360,14 @@ impl Reader {
         {
             rest = next;
             let reply = parse(reply)?;
+
             // A RESP3 push is no reply to a command.
             if !matches!(reply, Value::Push { .. }) {
                 let callers = self.shared.state.lock().queue.next_callers();
                 let failed = callers
                     .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?
                     .deliver(reply);
+
                 if !failed.members.is_empty() {
                     let mut state = self.shared.state.lock();
                     // A failed write on another thread may have ended the connection since the
@@ -361,6 +379,7 @@ impl Reader {
                 }
             }
         }
+
         let read = self.received.len() - rest.len();
         self.received.drain(..read);
         Ok(())

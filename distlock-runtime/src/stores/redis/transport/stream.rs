@@ -81,16 +81,22 @@ async fn connect_once<T, F: Future<Output = Result<T, RedisError>>>(
         }
         _ => return greet(None, NameWatch::default()).await.map_err(with_hint),
     };
+
     let greet_address = |tcp: TcpStream| async move {
         let address = tcp.peer_addr()?;
+
+        // The handshake also succeeds with a replica, so the address has to be admitted first.
         let admitted = Box::pin(setup.names.admit(host, address)).await;
         admitted.map_err(|error| std::io::Error::other(error.to_string()))?;
+
         let peer = setup.names.watch(host, address, trial.clone());
         greet(over_tcp(tcp, info, setup).await?, peer).await
     };
+
     let time = setup.config.connect_timeout();
     let addresses = setup.names.addresses(host, port, time).await;
     let addresses = addresses.map_err(|error| with_hint(error.into()))?;
+
     let dialed = dial(addresses, time, RedisError::from, greet_address).await;
     dialed.map_err(|errors| {
         // Report the most telling error. A server's reply says more than a refused connection, such
@@ -114,6 +120,7 @@ pub(super) async fn over_tcp(
     }
     #[cfg(target_os = "linux")]
     SockRef::from(&tcp).set_tcp_user_timeout(info.tcp_settings().user_timeout())?;
+
     match (info.addr(), own_tls(setup)) {
         (ConnectionAddr::TcpTls { host, .. }, Some(tls)) => secure(tls, host, tcp).await,
         (ConnectionAddr::TcpTls { .. }, None) => Ok(None),
@@ -148,6 +155,7 @@ async fn secure(tls: &Tls, host: &str, tcp: TcpStream) -> std::io::Result<Option
             ));
         }
     };
+
     let unknown = rustls::Error::from(rustls::CertificateError::UnknownIssuer);
     match tokio_rustls::TlsConnector::from(config)
         .connect(name, tcp)

@@ -60,6 +60,7 @@ async fn try_to_write(info: ConnectionInfo, setup: Arc<Setup>, address: SocketAd
     let failed = |error| explain_connect(error, &address.to_string());
     let info = with_login(&info, setup.config.credentials().await?.as_ref());
     let link = open_at(&info, &setup, address).await.map_err(failed)?;
+
     let lock = Lock::new("ping", "", Duration::ZERO);
     let name = setup.identity.name_of(&lock);
 
@@ -69,6 +70,7 @@ async fn try_to_write(info: ConnectionInfo, setup: Arc<Setup>, address: SocketAd
     } else {
         Command::new("DELIFEQ").name(&name, ":ping").arg("")
     };
+
     match link.send(&write, Duration::MAX).await {
         Ok(_) => Ok(()),
         // Any node of a working cluster leads to the others.

@@ -97,6 +97,7 @@ impl<C: Clone> PrimaryElection<C> {
         let Vote::For(address, epoch) = vote else {
             return None;
         };
+
         let first = Reverse(sentinel);
         if let Some(Candidate { support, .. }) = self
             .servers
@@ -108,6 +109,7 @@ impl<C: Clone> PrimaryElection<C> {
             support.first = support.first.max(first);
             return None;
         }
+
         self.servers.push(Candidate {
             address: address.clone(),
             support: Support {
@@ -148,8 +150,10 @@ impl<C: Clone> PrimaryElection<C> {
         if !is_over && self.votes.iter().any(Option::is_none) {
             return None;
         }
+
         let mut order: Vec<_> = self.servers.iter().collect();
         order.sort_unstable_by_key(|server| Reverse(server.support));
+
         // The highest epoch among the candidates that were passed over.
         let mut latest = 0;
         for Candidate {
@@ -166,6 +170,7 @@ impl<C: Clone> PrimaryElection<C> {
                 _ => latest = latest.max(support.epoch),
             }
         }
+
         None
     }
 
@@ -189,6 +194,7 @@ impl<C: Clone> PrimaryElection<C> {
                 Some(Vote::Failed(failure)) => failure.to_string(),
                 None => format!("the sentinel {name} did not answer in time"),
             });
+
         let roles = self
             .servers
             .iter()
@@ -199,6 +205,7 @@ impl<C: Clone> PrimaryElection<C> {
                 }
                 Role::Rejected(failure) => failure.to_string(),
             });
+
         let text = format!(
             "no primary of `{service}` was found: {}",
             votes.chain(roles).collect::<Vec<_>>().join("; ")
@@ -225,6 +232,7 @@ impl<C: Clone> PrimaryElection<C> {
             .votes
             .iter()
             .all(|vote| matches!(vote, Some(Vote::Unknown)));
+
         servers && (!self.servers.is_empty() || refused || unknown)
     }
 }

@@ -26,6 +26,7 @@ pub(super) async fn sentinel(
         let link = establish(stream, peer, sentinel).await?;
         Ok((vote(&link, &service.name).await?, link))
     };
+
     let trial = trial::of_sentinel(sentinel, &service.setup, &service.name);
     connect(sentinel, &service.setup, trial, greet).await
 }
@@ -41,10 +42,12 @@ pub(super) async fn vote(sentinel: &Link, service: &str) -> Result<Vote, RedisEr
         .into_iter()
         .map(Value::extract_error);
     let mut next = || replies.next().unwrap_or(Ok(Value::Nil));
+
     let address = next()?;
     if address == Value::Nil {
         return Ok(Vote::Unknown);
     }
+
     let address = address_in(&address).ok_or((
         ErrorKind::UnexpectedReturnType,
         "it answers as no sentinel does",
@@ -61,6 +64,7 @@ pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) 
         );
         return StoreError::permanent(text);
     }
+
     explain_connect(error, &address)
 }
 
@@ -78,10 +82,12 @@ pub(super) async fn primary(
     )
     .await
     .map_err(failed)?;
+
     let reply = link
         .send(&Command::new("ROLE"), Duration::MAX)
         .await
         .map_err(failed)?;
+
     let role = elements(&reply).first().and_then(text);
     match role.as_deref() {
         Some("master") => Ok(link),

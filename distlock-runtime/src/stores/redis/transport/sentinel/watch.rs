@@ -73,18 +73,22 @@ impl Service {
         // The dissenting votes that the last search has overruled, and when.
         let mut settled: Option<(Vec<Nomination>, Instant)> = None;
         let mut next = Instant::now() + PERIOD;
+
         loop {
             sleep_until(next).await;
             // Count the period from the start of the poll, so that a slow sentinel doesn't delay
             // the next one.
             next = Instant::now() + PERIOD;
+
             let known = self.known.borrow().clone();
             let Some(known) = known.filter(|_| self.age() >= PERIOD * 3 / 4) else {
                 continue;
             };
+
             let begin = Time::now();
             let mut others = self.poll(&mut connections).await;
             others.retain(|(_, address, _)| *address != known.address);
+
             let is_settled = |(before, at): &(Vec<Nomination>, Instant)| {
                 *before == others && at.elapsed() < COOLDOWN
             };
@@ -92,6 +96,7 @@ impl Service {
                 self.mark_fresh(begin);
                 continue;
             }
+
             // A sentinel names another server. The known primary stays unconfirmed until a search
             // finds it again, or replaces it.
             let Ok(login) = self.setup.config.credentials().await else {
@@ -126,13 +131,17 @@ impl Service {
                         .ok()?
                         .ok()?,
                 };
+
+                // Any failure above has dropped the connection, so the next poll opens a new one.
                 *connection = Some(link);
+
                 let Vote::For(address, epoch) = vote else {
                     return None;
                 };
                 Some((index, address, epoch))
             });
         }
+
         join_all(queries).await.into_iter().flatten().collect()
     }
 }

@@ -121,12 +121,14 @@ impl Queue {
             command.write_to(&mut self.deferred);
             return self.deferred_callers.push(caller);
         }
+
         let Some(script) = command
             .batch
             .filter(|_| command.bytes() <= MAX_MEMBER_BYTES && !self.is_paused())
         else {
             return self.add_unbatched(command, caller);
         };
+
         let (keys, mut arguments) = command.of_script();
         // Skip the keys now, and not again for each open batch.
         arguments.by_ref().take(keys).for_each(drop);
@@ -134,6 +136,7 @@ impl Queue {
             .enumerate()
             .filter(|(index, _)| !(script.is_own)(*index))
             .map(|(_, argument)| argument);
+
         // Compare the common arguments piece by piece, which needs no allocation.
         let fits = |batch: &&mut Batch| {
             std::ptr::eq(batch.script, script)
@@ -143,6 +146,7 @@ impl Queue {
                     .try_fold(&*batch.common, <[u8]>::strip_prefix)
                     .is_some_and(<[u8]>::is_empty)
         };
+
         let member = Member {
             command: command.clone(),
             caller,
@@ -195,12 +199,14 @@ impl Queue {
                 if !is_loaded {
                     self.loaded.push(batch.script);
                 }
+
                 batch.command(is_loaded).write_to(&mut self.unsent);
                 self.callers.push_back(Callers::Batch(batch));
             } else if let Some(Member { command, caller }) = batch.members.pop() {
                 self.add_alone(&command, caller, None);
             }
         }
+
         self.unsent.append(&mut self.deferred);
         let callers = self.deferred_callers.drain(..);
         self.callers
@@ -228,6 +234,7 @@ impl Queue {
             }
             None => {}
         }
+
         // Skip a caller that was cancelled or has timed out. It may have sent a release already,
         // and its acquisition must not run after that.
         for Member { command, caller } in failed.members {
@@ -254,6 +261,7 @@ impl Batch {
         } else {
             ("EVAL", text)
         };
+
         let bytes = self
             .members
             .iter()
@@ -263,12 +271,14 @@ impl Batch {
         let mut command = Command::with_capacity(name, bytes)
             .arg(script)
             .number((count * self.members.len()) as u64);
+
         let mut others = Vec::with_capacity(self.members.len());
         for member in &self.members {
             let mut arguments = member.command.of_script().1;
             pick(&mut command, arguments.by_ref().take(self.keys), has_key);
             others.push(arguments);
         }
+
         command = command.number(count as u64);
         if let Some(first) = others.first() {
             pick(&mut command, first.clone(), |index| !is_own(index));
@@ -276,6 +286,7 @@ impl Batch {
         for arguments in others {
             pick(&mut command, arguments, is_own);
         }
+
         command
     }
 }
