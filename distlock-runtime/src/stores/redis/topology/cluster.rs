@@ -67,6 +67,7 @@ impl Cluster {
                 }
                 None => (0..part.locks.len()).collect(),
             };
+
             let alone = alone
                 .iter()
                 .filter_map(|index| Some((*index, part.locks.get(*index)?)));
@@ -75,6 +76,7 @@ impl Cluster {
             }))
             .await;
         });
+
         join_all(parts).await;
     }
 
@@ -115,6 +117,7 @@ impl Servers for Cluster {
     /// may be on other nodes than a failed one, and a replica may soon replace that.
     async fn connect(&self) -> Result<()> {
         self.discover().await?;
+
         let mut tries = JoinSet::new();
         for node in self.owners() {
             // Check the rights on a key of this node. Any other key would count as a `MOVED` error
@@ -129,10 +132,13 @@ impl Servers for Cluster {
                 .unwrap_or_default();
             tries.spawn(async move { node.connect_and_check(&key).await });
         }
+
         let (connected, mut failures) = gather(&mut tries).await;
         // Let slow nodes finish connecting in the background.
         tries.detach_all();
-        // A node that is down grants no lock. One that lacks a right would.
+
+        // A missing right sorts last, and fails the call. A node that is down grants no lock,
+        // but a node on which we lack a right would grant locks that we can't renew or release.
         failures.sort_by_key(|error| error.is(Cause::IncompleteRights));
         match failures.pop() {
             Some(error) if connected.is_empty() || error.is(Cause::IncompleteRights) => Err(error),
@@ -151,6 +157,7 @@ impl Servers for Cluster {
         loop {
             let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
             let reply = redirects.node().acquire(&in_time, kind, sent_on).await;
+
             if let Some(Redirect::TryAgain) = reply.as_ref().err().and_then(Redirect::of)
                 && let Some(lock) = in_time.iter().find(|lock| lock.idempotent)
                 && let Ok(Some(result)) = self
@@ -161,6 +168,7 @@ impl Servers for Cluster {
                 // only one key, and so works during the migration.
                 return Ok(AcquireReply::Done(result));
             }
+
             match reply {
                 Err(error) if redirects.follow(&error).await => {}
                 reply => return redirects.end(reply),
@@ -199,6 +207,7 @@ impl Servers for Cluster {
         let mut redirects = Redirects::within(self, lock).await?;
         loop {
             let mut answer = redirects.node().release_one(&redirects.in_time(lock)).await;
+
             // The lock and its queue are on different nodes, so release the lock alone. With a
             // result to save, retry until one node has all keys.
             if lock.save.is_none()
@@ -209,6 +218,7 @@ impl Servers for Cluster {
                     .release_alone(&redirects.in_time(lock))
                     .await;
             }
+
             match answer {
                 Err(error) if redirects.follow(&error).await => {}
                 answer => return redirects.end(answer),
@@ -259,6 +269,7 @@ impl Servers for Cluster {
                 Ok(node) => node,
                 Err(error) => return error,
             };
+
             let lost = pin!(self.lost(&node));
             if let Either::Left((error, _)) = select(pin!(node.subscribe(wakeups)), lost).await {
                 return error;

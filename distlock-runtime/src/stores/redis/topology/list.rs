@@ -45,6 +45,7 @@ where
     let is_bare = servers
         .iter()
         .any(|server| server.connector.endpoint.setup.identity.is_bare());
+
     paged(
         Cursor {
             pattern: Pattern {
@@ -98,6 +99,7 @@ impl Cursor<'_> {
         let Some(server) = self.servers.last() else {
             return Ok((Vec::new(), None));
         };
+
         let scan = async || {
             server
                 .get(server.connector.connect_timeout())
@@ -110,6 +112,7 @@ impl Cursor<'_> {
             Err(error) if error.is_interrupted() => scan().await,
             found => found,
         };
+
         let (scan, mut keys) = match found {
             Ok(found) => found,
             Err(error) => {
@@ -117,10 +120,12 @@ impl Cursor<'_> {
                 (0, Vec::new())
             }
         };
+
         self.scan = scan;
         if scan == 0 {
             self.servers.pop();
         }
+
         keys.retain(|key| self.seen.insert(key.clone()));
         Ok((keys, (!self.servers.is_empty()).then_some(self)))
     }

@@ -114,7 +114,9 @@ impl Store for Redlock {
                     None => return Err(count.unanswered(&self.nodes).nothing_done()),
                 }
             }
+
             let rest = async { while round.next().await.is_some() {} };
+            // A majority is connected, so a timeout here is no error.
             let _ = tokio::time::timeout(GRACE, rest).await;
             Ok(())
         })
@@ -131,6 +133,7 @@ impl Store for Redlock {
             for node in &self.nodes {
                 pings.push(async move { (node.index, node.server.ping(&lock).await) });
             }
+
             while let Some((node, answer)) = pings.next().await {
                 count.add(node, answer.map(|()| true));
                 if count.verdict() == Verdict::Yes {
@@ -147,6 +150,7 @@ impl Store for Redlock {
             let requests = Request::begin(&self.placements, locks);
             let ask = |node, ready| rpc::acquire(node, requests.clone(), ready);
             let mut round = Round::begin(&self.nodes, |_| true, ask);
+
             let mut votes = AcquireVotes::new(self.votes());
             // `round.next()` turns to the deferred servers once the others have replied. Stop
             // before that if a server has refused the lock.
@@ -156,9 +160,11 @@ impl Store for Redlock {
             {
                 votes.add(node, answer);
             }
+
             // Record the replies that have arrived already, so that a rollback skips the servers
             // that have refused.
             round.drain_ready();
+
             let outcome = if votes.count.verdict() == Verdict::Yes {
                 // Without a queue, we can't tell whether others wait.
                 let grant = |fencing_token| {
@@ -174,6 +180,7 @@ impl Store for Redlock {
                 }
                 votes.refusal(&self.nodes)
             };
+
             if let Ok(Acquired::Granted(grant)) = &outcome {
                 for request in &*requests {
                     request.value.grant();
@@ -181,13 +188,16 @@ impl Store for Redlock {
                 self.setup.identity.observe(grant.fencing_token);
                 return outcome;
             }
+
             let is_last = outcome.as_ref().is_err_and(|error| !error.is_transient());
             self.roll_back(&requests, is_last).await;
+
             // Check every lock, because `is_settled` also forgets a settled lock.
             let mut settled = true;
             for lock in locks {
                 settled &= self.placements.is_settled(lock);
             }
+
             match outcome {
                 Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal {
                     unsettled: !settled,
@@ -211,9 +221,11 @@ impl Store for Redlock {
                     ..*lock
                 })
                 .collect();
+
             let requests = Request::about(locks, |lock| self.placements.holding(lock));
             let ask = |node, _| rpc::renew(node, requests.clone());
             let mut round = Round::with_all(&self.nodes, |node| may_exist(&requests, node), ask);
+
             let mut extended = Vec::new();
             let renewed = |index: usize, held: Result<bool>| {
                 // One revoked copy is enough: `set_missing` may have written an unrevoked one just
@@ -224,6 +236,7 @@ impl Store for Redlock {
                 {
                     return answer(index, Err(StoreError::revoked()));
                 }
+
                 if let (Ok(true), Some(lock)) = (&held, locks.get(index)) {
                     extended.push(*lock);
                 }
@@ -236,6 +249,7 @@ impl Store for Redlock {
                 };
                 answer(index, held.map(renewed));
             };
+
             self.decide(&requests, locks.len(), &mut round, renewed)
                 .await;
             self.set_missing(&extended).await;
@@ -248,6 +262,7 @@ impl Store for Redlock {
             let requests = Request::about(locks, |lock| self.placements.close(lock));
             let ask = |node, _| rpc::release(node, requests.clone());
             let mut round = Round::begin(&self.nodes, |node| may_exist(&requests, node), ask);
+
             let released = |index: usize, held: Result<bool>| {
                 let settled = locks
                     .get(index)
@@ -268,6 +283,7 @@ impl Store for Redlock {
                 |_| true,
                 |node, _| rpc::mint(node, requests.clone()),
             );
+
             let mut count = self.votes();
             let mut minted = BTreeSet::new();
             while !count.is_decided()
@@ -278,9 +294,11 @@ impl Store for Redlock {
                 }
                 count.add(node, answer.map(|token| token.is_some()));
             }
+
             if !count.outcome(&self.nodes)? {
                 return Ok(None);
             }
+
             let token = self.raise(&requests, &minted).await?;
             self.setup.identity.observe(token);
             Ok(token)
@@ -343,12 +361,14 @@ impl Redlock {
         for request in requests.iter() {
             request.value.close();
         }
+
         let ask = |node, _| rpc::release(node, requests.clone());
         let mut round = Round::with_all(
             &self.nodes,
             |node| may_exist(requests, node) && node.server.pool.is_ready(),
             ask,
         );
+
         round.send().await;
         while is_last && round.next().await.is_some() {}
     }
@@ -373,10 +393,12 @@ impl Redlock {
             {
                 count.add(node, answer);
             }
+
             if count.outcome(&self.nodes)? {
                 return Ok(Some(*token));
             }
         }
+
         if minted.is_empty() {
             return Ok(None);
         }
@@ -405,6 +427,7 @@ impl Redlock {
                 answer(index, Ok(held));
             }
         }
+
         while !tally.is_over()
             && let Some((node, answers)) = round.next().await
         {
@@ -418,6 +441,7 @@ impl Redlock {
                 answer(index, Ok(held));
             }
         }
+
         for (index, error) in tally.rest(&self.nodes) {
             answer(index, Err(error));
         }
@@ -433,6 +457,7 @@ impl Redlock {
                 .iter()
                 .any(|request| request.value.lacks(node.index))
         };
+
         let ask = |node, _| rpc::set_missing(node, requests.clone());
         Round::with_all(&self.nodes, |node| is_missing(node) && node.is_ready(), ask)
             .send()

@@ -66,6 +66,8 @@ impl Server {
             connection.check().await;
             connection.check_topology().await?;
             connection.check_rights(key).await?;
+
+            // The flag is set last, so that the next call repeats a check that has failed.
             self.is_checked.store(true, Ordering::Relaxed);
         }
         Ok(())
@@ -80,6 +82,7 @@ impl Server {
                 pool: Pool::new(connector.without_checks()),
             })
         });
+
         Server {
             pool: Pool::new(connector),
             is_checked: Arc::default(),
@@ -149,12 +152,14 @@ impl Server {
         let timeout = time_to_connect(locks, self.connect_timeout());
         self.pool.get(timeout).await?;
         let route = replicas.connect(left(timeout, begin)).await?;
+
         // A lock that the replicas don't confirm is released here, and its mark would stay.
         let unmarked: Vec<_> = locks
             .iter()
             .map(|&lock| Lock { mark: None, ..lock })
             .collect();
         let reply = self.acquire_unconfirmed(&unmarked, kind, sent_on).await?;
+
         if let (AcquireReply::Done(_), Some(asked)) =
             (&reply, locks.iter().find(|lock| lock.idempotent))
         {
@@ -167,12 +172,14 @@ impl Server {
                 Err(error) => Err(error.nothing_done()),
             };
         }
+
         let AcquireReply::Granted(_) = reply else {
             return Ok(reply);
         };
         let Err(unconfirmed) = replicas.confirm(renewal, &route, locks).await else {
             return Ok(reply);
         };
+
         if kind != AcquireKind::Wait && locks.iter().all(|lock| lock.waits) {
             // The caller has waited for each of these locks, and holds them already. It releases
             // them itself.
@@ -187,6 +194,7 @@ impl Server {
                 ..*lock
             })
             .collect();
+
         let released = self.run_all(&RELEASE, &locks).await;
         if released.iter().any(Result::is_err) {
             let text = format!("{unconfirmed}; whether it could be released again is not known");
@@ -209,6 +217,7 @@ impl Server {
             Err(silent) if silent.is_unanswered() => return Err(silent),
             Err(unconfirmed) => unconfirmed,
         };
+
         // Tell an expired result from too few replicas.
         match self.connected().await?.result(lock).await? {
             None => Ok(false),
@@ -255,6 +264,7 @@ impl Server {
                     .and_then(renewed),
             ];
         }
+
         self.renew_unconfirmed(locks)
             .await
             .into_iter()
@@ -279,6 +289,7 @@ impl Server {
             .await
             .pop()
             .unwrap_or_else(too_few)?;
+
         if answer > 0 {
             replicas.confirm(|_| &KEEP, &route, from_ref(lock)).await?;
         }
@@ -303,6 +314,7 @@ impl Server {
         let token = self.connected().await?.run(&MINT, lock).await?;
         let token =
             FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
+
         if let (Some(_), Some(replicas)) = (token, &self.replicas) {
             let route = replicas.connect(self.connect_timeout()).await?;
             replicas.confirm(renewal, &route, from_ref(lock)).await?;
@@ -316,6 +328,7 @@ impl Server {
         let Some(replicas) = self.replicas.as_ref().filter(|_| !lock.is_of_holder) else {
             return connection.result(lock).await;
         };
+
         let route = replicas.connect(self.connect_timeout()).await?;
         let Some(saved) = connection.result(lock).await? else {
             return Ok(None);
@@ -342,10 +355,13 @@ impl Server {
         let Some(replicas) = self.replicas.as_ref().filter(|_| must_confirm) else {
             return connection.replace_result(lock, replacement).await;
         };
+
         let route = replicas.connect(self.connect_timeout()).await?;
         let found = connection.replace_result(lock, replacement).await?;
+
         if found.as_deref() == replacement.old {
             let confirmed = replicas.confirm(|_| &KEEP, &route, from_ref(lock)).await;
+            // The swap has been applied, so the caller must not conclude that nothing was done.
             confirmed.map_err(StoreError::after_unanswered)?;
         }
         Ok(found)
@@ -366,6 +382,7 @@ impl Server {
         if self.tried_to_publish.swap(true, Ordering::Relaxed) {
             return;
         }
+
         let Ok(connection) = self.connected().await else {
             return;
         };
@@ -510,6 +527,7 @@ impl Servers for Server {
                 _ => Ok(released(1)),
             };
         }
+
         // Try a plain compare-and-delete first. It finds nothing if waiters have flagged the value,
         // and the script then serves the queue.
         let mut answer = Ok(0);
@@ -522,6 +540,7 @@ impl Servers for Server {
                 return Ok(released(freed));
             }
         }
+
         // Box the slow path to keep the future small.
         Box::pin(self.release_by_script(lock, answer, begin)).await
     }

@@ -84,6 +84,7 @@ impl<S: Servers> RedisStore<S> {
             .acquire(locks, kind, &mut request.sent_on)
             .await;
         request.finish(&reply);
+
         if let Ok(AcquireReply::Granted(grant)) = &reply {
             self.setup.identity.observe(grant.fencing_token);
         }
@@ -98,6 +99,7 @@ impl<S: Servers> RedisStore<S> {
                 reply => return reply,
             }
         }
+
         self.acquire_by_slot(locks, kind).await
     }
 
@@ -113,6 +115,7 @@ impl<S: Servers> RedisStore<S> {
         let slots = Part::by(locks, |lock| {
             (self.setup.identity.slot(lock.key), apart(lock))
         });
+
         let mut grants = Vec::with_capacity(slots.len());
         for slot in &slots {
             let refused = match self.acquire_slot(&slot.locks, kind).await {
@@ -130,10 +133,12 @@ impl<S: Servers> RedisStore<S> {
                     Err(error.at(index))
                 }
             };
+
             return self
                 .roll_back(slots.iter().take(grants.len()), refused)
                 .await;
         }
+
         // Use the highest token. Store it in all slots before returning it, so that the next token
         // of each lock is above it.
         let highest = grants
@@ -154,6 +159,7 @@ impl<S: Servers> RedisStore<S> {
                 }
             }
         }
+
         Ok(AcquireReply::Granted(Grant {
             fencing_token: highest,
             contended: false,
@@ -168,6 +174,7 @@ impl<S: Servers> RedisStore<S> {
         refused: Result<AcquireReply>,
     ) -> Result<AcquireReply> {
         let taken: Vec<Lock<'_>> = taken.flat_map(|slot| &slot.locks).copied().collect();
+
         let left = AtomicUsize::new(taken.len());
         let count = |_, released: Result<Released>| {
             if released.is_ok_and(|released| released.settled) {
@@ -178,6 +185,7 @@ impl<S: Servers> RedisStore<S> {
         if left.into_inner() == 0 {
             return refused;
         }
+
         let (text, index) = match &refused {
             Ok(AcquireReply::Refused { refusal, .. }) => {
                 (format!("{} holds a lock", refusal.holder), refusal.index)
@@ -186,6 +194,7 @@ impl<S: Servers> RedisStore<S> {
             Ok(AcquireReply::Granted(_)) => return refused,
             Err(error) => (error.to_string(), error.index()),
         };
+
         Err(StoreError::unsettled(format!(
             "{text}; whether the others could be released isn't known"
         ))
@@ -211,6 +220,7 @@ impl<S: Servers> RedisStore<S> {
                 certain.push(index, *lock);
             }
         }
+
         let each = with_unanswered
             .locks
             .iter()
@@ -222,6 +232,7 @@ impl<S: Servers> RedisStore<S> {
                     .await;
                 answer(with_unanswered.outer_index(index), released);
             });
+
         let answer = |index, released| answer(certain.outer_index(index), released);
         join(
             self.servers.release(&certain.locks, &answer),
@@ -256,6 +267,7 @@ impl<S: Servers> Store for RedisStore<S> {
         } else {
             (self.setup.in_cluster || self.setup.has_one_shard()).then_some(node)
         };
+
         Some(Shard {
             stream,
             ..Shard::new(node, MAX_IN_FLIGHT)
@@ -281,6 +293,7 @@ impl<S: Servers> Store for RedisStore<S> {
                 [_] => self.acquire_slot(locks, kind).await?,
                 _ => Box::pin(self.acquire_several(locks, kind)).await?,
             };
+
             let mut acquired = Acquired::from(reply);
             if let Acquired::Refused(refusal) = &mut acquired {
                 refusal.unsettled = refusal.unsettled || self.unanswered.has(locks);
@@ -299,6 +312,7 @@ impl<S: Servers> Store for RedisStore<S> {
         if self.setup.identity.is_bare() {
             return None;
         }
+
         Some(Box::pin(async move {
             let attempt = || self.acquire_slot(from_ref(&lock), AcquireKind::Wait);
             self.waiters.ask_until_granted(&lock, attempt, report).await
@@ -433,6 +447,7 @@ impl<S: Servers> Store for RedisStore<S> {
             .waiters
             .wakeups
             .keep(|| self.servers.subscribe(&self.waiters.wakeups));
+
         Box::pin(
             join3(
                 self.servers.run_in_background(),

@@ -136,6 +136,7 @@ impl<'a> Redirects<'a> {
             }
             return false;
         };
+
         self.followed += 1;
         self.is_migrating = matches!(redirect, Redirect::Ask(_) | Redirect::TryAgain);
         let next = match redirect {
@@ -159,6 +160,7 @@ impl<'a> Redirects<'a> {
         };
         let Some(next) = next else { return false };
         self.node = next;
+
         if self.followed > MAX_INSTANT_REDIRECTS {
             tokio::time::sleep(Duration::from_millis(fastrand::u64(5..20)).min(self.left())).await;
         }
@@ -174,9 +176,11 @@ impl<'a> Redirects<'a> {
                 .map(|own| own.name)
                 .unwrap_or_default();
         }
+
         if self.cluster.knows(&address) {
             return Some(address);
         }
+
         self.cluster
             .refresh_all(Duration::ZERO, self.left())
             .await
@@ -212,6 +216,7 @@ impl<'a> Redirects<'a> {
                 )),
                 _ => error,
             };
+
             if self.may_be_done {
                 error.after_unanswered().at(index)
             } else {

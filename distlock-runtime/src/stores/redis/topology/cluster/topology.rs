@@ -160,14 +160,17 @@ impl Cluster {
     fn merge(&self, views: &[View], is_new: bool, updated: Time) {
         let now = Time::now();
         let mut state = self.state.write();
+
         if is_new {
             state.map = SlotMap::default();
         }
         state.map.merge(views);
+
         // Two refreshes may overlap after a takeover, and the older one may end last.
         state.updated = state.updated.max(updated);
         state.ids = ids_of(views);
         state.addresses = views.iter().flat_map(|view| view.nodes.clone()).collect();
+
         for claim in views.iter().flat_map(|view| &view.claims) {
             state.node(&claim.address, self);
         }
@@ -176,6 +179,7 @@ impl Cluster {
                 node.seen = now;
             }
         }
+
         state
             .nodes
             .retain(|_, node| now.saturating_since(node.seen) < FORGET_AFTER);
@@ -199,6 +203,7 @@ pub(super) async fn gather<T: 'static>(
             Some(until) => timeout_at(until, tries.join_next()).await.ok().flatten(),
             None => tries.join_next().await,
         };
+
         match next {
             Some(Ok(Ok(answer))) => {
                 answers.push(answer);

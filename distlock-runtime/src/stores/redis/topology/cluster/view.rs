@@ -57,6 +57,7 @@ impl View {
             let [id, at, flags, _, _, _, epoch, _, slots @ ..] = fields.as_slice() else {
                 continue;
             };
+
             let flags: Vec<&str> = flags.split(',').collect();
             let address = preferred.get(*id).cloned().or_else(|| address(at));
             let (Some(mut address), Ok(epoch)) = (address, epoch.parse()) else {
@@ -65,12 +66,14 @@ impl View {
             if flags.contains(&"noaddr") || flags.contains(&"handshake") {
                 continue;
             }
+
             // A node that doesn't know its own address leaves it out.
             if address.name.is_empty() {
                 address.name.clone_from(&asked.name);
             }
             view.nodes.push(address.clone());
             view.ids.insert((*id).to_owned());
+
             // Skip the markers of migrating slots, which are in brackets. `ASK` replies route the
             // commands for those.
             let slots: Vec<_> = slots
@@ -86,6 +89,7 @@ impl View {
                 });
             }
         }
+
         view
     }
 }
@@ -107,6 +111,7 @@ fn endpoints(slots: &Value) -> HashMap<String, Host> {
         let [host, Value::Int(port), id, ..] = elements(node) else {
             continue;
         };
+
         let host = text(host).unwrap_or_default();
         // A question mark means that the node should have a name, but has none.
         if host != "?"
@@ -137,6 +142,7 @@ pub(super) fn of_one_cluster(views: Vec<View>, known: &BTreeSet<String>) -> Vec<
     } else {
         known.clone()
     };
+
     views.into_iter().filter(|view| is_of(view, &ids)).collect()
 }
 
@@ -226,6 +232,7 @@ impl SlotMap {
                 }
             }
         }
+
         let nodes = views.iter().map(|view| view.nodes.len()).max().unwrap_or(0);
         let is_majority = views.len() * 2 > nodes;
         for (owner, latest) in self.owners.iter_mut().zip(latest) {

@@ -71,6 +71,7 @@ impl Node {
             }
             return !silent;
         }
+
         if let Some(why) = self.server.pool.last_error() {
             self.failed(&why);
         }
@@ -85,6 +86,7 @@ impl Node {
         if pending.is_empty() {
             return false;
         }
+
         let now = Time::now();
         let runtime = runtime();
         let silent = |pending: &Pending| {
@@ -100,6 +102,7 @@ impl Node {
         let now = Time::now();
         let runtime = runtime();
         let until = now.saturating_add(timeout);
+
         let mut pending = self.pending.lock();
         match pending
             .iter_mut()
@@ -116,6 +119,7 @@ impl Node {
                 until,
             }),
         }
+
         InFlight {
             node: self.clone(),
             runtime,
@@ -139,12 +143,14 @@ impl Node {
     /// Logs that the server is failing, once until it recovers.
     pub(super) fn log_failure(&self, error: &StoreError) {
         if !self.logged.swap(true, Ordering::Relaxed) {
+            // The exchange fails if the start of the failure is known, and that time has to stay.
             let _ = self.fails_since.compare_exchange(
                 0,
                 Time::now().as_nanos(),
                 Ordering::Relaxed,
                 Ordering::Relaxed,
             );
+
             warn!(
                 target: "distlock",
                 server = self.server.address(),
@@ -196,6 +202,7 @@ impl InFlight {
             }
             _ => self.node.succeeded(),
         }
+
         if let Some(pending) = self
             .node
             .pending

@@ -21,6 +21,7 @@ impl Redlock {
         for node in &self.nodes {
             answers.push(async move { (node.index, node.server.inspect(script, lock).await) });
         }
+
         let mut count = self.votes();
         let mut copies = Vec::new();
         let mut foreign = Vec::new();
@@ -41,6 +42,7 @@ impl Redlock {
                 }
                 Err(error) => count.add(node, Err(error)),
             }
+
             // `STATUS` needn't wait for servers that can't change the outcome. `REVOKE` waits for
             // all.
             let is_certain =
@@ -52,13 +54,16 @@ impl Redlock {
                 break;
             }
         }
+
         if count.verdict() != Verdict::Yes {
             return Err(count.unanswered(&self.nodes));
         }
+
         let holder = self.holder(&copies, unknown);
         if let (None, Some(error)) = (&holder, foreign.pop()) {
             return Err(error);
         }
+
         Ok(LockStatus {
             holders: holder.into_iter().collect(),
             ..LockStatus::new(lock.key)
@@ -79,6 +84,7 @@ impl Redlock {
             .map(of)
             .max_by_key(Vec::len)
             .filter(|own| own.len() + unknown > self.nodes.len() / 2)?;
+
         let is_revoked = own.iter().any(|copy| copy.is_revoked);
         own.into_iter()
             .max_by_key(|copy| copy.remaining)

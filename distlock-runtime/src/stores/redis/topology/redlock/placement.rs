@@ -102,6 +102,7 @@ impl Placements {
             }
             placement.values.retain(|value| !value.is_absent());
             let earlier = placement.values.clone();
+
             placement.count += 1;
             let token = match placement.count {
                 1 => lock.token.to_owned(),
@@ -128,6 +129,7 @@ impl Placements {
                     count: 1,
                 }
             };
+
             placement.get_or_insert_with(unknown).values.clone()
         })
     }

@@ -108,6 +108,7 @@ impl Votes {
         if self.no > 0 {
             reasons.push(format!("{} said no", self.no));
         }
+
         let name = |node: usize| {
             nodes
                 .get(node)
@@ -120,12 +121,14 @@ impl Votes {
         for (node, error) in &self.failed {
             reasons.push(format!("{}: {error}", name(*node)));
         }
+
         let text = format!(
             "of {} servers {} are needed, but {}",
             self.nodes,
             self.quorum(),
             reasons.join("; ")
         );
+
         let permanent = self
             .failed
             .iter()
@@ -181,6 +184,7 @@ impl AcquireVotes {
             Ok(AcquireReply::Done(_)) => Ok(false),
             Err(error) => Err(error),
         };
+
         self.count.add(node, answer);
     }
 
@@ -198,6 +202,7 @@ impl AcquireVotes {
         {
             return Err(foreign);
         }
+
         let failed_too_many = self.count.blocks_quorum(self.count.failed.len());
         match self.refusal {
             Some(refusal) if !failed_too_many => Ok(Acquired::Refused(refusal)),

@@ -50,6 +50,7 @@ impl Request {
             let timeout = lock
                 .timeout
                 .min((lock.ttl / 10).max(Duration::from_millis(50)));
+
             let (value, earlier) = placements.begin(lock);
             Request {
                 timeout,

@@ -53,6 +53,7 @@ where
                 round.deferred.push(node);
             }
         }
+
         if round.pending.len() <= nodes.len() / 2 {
             round.ask_deferred();
         }
@@ -124,6 +125,7 @@ impl<A, T: Send + 'static> Drop for Round<A, T> {
         if self.pending.is_empty() {
             return;
         }
+
         let mut pending = std::mem::take(&mut self.pending);
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn(async move { while pending.next().await.is_some() {} });

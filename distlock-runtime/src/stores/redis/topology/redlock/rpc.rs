@@ -40,16 +40,19 @@ pub(super) async fn acquire(
 ) -> Result<AcquireReply> {
     let index = node.index;
     let timeout = timeout_of(&requests);
+
     // Limit connecting to the timeout of a command.
     if !ready && let Err(error) = node.server.pool.get(timeout).await {
         node.failed(&error);
         return Err(error);
     }
+
     if !begin_all(&requests, index, LockValue::begin_set) {
         return Err(StoreError::transient(
             "the attempt was over before there was a connection",
         ));
     }
+
     let earlier = || requests.iter().flat_map(|request| &request.earlier);
     let kind = if earlier().any(|value| value.may_exist(index)) {
         AcquireKind::Retry
@@ -57,12 +60,14 @@ pub(super) async fn acquire(
         AcquireKind::First
     };
     let probes: Vec<_> = earlier().map(|value| value.probe(index)).collect();
+
     let call = node.track(timeout);
     let locks = locks_of(&requests);
     let mut answer = node
         .server
         .acquire_unconfirmed(&locks, kind, &mut None)
         .await;
+
     // The connection was closed. Resend once, unless the attempt has been rolled back meanwhile.
     if answer.as_ref().is_err_and(StoreError::is_interrupted)
         && Box::pin(node.server.pool.get(timeout)).await.is_ok()
@@ -74,16 +79,19 @@ pub(super) async fn acquire(
         )
         .await;
     }
+
     call.finish(&answer);
     for request in requests.iter() {
         record_set(&request.value, index, &answer);
     }
+
     // The server has our value, so it has none of the earlier ones.
     if let Ok(AcquireReply::Granted(_)) = answer {
         for probe in probes {
             probe.found_nothing();
         }
     }
+
     answer
 }
 
@@ -117,6 +125,7 @@ pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
         if !request.value.lacks(node.index) || !request.value.begin_set(node.index) {
             return;
         }
+
         let call = node.track(request.timeout);
         let lock = Lock {
             fenced: false,
@@ -127,6 +136,7 @@ pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
             .acquire_unconfirmed(&[lock], AcquireKind::First, &mut None)
             .await;
         call.finish(&answer);
+
         record_set(&request.value, node.index, &answer);
     };
     join_all(requests.iter().map(set_one)).await;
@@ -171,6 +181,7 @@ pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Result<b
         .filter(|(_, probe)| probe.is_some())
         .map(|(one, _)| one.lock())
         .collect();
+
     let mut answers = node.server.run_all(&FREE, &existing).await.into_iter();
     let answers = requests.iter().zip(probes).map(|(request, probe)| {
         let Some((probe, answer)) = probe.and_then(|probe| Some((probe, answers.next()?))) else {
@@ -195,7 +206,9 @@ pub(super) async fn renew(node: Arc<Node>, requests: Requests) -> Vec<Result<boo
         .iter()
         .map(|request| request.value.probe(node.index))
         .collect();
+
     let answers = node.server.renew_all(&locks_of(&requests)).await;
+
     let mut held = Vec::with_capacity(answers.len());
     for ((answer, probe), request) in answers.into_iter().zip(probes).zip(&*requests) {
         if answer.as_ref().is_err_and(StoreError::is_revoked) {
@@ -205,6 +218,7 @@ pub(super) async fn renew(node: Arc<Node>, requests: Requests) -> Vec<Result<boo
             held.push(Ok(false));
             continue;
         }
+
         call.finish(&answer);
         if let Ok(Renewed::Lost) = answer {
             probe.found_nothing();

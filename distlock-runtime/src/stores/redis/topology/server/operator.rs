@@ -18,6 +18,7 @@ impl Server {
         } else {
             Replication::Acks(self.replicas.as_ref().map_or(0, |replicas| replicas.count))
         };
+
         let fix = "start the server, or check the network";
         let mut findings = match self.connected().await {
             Ok(connection) => {
@@ -31,6 +32,7 @@ impl Server {
             }
             Err(error) => vec![Finding::error("connection", error.to_string(), fix)],
         };
+
         findings.push(self.pool.connector.transport());
         findings
     }
@@ -53,6 +55,7 @@ impl Server {
                 .map(named)
                 .collect::<Vec<_>>()
         };
+
         let all: Vec<_> = servers.iter().map(Borrow::borrow).map(of_one).collect();
         join_all(all).await.concat()
     }

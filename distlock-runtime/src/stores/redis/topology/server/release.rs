@@ -26,6 +26,7 @@ impl Server {
     pub(super) async fn release_all(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         let begin = Time::now();
         let mut answers = self.run_all(&RELEASE, locks).await;
+
         if answers
             .iter()
             .any(|answer| answer.as_ref().is_err_and(StoreError::is_interrupted))
@@ -38,6 +39,7 @@ impl Server {
                 }
             }
         }
+
         for (index, freed) in answers.into_iter().enumerate() {
             answer(index, freed.map(released));
         }
@@ -58,6 +60,7 @@ impl Server {
                 .release(&since(begin, lock))
                 .await;
         }
+
         if answer.as_ref().is_err_and(StoreError::is_interrupted) {
             let lock = since(begin, lock);
             if let Ok(connection) = self.connection(lock.timeout).await
@@ -66,6 +69,7 @@ impl Server {
                 answer = Ok(1);
             }
         }
+
         answer.map(released)
     }
 }

@@ -64,6 +64,7 @@ impl Cluster {
         if let Some(owner) = self.trusted_owner(slot) {
             return Ok(owner);
         }
+
         Box::pin(self.refresh_all(MIN_INTERVAL, timeout)).await?;
         self.known_owner(slot).ok_or_else(|| {
             StoreError::transient(format!("of {self:?}, no node is known to have slot {slot}"))
@@ -78,6 +79,7 @@ impl Cluster {
                 "of {self:?}, no node is known to have slots"
             )));
         }
+
         let query =
             |node: Arc<Server>| Box::pin(async move { node.topology(PERIOD).await.map(|_| node) });
         select_ok(owners.into_iter().map(query))
@@ -105,8 +107,10 @@ impl Cluster {
     async fn follow_seeds(&self) {
         while self.seeds.iter().any(|seed| names::may_move(&seed.name)) {
             tokio::time::sleep(SEED_PERIOD).await;
+
             let begin = Time::now();
             let (all, _) = query(self.seed_nodes(), self.connect_timeout()).await;
+
             let _turn = self.refreshing.lock().await;
             let ids = self.state.read().ids.clone();
             if of_one_cluster(all.clone(), &ids).is_empty() {
@@ -127,6 +131,7 @@ impl Cluster {
                 // Another caller has refreshed recently.
                 continue;
             }
+
             let max_nodes = if is_urgent { usize::MAX } else { SAMPLE };
             if self
                 .refresh(max_nodes, MIN_INTERVAL, self.connect_timeout())
@@ -158,6 +163,7 @@ impl Cluster {
         if is_done() {
             return Ok(());
         }
+
         // The holder of the mutex may be on a blocked runtime. So after `MAX_WAIT`, one of the
         // waiting callers takes over.
         let turn = timeout(MAX_WAIT, self.refreshing.lock()).await;
@@ -166,15 +172,18 @@ impl Cluster {
         } else {
             None
         };
+
         // Another caller has refreshed while we waited for a mutex.
         if is_done() {
             return Ok(());
         }
+
         let begin = Time::now();
         let (views, _) = query(self.sample(max_nodes), within).await;
         let ids = self.state.read().ids.clone();
         let mut views = of_one_cluster(views, &ids);
         let mut is_new = false;
+
         if !has_claims(&views) {
             // No known node has a usable view. Fall back to the seeds, which define the cluster
             // even if it has been replaced.
@@ -188,6 +197,7 @@ impl Cluster {
                 return Err(self.explain(&views, &failures));
             }
         }
+
         self.merge(&views, is_new, begin);
         Ok(())
     }
@@ -206,6 +216,7 @@ impl Cluster {
             .iter()
             .map(|(address, node)| (address.clone(), node.server.clone()))
             .collect();
+
         fastrand::shuffle(&mut nodes);
         nodes.truncate(max_nodes);
         nodes
@@ -222,6 +233,7 @@ impl Cluster {
             reasons.push("none of them answered in time".to_owned());
         }
         reasons.dedup();
+
         let text = format!("{self:?} can't be found out about: {}", reasons.join("; "));
         if views.is_empty()
             && !failures.is_empty()
@@ -259,6 +271,7 @@ impl Server {
             .send_all(&queries, timeout)
             .await
             .and_then(Result::from_iter);
+
         let mut answers = answers
             .map_err(|error| connection.explain(error))?
             .into_iter();
