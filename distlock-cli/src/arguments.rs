@@ -401,6 +401,7 @@ impl Arguments {
                 if !error.use_stderr() {
                     error.exit();
                 }
+
                 let mut text = error.to_string();
                 for argument in std::env::args_os() {
                     if let Some((_, secret)) = argument.to_string_lossy().split_once("://")
@@ -409,6 +410,7 @@ impl Arguments {
                         text = text.replace(secret, "..");
                     }
                 }
+
                 for line in text.lines() {
                     eprintln!("{}", printable(line));
                 }
@@ -430,6 +432,7 @@ impl Arguments {
                 let text = "the key is missing before `--`; check the variable that it comes from";
                 return Err(Arguments::command().error(ErrorKind::MissingRequiredArgument, text));
             }
+
             // In `run -- -key -- program`, clap leaves the second `--` in the command.
             if program.command.len() > 1
                 && program.command.first().is_some_and(|first| first == "--")
@@ -437,6 +440,7 @@ impl Arguments {
                 program.command.remove(0);
             }
         }
+
         Ok(self)
     }
 }
@@ -478,6 +482,7 @@ fn prefix(text: &str) -> Result<String, String> {
     if text.is_empty() {
         return Ok(String::new());
     }
+
     let prefix = name(text).map_err(|why| {
         format!(
             "{why}. If your data is under this prefix, percent-encode it in `?prefix=` of the URL"
@@ -527,6 +532,7 @@ fn date(text: &str) -> Result<SystemTime, String> {
             (nanos % 1_000_000_000).try_into().ok()?,
         ))
     };
+
     let time = text.parse().ok().map(Duration::from_secs).or_else(of_date);
     time.and_then(|time| UNIX_EPOCH.checked_add(time))
         .ok_or_else(|| {

@@ -30,6 +30,7 @@ impl Store {
         let has_default = ["red", "valkey", "unix", "etcd"]
             .iter()
             .any(|scheme| url.to_ascii_lowercase().starts_with(scheme));
+
         of_url
             .map(str::to_owned)
             .or_else(|| self.prefix.clone())
@@ -45,6 +46,7 @@ impl Store {
                 "no store is set; pass `--url redis://host`, or set DISTLOCK_URL",
             )
         };
+
         self.url
             .clone()
             .or_else(|| variable("DISTLOCK_URL"))
@@ -55,6 +57,7 @@ impl Store {
     /// Returns a builder with the environment's settings, and the options on top of them.
     pub(crate) fn builder(&self) -> Result<LockManagerBuilder, Failure> {
         let mut builder = LockManager::builder().url(self.url()?).env();
+
         if let Some(prefix) = &self.prefix {
             if prefix.is_empty() {
                 note(
@@ -62,11 +65,13 @@ impl Store {
                      `lock:` aren't excluded",
                 );
             }
+
             // As a setting from a file, the library warns of a doubtful prefix. As one from the
             // code, it overrides the variable.
             let as_text = prefix_setting(prefix).map_err(|why| Failure::with(USAGE, why))?;
             builder = builder.config(as_text).prefix(prefix);
         }
+
         if let Some(acks) = self.replica_acks {
             builder = builder.replica_acks(acks);
         }
@@ -79,9 +84,11 @@ impl Store {
         if let Some(file) = &self.cacert {
             builder = builder.root_certificates_file(file);
         }
+
         if self.cert.is_none() && self.cert_key.is_none() {
             return Ok(builder);
         }
+
         // The builder takes both files at once, so a missing option comes from its variable here.
         let file = |option: &Option<PathBuf>, name| {
             option.clone().or_else(|| variable(name).map(PathBuf::from))

@@ -15,6 +15,7 @@ pub(crate) async fn doctor(locks: &LockManager, output: Output) -> Outcome {
         .max()
         .unwrap_or(Severity::Ok);
     let is_safe = worst < Severity::Error;
+
     let json =
         || json!({ "safe": is_safe, "findings": findings.iter().map(to_json).collect::<Value>() });
     let verdict = match worst {
@@ -26,6 +27,7 @@ pub(crate) async fn doctor(locks: &LockManager, output: Output) -> Outcome {
     output.print(json, || {
         format!("{}\n{verdict}\n", table(findings.iter().flat_map(rows)))
     })?;
+
     Ok(if is_safe { 0 } else { NEGATIVE })
 }
 
@@ -41,6 +43,7 @@ fn rows(finding: &Finding) -> Vec<[String; 3]> {
         finding.check.to_owned(),
         server + &in_cli_terms(&finding.found),
     ]];
+
     if let Some(fix) = &finding.fix {
         rows.push([String::new(), String::new(), format!("fix: {fix}")]);
     }

@@ -173,6 +173,7 @@ impl From<LockError> for Failure {
             LockError::NoReplica { .. } => NO_REPLICA,
             _ => FAILED,
         };
+
         Failure {
             is_of_store: code == FAILED,
             ..Failure::with(code, in_cli_terms(&error.to_string()))

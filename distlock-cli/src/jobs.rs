@@ -21,6 +21,7 @@ pub(crate) async fn list(target: &Target, prefix: &str) -> Outcome {
     if jobs.is_empty() {
         return target.print_empty_list("jobs are scheduled", prefix);
     }
+
     let json = || jobs.iter().map(json::job).collect();
     target.output.print(json, || text::list(&jobs)).map(|()| 0)
 }
@@ -33,6 +34,7 @@ pub(crate) async fn trigger(
     due: Option<SystemTime>,
     wait: bool,
 ) -> Outcome {
+    // The status is only needed for a note, so a failure to read it doesn't stop the trigger.
     let job = target.locks.job_status(key).await.ok().flatten();
     if let Some(interval) = job.and_then(|job| job.trigger_poll)
         && interval > SLOW_POLL
@@ -42,11 +44,13 @@ pub(crate) async fn trigger(
             "the replicas look for triggers every {interval}, so the start may take that long"
         ));
     }
+
     let triggered = match due {
         Some(due) => target.locks.trigger_job_for(key, due).await,
         None => target.locks.trigger_job(key).await,
     };
     let triggered = triggered.map_err(|error| explain(target, error))?;
+
     let mut run = triggered.status().clone();
     if wait && matches!(run.outcome, JobOutcome::Queued | JobOutcome::Running) {
         note(&describe_trigger(target, key, &run).await);
@@ -58,9 +62,11 @@ pub(crate) async fn trigger(
         }
         run = ended?;
     }
+
     let text = describe_trigger(target, key, &run).await;
     let json = || json!({ "key": key, "run": json::run(&run) });
     target.output.print(json, || printable(&text) + "\n")?;
+
     let has_failed = wait && run.outcome != JobOutcome::Succeeded;
     Ok(if has_failed { NEGATIVE } else { 0 })
 }
@@ -69,6 +75,8 @@ async fn describe_trigger(target: &Target, key: &str, run: &JobRunStatus) -> Str
     if run.outcome != JobOutcome::Queued {
         return format!("the triggered run of `{key}` {}", text::predicate(run));
     }
+
+    // The trigger has succeeded, so a failure to read the status only makes the text less exact.
     let job = target.locks.job_status(key).await.ok().flatten();
     let other = job
         .and_then(|job| job.running)
@@ -82,6 +90,7 @@ async fn describe_trigger(target: &Target, key: &str, run: &JobRunStatus) -> Str
 pub(crate) async fn pause(target: &Target, key: &str, time: Option<Duration>) -> Outcome {
     let paused = target.locks.pause_job(key, time).await;
     paused.map_err(|error| explain(target, error))?;
+
     let job = status(target, key).await?;
     if job.queued.is_some() {
         note("a triggered run is queued, and starts despite the pause");
@@ -89,6 +98,7 @@ pub(crate) async fn pause(target: &Target, key: &str, time: Option<Duration>) ->
     if job.history.iter().any(text::is_of_older_replica) {
         note("warning: a replica with an older distlock has run this job, and ignores pauses");
     }
+
     let text = || {
         let running = job
             .running
@@ -109,6 +119,7 @@ pub(crate) async fn pause(target: &Target, key: &str, time: Option<Duration>) ->
 pub(crate) async fn resume(target: &Target, key: &str) -> Outcome {
     let resumed = target.locks.resume_job(key).await;
     let was_paused = resumed.map_err(|error| explain(target, error))?;
+
     let job = status(target, key).await?;
     let text = || {
         let said = if was_paused {

@@ -26,6 +26,7 @@ pub(crate) async fn list(target: &Target, prefix: &str) -> Outcome {
     if locks.is_empty() {
         return target.print_empty_list("locks are held", prefix);
     }
+
     let json = || locks.iter().map(json::status).collect();
     target.output.print(json, || text::list(&locks)).map(|()| 0)
 }
@@ -35,6 +36,7 @@ pub(crate) async fn doubts(target: &Target, prefix: &str) -> Outcome {
     if doubts.is_empty() {
         return target.print_empty_list("keys are in doubt", prefix);
     }
+
     let json = || doubts.iter().map(json::doubt).collect();
     target
         .output
@@ -46,11 +48,13 @@ pub(crate) async fn doubts(target: &Target, prefix: &str) -> Outcome {
 pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outcome {
     let locks = &target.locks;
     let status = locks.status(key).await?;
+
     // A job's status has a key of its own, which an ACL may hide from this user.
     let job = locks.job_status(key).await.unwrap_or_else(|_| {
         note("can't tell whether this is a job");
         None
     });
+
     let doubt = if saves_results(locks) && status.result.is_none() {
         locks.doubt(key).await.unwrap_or_else(|_| {
             note("can't tell whether this key is in doubt");
@@ -59,6 +63,7 @@ pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outco
     } else {
         None
     };
+
     let record = match status.result.filter(|_| with_result) {
         Some(_) => locks
             .store()
@@ -71,6 +76,7 @@ pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outco
             })?,
         None => None,
     };
+
     let json = || {
         let mut json = json::status(&status);
         if let (Some(record), Some(Value::Object(result))) = (&record, json.get_mut("result")) {
@@ -87,6 +93,7 @@ pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outco
         }
         json
     };
+
     let is_unknown = status == LockStatus::new(key) && doubt.is_none() && job.is_none();
     let text = || {
         let place = if is_unknown {
@@ -98,6 +105,7 @@ pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outco
             + &doubt.as_ref().map(text::doubt).unwrap_or_default()
             + &job.as_ref().map(jobs::text::job).unwrap_or_default()
     };
+
     target.output.print(json, text).map(|()| 0)
 }
 
@@ -111,6 +119,7 @@ pub(crate) fn saves_results(locks: &LockManager) -> bool {
 /// Saves `result` for a key that is in doubt.
 pub(crate) async fn resolve(target: &Target, key: &str, result: &RawValue) -> Outcome {
     let resolved = target.locks.resolve(key, &result).await?;
+
     let said = if resolved {
         "has this result now; later calls get it".to_owned()
     } else {
@@ -120,6 +129,7 @@ pub(crate) async fn resolve(target: &Target, key: &str, result: &RawValue) -> Ou
         || json!({ "key": key, "resolved": resolved }),
         || format!("`{}` {said}\n", printable(key)),
     )?;
+
     Ok(if resolved { 0 } else { NEGATIVE })
 }
 
@@ -127,6 +137,7 @@ pub(crate) async fn resolve(target: &Target, key: &str, result: &RawValue) -> Ou
 pub(crate) async fn revoke(target: &Target, key: &str, wait: bool) -> Outcome {
     let locks = &target.locks;
     let holders = locks.revoke(key).await?;
+
     let json =
         || json!({ "key": key, "revoked": holders.iter().map(json::holder).collect::<Value>() });
     let text = || match holders.as_slice() {
@@ -134,16 +145,19 @@ pub(crate) async fn revoke(target: &Target, key: &str, wait: bool) -> Outcome {
         holders => text::revoked(key, holders),
     };
     target.output.print(json, text)?;
+
     // A revoked lease isn't renewed, so this takes at most one ttl.
     let is_revoked = |holder: &Holder| holders.iter().any(|revoked| revoked.token == holder.token);
     while wait && locks.status(key).await?.holders.iter().any(is_revoked) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     Ok(if holders.is_empty() { NEGATIVE } else { 0 })
 }
 
 pub(crate) async fn migrate(Target { locks, output, .. }: &Target) -> Outcome {
     locks.migrate().await?;
+
     let schema = locks.store().schema();
     let text = || match &schema {
         Some(schema) => format!(

@@ -31,6 +31,7 @@ fn main() -> ExitCode {
     if run::supervisor::is_this_process() {
         return run::supervisor::main();
     }
+
     let arguments = Arguments::read();
     log(
         arguments.verbose,
@@ -39,6 +40,7 @@ fn main() -> ExitCode {
             Command::Migrate | Command::List { watch: false, .. }
         ),
     );
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -48,6 +50,7 @@ fn main() -> ExitCode {
         runtime.shutdown_background();
         outcome
     });
+
     ExitCode::from(outcome.unwrap_or_else(Failure::report))
 }
 
@@ -62,6 +65,7 @@ async fn execute(
 ) -> Outcome {
     let is_watch = command.is_watch();
     let output = Output { json, is_watch };
+
     match command {
         #[cfg(unix)]
         Command::Run(run) => run::run(&store, run).await,
@@ -92,6 +96,7 @@ async fn execute(
             } else {
                 operate(&target, &command).await
             };
+
             target.locks.store().disconnect().await;
             outcome
         }
@@ -148,6 +153,7 @@ fn log(verbose: bool, all_warnings: bool) {
         };
         event.is_event() && event.target() == "distlock" && (verbose || is_shown)
     });
+
     tracing_subscriber::registry()
         .with(
             tracing_subscriber::fmt::layer()

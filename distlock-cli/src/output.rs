@@ -37,6 +37,7 @@ impl Output {
         if !self.json {
             return print(&(self.heading() + &text()));
         }
+
         // `serde_json` escapes only some of the unsafe characters.
         print(
             &(escaped(&json().to_string(), |text, c| {
@@ -49,6 +50,7 @@ impl Output {
         if !self.is_watch {
             return String::new();
         }
+
         let clear = if io::stdout().is_terminal() {
             CLEAR
         } else {
@@ -68,6 +70,7 @@ pub(crate) async fn watch(subcommand: impl AsyncFn() -> Outcome) -> Outcome {
             Err(failure) => return Err(failure),
             Ok(_) => {}
         }
+
         tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }
@@ -88,6 +91,7 @@ pub(crate) fn screen_width() -> usize {
         .map(|size| size.ws_col.into());
     #[cfg(not(unix))]
     let of_terminal = None;
+
     let of_variable = || std::env::var("COLUMNS").ok()?.trim().parse().ok();
     let width = of_terminal.filter(|width| *width > 0).or_else(of_variable);
     width.unwrap_or(120).clamp(60, 10_000)
@@ -100,6 +104,7 @@ pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>)
         // Writing to memory can't fail.
         let _ = writeln!(table, "{}", row.map(|cell| printable(&cell)).join("\t"));
     }
+
     let aligned = table.into_inner().unwrap_or_default();
     String::from_utf8_lossy(&aligned)
         .lines()

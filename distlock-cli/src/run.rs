@@ -92,6 +92,7 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     } else {
         builder.build().await?
     };
+
     let mut signals = Signals::listen()?;
     let call = Invocation {
         locks: &locks,
@@ -106,6 +107,7 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
         outcome = call.locked() => outcome,
         never = call.announce_wait() => match never {},
     };
+
     // If the result isn't saved, the command will run again. So saving it may take up to a ttl.
     let has_result =
         run.idempotent.is_some() && matches!((call.phase.get(), &outcome), (Phase::Ended, Ok(0)));
@@ -121,6 +123,7 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
         }
         () = locks.shutdown(timeout) => {}
     }
+
     let code = outcome.unwrap_or_else(Failure::report);
     if call.is_interrupted.get() {
         end_by(libc::SIGINT);
@@ -130,6 +133,7 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     {
         end_by(signal);
     }
+
     Ok(code)
 }
 
@@ -194,6 +198,7 @@ impl Invocation<'_> {
             let lease = Lease::current().ok_or_else(|| Failure::new("the call has no lease"))?;
             self.execute(held.get_or_init(|| lease)).await
         };
+
         let outcome = match run.idempotent {
             Some(keep) => {
                 let request = self.request().idempotent(keep).name(&run.name);
@@ -212,6 +217,7 @@ impl Invocation<'_> {
             }
             None => self.request().run(work).await,
         };
+
         match (held.get().map(Lease::ensure_held), outcome) {
             // The job's message is preferred, because it also says how the command was stopped.
             (Some(_), Err(stopped)) if stopped.is_lost() => Err(stopped),
@@ -245,6 +251,7 @@ impl Invocation<'_> {
             lease,
             due: None,
         };
+
         // A failure before the supervisor has started proves that the command had no effect.
         let status = job
             .run(&self.phase)
@@ -253,6 +260,7 @@ impl Invocation<'_> {
         if let Some(signal) = status.signal() {
             self.signal.set(Some(signal));
         }
+
         let is_definite = self
             .run
             .definite
@@ -261,6 +269,7 @@ impl Invocation<'_> {
         if self.run.at_most_once && !status.success() && !is_definite {
             note("the command has failed, so its key is in doubt");
         }
+
         if status.success() {
             Ok(Value::Null)
         } else {
@@ -271,6 +280,7 @@ impl Invocation<'_> {
     /// Builds the lock request from the options.
     fn request(&self) -> LockRequest {
         let Invocation { locks, run, .. } = self;
+
         // `Job` stops the command after a loss. Cancelling its future would skip the wait for that.
         let mut request = locks
             .lock(&run.key)
@@ -279,6 +289,7 @@ impl Invocation<'_> {
         if let Some(wait) = run.wait {
             request = request.wait(wait);
         }
+
         match run.permits {
             Some(permits) => request.permits(permits),
             None if run.read => request.mode(Mode::Read),
@@ -302,6 +313,7 @@ impl Invocation<'_> {
         } = self;
         if io::stderr().is_terminal() && !run.quiet && run.wait.is_some() {
             tokio::time::sleep(ANNOUNCE_AFTER).await;
+
             let mut held_by = String::new();
             if phase.get() == Phase::Waiting
                 && let Ok(status) = locks.status(&run.key).await
@@ -309,11 +321,13 @@ impl Invocation<'_> {
             {
                 held_by = format!(", which is held by {}", holder.owner);
             }
+
             // The lock may have been acquired while the status request was in flight.
             if phase.get() == Phase::Waiting {
                 note(&format!("waiting for lock `{}`{held_by}", run.key));
             }
         }
+
         std::future::pending().await
     }
 }

@@ -32,6 +32,7 @@ pub(crate) async fn status(target: &Target) -> Outcome {
     let overview = Overview::read(&target.locks).await?;
     let text = || text::overview(target, &overview);
     target.output.print(|| overview.to_json(target), text)?;
+
     Ok(if overview.problems().count() == 0 {
         0
     } else {
@@ -46,6 +47,7 @@ impl Overview {
         } else {
             (Vec::new(), Vec::new())
         };
+
         let mut overview = Overview {
             held: 0,
             contended: 0,
@@ -53,6 +55,7 @@ impl Overview {
             doubts,
             jobs,
         };
+
         // The list may be huge, so only the longest holds are kept.
         let mut list = locks.list("");
         while let Some(lock) = list.next_lock().await? {
@@ -65,8 +68,10 @@ impl Overview {
         if self.is_lock_of_run(&lock.key) {
             return;
         }
+
         self.held += 1;
         self.contended += usize::from(!lock.waiters.is_empty());
+
         // A lock whose holder hasn't stored its time comes last.
         let order = |lock: &LockStatus| (held_since(lock).is_none(), held_since(lock));
         let place = self

@@ -46,6 +46,7 @@ impl Target {
         if key_prefix.is_empty() {
             return format!("no {what} in {self}");
         }
+
         let is_interval = distlock_duration::parse_or_seconds(key_prefix).is_ok();
         let hint = if key_prefix.contains('*') {
             "; a prefix is no pattern, so leave out the `*`"
@@ -54,6 +55,7 @@ impl Target {
         } else {
             ""
         };
+
         let key_prefix = printable(key_prefix);
         format!("no such {what} in {self}; only keys that begin with `{key_prefix}` count{hint}")
     }

@@ -38,11 +38,13 @@ pub(crate) fn job(job: &JobStatus) -> String {
     });
     let rows = rows.into_iter().chain(pause);
     let summary = table(rows.map(|(name, value)| [name.to_owned(), value]));
+
     let open = job.queued.iter().chain(&job.running);
     let runs: Vec<_> = open.chain(&job.history).map(history_row).collect();
     if runs.is_empty() {
         return format!("\n{summary}");
     }
+
     let heading = ["DUE", "STARTED", "TOOK", "REPLICA", "OUTCOME"];
     format!("\n{summary}\n{}", with_heading(heading, runs))
 }
@@ -56,12 +58,14 @@ fn history_row(run: &JobRunStatus) -> [String; 5] {
             "-".to_owned()
         }
     };
+
     let remark = match run {
         _ if run.is_triggered => " (triggered)".to_owned(),
         JobRunStatus { count: 2.., .. } => format!(" ({} due times)", run.count),
         JobRunStatus { attempt: 2.., .. } => format!(" (attempt {})", run.attempt),
         _ => String::new(),
     };
+
     [
         or_unknown(timestamp(Some(run.due))),
         if_started(timestamp(run.start)),
@@ -91,6 +95,7 @@ pub(crate) fn state(job: &JobStatus) -> String {
         is_interrupted(job).then(|| "interrupted".to_owned()),
         job.queued.as_ref().map(|_| "triggered".to_owned()),
     ];
+
     let parts: Vec<_> = parts.into_iter().flatten().collect();
     if parts.is_empty() {
         "idle".to_owned()
@@ -161,6 +166,7 @@ fn last_run(job: &JobStatus) -> String {
     if job.last_due.is_none() {
         return or_never(None);
     }
+
     let outcome = job
         .last_error
         .as_ref()

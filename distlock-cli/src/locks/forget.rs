@@ -19,6 +19,7 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         // The store may save no results, or hide marks from this user. `forget` tells what matters.
         Err(_) => None,
     };
+
     let is_other = doubt
         .as_ref()
         .zip(what.token.as_ref())
@@ -28,6 +29,8 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
             "the attempt hasn't recorded its end; making sure that it has stopped can take its ttl",
         );
     }
+
+    // Read the job before `forget` removes it. It only affects the messages, so errors are ignored.
     let job = locks.job_status(key).await.ok().flatten();
     let forgotten = match &doubt {
         _ if is_other => false,
@@ -35,6 +38,7 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         Some(doubt) if !what.force => locks.forget_doubt(doubt).await.map_err(explain)?,
         seen => forget_if_unchanged(locks, key, seen.as_ref()).await?,
     };
+
     let said = match (forgotten, &doubt) {
         (true, Some(_)) => "isn't in doubt any more; the next call does the work. Deleted:",
         (true, None) if job.is_some() => {
@@ -48,6 +52,7 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         }
         (false, None) => &format!("had no saved result in {target}"),
     };
+
     let shown = doubt.as_ref().filter(|_| forgotten || is_other);
     output.print(
         || serde_json::json!({ "key": key, "forgotten": forgotten, "doubt": shown.map(json::doubt) }),
@@ -64,6 +69,7 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         }
         _ => {}
     }
+
     Ok(if forgotten { 0 } else { NEGATIVE })
 }
 
@@ -75,6 +81,7 @@ async fn forget_if_unchanged(
     seen: Option<&Doubt>,
 ) -> Result<bool, LockError> {
     let attempt = |doubt: &Doubt| (doubt.token.clone(), doubt.since);
+
     // Under the lock, no call can save a result between the check and the deletion.
     let forget = async {
         let found = locks.doubt(key).await?;
@@ -94,6 +101,7 @@ fn explain(error: LockError) -> Failure {
     else {
         return error.into();
     };
+
     let text = format!(
         "the effect of the attempt at `{key}` may still appear, so nothing was deleted; look for \
          it again in {}, or add `--force`",

@@ -19,6 +19,7 @@ pub(super) fn list(locks: &[LockStatus]) -> String {
             lock.result.map_or("-", |_| "saved").to_owned(),
         ]
     };
+
     let rows = locks
         .iter()
         .flat_map(|lock| lock.holders.iter().map(move |holder| row(lock, holder)));
@@ -86,6 +87,7 @@ pub(super) fn status(status: &LockStatus, record: Option<&str>, place: &str) -> 
         printable(&status.key),
         result(status.result)
     )];
+
     if status.is_held() {
         parts.push(holders(&status.holders));
     }
@@ -99,6 +101,7 @@ pub(super) fn status(status: &LockStatus, record: Option<&str>, place: &str) -> 
     if let Some(record) = record {
         parts.push(printable(record) + "\n");
     }
+
     parts.join("\n")
 }
 

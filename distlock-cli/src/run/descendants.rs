@@ -76,9 +76,11 @@ impl Descendants {
         if process::set_child_subreaper(Some(process::getpid())).is_ok() {
             descendants.is_subreaper = true;
         }
+
         for process in descendants.walk().unwrap_or_default() {
             descendants.exclude(process.id);
         }
+
         descendants
     }
 
@@ -118,8 +120,10 @@ impl Descendants {
             .iter_mut()
             .flat_map(|rest| rest.extract_if(.., |process| signalled.contains(&process.id)))
             .collect();
+
         // Forget the processes that have ended, because their pids may be reused.
         *signalled = found.iter().map(|process| process.id).collect();
+
         let mut parents = [&signalled[..], &[process::getpid()]].concat();
         while let Some(parent) = parents.pop() {
             let children = match &mut table {
@@ -128,6 +132,7 @@ impl Descendants {
                     .collect(),
                 None => children_of(parent)?,
             };
+
             for child in children
                 .into_iter()
                 .filter(|child| !self.excluded.contains(&child.id))
@@ -136,6 +141,7 @@ impl Descendants {
                 found.push(child);
             }
         }
+
         Ok(found)
     }
 
@@ -150,10 +156,12 @@ impl Descendants {
             return has_child(WaitId::All)
                 && !self.excluded.iter().any(|id| has_child(WaitId::Pid(*id)));
         }
+
         if !self.is_subreaper {
             self.signalled
                 .replace(all.iter().map(|process| process.id).collect());
         }
+
         let mut has_reached = false;
         for process in all {
             has_reached |= process::kill_process(process.id, signal).is_ok();
@@ -197,10 +205,12 @@ fn table() -> io::Result<Option<Vec<Process>>> {
     if cfg!(not(target_os = "linux")) {
         return from_ps().map(Some);
     }
+
     // The `/proc` of another PID namespace shows other processes under the same pids.
     if fs::read_link("/proc/self")? != Path::new(&std::process::id().to_string()) {
         return Err(io::Error::other("`/proc` belongs to another PID namespace"));
     }
+
     if fs::exists("/proc/thread-self/children")? {
         Ok(None)
     } else {
@@ -237,6 +247,7 @@ fn from_proc() -> io::Result<Vec<Process>> {
         let Ok(id) = entry?.file_name().to_string_lossy().parse::<u32>() else {
             continue;
         };
+
         let stat = if_visible(fs::read(format!("/proc/{id}/stat")))?;
         // The format is `pid (name) state ppid pgrp ..`. The name may contain any bytes, also `) `.
         let stat = String::from_utf8_lossy(&stat);
@@ -267,12 +278,14 @@ fn from_ps() -> io::Result<Vec<Process>> {
         .spawn()?;
     let own = Pid::from_child(&ps);
     let output = ps.wait_with_output()?;
+
     if !output.status.success() {
         return Err(io::Error::other(format!(
             "`ps` ended with {}",
             output.status
         )));
     }
+
     Ok(String::from_utf8_lossy(&output.stdout)
         .lines()
         .filter_map(parse)

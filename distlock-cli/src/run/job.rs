@@ -77,8 +77,10 @@ impl Job<'_> {
             last_sample: now(),
             latest: None,
         };
+
         let deadline = self.kill_deadline();
         self.lease.ensure_held()?;
+
         // A scheduled command gets its own process group, so its `kill 0` can't end `distlock`.
         let start = Start {
             command: self.program.command.clone(),
@@ -89,10 +91,12 @@ impl Job<'_> {
             .map_err(|error| Failure::new(format!("the supervisor can't start: {error}")))?;
         let id = supervisor.id;
         phase.set(Phase::Running(id));
+
         let (supervisor_status, cause) = self
             .watch(&mut supervisor, deadline, children, &mut pauses)
             .await;
         phase.set(Phase::Ended);
+
         let status = match supervisor.report() {
             Some(Report::Ended(status)) => status,
             Some(Report::Killed) => {
@@ -125,6 +129,7 @@ impl Job<'_> {
             ("DISTLOCK_KEY", Some(self.lease.key().to_owned())),
             ("DISTLOCK_FENCING_TOKEN", token),
         ];
+
         if let Some(due) = self.due {
             // The time of a trigger has milliseconds, so that it differs from every other run's.
             let due = humantime::format_rfc3339_millis(due)
@@ -153,11 +158,13 @@ impl Job<'_> {
         let end_of_hold = now().saturating_add(max_hold.unwrap_or(Duration::MAX));
         let mut cause = None;
         let mut end_of_grace = Duration::MAX;
+
         loop {
             pauses.sample();
             if let Some(status) = reap(supervisor.id) {
                 return (status, cause);
             }
+
             let is_lost = !self.lease.is_held();
             if !is_lost {
                 deadline = deadline.max(self.kill_deadline());
@@ -166,6 +173,7 @@ impl Job<'_> {
                 deadline = Duration::ZERO;
             }
             supervisor.kill_at(deadline.min(end_of_grace));
+
             // Successful renewals keep more than half of the ttl. With a quarter left they have
             // failed, and the command needs the rest to shut down. A lost lock has no time left.
             let is_late = self.lease.remaining() < ttl / 4;
@@ -177,11 +185,14 @@ impl Job<'_> {
                 });
                 end_of_grace = now().saturating_add(kill_after);
                 supervisor.stop();
+
                 // Send the deadline that `end_of_grace` has shortened before sleeping.
                 continue;
             }
+
             // A supervisor that somebody has paused with SIGSTOP couldn't enforce the deadline.
             let _ = kill_process(supervisor.id, Signal::CONT);
+
             let hold_left = if cause.is_none() {
                 end_of_hold.saturating_sub(now())
             } else {

@@ -27,6 +27,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 /// Runs the subcommand, and returns its exit code.
 pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> Outcome {
     let times = times(&arguments)?;
+
     if let Some(program) = arguments.program.command.first()
         && !is_executable(program)
     {
@@ -36,6 +37,7 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
             program.display()
         ));
     }
+
     let polling = |builder: LockManagerBuilder| match arguments.trigger_poll {
         Some(Interval(interval)) => builder.trigger_poll(interval),
         None => builder,
@@ -47,9 +49,11 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         }
         connected => connected?,
     };
+
     let mut signals = Signals::listen()?;
     let mut children = unix::signal(SignalKind::child())?;
     let phase = Cell::new(Phase::Waiting);
+
     // `Job` stops the command after a loss. Cancelling its future would skip the wait for that.
     let request = locks
         .lock(&arguments.key)
@@ -57,6 +61,7 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         .on_lost(OnLost::Finish)
         .fencing_token(true);
     let mut schedule = pin!(request.schedule(times, |due| run(&arguments, due, &phase)));
+
     // The shutdown starts with the first poll of this future, after a terminating signal.
     let mut shutdown = pin!(locks.shutdown(SHUTDOWN_TIMEOUT));
     let mut is_ending = false;
@@ -76,11 +81,13 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
                 continue;
             }
         };
+
         is_ending |= ENDING.contains(&signal);
         if let Phase::Running(supervisor) = phase.get() {
             let _ = kill_process(supervisor, signal);
         }
     }
+
     // If the outcome of the last run isn't saved, it will run again. So saving may take up to a
     // ttl.
     let _ = tokio::time::timeout(arguments.program.ttl, shutdown).await;
@@ -96,6 +103,7 @@ fn times(arguments: &arguments::Schedule) -> Result<Schedule, LockError> {
         )?,
         None => Schedule::every(arguments.every.unwrap_or_default()),
     };
+
     let times = times.attempts(arguments.attempts);
     Ok(match arguments.start_within {
         Some(limit) => times.start_within(limit),
@@ -113,6 +121,7 @@ fn default_zone<'a>() -> &'a str {
         !["", "UTC", "UTC0", "UCT", "Universal", "Zulu", "GMT"]
             .contains(&zone.trim_start_matches("Etc/"))
     };
+
     // `TZ` overrides the machine's zone.
     let mut zones = [variable("CRON_TZ"), variable("TZ").or(machine)]
         .into_iter()
@@ -122,6 +131,7 @@ fn default_zone<'a>() -> &'a str {
             "warning: {name} is ignored, and `--cron` means UTC; set the time zone with `--tz`"
         ));
     }
+
     "UTC"
 }
 
@@ -139,6 +149,7 @@ fn is_executable(program: &OsStr) -> bool {
     if program.as_encoded_bytes().contains(&b'/') {
         return is_program(program.as_ref());
     }
+
     env::var_os("PATH").is_none_or(|folders| {
         env::split_paths(&folders).any(|folder| is_program(&folder.join(program)))
     })
@@ -156,6 +167,7 @@ async fn run(
         lease: &run.lease,
         due: Some(run.due),
     };
+
     loop {
         let failure = match job.run(phase).await.map(code_of) {
             Ok(0) => return Ok(()),
@@ -163,9 +175,11 @@ async fn run(
             Err(failure) if failure.is_lost() => failure.into_text(),
             Err(failure) => return Err(failure.into_text()),
         };
+
         note(&format!(
             "{failure}; it will run again, unless it is skipped"
         ));
+
         // The lease is about to end, and then any machine repeats the run. But a late renewal may
         // still succeed.
         if tokio::time::timeout(arguments.program.ttl / 3, run.lease.stopping())

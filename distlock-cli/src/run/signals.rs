@@ -108,6 +108,7 @@ pub(super) fn end_by(signal: i32) {
     );
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
+
     // SAFETY: this installs no handler.
     unsafe {
         libc::signal(signal, libc::SIG_DFL);

@@ -78,6 +78,7 @@ impl Supervisor {
         variables: &[(&str, Option<String>)],
     ) -> io::Result<Supervisor> {
         let (socket, theirs) = UnixStream::pair()?;
+
         let mut supervisor = this_program();
         supervisor
             .arg0("distlock")
@@ -89,6 +90,7 @@ impl Supervisor {
                 None => supervisor.env_remove(name),
             };
         }
+
         // SAFETY: between fork and exec, this only makes system calls. It allocates nothing, and
         // takes no lock.
         unsafe {
@@ -100,10 +102,12 @@ impl Supervisor {
             });
         }
         let id = Pid::from_child(&supervisor.spawn()?);
+
         // The `pre_exec` closure owns the other end of the socket. With that closed, the write
         // fails and doesn't block if the supervisor has exited. The caller then reaps it.
         drop(supervisor);
         let _ = start.write(&socket);
+
         // A supervisor that doesn't read must not block `distlock`.
         socket.set_nonblocking(true)?;
         Ok(Supervisor {
@@ -125,6 +129,7 @@ impl Supervisor {
 
     /// Asks the supervisor to send SIGTERM to the command and its descendants.
     pub(super) fn stop(&self) {
+        // If the write fails, the supervisor has exited, or still kills the work at its deadline.
         let _ = send(&self.socket, STOP);
     }
 
@@ -191,6 +196,7 @@ impl Start {
         let has_own_group = receive(socket)? != 0;
         let mut command = vec![0; receive(socket)?.try_into().map_err(io::Error::other)?];
         socket.read_exact(&mut command)?;
+
         let command = command
             .split(|byte| *byte == 0)
             .map(|word| OsStr::from_bytes(word).to_owned())
@@ -228,6 +234,7 @@ pub(super) fn now() -> Duration {
     const CLOCK: ClockId = ClockId::Boottime;
     #[cfg(not(target_os = "linux"))]
     const CLOCK: ClockId = ClockId::Monotonic;
+
     Duration::try_from(clock_gettime(CLOCK)).unwrap_or(Duration::MAX / 2)
 }
 

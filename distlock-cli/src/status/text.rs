@@ -47,6 +47,7 @@ fn verdict(overview: &Overview) -> String {
             count => parts.push(counted(count, one, many)),
         }
     }
+
     if overview.held == 0 && overview.doubts.is_empty() && overview.jobs.is_empty() {
         "Nothing was found. If you expected something, check the store and the prefix.".to_owned()
     } else if parts.is_empty() {
@@ -61,6 +62,7 @@ fn locks(overview: &Overview) -> String {
     if overview.held == 0 {
         return count + "\n";
     }
+
     let keys = Keys::new(overview.longest.iter().map(|lock| &lock.key));
     let row = |lock: &LockStatus| {
         let holders = lock.holders.iter().map(|holder| &holder.owner);
@@ -74,6 +76,7 @@ fn locks(overview: &Overview) -> String {
     };
     let heading = ["LONGEST HOLDS", "HELD FOR", "HOLDER", "WAITING PROCESSES"];
     let table = fitted(heading, overview.longest.iter().map(row));
+
     format!("{count}, {} with waiters\n{table}", overview.contended)
 }
 
@@ -91,6 +94,7 @@ fn doubts(doubts: &[Doubt]) -> String {
     if doubts.is_empty() {
         return count + "\n";
     }
+
     let keys = Keys::new(doubts.iter().take(MAX_DOUBTS).map(|doubt| &doubt.key));
     let row = |doubt: &Doubt| {
         [
@@ -102,6 +106,7 @@ fn doubts(doubts: &[Doubt]) -> String {
     };
     let heading = ["IN DOUBT", "BEGUN", "BY", "ERROR"];
     let table = fitted(heading, doubts.iter().take(MAX_DOUBTS).map(row));
+
     let rest = rest(doubts.len(), MAX_DOUBTS, "--in-doubt");
     format!("{count}{rest}\n{table}")
 }
@@ -112,6 +117,7 @@ fn jobs(jobs: &[JobStatus], rows: usize) -> String {
     if jobs.is_empty() {
         return count + "\n";
     }
+
     let mut sorted: Vec<_> = jobs.iter().collect();
     sorted.sort_by_key(|job| {
         let is_well = problem(job).is_none();
@@ -145,6 +151,7 @@ fn jobs(jobs: &[JobStatus], rows: usize) -> String {
     };
     let heading = ["JOB", "RUNS, NEWEST LAST", "LAST END", "STATE"];
     let table = fitted(heading, sorted.into_iter().take(rows).map(row));
+
     let paused = jobs.iter().filter(|job| job.pause.is_some()).count();
     let rest = rest(jobs.len(), rows, "--jobs");
     format!("{count}, {paused} paused{rest}\n{table}{LEGEND}\n{advice}")
@@ -205,6 +212,7 @@ impl Keys {
         if key.len() <= limit || differs_at + 2 < limit {
             return truncated(&String::from_iter(key), limit);
         }
+
         let head = limit / 3;
         let room = limit - head - 2;
         let from = (differs_at - room / 3).min(key.len() - room);

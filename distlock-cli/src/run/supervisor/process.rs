@@ -38,6 +38,7 @@ pub(crate) fn main() -> ExitCode {
     else {
         return ExitCode::from(USAGE);
     };
+
     // The command's parent-death signal fires when the thread that spawned it exits, so that must
     // be the main thread.
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -47,6 +48,8 @@ pub(crate) fn main() -> ExitCode {
     let report = report.unwrap_or_else(|error| {
         Report::Failed(FAILED, format!("the supervisor can't start: {error}"))
     });
+
+    // The write fails if `distlock` is gone, and then nobody needs the report.
     let _ = socket.write_all(report.encode().as_bytes());
     ExitCode::SUCCESS
 }
@@ -71,6 +74,7 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
         // with SIGTTIN.
         setsid()?;
     }
+
     let mut control = ControlSocket::new(socket, start.deadline)?;
     let mut children = signal(SignalKind::child())?;
     let descendants = Descendants::adopt();
@@ -80,21 +84,26 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
              neither awaited nor stopped",
         );
     }
+
     let (mut relay, witness) = Relay::start().await?;
+
     // This process or `distlock` may have been paused since the deadline was computed.
     if control.is_overdue() {
         let text = "the lock wasn't renewed in time, so the command didn't start";
         return Ok(Report::Failed(LOST, text.to_owned()));
     }
+
     let program = match Program::start(&start, descendants, witness) {
         Ok(program) => program,
         Err(report) => return Ok(report),
     };
+
     // Leave the group of `distlock`, which the command may share, so that no signal to that group
     // reaches this process. A new group in the same session wouldn't do: the command's group would
     // never count as orphaned, so Ctrl-Z could stop a command that no shell can continue. The call
     // fails harmlessly if this process leads a session already.
     let _ = setsid();
+
     Ok(tokio::select! {
         report = watch(&program, &mut control, &mut children) => report,
         never = relay.forward_to(&program) => match never {},
@@ -113,6 +122,7 @@ async fn watch(
             is_stopping = true;
             program.stop();
         }
+
         if let Some(status) = program.status() {
             // SIGKILL to the whole group may kill the command before `distlock`, whose socket then
             // still looks open. Kill the descendants in other groups as if it had closed.
@@ -121,12 +131,14 @@ async fn watch(
             }
             return Report::Ended(status);
         }
+
         tokio::select! {
             _ = children.recv() => {}
             () = control.readable() => {}
             () = sleep(control.deadline.saturating_sub(now()).min(TICK)) => {}
         }
     }
+
     kill(program).await;
     Report::Killed
 }
@@ -141,6 +153,7 @@ async fn kill(program: &Program) {
         if program.status().is_some() && !must_repeat {
             return;
         }
+
         sleep(if must_repeat { KILL_INTERVAL } else { TICK }).await;
     }
 }
@@ -171,6 +184,7 @@ impl ControlSocket {
     /// Waits until a message may have arrived.
     async fn readable(&self) {
         let _ = self.readiness.readable().await;
+
         // `WouldBlock` clears Tokio's cached readiness, so that the next call waits again.
         let _ = self
             .readiness

@@ -62,6 +62,7 @@ impl Program {
         if let Some(Shell(shell)) = &witness {
             descendants.exclude(Pid::from_child(shell));
         }
+
         let Start {
             command,
             has_own_group,
@@ -72,6 +73,7 @@ impl Program {
         if *has_own_group {
             program.process_group(0);
         }
+
         // SAFETY: between fork and exec, this only makes system calls. It allocates nothing, and
         // takes no lock.
         unsafe {
@@ -85,6 +87,7 @@ impl Program {
             });
         }
         let id = Pid::from_child(&program.spawn().map_err(|error| not_started(name, &error))?);
+
         // SAFETY: this only returns a number. rustix can't return the 0 of a group outside this PID
         // namespace.
         let first_group = if *has_own_group {
@@ -92,6 +95,7 @@ impl Program {
         } else {
             unsafe { libc::getpgrp() }
         };
+
         Ok(Program {
             descendants,
             id,
@@ -110,6 +114,7 @@ impl Program {
             self.status.set(Some(status));
         }
         let status = self.status.get()?;
+
         // The exit code also shows an interruption: the signal may have reached only the command,
         // or may not have reached this process yet.
         let code = code_of(ExitStatus::from_raw(status));
@@ -125,6 +130,7 @@ impl Program {
             }
             self.terminated_at.set(Some(Instant::now()));
         }
+
         (!self.has_background_processes()).then_some(status)
     }
 
@@ -133,6 +139,7 @@ impl Program {
         // SIGHUP may only ask for a reload.
         if ENDING.contains(&signal) && signal != Signal::HUP {
             self.was_interrupted.set(true);
+
             // The command has succeeded, but its background processes are interrupted. The work
             // must not count as done. The wait status of a death by signal is the signal's number.
             if self.status.get() == Some(0) {
@@ -154,6 +161,7 @@ impl Program {
         {
             return true;
         }
+
         // After SIGKILL there is no need to wait for these processes: the supervisor kills them.
         if self.status.get() != Some(libc::SIGKILL)
             && let Some(Process { id, .. }) =
@@ -164,6 +172,7 @@ impl Program {
             ));
             return true;
         }
+
         // The list shows no work, but may have gaps, so ask the kernel. Without a list, daemons
         // can't be told apart, and are waited for, too.
         self.witness.set(None);
@@ -182,8 +191,10 @@ impl Program {
         if all.is_empty() && !has_reached_first_group {
             self.signal_command(signal);
         }
+
         let has_it =
             |process: &Process| has_reached_first_group && process.group == self.first_group;
+
         // If this signal ended the command within the last second, the other groups have just been
         // sent SIGTERM for it. Don't signal them twice.
         let is_for_all = self
@@ -214,11 +225,13 @@ impl Program {
         // List before killing the command: without a subreaper, its children then leave the tree.
         let must_repeat = self.descendants.signal(Signal::KILL);
         self.signal_command(Signal::KILL);
+
         // A process group can be killed without a list. Our child in it proves that the group's id
         // hasn't been reused.
         if has_child(WaitId::Pgid(Some(self.id))) {
             let _ = kill_process_group(self.id, Signal::KILL);
         }
+
         must_repeat
     }
 
@@ -240,6 +253,7 @@ impl Program {
 /// Returns the report for a failed spawn, with a hint for the common mistakes.
 fn not_started(name: &OsStr, error: &io::Error) -> Report {
     let is_missing = error.kind() == io::ErrorKind::NotFound;
+
     // `exec` also fails with "not found" if the script exists and its interpreter doesn't.
     let cause = match interpreter(name).filter(|_| is_missing) {
         Some(path) if path.ends_with('\r') => {
@@ -254,6 +268,7 @@ fn not_started(name: &OsStr, error: &io::Error) -> Report {
         }
         None => error.to_string(),
     };
+
     let code = if is_missing {
         NOT_FOUND
     } else {
@@ -274,12 +289,14 @@ fn interpreter(name: &OsStr) -> Option<String> {
     if !file.is_file() {
         return None;
     }
+
     let mut start = Vec::new();
     File::open(file)
         .ok()?
         .take(256)
         .read_to_end(&mut start)
         .ok()?;
+
     let line = String::from_utf8_lossy(start.strip_prefix(b"#!")?);
     line.trim_start_matches([' ', '\t'])
         .split([' ', '\t', '\n'])

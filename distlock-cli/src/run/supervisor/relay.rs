@@ -53,6 +53,7 @@ impl Relay {
     pub(super) async fn start() -> io::Result<(Relay, Option<Shell>)> {
         let signals = Signals::listen()?;
         let (mut witness, shell) = Witness::start()?;
+
         // The echo proves that the shell has installed its traps.
         witness.catch_up().await;
         Ok((Relay { signals, witness }, shell))
@@ -64,6 +65,7 @@ impl Relay {
         // signal at the moment of its start is better delivered twice than lost.
         self.witness.catch_up().await;
         self.witness.seen.clear();
+
         loop {
             let first = tokio::select! {
                 signal = self.signals.next() => signal,
@@ -75,12 +77,16 @@ impl Relay {
                     self.signals.next().await
                 }
             };
+
             let arrived = Instant::now();
             let mut batch = vec![first];
-            // Record it before the delay, during which the command may exit.
+
+            // Record the signal before the delay, during which the command may exit.
             program.record(first);
+
             let _ = timeout(SETTLE_TIME, self.collect(&mut batch)).await;
             self.witness.catch_up().await;
+
             for signal in batch {
                 program.record(signal);
                 program.forward(signal, self.witness.has_seen(signal, arrived));
@@ -112,6 +118,7 @@ impl Witness {
         let (socket, theirs) = std::os::unix::net::UnixStream::pair()?;
         socket.set_nonblocking(true)?;
         let lines = BufReader::new(UnixStream::from_std(socket)?).lines();
+
         let mut shell = Command::new("/bin/sh");
         shell
             .args(["-c", WITNESS, "witness"])
@@ -120,6 +127,7 @@ impl Witness {
             .stdin(OwnedFd::from(theirs.try_clone()?))
             .stdout(OwnedFd::from(theirs))
             .stderr(Stdio::null());
+
         let witness = Witness {
             lines,
             seen: HashMap::new(),
@@ -129,6 +137,7 @@ impl Witness {
 
     /// Reads the reports of all signals that the witness has received so far.
     async fn catch_up(&mut self) {
+        // The write fails if the witness is gone. Then `next_line` returns `None`.
         let _ = self.lines.get_mut().write_all(b"?\n").await;
         while self.next_line().await.is_some_and(|line| line != "?") {}
     }
