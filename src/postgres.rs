@@ -164,6 +164,7 @@ macro_rules! __sqlx_execute {
                 prepared: ::core::result::Result<$crate::postgres::Statement, $crate::LockError>,
             ) -> ::core::result::Result<(), $crate::LockError> {
                 let statement = prepared?;
+
                 // Don't cache the statement: behind a pooler, the next transaction may run on
                 // another connection.
                 let query = ::sqlx::query(statement.sql())

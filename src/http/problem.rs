@@ -46,6 +46,7 @@ impl Problem {
         let (status, kind, title) = self.describe();
         let body =
             format!(r#"{{"type":"urn:distlock:{kind}","title":"{title}","status":{status}}}"#);
+
         let mut response = Response::new(Bytes::from(body).into());
         *response.status_mut() =
             StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -53,17 +54,20 @@ impl Problem {
             CONTENT_TYPE,
             HeaderValue::from_static("application/problem+json"),
         );
+
         let link = documentation.map(|url| format!(r#"<{url}>; rel="describedby""#));
         // A URI has no control characters, so it is valid in a header.
         if let Some(Ok(link)) = link.map(HeaderValue::try_from) {
             response.headers_mut().insert(LINK, link);
         }
+
         // Most handlers end within a second, so the rest of the holder's lease would be too long.
         if matches!(self, Problem::InProgress | Problem::Unavailable) {
             response
                 .headers_mut()
                 .insert(RETRY_AFTER, HeaderValue::from_static("1"));
         }
+
         response
     }
 

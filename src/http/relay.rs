@@ -62,6 +62,7 @@ where
             .to_ascii_lowercase()
             .starts_with(b"text/event-stream")
     });
+
     if !has_events
         && saved::length(response).is_none()
         && let (Ok(runtime), Some(lease)) = (Handle::try_current(), Lease::current())
@@ -71,6 +72,7 @@ where
         // The token makes the key unique to this run. After a `forget`, the next run doesn't find
         // the stream of this one.
         let key = format!("{}:{}", lease.key(), lease.token());
+
         let (client, chunks) = mpsc::unbounded_channel();
         let stream = mem::replace(body, AxumBody::new(Relayed { chunks, rest: None }));
         let (has_lock, locked) = oneshot::channel();
@@ -80,11 +82,13 @@ where
             client,
         };
         runtime.spawn(recorder.run(call(key.clone()), head.clone(), has_lock));
+
         // From here on, a retry finds the stream's key held or saved. If the task gets no lock, the
         // stream is only passed on.
         let _ = locked.await;
         return head.continued_in(key);
     }
+
     let (saved, trailers) = SavedResponse::up_to(limit, response).await;
     // Buffering has removed the trailers. They aren't saved, but the first client gets them.
     if let Some((trailers, body)) = trailers.zip(as_axum(response.body_mut())) {
@@ -121,6 +125,7 @@ impl Recorder {
                 None => head.without_body(self.limit),
             })
         };
+
         // Both errors can be ignored: the lock manager logs its own, and the client may be gone.
         let _ = call.run(record).await;
         let _ = self.client.send(Chunk::Rest(self.stream));
@@ -136,10 +141,13 @@ impl Recorder {
                 self.stream = AxumBody::empty();
                 return Some(bytes);
             };
+
             let has_failed = frame.is_err();
             if let Some(data) = frame.as_ref().ok().and_then(Frame::data_ref) {
                 bytes.extend_from_slice(data);
             }
+
+            // The client may be gone. The stream is still read, so that a retry gets all of it.
             let _ = self.client.send(Chunk::Frame(frame));
             if has_failed {
                 break;
@@ -167,6 +175,7 @@ impl Body for Relayed {
             if let Some(rest) = &mut self.rest {
                 return Pin::new(rest).poll_frame(cx);
             }
+
             match ready!(self.chunks.poll_recv(cx)) {
                 Some(Chunk::Frame(frame)) => return Poll::Ready(Some(frame)),
                 Some(Chunk::Rest(rest)) => self.rest = Some(rest),

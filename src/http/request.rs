@@ -46,6 +46,7 @@ fn parse(value: &[u8]) -> Option<Vec<u8>> {
         bare if bare.iter().all(u8::is_ascii_graphic) && !is_repeated(bare) => bare.to_vec(),
         _ => return None,
     };
+
     Some(key).filter(|key| key.len() <= MAX_KEY_BYTES && !key.trim_ascii().is_empty())
 }
 
@@ -88,6 +89,7 @@ pub(super) async fn body<B: Body<Error: Into<BoxError>>>(
     if body.size_hint().lower().max(declared.unwrap_or(0)) > limit as u64 {
         return Err(Problem::RequestTooLarge);
     }
+
     match Limited::new(body, limit).collect().await {
         Ok(collected) => Ok(collected.to_bytes()),
         Err(error) if is_over_limit(&*error) => Err(Problem::RequestTooLarge),

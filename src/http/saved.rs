@@ -85,6 +85,7 @@ impl SavedResponse {
         let Some(length) = length(response).filter(|length| *length <= limit as u64) else {
             return (head.without_body(limit), None);
         };
+
         let body = std::mem::replace(response.body_mut(), Bytes::new().into());
         if let Ok(collected) = Limited::new(body, limit).collect().await {
             let trailers = collected.trailers().cloned();
@@ -93,12 +94,15 @@ impl SavedResponse {
             } else {
                 collected.to_bytes()
             };
+
             // A stream that is shorter than its `Content-Length` was cut off.
             if body.len() as u64 == length {
                 *response.body_mut() = body.clone().into();
                 return (head.with_body(&body), trailers);
             }
         }
+
+        // The body is consumed and incomplete, so the client can't get the original response.
         *response = Problem::ResponseNotSaved.response(None);
         (head.without_body(limit), None)
     }
@@ -147,8 +151,10 @@ impl SavedResponse {
         let body = STANDARD
             .decode(self.body.filter(|_| self.format == FORMAT)?)
             .ok()?;
+
         let mut response = Response::new(Bytes::from(body).into());
         *response.status_mut() = StatusCode::from_u16(self.status).ok()?;
+
         for (name, value) in self.headers {
             let bytes: Vec<u8> = value
                 .chars()
@@ -159,6 +165,7 @@ impl SavedResponse {
             let value = HeaderValue::try_from(bytes).ok()?;
             response.headers_mut().try_append(name, value).ok()?;
         }
+
         response
             .headers_mut()
             .try_insert(REPLAYED, HeaderValue::from_static("true"))
@@ -178,6 +185,7 @@ pub(super) fn length<B: Body>(response: &Response<B>) -> Option<u64> {
             .parse()
             .ok()
     };
+
     response
         .body()
         .size_hint()
@@ -202,6 +210,7 @@ fn headers(headers: &HeaderMap) -> Vec<(String, String)> {
         !NOT_SAVED.contains(&name)
             && !listed().any(|listed| listed.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
     };
+
     let saved = headers.iter().filter(|(name, _)| is_saved(name.as_str()));
     saved
         .map(|(name, value)| {

@@ -46,6 +46,7 @@ impl<S> Layer<S> for IdempotencyLayer {
         if let Err(error) = self.validate() {
             report_mistake(&error);
         }
+
         Idempotency {
             inner,
             config: Arc::new(self.clone()),
@@ -80,9 +81,11 @@ where
                 },
             };
         }
+
         // `poll_ready` was called on this instance, so take it, and leave the clone behind.
         let clone = self.inner.clone();
         let ready = std::mem::replace(&mut self.inner, clone);
+
         let config = self.config.clone();
         let future = Box::pin(async move {
             match call_once(ready, config.clone(), request).await {
@@ -115,11 +118,13 @@ where
     let scope = (config.scope)(&head)
         .filter(|scope| !scope.trim().is_empty())
         .ok_or(Problem::ScopeMissing)?;
+
     let body = request::body(&head, body, config.max_request).await?;
     let fingerprint = request::fingerprint(&head, (config.fingerprint)(&head, &body));
     let call = config
         .call(request::lock_key(&config.name, &scope, &key))
         .fingerprint(&fingerprint);
+
     let at_most_once = config.at_most_once;
     let handler_config = config.clone();
     let handle = async move {
@@ -127,10 +132,12 @@ where
         if let Some(lease) = Lease::current() {
             head.extensions.insert(lease);
         }
+
         let returned = inner.call(Request::from_parts(head, body.into())).await;
         let (head, body) = returned
             .map_err(|error| NotSaved::Returned(Err(error)))?
             .into_parts();
+
         let is_saved = (config.save_if)(&head);
         let is_definite = at_most_once && !is_saved && (config.definite)(&head);
         let mut response = Response::from_parts(head, body);
@@ -141,12 +148,14 @@ where
                 NotSaved::Returned(Ok(response))
             });
         }
+
         let saved = relay::record(&mut response, config.max_response, |key| config.call(key)).await;
         Ok(Done {
             saved,
             first: Some(response),
         })
     };
+
     let Done { mut saved, first } = if at_most_once {
         let call = call
             .at_most_once()
@@ -157,6 +166,7 @@ where
     } else {
         call.on_drop(OnDrop::Finish).run(handle).await?
     };
+
     if first.is_none()
         && let Some(key) = saved.stream.take()
     {
@@ -165,6 +175,7 @@ where
         let not_saved = async { Err(NotSaved::from(Problem::ResponseNotSaved)) };
         saved = config.call(key).run(not_saved).await?;
     }
+
     Ok(first
         .or_else(|| saved.replay())
         .ok_or(Problem::ResponseNotSaved)?)
@@ -179,6 +190,7 @@ impl IdempotencyLayer {
                 "`IdempotencyLayer` has no methods, so it protects no request"
             );
         }
+
         // Base64 adds a third.
         let fits = self.locks.store().longest_result() / 4 * 3;
         if self.max_response > fits {
@@ -186,6 +198,7 @@ impl IdempotencyLayer {
                         response gets 500";
             tracing::warn!(target: "distlock", max_response = self.max_response, fits, "{text}");
         }
+
         self.call(request::lock_key(&self.name, "", b""))
             .at_most_once::<(), LockError>()
             .keep_doubt(self.keep_doubt.unwrap_or(self.keep))
@@ -204,6 +217,7 @@ impl IdempotencyLayer {
         if let Some(max_hold) = self.max_hold {
             request = request.max_hold(max_hold);
         }
+
         request.idempotent(self.keep).name(NAME)
     }
 }
