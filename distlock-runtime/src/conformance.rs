@@ -65,8 +65,10 @@ pub async fn check(store: Arc<dyn Store>) {
         .connect()
         .await
         .unwrap_or_else(|error| panic!("`connect` returned an error: {error}"));
+
     let runner = store.clone();
     let background = tokio::spawn(async move { runner.run_in_background(Arc::new(|_| ())).await });
+
     let store = Tested {
         store,
         key: "conformance",
@@ -79,10 +81,13 @@ pub async fn check(store: Arc<dyn Store>) {
         operator::rules(&store),
     ];
     check_all(rules.into_iter().flatten()).await;
+
     // These shut a lock manager down, which may remove the reservations that other rules expect.
     check_all(managed::rules(&store)).await;
+
     // A waiter whose heartbeat queues behind the requests of other rules may lose its position.
     check_all(waiting::rules(&store)).await;
+
     background.abort();
 }
 
@@ -239,6 +244,7 @@ impl Tested {
         } else {
             ""
         };
+
         self.attempt(&[lock])
             .await
             .unwrap_or_else(|Refusal { holder, .. }| {
@@ -272,11 +278,13 @@ impl Tested {
                 Ok(grant) => return grant,
                 Err(refusal) => refusal,
             };
+
             let key = locks[index].key;
             assert!(
                 begun.elapsed() < MAX_WAIT,
                 "`{key}` must be free by now, but `acquire` answers that {holder} holds it"
             );
+
             if unsettled {
                 self.release(locks, &|_, _| ()).await;
             }
@@ -340,6 +348,7 @@ impl Tested {
             &answers,
             |released| released.held,
         );
+
         if answers.iter().flatten().any(|answer| {
             matches!(
                 answer,
@@ -374,6 +383,7 @@ impl Tested {
             {
                 return;
             }
+
             sleep(Duration::from_millis(pause)).await;
         }
     }
@@ -413,6 +423,7 @@ fn check_answers<T>(
             [Err(error)] => format!("the error `{error}`"),
             answers => format!("{} answers", answers.len()),
         };
+
         let Lock { key, owner, .. } = locks[index];
         let expected = names[usize::from(*held)];
         let holds = if *held { "holds" } else { "doesn't hold" };

@@ -30,6 +30,7 @@ async fn a_lock_has_one_holder(store: Tested) {
     let anna = store.lock("anna");
     let ben = store.lock("ben");
     store.granted(anna).await;
+
     let refusal = store.refused(ben).await;
     assert_eq!(
         (refusal.index, refusal.holder.as_str()),
@@ -41,11 +42,13 @@ async fn a_lock_has_one_holder(store: Tested) {
         is_rest(refusal.remaining),
         "{refusal:?} must have the rest of a lease of {LONG:?}"
     );
+
     store.renewed(anna).await;
     assert!(
         is_rest(store.refused(ben).await.remaining),
         "`renew` must start the lease again, and not add to it"
     );
+
     store.released(anna).await;
     store.eventually_granted(&[ben]).await;
     store.released(ben).await;
@@ -60,12 +63,14 @@ async fn a_free_lock_goes_to_one_of_many_callers(store: Tested) {
         });
         let (callers, held): (Vec<_>, Vec<_>) =
             join_all(race.map(joined)).await.into_iter().unzip();
+
         // A store on several servers may refuse all of them.
         let holders = held.iter().filter(|held| **held).count();
         assert!(
             holders < 2,
             "`acquire` granted the lock to {holders} callers; compare and set in one step"
         );
+
         store.release_all(&callers, &held).await;
         store.free().await;
     }
@@ -83,6 +88,7 @@ async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Tested) {
             ..store.lock("anna")
         })
         .collect();
+
     for lock in &locks {
         let key = lock.key;
         let length = lock.key.len();
@@ -92,6 +98,7 @@ async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Tested) {
             "`acquire` takes `{key:.30}` ({length} bytes) for another key; compare all bytes"
         );
     }
+
     store.release_all(&locks, &vec![true; locks.len()]).await;
 }
 
@@ -100,8 +107,11 @@ async fn a_lock_with_our_token_is_ours(store: Tested) {
     let anna = store.lock("anna");
     store.granted(short(anna)).await;
     store.granted(anna).await;
+
+    // The second `acquire` must have restarted the lease with its own, longer ttl.
     sleep(SHORT * 4 / 3).await;
     store.held().await;
+
     store.released(anna).await;
     store.free().await;
 }
@@ -109,8 +119,10 @@ async fn a_lock_with_our_token_is_ours(store: Tested) {
 async fn only_the_holder_releases_a_lock(store: Tested) {
     let anna = store.lock("anna");
     let ben = store.lock("ben");
+
     store.granted(anna).await;
     store.not_released(ben).await;
+
     store.released(anna).await;
     store.not_released(anna).await;
     store.free().await;
@@ -119,6 +131,7 @@ async fn only_the_holder_releases_a_lock(store: Tested) {
 async fn only_the_holder_renews_a_lock(store: Tested) {
     let anna = store.lock("anna");
     let ben = store.lock("ben");
+
     store.not_renewed(ben).await;
     store.granted(anna).await;
     store.not_renewed(ben).await;
@@ -130,6 +143,7 @@ async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
     let anna = short(store.lock("anna"));
     let ben = store.lock("ben");
     store.granted(anna).await;
+
     let mut begun = Instant::now();
     for _ in 0..4 {
         sleep(SHORT / 3).await;
@@ -145,6 +159,7 @@ async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
             break;
         }
     }
+
     granted_after_the_ttl(&store, ben, begun).await;
     store.not_renewed(anna).await;
     store.not_released(anna).await;
@@ -156,6 +171,7 @@ async fn a_lease_lasts_for_its_ttl(store: Tested) {
     let ben = store.lock("ben");
     store.granted(short(store.lock("anna"))).await;
     granted_after_the_ttl(&store, ben, begun).await;
+
     store.released(ben).await;
 }
 
@@ -168,6 +184,7 @@ async fn granted_after_the_ttl(store: &Tested, lock: Lock<'_>, begun: Instant) {
         .err()
         .map_or(SHORT, |refusal| begun.elapsed() + refusal.remaining);
     store.eventually_granted(&[lock]).await;
+
     let lease = promised.min(begun.elapsed());
     // The clock of a server may count in milliseconds.
     let is_whole = lease + Duration::from_millis(10) > SHORT;
@@ -179,11 +196,14 @@ async fn granted_after_the_ttl(store: &Tested, lock: Lock<'_>, begun: Instant) {
 
 async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
     let anna = [store.lock("anna")];
-    // This polls once.
+
+    // `now_or_never` polls the future once, so that the request may be on its way.
     drop(store.acquire(&anna).now_or_never());
     store.settle(&anna).await;
+
     // If a request is still in flight, it arrives now.
     sleep(Duration::from_millis(500)).await;
+
     let ben = store.lock("ben");
     let is_free = store.is_granted(ben).await;
     assert!(
@@ -191,6 +211,7 @@ async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
         "a dropped `acquire` set the lock after `release`; wait for it there, or answer `settled: \
          false`"
     );
+
     store.released(ben).await;
 }
 
@@ -198,10 +219,12 @@ async fn each_of_many_locks_has_its_answer(store: Tested) {
     let locks: Vec<_> = (0..600)
         .map(|number| store.on(number).lock("anna"))
         .collect();
+
     // One by one, a busy server would take longer than the first lease lasts.
     for chunk in locks.chunks(15) {
         join_all(chunk.iter().step_by(3).map(|lock| store.granted(*lock))).await;
     }
+
     let held: Vec<_> = (0..600).map(|number| number % 3 == 0).collect();
     store.renew_all(&locks, &held).await;
     store.release_all(&locks, &held).await;
@@ -209,10 +232,12 @@ async fn each_of_many_locks_has_its_answer(store: Tested) {
 
 async fn several_locks_are_acquired_or_none(store: Tested) {
     let anna = none_if_one_is_held(&store, store.lock("anna")).await;
+
     // A caller retries after a lost reply.
     for _ in 0..2 {
         store.eventually_granted(&anna).await;
     }
+
     store.release_all(&anna, &[true; 3]).await;
 }
 
@@ -222,6 +247,7 @@ pub(super) async fn none_if_one_is_held(store: &Tested, lock: Lock<'static>) -> 
     let locks = store.several(lock);
     let ben = store.on(2).lock("ben");
     store.granted(ben).await;
+
     let refusal = store
         .attempt(&locks)
         .await
@@ -231,6 +257,7 @@ pub(super) async fn none_if_one_is_held(store: &Tested, lock: Lock<'static>) -> 
         (1, "ben"),
         "a refusal names the lock and its holder"
     );
+
     store.on(1).free().await;
     store.on(3).free().await;
     store.released(ben).await;

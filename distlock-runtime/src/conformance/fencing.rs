@@ -9,6 +9,7 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     if store.check(&fenced(store, "anna")).is_err() {
         return Vec::new();
     }
+
     rules!(
         store,
         tokens_of_a_lock_rise,
@@ -30,6 +31,7 @@ fn token(grant: Grant, last: u64) -> u64 {
         .fencing_token
         .expect("`acquire` must return a fencing token, or refuse this option in `check`");
     let token = token.get();
+
     let lowest = last + FencingToken::STEP;
     assert!(
         token >= lowest,
@@ -59,6 +61,7 @@ async fn the_token_of_several_locks_is_above_those_of_each(store: Tested) {
             last = last.max(token(store.granted(lock).await, 0));
             store.released(lock).await;
         }
+
         let both = store.several::<2>(fenced(&store, "anna"));
         last = token(store.eventually_granted(&both).await, last);
         store.release_all(&both, &[true; 2]).await;
@@ -68,6 +71,7 @@ async fn the_token_of_several_locks_is_above_those_of_each(store: Tested) {
 async fn only_a_holder_gets_a_later_token(store: Tested) {
     let held = fenced(&store, "anna");
     let first = token(store.granted(held).await, 0);
+
     if let Some(later) = implemented("fencing_token", store.fencing_token(held).await) {
         let is_higher = later.is_some_and(|later| later.get() > first);
         assert!(
@@ -75,6 +79,7 @@ async fn only_a_holder_gets_a_later_token(store: Tested) {
             "`fencing_token` must give the holder a token above {first}, and not {later:?}"
         );
     }
+
     let has_none = async |lock| {
         implemented("fencing_token", store.fencing_token(lock).await)
             .flatten()
@@ -84,10 +89,12 @@ async fn only_a_holder_gets_a_later_token(store: Tested) {
         has_none(fenced(&store, "ben")).await,
         "`fencing_token` must return `None` if another holds the lock"
     );
+
     store.released(held).await;
     assert!(
         has_none(held).await,
         "`fencing_token` must return `None` after the release"
     );
+
     store.free().await;
 }

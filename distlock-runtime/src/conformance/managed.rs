@@ -102,12 +102,14 @@ fn is_lost(result: Result<(), LockError>, expected: LostReason) {
 async fn a_call_gets_a_free_lock_and_no_other(store: Tested) {
     let request = requests(&store).await;
     let guard = acquired(request()).await;
+
     let (holder, attempts) = is_busy(request().retry(1)).await;
     assert_eq!(
         (holder.as_str(), attempts),
         (OWNER, 2),
         "the error names the holder and the attempts"
     );
+
     freed(guard).await;
     freed(acquired(request()).await).await;
 }
@@ -125,6 +127,7 @@ async fn a_lock_is_renewed_while_it_is_held(store: Tested) {
     if store.has(LockMode::Read) {
         guards.push(acquired(locks.lock(store.on("read").key).mode(Mode::Read).ttl(SHORT)).await);
     }
+
     // Only renewals keep the locks for so long.
     sleep(SHORT * 2).await;
     for guard in guards {
@@ -178,6 +181,7 @@ async fn max_hold_stops_the_function(store: Tested) {
 async fn a_shutdown_frees_all_locks(store: Tested) {
     let locks = manager(&store).await;
     let key = store.key;
+
     let started = Arc::new(Notify::new());
     let starts = started.clone();
     let call = tokio::spawn(locks.lock(key).run(async move {
@@ -185,9 +189,11 @@ async fn a_shutdown_frees_all_locks(store: Tested) {
         pending().await
     }));
     started.notified().await;
+
     locks.shutdown(Duration::ZERO).await;
     is_lost(call.await.expect("the call ends"), LostReason::Shutdown);
     store.free().await;
+
     let refused = locks.lock(key).acquire().await;
     assert!(
         matches!(refused, Err(LockError::ShuttingDown)),
@@ -200,18 +206,21 @@ async fn readers_exclude_writers_until_all_have_released_the_lock(store: Tested)
     let reader = || request().mode(Mode::Read);
     let one = acquired(reader()).await;
     let other = acquired(reader()).await;
+
     let (holder, _) = is_busy(request().mode(Mode::Write)).await;
     assert_eq!(
         holder,
         format!("{OWNER} and 1 other"),
         "the error names a holder and counts the others"
     );
+
     freed(one).await;
     is_busy(request()).await;
     // A dropped guard frees only its own share.
     drop(acquired(reader()).await);
-    // The other reader goes on.
+    // The drop must not have ended the other reader's lease, which `freed` checks.
     freed(other).await;
+
     let writer = acquired(request().mode(Mode::Write).retry(100)).await;
     is_busy(reader()).await;
     freed(writer).await;
@@ -222,12 +231,14 @@ async fn a_lost_read_lock_stops_no_other_reader(store: Tested) {
     let reader = || request().mode(Mode::Read).ttl(SHORT);
     let kept = acquired(reader()).await;
     let deleted = acquired(reader()).await;
+
     delete_and_await_the_loss(&store, &deleted, LockMode::Read).await;
     is_lost(
         reader().watchdog(false).run(pending()).await,
         LostReason::Expired,
     );
-    // The other reader goes on.
+
+    // The two losses must not have ended this reader's lease, which `freed` checks.
     freed(kept).await;
 }
 
@@ -238,6 +249,7 @@ async fn a_read_lock_becomes_no_write_lock(store: Tested) {
         steps.fetch_add(1, Ordering::Relaxed);
         Ok::<(), LockError>(())
     };
+
     let reads = async {
         let writer = request()
             .mode(Mode::Write)
@@ -250,18 +262,21 @@ async fn a_read_lock_becomes_no_write_lock(store: Tested) {
         );
         request().mode(Mode::Read).run(step()).await
     };
+
     let reader = in_time(
         request().mode(Mode::Read).run(reads),
         "an upgrade is refused at once",
     )
     .await;
     reader.expect("a reader reads inside of a reader");
+
     let writes = async { request().mode(Mode::Read).run(step()).await };
     request()
         .mode(Mode::Write)
         .run(writes)
         .await
         .expect("a reader reads inside of a writer");
+
     assert_eq!(
         steps.load(Ordering::Relaxed),
         2,
@@ -274,10 +289,12 @@ async fn a_call_gets_a_free_permit_and_no_other(store: Tested) {
     let permit = || request().permits(2).ttl(SHORT);
     let one = acquired(permit()).await;
     let other = acquired(permit()).await;
-    // Two leases pass.
+
+    // Only renewals keep the permits for so long.
     sleep(SHORT * 2).await;
     is_busy(permit()).await;
     is_busy(request()).await;
+
     freed(one).await;
     freed(acquired(permit()).await).await;
     freed(other).await;
@@ -287,12 +304,14 @@ async fn a_shutdown_frees_permits(store: Tested) {
     let locks = manager(&store).await;
     let closing = manager(&store).await;
     let permit = |locks: &LockManager| locks.lock(store.key).permits(3);
+
     let kept = acquired(permit(&locks)).await;
     let guards = [
         acquired(permit(&closing)).await,
         acquired(permit(&closing)).await,
     ];
     is_busy(permit(&locks)).await;
+
     closing.shutdown(Duration::ZERO).await;
     for guard in [
         acquired(permit(&locks)).await,
@@ -302,5 +321,6 @@ async fn a_shutdown_frees_permits(store: Tested) {
         // A shutdown frees no locks of other lock managers.
         freed(guard).await;
     }
+
     drop(guards);
 }

@@ -32,12 +32,14 @@ async fn a_ping_takes_no_lock(store: Tested) {
         ..store.lock("anna")
     };
     implemented("ping", store.ping(probe).await);
+
     assert!(
         store
             .shard(probe.key)
             .is_none_or(|shard| shard.max_in_flight > 0),
         "a shard must allow a request"
     );
+
     store.not_released(probe).await;
     store.free().await;
 }
@@ -57,11 +59,13 @@ async fn status_names_the_holder(store: Tested) {
                 .collect::<Vec<_>>(),
         )
     };
+
     store.granted(held).await;
     assert!(
         owners().await.is_none_or(|owners| owners == ["anna"]),
         "`status` must name the one holder"
     );
+
     store.released(held).await;
     assert!(
         owners().await.is_none_or(|owners| owners.is_empty()),
@@ -75,6 +79,7 @@ async fn a_list_has_the_held_locks(store: Tested) {
         store.granted(lock).await;
     }
     store.released(locks[1]).await;
+
     if let Some(listed) = implemented(
         "list",
         store
@@ -89,6 +94,7 @@ async fn a_list_has_the_held_locks(store: Tested) {
             "`list` must have each held lock with the prefix once, and no other"
         );
     }
+
     store.released(locks[0]).await;
     store.released(locks[2]).await;
 }
@@ -99,6 +105,7 @@ async fn a_revoked_lock_stays_held(store: Tested) {
         ..store.lock("anna")
     };
     store.granted(held).await;
+
     if let Some(holders) = implemented("revoke", store.revoke(Lock { token: "", ..held }).await) {
         assert_eq!(holders.len(), 1, "`revoke` must return the holder");
         store.held().await;
@@ -109,12 +116,14 @@ async fn a_revoked_lock_stays_held(store: Tested) {
             "`renew` must answer a revoked lock with `StoreError::revoked`"
         );
     }
+
     store.released(held).await;
 }
 
 async fn a_migration_and_a_diagnosis_keep_locks(store: Tested) {
     let held = store.lock("anna");
     store.granted(held).await;
+
     // The store's user may lack the right to migrate.
     if store.migrate().await.is_ok() {
         store
@@ -122,11 +131,13 @@ async fn a_migration_and_a_diagnosis_keep_locks(store: Tested) {
             .await
             .unwrap_or_else(|error| panic!("`migrate` must work a second time, too: {error}"));
     }
+
     in_time(
         store.diagnose(MAX_WAIT / 10),
         "`diagnose` must keep to its timeout",
     )
     .await;
+
     store.held().await;
     store.released(held).await;
 }

@@ -22,6 +22,7 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     if store.check(&idempotent(store, "anna")).is_err() {
         return Vec::new();
     }
+
     let mut rules = rules!(
         store,
         a_release_saves_the_result,
@@ -65,6 +66,7 @@ async fn result(store: &Tested) -> Option<String> {
             .await
             .expect("`result` returns what is saved")
     };
+
     let known = read().await;
     match store.ask(&[last]).await {
         Acquired::Done(result) => {
@@ -110,6 +112,7 @@ async fn forgotten(store: &Tested) {
             .await
             .expect("`forget` removes a result")
     };
+
     assert!(forget().await, "`forget` must say that there was a result");
     assert!(!forget().await, "`forget` must remove the result");
     has_result(store, None, "the result was forgotten").await;
@@ -118,33 +121,40 @@ async fn forgotten(store: &Tested) {
 async fn a_release_saves_the_result(store: Tested) {
     saved(&store, ONE).await;
     has_result(&store, Some(ONE), "`release` must save the result").await;
+
     // A call that isn't idempotent gets the lock.
     let ben = store.lock("ben");
     store.granted(ben).await;
     store.released(ben).await;
+
     forgotten(&store).await;
 }
 
 async fn a_result_is_found_whoever_holds_the_lock(store: Tested) {
     let anna = idempotent(&store, "anna");
     let ben = store.lock("ben");
+
     store.granted(anna).await;
     store.refused(idempotent(&store, "cara")).await;
     store.released(saving(ONE, anna)).await;
+
     store.granted(ben).await;
     has_result(&store, Some(ONE), "a holder hides no result").await;
     store.renewed(ben).await;
     store.released(ben).await;
+
     forgotten(&store).await;
 }
 
 async fn only_the_holder_saves_a_result(store: Tested) {
     let anna = idempotent(&store, "anna");
     let ben = idempotent(&store, "ben");
+
     store.granted(ben).await;
     store.not_released(saving(ONE, anna)).await;
     store.not_renewed(saving(ONE, anna)).await;
     store.released(ben).await;
+
     has_result(
         &store,
         None,
@@ -156,22 +166,27 @@ async fn only_the_holder_saves_a_result(store: Tested) {
 async fn a_repeated_release_knows_its_result(store: Tested) {
     let anna = saving(ONE, idempotent(&store, "anna"));
     store.granted(anna).await;
+
     // A caller repeats the release after a lost reply.
     for _ in 0..2 {
         store.released(anna).await;
     }
+
     store.renewed(anna).await;
     store.not_released(saving(OTHER, anna)).await;
     has_result(&store, Some(ONE), "the first result stays").await;
+
     forgotten(&store).await;
 }
 
 async fn a_renewal_saves_the_result_and_keeps_the_lock(store: Tested) {
     let anna = idempotent(&store, "anna");
     store.granted(anna).await;
+
     store.renewed(saving(ONE, anna)).await;
     store.held().await;
     has_result(&store, Some(ONE), "`renew` must save the result").await;
+
     store.released(anna).await;
     forgotten(&store).await;
 }
@@ -180,6 +195,7 @@ async fn a_late_result_is_saved_unless_somebody_came_first(store: Tested) {
     let anna = idempotent(&store, "anna");
     let ben = idempotent(&store, "ben");
     let late = |save, lock| saving(Save { late: true, ..save }, lock);
+
     store.granted(ben).await;
     store.not_renewed(late(ONE, anna)).await;
     store.released(ben).await;
@@ -189,6 +205,7 @@ async fn a_late_result_is_saved_unless_somebody_came_first(store: Tested) {
         "ben had the key, so anna's result comes too late",
     )
     .await;
+
     store.renewed(late(ONE, anna)).await;
     store.not_renewed(late(OTHER, ben)).await;
     has_result(
@@ -197,6 +214,7 @@ async fn a_late_result_is_saved_unless_somebody_came_first(store: Tested) {
         "nobody had the key, nor has it another result",
     )
     .await;
+
     forgotten(&store).await;
 }
 
@@ -209,6 +227,7 @@ async fn a_result_is_kept_for_its_time(store: Tested) {
         },
     )
     .await;
+
     let ended = async {
         while result(&store).await.is_some() {
             sleep(Duration::from_millis(50)).await;
@@ -223,6 +242,7 @@ async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
     let first = saved(&store, ONE).await;
     let ben = store.lock("ben");
     store.granted(ben).await;
+
     let both = [
         Lock {
             idempotent: false,
@@ -238,6 +258,7 @@ async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
         "`{}` has a result",
         store.key
     );
+
     // The other key may have been locked on the way. Either the store or distlock releases it.
     store.release(&both, &|_, _| ()).await;
     store.released(ben).await;
@@ -250,6 +271,7 @@ async fn waiting_callers_get_the_result(store: Tested) {
         ..idempotent(&store, "anna")
     };
     store.granted(anna).await;
+
     let waiting = ["ben", "cara"].map(|owner| {
         let store = store.clone();
         let lock = Lock {
@@ -265,12 +287,14 @@ async fn waiting_callers_get_the_result(store: Tested) {
             answer
         })
     });
+
     sleep(Duration::from_millis(100)).await;
     store.released(saving(ONE, anna)).await;
     for waiting in waiting {
         let answer = in_time(waiting, "`wait` must end when there is a result").await;
         assert!(matches!(answer, Ok(Ok(Acquired::Done(result))) if result == ONE.result));
     }
+
     forgotten(&store).await;
 }
 
@@ -290,8 +314,10 @@ async fn a_result_is_replaced_only_if_it_is_the_expected_one(store: Tested) {
     const RULE: &str = "`replace_result` must return what the key had, and replace only `old`";
     let (one, other) = (Some(ONE.result), Some(OTHER.result));
     let swap = async |old, new, keep| replace(&store, old, new, keep).await.expect(RULE);
+
     assert_eq!(swap(other, OTHER.result, ONE.keep).await, None, "{RULE}");
     assert_eq!(swap(None, ONE.result, ONE.keep).await, None, "{RULE}");
+
     for (old, keep) in [(None, ONE.keep), (other, ONE.keep), (other, Duration::ZERO)] {
         assert_eq!(
             swap(old, OTHER.result, keep).await.as_deref(),
@@ -316,6 +342,7 @@ async fn a_result_is_replaced_only_if_it_is_the_expected_one(store: Tested) {
         found => assert_eq!(found.expect(RULE).as_deref(), one, "{RULE}"),
     }
     has_result(&store, Some(OTHER), RULE).await;
+
     assert_eq!(
         swap(other, "none", Duration::ZERO).await.as_deref(),
         other,
@@ -337,6 +364,7 @@ async fn one_of_several_replacements_wins(store: Tested) {
             .iter()
             .map(|new| replace(&store, old.as_deref(), new, ONE.keep));
         let found = join_all(tries).await;
+
         let mut winners = texts
             .iter()
             .zip(found)
@@ -349,6 +377,7 @@ async fn one_of_several_replacements_wins(store: Tested) {
             winners.next().is_none(),
             "`replace_result` must compare and set in one step"
         );
+
         let saved = store.result(idempotent(&store, "last")).await;
         old = saved.expect("`result` returns what is saved");
         assert_eq!(
@@ -357,6 +386,7 @@ async fn one_of_several_replacements_wins(store: Tested) {
             "the winner's result must be saved"
         );
     }
+
     clean_up(&store).await;
 }
 

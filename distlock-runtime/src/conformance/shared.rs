@@ -10,6 +10,7 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     if modes(store, 1).is_empty() {
         return Vec::new();
     }
+
     let mut rules = rules!(
         store,
         callers_share_a_lock_in_one_mode,
@@ -44,6 +45,7 @@ async fn callers_share_a_lock_in_one_mode(store: Tested) {
         for second in &modes {
             let anna = store.shared(*first, "anna");
             let ben = store.shared(*second, "ben");
+
             store.granted(anna).await;
             if first.is_shared() && first == second {
                 store.granted(ben).await;
@@ -59,6 +61,7 @@ async fn callers_share_a_lock_in_one_mode(store: Tested) {
                     "{refusal:?} must have the rest of a lease of {LONG:?}"
                 );
             }
+
             store.released(anna).await;
             store.free().await;
         }
@@ -83,6 +86,8 @@ async fn each_holder_has_its_own_lease(store: Tested) {
         }
         leases.push((store, short, long));
     }
+
+    // The short leases end meanwhile, and must not take the long ones with them.
     tokio::time::sleep(SHORT * 2).await;
     for (store, short, long) in leases {
         store.renewed(long).await;
@@ -98,10 +103,12 @@ async fn each_holder_renews_and_releases_for_itself(store: Tested) {
     for mode in modes(&store, 3) {
         let anna = store.shared(mode, "anna");
         let ben = store.shared(mode, "ben");
+
         store.not_renewed(anna).await;
         store.granted(anna).await;
         store.not_renewed(ben).await;
         store.granted(ben).await;
+
         store.released(anna).await;
         store.not_released(anna).await;
         store.renewed(ben).await;
@@ -116,6 +123,7 @@ async fn a_holder_counts_once(store: Tested) {
     for mode in modes(&store, 2) {
         let anna = store.shared(mode, "anna");
         let ben = store.shared(mode, "ben");
+
         for lock in [anna, anna, anna, ben] {
             store.granted(lock).await;
         }
@@ -131,6 +139,7 @@ async fn each_of_many_holders_has_its_answer(store: Tested) {
         for lock in locks.iter().step_by(3) {
             store.granted(*lock).await;
         }
+
         let held: Vec<_> = (0..300).map(|number| number % 3 == 0).collect();
         store.renew_all(&locks, &held).await;
         store.release_all(&locks, &held).await;
@@ -142,10 +151,12 @@ async fn several_shared_locks_are_acquired_or_none(store: Tested) {
     for mode in modes(&store, 2) {
         let anna = none_if_one_is_held(&store, store.shared(mode, "anna")).await;
         let cara = store.on(3).shared(mode, "cara");
+
         store.granted(cara).await;
         store.eventually_granted(&anna).await;
         store.release_all(&anna, &[true; 3]).await;
         store.released(cara).await;
+
         for number in 1..=3 {
             store.on(number).free().await;
         }
@@ -164,6 +175,7 @@ async fn held_back(store: &Tested, lock: Lock<'_>, begun: Instant) -> bool {
             "`acquire` granted `{key}` to {owner}, but another caller tries again soon (see \
              `Lock::next_try`)"
         );
+
         store.released(lock).await;
         return false;
     }
@@ -193,18 +205,22 @@ async fn keeps_a_turn(store: &Tested, mode: LockMode) -> bool {
         next_try: Some(NEXT_TRY),
         ..store.lock("ben")
     };
+
     store.granted(anna).await;
     let begun = Instant::now();
     store.refused(writer).await;
     let beside_a_holder = held_back(&store, cara, begun).await;
+
     store.renewed(anna).await;
     store.granted(anna).await;
     store.released(anna).await;
     let while_free = held_back(&store, cara, begun).await;
+
     store.granted(writer).await;
     store.released(writer).await;
     store.eventually_granted(&[cara]).await;
     store.released(cara).await;
+
     beside_a_holder && while_free
 }
 
@@ -212,9 +228,11 @@ async fn a_caller_that_gives_up_holds_others_back_for_a_moment(store: Tested) {
     for (mode, number) in modes(&store, 5).into_iter().zip(1..) {
         let store = store.on(number);
         let readers = ["anna", "ben", "cara"].map(|owner| store.shared(mode, owner));
+
         store.granted(readers[0]).await;
         store.held().await;
         store.granted(readers[1]).await;
+
         let begun = Instant::now();
         store
             .refused(Lock {
@@ -223,6 +241,7 @@ async fn a_caller_that_gives_up_holds_others_back_for_a_moment(store: Tested) {
             })
             .await;
         held_back(&store, readers[2], begun).await;
+
         store.eventually_granted(&[readers[2]]).await;
         store.release_all(&readers, &[true; 3]).await;
         store.free().await;
@@ -233,6 +252,7 @@ async fn a_writer_hears_of_the_last_reader(store: Tested) {
     let anna = store.shared(LockMode::Read, "anna");
     let ben = store.shared(LockMode::Read, "ben");
     let writer = store.lock("cara");
+
     store.granted(anna).await;
     store.granted(short(ben)).await;
     let refusal = store.refused(writer).await;
@@ -240,12 +260,14 @@ async fn a_writer_hears_of_the_last_reader(store: Tested) {
         refusal.holder.starts_with("anna") && refusal.remaining > SHORT,
         "{refusal:?} is about the last reader"
     );
+
     store.released(anna).await;
     let refusal = store.refused(writer).await;
     assert!(
         refusal.holder == "ben" && refusal.remaining <= SHORT,
         "{refusal:?} is about the last reader"
     );
+
     store.released(ben).await;
     store.free().await;
 }
@@ -254,15 +276,18 @@ async fn the_smallest_number_of_permits_counts(store: Tested) {
     let permit = |permits, owner| store.shared(LockMode::Permits(permits), owner);
     let two = [permit(5, "anna"), permit(5, "ben")];
     let three = permit(3, "cara");
+
     store.granted(two[0]).await;
     store.granted(two[1]).await;
     store.refused(permit(2, "dan")).await;
     store.granted(three).await;
+
     let five = permit(5, "eva");
     store.refused(five).await;
     store.released(three).await;
     store.granted(five).await;
     store.release_all(&[two[0], two[1], five], &[true; 3]).await;
+
     // A number counts until its holder's lease ends.
     store.granted(short(permit(1, "anna"))).await;
     let both = [permit(5, "ben"), permit(5, "cara")];

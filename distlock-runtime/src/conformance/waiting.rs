@@ -20,6 +20,7 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     if !store.has_queue() {
         return Vec::new();
     }
+
     let mut rules = rules!(
         store,
         waiting_callers_get_the_lock_in_their_order,
@@ -53,6 +54,7 @@ impl Waiting {
             waits: true,
             ..lock
         };
+
         let refused = Arc::new(Notify::new());
         let task = tokio::spawn(wait(store.clone(), lock, refused.clone()));
         in_time(
@@ -60,6 +62,7 @@ impl Waiting {
             "a waiting caller hears that the lock is held",
         )
         .await;
+
         Waiting {
             store: store.clone(),
             lock,
@@ -111,6 +114,7 @@ async fn wait(store: Tested, lock: Lock<'static>, refused: Arc<Notify>) -> Grant
         WaitEvent::Refused(_) => refused.notify_one(),
         WaitEvent::Failed(error) => panic!("`wait` reported an error for `{}`: {error}", lock.key),
     };
+
     let mut waiting = store
         .wait(lock, &report)
         .expect("a store with a queue has one for each lock");
@@ -143,6 +147,7 @@ async fn two_behind(store: &Tested, holder: Lock<'static>) -> (Waiting, Waiting)
 async fn waiting_callers_get_the_lock_in_their_order(store: Tested) {
     let anna = store.lock("anna");
     let (mut ben, cara) = two_behind(&store, anna).await;
+
     store.released(anna).await;
     assert!(
         ben.granted().await.contended,
@@ -150,6 +155,7 @@ async fn waiting_callers_get_the_lock_in_their_order(store: Tested) {
     );
     assert!(cara.still_waits(), "a lock has one holder");
     store.held().await;
+
     ben.release().await;
     cara.comes_last().await;
 }
@@ -177,6 +183,7 @@ async fn a_caller_that_is_not_polled_is_passed_over(store: Tested) {
         ..store.lock("ben")
     };
     store.granted(anna).await;
+
     let refused = Notify::new();
     let report = |event: WaitEvent<'_>| {
         if let WaitEvent::Refused(_) = event {
@@ -187,9 +194,11 @@ async fn a_caller_that_is_not_polled_is_passed_over(store: Tested) {
     let Either::Left(((), ben)) = select(pin!(refused.notified()), ben).await else {
         panic!("a lock has one holder")
     };
+
     let mut cara = Waiting::begin(&store, store.lock("cara")).await;
     store.released(anna).await;
     cara.granted().await;
+
     drop(ben);
     store.release(&[silent], &|_, _| ()).await;
     cara.release().await;
@@ -200,22 +209,27 @@ async fn readers_get_the_lock_together_and_writers_in_their_turn(store: Tested) 
     let reader = |owner| store.shared(LockMode::Read, owner);
     let anna = store.lock("anna");
     store.granted(anna).await;
+
     let mut ben = Waiting::begin(&store, reader("ben")).await;
     let mut cara = Waiting::begin(&store, reader("cara")).await;
     let mut dan = Waiting::begin(&store, store.lock("dan")).await;
     let eva = Waiting::begin(&store, reader("eva")).await;
+
     store.released(anna).await;
     ben.granted().await;
     cara.granted().await;
     store.refused(reader("finn")).await;
+
     ben.release().await;
     assert!(
         dan.still_waits() && eva.still_waits(),
         "a writer waits for all readers, and later readers for the writer"
     );
+
     cara.release().await;
     dan.granted().await;
     assert!(eva.still_waits(), "a writer holds the lock alone");
+
     dan.release().await;
     eva.comes_last().await;
 }
@@ -225,13 +239,16 @@ async fn each_permit_goes_to_the_next_caller(store: Tested) {
     let ben = permit("ben");
     store.granted(short(permit("anna"))).await;
     store.granted(ben).await;
+
     let mut cara = Waiting::begin(&store, permit("cara")).await;
     let mut dan = Waiting::begin(&store, permit("dan")).await;
     cara.granted().await;
     assert!(dan.still_waits(), "there are two permits");
     store.refused(permit("eva")).await;
+
     store.released(ben).await;
     dan.granted().await;
+
     cara.release().await;
     dan.release().await;
     store.free().await;

@@ -137,6 +137,7 @@ impl StoreConfig {
         let Some(keys) = keys else {
             return Ok(url);
         };
+
         let keys =
             KeyLayout::parse(&keys).map_err(|why| invalid("url", format!("its `keys`: {why}")))?;
         if self.keys.replace(keys).is_some_and(|own| own != keys) {
@@ -145,6 +146,7 @@ impl StoreConfig {
                 "the URL has another layout than the builder or the file",
             ));
         }
+
         Ok(url)
     }
 
@@ -153,6 +155,7 @@ impl StoreConfig {
         paste::check_parameters(url)?;
         let (url, [prefix, roots, certificate, key]) =
             take_parameters(url, ["prefix", "cacert", "cert", "key"])?;
+
         if prefix.is_some()
             && self
                 .own_prefix()
@@ -163,6 +166,7 @@ impl StoreConfig {
                 "the URL has another one than the builder, the file or `DISTLOCK_STORE_PREFIX`",
             ));
         }
+
         // An empty prefix is usually an unset variable. It is allowed only where other programs
         // have chosen the keys: `etcdctl lock`, and the code that shares bare keys in Redis.
         let shares_keys =
@@ -173,6 +177,7 @@ impl StoreConfig {
                 "its `prefix` is empty; write one, or remove the parameter",
             ));
         }
+
         if let Some(path) = roots {
             self.certificates.roots = Some(Pem::file("url", "cacert", path));
         }
@@ -194,6 +199,7 @@ impl StoreConfig {
                 ));
             }
         }
+
         Ok(StoreConfig {
             url,
             url_prefix: prefix,
@@ -228,6 +234,7 @@ impl StoreConfig {
                 .first()
                 .map(|_| (Setting::SkipCheck, "skip_check")),
         ];
+
         for (setting, option) in changed
             .into_iter()
             .flatten()
@@ -241,6 +248,7 @@ impl StoreConfig {
             }
             warn!(target: "distlock", "the builder's `{option}` has no effect on {store}");
         }
+
         Ok(())
     }
 

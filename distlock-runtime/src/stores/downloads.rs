@@ -73,6 +73,7 @@ impl Downloads {
                 break permit;
             }
         };
+
         self.0.lock().timeout = time;
         let answer = read.await;
         if answer.is_ok() {
@@ -80,6 +81,7 @@ impl Downloads {
         } else {
             self.0.lock().failed += 1;
         }
+
         // A read changes nothing, so its failure leaves nothing to undo.
         answer.map_err(StoreError::nothing_done)
     }
@@ -94,6 +96,7 @@ impl Downloads {
             if let Ok(permit) = timeout(time.max(before.timeout) + MARGIN, turn.as_mut()).await {
                 return Ok(permit.ok());
             }
+
             let mut budget = self.0.lock();
             // If another waiting read has closed the semaphore, the next poll returns `None`.
             if budget.completed > before.completed || queue.is_closed() {
@@ -104,6 +107,8 @@ impl Downloads {
                     "the reads of other saved results fail, and this one waits for them",
                 ));
             }
+
+            // No read has ended, so the permits belong to futures that nobody polls.
             budget.bytes = all_bytes();
             queue.close();
         }

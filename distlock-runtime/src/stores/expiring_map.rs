@@ -53,11 +53,13 @@ impl<T> ExpiringMap<T> {
     pub(super) fn change<R>(&self, lock: &Lock<'_>, change: impl FnOnce(&mut Option<T>) -> R) -> R {
         let (now, id) = (Time::now(), [lock.token, lock.key].concat());
         let mut table = self.table.lock();
+
         let mut value = table
             .values
             .remove(&id)
             .filter(|(_, until)| now < *until)
             .map(|(value, _)| value);
+
         let result = change(&mut value);
         if let Some(value) = value {
             table.values.insert(
@@ -65,10 +67,12 @@ impl<T> ExpiringMap<T> {
                 (value, now.saturating_add(lock.ttl).saturating_add(GRACE)),
             );
         }
+
         if now.saturating_since(table.last_sweep) >= PERIOD {
             table.values.retain(|_, (_, until)| now < *until);
             table.last_sweep = now;
         }
+
         self.count.store(table.values.len(), Ordering::Release);
         result
     }

@@ -70,6 +70,7 @@ impl MemoryStore {
             .lock()
             .wakers
             .insert(lock.token.to_owned(), Arc::downgrade(&waker));
+
         poll_fn(|context| {
             // Register before the check, so that a release in between wakes this task.
             waker.register(context.waker());
@@ -94,6 +95,7 @@ impl MemoryStore {
             new: &mark.text,
             keep,
         };
+
         let found = self.step_one(&mark.key, |record, now| {
             record.replace_result(replacement, now)
         });
@@ -133,6 +135,7 @@ impl MemoryStore {
             time: Time::now(),
             unix_micros: unix_micros(),
         };
+
         let mut results = Vec::new();
         for (key, record) in keys.iter().zip(records.as_mut()) {
             *record = Record {
@@ -142,7 +145,9 @@ impl MemoryStore {
             record.prune(now);
             results.push(record.result.as_ref().map(|saved| saved.until));
         }
+
         let output = rule(&mut records, now);
+
         let mut due = Vec::new();
         for ((key, record), result) in keys.iter().zip(records.as_mut()).zip(results) {
             let has_new_result = record.result.as_ref().map(|saved| saved.until) > result;
@@ -158,12 +163,15 @@ impl MemoryStore {
                     .insert((*key).to_owned(), std::mem::take(record));
             }
         }
+
         table.sweep(now);
         drop(table);
+
         // Wake outside the mutex, because a waker runs code of the application.
         for waker in due {
             waker.wake();
         }
+
         output
     }
 }
@@ -203,6 +211,7 @@ impl Store for MemoryStore {
                 vec![Record::default(); keys.len()],
                 |records, now| rules::acquire(records, locks, now),
             );
+
             if let (
                 Acquired::Granted(_),
                 [
@@ -215,6 +224,7 @@ impl Store for MemoryStore {
                 mark.note_sent();
                 self.change_mark(mark, None, mark.keep);
             }
+
             Ok(acquired)
         })
     }
@@ -235,6 +245,7 @@ impl Store for MemoryStore {
             if let Some(mark) = lock.mark.filter(|_| held && lock.save.is_some()) {
                 self.change_mark(mark, Some(&mark.text), Duration::ZERO);
             }
+
             Ok(Released {
                 held,
                 settled: true,

@@ -63,6 +63,7 @@ pub(super) fn check_path(path: &str) -> Result<(), LockError> {
         let reason = refusal(trace, "there");
         return Err(invalid("url", format!("its path {reason}")));
     }
+
     if let Some(trace) = doubt_in_path(path) {
         warn_of("path", trace, "in the URL");
     }
@@ -92,6 +93,7 @@ fn around(text: &str) -> Option<Trace> {
     if edges.iter().all(|edge| QUOTES.contains(edge)) {
         return Some((edges[0], "a quote around it"));
     }
+
     // The other half of this pair may stand before the URL.
     let is_unpaired = edges.contains(&'"') && text.matches('"').count() % 2 == 1;
     is_unpaired.then_some(('"', "a quote around it"))
@@ -187,6 +189,7 @@ fn warn_of(name: &str, (character, what): Trace, place: &str) {
     if !LOGGED.lock().insert((name.to_owned(), what)) {
         return;
     }
+
     let advice = format!(
         "if all processes use this name, {}, which ends this warning",
         encode(character, place)

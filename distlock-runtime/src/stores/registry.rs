@@ -72,6 +72,7 @@ static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
         ),
         (&["memory"], Arc::new(open_memory)),
     ];
+
     let all = built_in.iter().flat_map(|(schemes, open)| {
         schemes
             .iter()
@@ -125,6 +126,7 @@ pub(crate) fn register(
         && scheme
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
+
     let mut schemes = SCHEMES.lock();
     if !is_scheme || schemes.contains_key(&scheme) {
         return Err(invalid(
@@ -132,6 +134,7 @@ pub(crate) fn register(
             "it must be a new name of letters, digits, `+`, `-` and `.`, without `://`",
         ));
     }
+
     let name = format!("`{scheme}://`");
     let checked = move |config: &StoreConfig| {
         config.check(
@@ -144,6 +147,7 @@ pub(crate) fn register(
             ..config.clone()
         })
     };
+
     schemes.insert(scheme, Arc::new(checked));
     Ok(())
 }
@@ -154,10 +158,12 @@ fn open_url(url: &str, mut config: StoreConfig) -> Opened {
                       mean as `%23`";
         return Err(invalid("url", reason));
     }
+
     let scheme = url
         .split_once("://")
         .map(|(scheme, _)| scheme)
         .or(is_memory(url).then_some("memory"));
+
     // Clone the map, so that the application's `open` runs outside the mutex.
     let schemes = SCHEMES.lock().clone();
     let scheme = scheme.unwrap_or_default().to_ascii_lowercase();
@@ -169,6 +175,7 @@ fn open_url(url: &str, mut config: StoreConfig) -> Opened {
         };
         return open(&config.with_url(url)?);
     }
+
     // The error doesn't quote the URL, because it may have a password.
     let known: Vec<_> = schemes
         .keys()
@@ -197,6 +204,7 @@ fn open_memory(config: &StoreConfig) -> Opened {
         return Err(invalid("url", "`memory://` takes nothing behind it"));
     }
     config.check("`memory://`", &[], HARMLESS)?;
+
     warn!(
         target: "distlock",
         "locks are kept in memory (`memory://`): they exclude nobody in another process"

@@ -23,6 +23,8 @@ impl Sweeping {
         if let Ok(output) = timeout(MAX_DELAY, &mut batch).await {
             return output;
         }
+
+        // A slow batch goes on, but must not delay a shutdown further.
         drop(running);
         batch.await
     }

@@ -140,6 +140,7 @@ impl Managers {
         if *engine.owner == self.owner {
             return engine;
         }
+
         let mut replaced = self.replaced.lock();
         let stand_in = replaced.entry(engine.number).or_insert_with(|| {
             let store = Arc::new(self.store.clone());
@@ -158,11 +159,13 @@ impl Drop for Process {
         if let Some(has_crashed) = &store.has_crashed {
             has_crashed.send_replace(true);
         }
+
         // The memory store replies without waiting, in one page.
         let Some(Some(Ok(locks))) = store.memory.list("", Duration::ZERO).next().now_or_never()
         else {
             return;
         };
+
         for lock in locks {
             for holder in lock.holders.iter().filter(|holder| holder.owner == *owner) {
                 let lock = [Lock::new(
@@ -170,6 +173,7 @@ impl Drop for Process {
                     holder.token.as_deref().unwrap_or_default(),
                     Duration::ZERO,
                 )];
+                // The memory store replies without waiting, so one poll completes the release.
                 let _ = store.memory.release(&lock, &|_, _| ()).now_or_never();
             }
         }

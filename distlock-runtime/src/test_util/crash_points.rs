@@ -95,6 +95,7 @@ impl Round {
             progress.to_pass -= 1;
             return false;
         }
+
         progress.crash = Some(description);
         true
     }

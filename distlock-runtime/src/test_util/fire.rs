@@ -48,6 +48,7 @@ impl TestStore {
             clock::paused::now().is_some(),
             "call `follow_tokio_clock` first, in a test with `start_paused = true`"
         );
+
         let locks = LockManager::on_store(self.clone(), "test");
         let mut saves = self.saves.subscribe();
         let before = locks
@@ -56,8 +57,10 @@ impl TestStore {
             .ok()
             .flatten()
             .and_then(|status| status.last_due);
+
         let other_store = Arc::new(Notify::new());
         let interceptor = self.noticing_other_stores(&locks, other_store.clone());
+
         let next_run = async {
             // Another store may be a wrapper around this one. Then the job's first write arrives.
             let is_elsewhere = async {
@@ -72,6 +75,7 @@ impl TestStore {
                 "the job's lock manager has another store; build it with \
                  `LockManager::builder().store(store.clone())`"
             );
+
             loop {
                 let status = locks.job_status(key).await;
                 // A job's first write is its state, so a job with this key has one by now.
@@ -81,9 +85,11 @@ impl TestStore {
                 {
                     return Some(status);
                 }
+
                 saves.changed().await.ok()?;
             }
         };
+
         let job = INTERCEPTOR.scope(interceptor, locks.scope(job));
         match select(pin!(next_run), pin!(job)).await {
             Either::Left((status, _)) => status,

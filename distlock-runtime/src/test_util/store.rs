@@ -97,6 +97,7 @@ impl TestStore {
             .collect();
         // The memory store replies without waiting.
         let _ = self.memory.release(&locks, &|_, _| ()).now_or_never();
+
         // Collect the callbacks first, so that they run without the mutex.
         let managers: Vec<Lost> = self
             .faults
@@ -110,6 +111,7 @@ impl TestStore {
                 lost(token);
             }
         }
+
         !tokens.is_empty()
     }
 
@@ -151,6 +153,7 @@ impl TestStore {
         {
             return pending().await;
         }
+
         let delay = {
             let mut faults = self.faults.lock();
             if take(&mut faults.failing) {
@@ -161,6 +164,7 @@ impl TestStore {
             }
             faults.delay
         };
+
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
@@ -180,8 +184,10 @@ impl TestStore {
     ) -> Reply<'a, T> {
         Box::pin(async move {
             let is_answered = self.begin(lock.timeout).await?;
+
             let request = async { send(&self.memory, lock).await };
             let answer = self.carry_out("a request for", lock.key, request).await;
+
             if is_answered {
                 answer
             } else {
@@ -201,10 +207,12 @@ impl TestStore {
         let saves = locks
             .iter()
             .any(|lock| lock.save.is_some() && !lock.replaces_result);
+
         // Crash before `begin`, which then hangs. So the result is never saved.
         if saves {
             self.crash_before_save();
         }
+
         let action = if saves {
             "the save of the result of"
         } else {
@@ -223,6 +231,7 @@ impl TestStore {
             }
             Err(error) => error,
         };
+
         for index in 0..locks.len() {
             answer(index, Err(error.clone()));
         }
@@ -273,8 +282,10 @@ impl Store for TestStore {
             if self.refuses() {
                 return Ok(Acquired::Refused(somebody_else()));
             }
+
             let request = async { self.memory.acquire(locks).await };
             let acquired = self.carry_out(ACQUISITION, first_key(locks), request).await;
+
             if is_answered {
                 acquired
             } else {
@@ -299,6 +310,7 @@ impl Store for TestStore {
                         report(WaitEvent::Failed(&unanswered(lock.timeout).await));
                     }
                 }
+
                 tokio::time::sleep(PAUSE).await;
             }
         }))
@@ -370,6 +382,7 @@ impl Store for TestStore {
         let mut faults = self.faults.lock();
         faults.managers.retain(|manager| manager.strong_count() > 0);
         faults.managers.push(Arc::downgrade(&lost));
+
         Box::pin(async move {
             // The future owns the callback, so the weak reference lives as long as the lock
             // manager.
