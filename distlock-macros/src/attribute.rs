@@ -45,6 +45,7 @@ pub(crate) fn attribute(kind: Kind, args: TokenStream, item: TokenStream) -> Tok
         function.to_token_stream()
     };
     let imports = use_imports(&lower, kind);
+
     match check_all(kind, args.clone(), lower, &function) {
         Ok(spec) => {
             let krate = &spec.krate;
@@ -74,6 +75,7 @@ pub(crate) fn take_locks(function: &mut Function) -> Vec<Lower> {
         }));
         kind.is_none()
     });
+
     locks
 }
 
@@ -82,6 +84,7 @@ fn kind_of(attr: &Attribute) -> Option<Kind> {
     if is_called(attr, Kind::Lock.name()) {
         return Some(Kind::Lock);
     }
+
     // The crate `cached` has a `#[once]`, too. That one takes no key.
     let is_key = |token| matches!(token, TokenTree::Ident(it) if it == "key" || it == "keys");
     let has_key = arguments(attr).into_iter().any(is_key);
@@ -120,6 +123,7 @@ fn check_all(
             Err(error) => errors.push(error),
         }
     }
+
     check::returned(function, &mut errors);
     match check_one(kind, args, function) {
         Ok(spec) => {

@@ -87,6 +87,7 @@ impl Spec {
         mentions.add(self.name.to_token_stream());
         mentions.add(self.fingerprint.iter().map(Fingerprint::tokens).collect());
         mentions.extend(self.keys.mentions());
+
         for (_, value) in &self.options {
             if let Value::Expression(expr) = value {
                 mentions.add(expr.to_token_stream());
@@ -117,11 +118,14 @@ impl Spec {
 
 /// Validates the arguments of one attribute. The error combines all that were found.
 pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Result<Spec> {
+    // This comes first, so that `key::check` doesn't also report the key as missing.
     name_in_place_of_key(&mut args);
     let keys = key::check(&mut args, function);
+
     sharing(&mut args);
     saving(&mut args);
     let at_most_once = at_most_once::check(&mut args);
+
     let mut options = options::check(&mut args, OPTIONS);
     for words in [ON_LOST, RELEASE, MODE] {
         if let Some(word) = args.checked(words.option, |_, value| words.parse(value))
@@ -131,6 +135,7 @@ pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Res
         }
     }
     options::contradictions(&options, &mut args.errors);
+
     if is_idempotent(&options)
         && let Some(reference) = returning::output(&function.sig).and_then(types::saved_reference)
     {
@@ -140,6 +145,7 @@ pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Res
              owned value",
         );
     }
+
     let spec = Spec {
         kind,
         krate: args
@@ -165,6 +171,7 @@ pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Res
         relies_on_caller: false,
         lower: Vec::new(),
     };
+
     args.errors.or(spec)
 }
 
@@ -179,11 +186,13 @@ fn sharing(args: &mut Args) {
              the lock at the same time, `permits = 5` lets five",
         );
     }
+
     let shared_by = match (mode, args.name("permits")) {
         (_, Some(_)) => "permits",
         (Some(mode), _) if MODE.parse(&mode) == Ok(Word::Read) => "mode = read",
         _ => return,
     };
+
     for name in ["fencing_token", "idempotent"] {
         let message = format!(
             "`{name}` can't be combined with `{shared_by}`, which lets several calls hold the lock \
@@ -205,6 +214,7 @@ fn saving(args: &mut Args) {
             "`idempotent` needs the Cargo feature `idempotent` of distlock, which is on by default",
         );
     }
+
     if !args.is_present("idempotent") {
         for name in ["name", "fingerprint", "skip"] {
             args.reject(
@@ -225,6 +235,7 @@ fn name_in_place_of_key(args: &mut Args) {
             "name",
             "`name` identifies a saved result, and not the lock; did you mean `key`?",
         );
+
         args.invalidate("name");
         args.invalidate("key");
     }
@@ -279,6 +290,7 @@ pub(crate) fn binding(args: &mut Args, name: &str, function: &Function) -> Optio
         Some(Lit::Str(text)) => Some(text.value()),
         _ => None,
     };
+
     let message = match (ident, text) {
         (Some(ident), _) if function.names().contains(&ident.to_string()) => {
             format!("`{ident}` would hide the parameter `{ident}`; choose another name")
@@ -302,6 +314,7 @@ pub(crate) fn binding(args: &mut Args, name: &str, function: &Function) -> Optio
         }
         (None, _) => format!("`{name}` takes a name for a variable, as in `{name} = {name}`"),
     };
+
     args.errors.at(&value, message);
     None
 }

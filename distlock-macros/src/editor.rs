@@ -149,6 +149,7 @@ fn value(
         if attribute == Attribute::Lock(Kind::Once) {
             offered.retain(|word| *word != "read");
         }
+
         let written = Ident::parse_any.parse2(value.clone());
         return choice(&offered, [written.unwrap_or_else(|_| blank())]);
     }

@@ -65,9 +65,11 @@ use crate::syntax::types;
 /// Generated variables begin with `__distlock_`. Hygiene alone wouldn't do, because a pattern still
 /// resolves to a unit struct or a constant of the same name.
 pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream) -> TokenStream {
+    // These need the user's patterns, which `neighbours::params` may replace with names.
     let used = spec.used(&function);
     let on_drop = detach::requested(spec);
     let warnings = warnings::of_function(&function, spec);
+
     let (params, warning) = neighbours::params(
         &mut function,
         &spec.krate,
@@ -75,11 +77,13 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
     );
     let seen = params::with_hidden_patterns(&params, &function.hidden);
     let output = output_span(&function);
+
     // For each spec, the variables that need a `LeaseSource` from its call.
     let mut leases = Vec::new();
     for spec in spec.all() {
         leases.push(bind_leases(&mut function, spec));
     }
+
     let mut inner = match function.shape {
         Shape::Async | Shape::Blocking => block(&function, &params, &used, spec),
         Shape::Opaque | Shape::Boxed => {
@@ -89,9 +93,12 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
     if on_drop.is_some() {
         inner = quote_mixed!(__distlock_start.mark(#inner));
     }
+
     inner = with_results(inner, &function, spec, &mut leases);
+
     // The gates are inside all locks, so a failed acquisition leaves no key in doubt.
     inner = with_gates(inner, &function, &seen, spec, &mut leases);
+
     let awaited = (function.shape == Shape::Async).then(|| quote_spanned!(output=> .await));
     let layer = |index: usize, of| Layer {
         spec: of,
@@ -109,6 +116,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
             Shape::Opaque | Shape::Boxed => call,
         };
     }
+
     let (call, run) = locked(&function, &seen, &layer(0, spec), &inner);
     let run = finish_on_drop(run, on_drop, &spec.krate);
     let no_future = no_future(&function, &spec.krate);
@@ -154,6 +162,7 @@ fn with_results(
         body = quote_mixed!(#source.saving(#body, #saving));
         leases.push(source);
     }
+
     body
 }
 
@@ -168,11 +177,13 @@ fn with_gates(
     if top.all().all(|spec| spec.at_most_once.is_none()) {
         return body;
     }
+
     for (index, (spec, leases)) in top.all().zip(leases).enumerate() {
         if spec.is_idempotent() {
             leases.push(gate::source(index));
         }
     }
+
     let gated = Gated {
         params: seen,
         declared: return_type_hint(returning::output(&function.sig), &top.krate),
@@ -189,9 +200,11 @@ fn no_future(function: &Function, krate: &Path) -> Option<TokenStream> {
     let ReturnType::Type(_, ty) = &function.sig.output else {
         return None;
     };
+
     // An `impl Trait` can't be named. If it is a future, the function isn't `blocking`.
     let is_named = matches!(**ty, Type::Path(_) | Type::Group(_))
         && returned(function)?.to_token_stream().to_string() == ty.to_token_stream().to_string();
+
     let place = output_span(function);
     let private = private(krate, place);
     (function.shape == Shape::Blocking && is_named).then(|| {
@@ -214,6 +227,7 @@ fn no_future(function: &Function, krate: &Path) -> Option<TokenStream> {
 /// Wraps `run` so that it goes on in a task if it is dropped after the body has started.
 fn finish_on_drop(run: TokenStream, on_drop: Option<&Ident>, krate: &Path) -> TokenStream {
     let Some(on_drop) = on_drop else { return run };
+
     let place = Span::mixed_site().located_at(on_drop.span());
     let private = private(krate, place);
     quote_spanned! {place=>
@@ -245,9 +259,11 @@ fn bind_leases(function: &mut Function, spec: &Spec) -> Vec<Ident> {
     if !function.shape.returns_future() {
         return lease.into_iter().chain(token).map(source).collect();
     }
+
     let mut sources = Vec::new();
     for (name, is_token) in [(lease, false), (token, true)] {
         let Some(name) = name else { continue };
+
         let get = |source: &Ident| {
             let private = private(&spec.krate, Span::mixed_site());
             let get = quote_mixed!(#source.get());
@@ -257,10 +273,12 @@ fn bind_leases(function: &mut Function, spec: &Spec) -> Vec<Ident> {
                 get
             }
         };
+
         let (body, more) = returning::bind_lease(std::mem::take(&mut function.body), name, &get);
         function.body = body;
         sources.extend(more);
     }
+
     sources
 }
 
@@ -280,11 +298,13 @@ fn locked(
 ) -> (TokenStream, TokenStream) {
     let Layer { spec, leases, .. } = layer;
     let call = call::bind(function, seen, spec, !leases.is_empty(), layer.is_stacked);
+
     let shared = (spec.or_else.is_some() && spec.at_most_once.is_some()).then(|| {
         let private = private(&spec.krate, Span::mixed_site());
         let [or_else, refusal] = gate::or_else_pair(layer.index);
         quote_mixed!(let (#or_else, #refusal) = #private::SharedOrElse::pair();)
     });
+
     let bind = quote_mixed!(#call #(let #leases = __distlock_call.lease();)* #shared);
     (bind, run(function, layer, inner))
 }
@@ -296,27 +316,32 @@ fn run(function: &Function, layer: &Layer<'_>, inner: &TokenStream) -> TokenStre
     } = *layer;
     let output = output_span(function);
     let private = private(&spec.krate, output);
+
     let saving = spec.is_idempotent().then(|| {
         let saving = saving(function, spec);
         quote_spanned!(output=> .saving(#saving))
     });
+
     let run = if function.shape == Shape::Blocking {
         "run_blocking"
     } else {
         "run"
     };
     let run = Ident::new(run, output);
+
     let Some(or_else) = &spec.or_else else {
         return quote_spanned! {output=>
             #private::#run(__distlock_call, #inner, #private::by_outcome()#saving)
         };
     };
+
     let owning = returning::owning(or_else);
     let or_else = if function.shape.returns_future() || may_detach {
         &owning
     } else {
         or_else
     };
+
     // Report an unsatisfied bound of the closure at the closure.
     let place = Span::mixed_site().located_at(or_else.span());
     let asking = call::private(&spec.krate, place);
@@ -326,6 +351,7 @@ fn run(function: &Function, layer: &Layer<'_>, inner: &TokenStream) -> TokenStre
     } else {
         quote_spanned!(place=> #asking::or_else(#inner, #or_else))
     };
+
     let run = format_ident!("{run}_or_else", span = output);
     quote_spanned!(output=> #private::#run(__distlock_call, #paired #saving))
 }
@@ -374,6 +400,7 @@ fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) ->
     let Function { sig, body, .. } = function;
     let moves = params::move_all(sig, params, used);
     let declared = return_type_hint(returning::output(sig), &spec.krate);
+
     let leases = spec.all().map(|spec| {
         let private = private(&spec.krate, Span::mixed_site());
         let lease = spec.lease.as_slice();
@@ -385,6 +412,7 @@ fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) ->
             #(let #token = #private::fencing_token(#token_source.get());)*
         }
     });
+
     let block = braces(function, two_statements(body));
     // The middle braces have our edition, which drops the remaining temporaries of the tail
     // expression before the parameters, as every edition does in the plain function.
@@ -442,6 +470,7 @@ fn begin(
     let moves = params::move_all(sig, params, used);
     let body = returning::touch(sig, body.clone(), used);
     let block = braces(function, two_statements(&body));
+
     let output = (function.shape == Shape::Boxed).then(|| {
         let mut output = sig.output.clone();
         if let ReturnType::Type(_, ty) = &mut output {
@@ -454,6 +483,7 @@ fn begin(
             output
         }
     });
+
     let private = private(krate, place);
     let tracked = function
         .attrs
@@ -462,6 +492,7 @@ fn begin(
     if tracked && function.shape == Shape::Opaque {
         return quote_spanned!(place=> { #moves #block });
     }
+
     let block = braces(function, quote_spanned!(place=> { #moves #block }));
     quote_spanned!(place=> #private::begin(move || #output #block))
 }
@@ -480,6 +511,7 @@ pub(crate) fn return_type_hint(output: Option<&Type>, krate: &Path) -> TokenStre
             ty.into_token_stream()
         }
     };
+
     quote_mixed! {
         if let #krate::__private::Option::Some(__distlock_return) =
             #krate::__private::Option::None::<#ty>

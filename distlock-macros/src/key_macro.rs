@@ -29,11 +29,13 @@ fn statements(input: ParseStream<'_>) -> syn::Result<TokenStream> {
     let krate: Path = input.parse()?;
     input.parse::<Token![,]>()?;
     let text: LitStr = input.parse()?;
+
     let (mut pieces, problems) = template::parse(&text.value(), text.span());
     let mut errors = Errors::default();
     for problem in problems {
         errors.at(&text, problem);
     }
+
     for piece in &mut pieces {
         if let Piece::Placeholder(placeholder) = piece {
             placeholder.expr = syn::parse2(hygiene::in_scope_of(
@@ -42,6 +44,7 @@ fn statements(input: ParseStream<'_>) -> syn::Result<TokenStream> {
             ))?;
         }
     }
+
     let key = call::key(&krate, &Key::Template(pieces));
     errors.or(quote_mixed!(#key __distlock_key))
 }

@@ -64,6 +64,7 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
     if let Ok(ItemFn { sig, .. }) = syn::parse2(item.clone()) {
         signature(&sig)?;
     }
+
     let misplaced = |_| {
         Error::new(
             Span::call_site(),
@@ -72,6 +73,7 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
     };
     let mut function: Function = syn::parse2(item).map_err(misplaced)?;
     let mut args = Args::read_as(&JOB, args);
+
     if let Some(lock) = take_locks(&mut function).first() {
         args.errors.at(
             &lock.args,
@@ -79,6 +81,7 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
              swap the two attributes if that is meant",
         );
     }
+
     if let Some(second) = function
         .attrs
         .iter()
@@ -88,16 +91,20 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
                        and call that from two scheduled functions with different keys";
         args.errors.at(second, message);
     }
+
     let schedule = schedule(&mut args, &function);
+
     // A job's key needs no placeholder, so `global` is implied. Its token isn't `global`, which
     // tells `key::check_one` to allow placeholders.
     args.names
         .insert("global".to_owned(), Some(parse_quote!(scheduled)));
+
     if !args.is_present("key") {
         args.errors
             .missing("`key` is missing: name the job, as in `key = \"report\"`");
         args.invalidate("key");
     }
+
     let mut errors = std::mem::take(&mut args.errors);
     let spec = match check::check(args, &function, Kind::Lock) {
         Ok(spec) => Some(spec),
@@ -106,11 +113,13 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
             None
         }
     };
+
     check::bindings(
         spec.iter(),
         schedule.as_ref().and_then(|schedule| schedule.due.as_ref()),
         &mut errors,
     );
+
     // A part is `None` only after an error, so this is a fallback that avoids a panic.
     let incomplete = || {
         Error::new(
@@ -135,6 +144,7 @@ fn signature(sig: &Signature) -> syn::Result<()> {
         );
         return Err(Error::new_spanned(sig.fn_token, message));
     }
+
     let is_mutable = |receiver: &&syn::Receiver| {
         receiver
             .to_token_stream()
@@ -151,8 +161,10 @@ fn signature(sig: &Signature) -> syn::Result<()> {
 }
 
 fn schedule(args: &mut Args, function: &Function) -> Option<Schedule> {
+    // These come before `times`, whose error returns early, so that their errors are reported, too.
     let options = options::check(args, &["start_within", "attempts"]);
     let due = check::binding(args, "due", function);
+
     Some(Schedule {
         times: times(args)?,
         options,

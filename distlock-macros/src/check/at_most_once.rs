@@ -24,6 +24,7 @@ pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
              out",
         );
     }
+
     if let Some(name) = args.name("at_most_once").or(args.name("recover"))
         && !args.is_present("idempotent")
     {
@@ -33,18 +34,21 @@ pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
         );
         args.errors.at(&name, message);
     }
+
     if !args.is_present("settle") {
         let message = "`recover` needs `settle`: a request of the interrupted attempt may still be \
                        on its way, so `None` proves nothing at first; add how long its effect can \
                        take to appear, as in `settle = \"20s\"`";
         args.reject("recover", message);
     }
+
     let recover = args.value("recover");
     if recover.as_ref().is_some_and(is_no_call) {
         let message = "`recover` takes a call that can use the parameters, without `.await`, as in \
                        `recover = find_charge(id)`";
         args.errors.at(&recover, message);
     }
+
     if !is_asked_for {
         args.reject(
             "keep_doubt",
@@ -56,9 +60,11 @@ pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
             "`definite` names the errors that leave no doubt; add `at_most_once`, or leave it out",
         );
     }
+
     if let Some(Definite { pattern, guard }) = &args.definite {
         check_pattern(pattern, guard.is_some(), &mut args.errors);
     }
+
     is_asked_for.then(|| AtMostOnce {
         recover,
         definite: args.definite.take(),

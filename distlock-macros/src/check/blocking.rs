@@ -47,6 +47,7 @@ fn cannot_be_stopped(args: &mut Args) {
         "a `blocking` call can't be dropped, and always runs to its end; remove `on_drop`",
     );
     args.invalidate("on_drop");
+
     if let Some(on_lost) = args.value("on_lost")
         && ON_LOST.parse(&on_lost) == Ok(Word::Cancel)
     {

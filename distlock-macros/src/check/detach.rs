@@ -24,6 +24,7 @@ pub(crate) fn check(function: &Function, top: &Spec, errors: &mut Errors) {
     let Some(spec) = top.all().find(|spec| spec.finish_on_drop.is_some()) else {
         return;
     };
+
     // A function that returns a `'static` future may borrow while it builds the future.
     let output = function.sig.output.to_token_stream().to_string();
     if function.shape != Shape::Async && !output.replace("'static", "").contains('\'') {
@@ -34,10 +35,12 @@ pub(crate) fn check(function: &Function, top: &Spec, errors: &mut Errors) {
         Kind::Once => ", or remove `on_drop`, and let `FinishLayer` finish the whole request",
         Kind::Lock => "",
     };
+
     if borrowing::borrows_receiver(&function.sig) {
         let message = format!("{WHY} `self`; write `self: Arc<Self>`{or_layer}");
         errors.at(&function.sig.receiver(), message);
     }
+
     for typed in params::typed(&function.sig).filter(|typed| types::borrows(&typed.ty)) {
         let fix = "take an owned value, such as a `String`, a `Vec<T>` or an `Arc<T>`";
         errors.at(&typed.ty, format!("{WHY} this argument; {fix}{or_layer}"));

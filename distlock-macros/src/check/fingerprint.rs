@@ -85,12 +85,14 @@ pub(crate) fn skipped(args: &mut Args, function: &Function) -> Vec<Ident> {
     let skipped = std::mem::take(&mut args.skipped);
     let names = function.names();
     let written = Mentions::of(args.value("fingerprint").to_token_stream());
+
     for name in &skipped {
         let text = name.to_string();
         // `#[instrument]` needs `skip(self)`, so it is a habit.
         if name == "self" && function.sig.receiver().is_some() {
             continue;
         }
+
         if !names.contains(&text) {
             let guess = suggest::nearest(&text, names.iter().map(String::as_str))
                 .map(|meant| format!("; did you mean `{meant}`?"))
@@ -103,5 +105,6 @@ pub(crate) fn skipped(args: &mut Args, function: &Function) -> Vec<Ident> {
             args.errors.at(name, message);
         }
     }
+
     skipped
 }

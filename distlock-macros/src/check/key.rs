@@ -47,6 +47,7 @@ impl Keys {
         if let Keys::Expression(keys) = self {
             mentions.add(keys.to_token_stream());
         }
+
         for key in self.each() {
             match key {
                 Key::Expression(expr) => mentions.add(expr.to_token_stream()),
@@ -57,6 +58,7 @@ impl Keys {
                 }
             }
         }
+
         mentions
     }
 
@@ -79,6 +81,7 @@ pub(crate) fn check(args: &mut Args, function: &Function) -> Option<Keys> {
             "`key` is missing: say what is locked, as in `key = {example}`"
         ));
     }
+
     match (args.value("key"), args.value("keys")) {
         (Some(_), Some(_)) => {
             args.reject(
@@ -144,6 +147,8 @@ fn repeated(keys: &ExprArray, errors: &mut Errors) {
 /// unless `global` is given.
 fn check_expression(key: &Expr, args: &mut Args, function: &Function) {
     let unfilled = unfilled::check(key, function, &mut args.errors);
+
+    // An unfilled template may be why the key names no parameter, and it has its own error.
     if args.name("global").is_none()
         && !unfilled
         && let Some(error) = Varying::of(key, function)
@@ -161,20 +166,25 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
         check_expression(&key, args, function);
         return Some(Key::Expression(key));
     };
+
     let Some(text) = literal.string() else {
         let message = format!("`{name}` takes templates, as in `\"order:<id>\"`, or expressions");
         args.errors.at(&key, message);
         return None;
     };
+
     let (pieces, mut problems) = template::parse(&text.value(), text.span());
     if problems.is_empty()
         && let Some(problem) = too_long_or_empty(&pieces)
     {
         problems.push(problem);
     }
+
     let unknown: Vec<_> = placeholders(&pieces)
         .flat_map(|placeholder| unknown_names(placeholder, function))
         .collect();
+
+    // A wrong placeholder may be why the key names no parameter, and it has its own error.
     if problems.is_empty() && unknown.is_empty() && args.name("global").is_none() {
         let varying = placeholders(&pieces)
             .map(|placeholder| Varying::of(&placeholder.expr, function))
@@ -184,9 +194,11 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
             problems.push(problem);
         }
     }
+
     for problem in problems.into_iter().chain(unknown) {
         args.errors.at(text, problem);
     }
+
     let by_call =
         |placeholder: &&Placeholder| Varying::of(&placeholder.expr, function) == Varying::ByCall;
     // `#[scheduled]` implies `global` under another token, and its key may have placeholders.
@@ -200,6 +212,7 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
         );
         args.errors.at(&global, message);
     }
+
     Some(Key::Template(resolved(
         pieces,
         args.name(name)?.span(),
@@ -226,6 +239,7 @@ fn too_long_or_empty(pieces: &[Piece]) -> Option<String> {
         Piece::Placeholder(_) => 0,
     });
     let fixed: usize = fixed.sum();
+
     if pieces.is_empty() {
         Some("the key is empty; say what is locked, as in `key = \"order:<id>\"`".to_owned())
     } else if fixed > MAX_KEY_BYTES {
@@ -243,10 +257,12 @@ fn unknown_names(placeholder: &Placeholder, function: &Function) -> Vec<String> 
     let shown = &placeholder.shown;
     let names = function.names();
     let variables = placeholder.variables();
+
     let unknown = variables.iter().filter(|name| match name.as_str() {
         "self" => function.sig.receiver().is_none(),
         name => !names.iter().any(|known| known == name) && !function.has_generic(name),
     });
+
     let ambiguous = variables.iter().filter(|name| function.is_ambiguous(name));
     let ambiguous = ambiguous.map(|name| {
         format!(
@@ -254,6 +270,7 @@ fn unknown_names(placeholder: &Placeholder, function: &Function) -> Vec<String> 
              `{shown}`; rename one"
         )
     });
+
     unknown
         .map(|name| unknown_name(name, shown, &names))
         .chain(ambiguous)
@@ -264,6 +281,7 @@ fn unknown_name(name: &str, shown: &str, names: &[String]) -> String {
     if name == "self" {
         return format!("the function has no `self` for the placeholder `{shown}` in the key");
     }
+
     let guess = suggest::nearest(name, names.iter().map(String::as_str));
     let guess = guess
         .map(|meant| format!("; did you mean `{meant}`?"))

@@ -18,6 +18,7 @@ use crate::syntax::types;
 /// Validates the arguments of `#[once]`, after it has added those that the user has left out.
 pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
     reject_conflicts(&mut args);
+
     let flag = Ident::new("at_most_once", Span::call_site());
     args.names.entry(flag.to_string()).or_insert(Some(flag));
     args.or_default("idempotent", parse_quote!("24h"));
@@ -36,6 +37,7 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
     if spec.fingerprint.is_none() {
         spec.fingerprint = Some(Fingerprint::Parameters(parameters(function, &spec)));
     }
+
     Ok(spec)
 }
 
@@ -71,6 +73,7 @@ fn parameters(function: &Function, spec: &Spec) -> Vec<Parameter> {
         if function.is_ambiguous(&binding.name.to_string()) {
             name = format!("{name}#{index}");
         }
+
         let ty = binding.ty.as_ref();
         let comparison = if spec.skipped.contains(&binding.name) {
             Comparison::Skipped
@@ -85,12 +88,14 @@ fn parameters(function: &Function, spec: &Spec) -> Vec<Parameter> {
         } else {
             Comparison::InKey
         };
+
         Parameter {
             binding,
             name,
             comparison,
         }
     };
+
     let bindings = function.parameters().into_iter();
     bindings.enumerate().map(parameter).collect()
 }

@@ -41,6 +41,7 @@ pub(crate) fn parse(name: &str, value: &Expr) -> Result<Value, String> {
     let Some(literal) = &Literal::of(value) else {
         return Ok(Value::Expression(value.clone()));
     };
+
     let within = |range: RangeInclusive<u64>, rule: &str| match duration(name, literal)? {
         millis if range.contains(&millis) => Ok(Value::Millis(millis)),
         _ => Err(format!("`{name}` is out of range; {rule}")),
@@ -87,12 +88,14 @@ fn every(literal: &Literal<'_>) -> Result<Value, String> {
             "`every` takes a duration; for a cron expression, write `cron` in its place".to_owned(),
         );
     }
+
     let millis = duration("every", literal)?;
     if !(1_000..=MAX_KEEP_MILLIS).contains(&millis) || millis % 1_000 != 0 {
         return Err(
             "`every` is out of range; it takes whole seconds, from 1s to 365 days".to_owned(),
         );
     }
+
     Ok(Value::Millis(millis))
 }
 
@@ -187,6 +190,7 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], errors: &mut Errors) {
                  keep one of them",
             );
         }
+
         if let (Value::Millis(hold), Some((name, Value::Millis(limit)))) =
             (hold, find("ttl").or(find("max_hold")))
             && 2 * hold > *limit
@@ -198,9 +202,11 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], errors: &mut Errors) {
             errors.at(min_hold, message);
         }
     }
+
     let Some((max_hold, hold)) = find("max_hold") else {
         return;
     };
+
     if let (Value::Millis(hold), Some((_, Value::Millis(ttl)))) = (hold, find("ttl"))
         && hold < ttl
     {
@@ -209,6 +215,7 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], errors: &mut Errors) {
             "`max_hold` is shorter than `ttl`; make it at least as long",
         );
     }
+
     if let Some((_, Value::Flag(false))) = find("watchdog") {
         errors.at(
             max_hold,

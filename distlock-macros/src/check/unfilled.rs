@@ -16,6 +16,7 @@ use crate::syntax::mentions::{flat, macro_name};
 pub(crate) fn check(key: &Expr, function: &Function, errors: &mut Errors) -> bool {
     let mut texts = Vec::new();
     read(&flat(key.to_token_stream()), Position::Value, &mut texts);
+
     let mut found = false;
     for text in texts {
         if let Some(message) = text.error(function) {
@@ -23,6 +24,7 @@ pub(crate) fn check(key: &Expr, function: &Function, errors: &mut Errors) -> boo
             found = true;
         }
     }
+
     found
 }
 
@@ -97,7 +99,10 @@ impl StringLiteral {
         } else {
             text
         };
+
+        // The literal need not be a valid template, so its syntax errors are ignored.
         let (pieces, _) = template::parse(&template, self.literal.span());
+
         // In `"<id>{id}</id>"` and `"<{id}>"` the brackets are text, and the macro fills in the
         // rest.
         let is_filled = |placeholder: &&Placeholder| {
@@ -111,6 +116,7 @@ impl StringLiteral {
             .filter(names_parameter)
             .find(|found| !is_filled(found))?
             .shown;
+
         let replacement = match self.position {
             Position::Concat => "`format!(..)` in place of `concat!(..)`".to_owned(),
             Position::Value | Position::Format => format!("`{}`", self.replacement(&pieces)),
@@ -150,6 +156,7 @@ impl StringLiteral {
                 }
             }
         }
+
         let arguments = [&*format!("{format:?}")]
             .into_iter()
             .chain(values)

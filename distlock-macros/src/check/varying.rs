@@ -24,6 +24,7 @@ impl Varying {
     pub(crate) fn of(key: &Expr, function: &Function) -> Self {
         let mut mentions = Mentions::default();
         mentions.add_strict(key.to_token_stream());
+
         if function.names().iter().any(|name| mentions.contains(name)) {
             Self::ByCall
         } else if mentions.contains("self") {
@@ -47,6 +48,7 @@ impl Varying {
             Self::ByObject if id.is_some() => "only `self`, so all calls on one object",
             _ => return None,
         };
+
         let example = id
             .map(|name| format!(", as in `{}`", show(name)))
             .unwrap_or_default();

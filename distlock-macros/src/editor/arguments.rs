@@ -69,6 +69,7 @@ fn argument(tokens: &[TokenTree]) -> Option<Argument> {
         [TokenTree::Group(list)] if list.delimiter() == Delimiter::Parenthesis => quote!(#list),
         _ => TokenStream::new(),
     };
+
     Some(Argument {
         name: name.unraw(),
         value,

@@ -42,6 +42,7 @@ pub(crate) fn bind(
     let key = keys(spec);
     let classes = classes(&spec.keys);
     let (late_options, options) = options(spec);
+
     let here = spec
         .is_idempotent()
         .then(|| quote_mixed!(.in_function(|| ())));
@@ -50,11 +51,15 @@ pub(crate) fn bind(
         .fingerprint
         .as_ref()
         .map(|values| fingerprint(values, krate));
+
+    // The acquisition must not write the mark if further locks come between it and the body.
     let stacked = (is_stacked && spec.at_most_once.is_some()).then(|| quote_mixed!(.stacked()));
+
     // Only a function with a lease can leave its lock to a transaction.
     let transaction = borrowed_transaction(function)
         .filter(|_| spec.lease.is_some())
         .map(|name| quote_mixed!(.in_transaction(&*#name)));
+
     let call = quote_mixed! {
         #krate::__private::Call::new(
             #manager,
@@ -68,12 +73,14 @@ pub(crate) fn bind(
         #stacked
         #transaction
     };
+
     let before = quote_mixed!(#key #late_options);
     let mentions = spec.mentions();
     let mutable = mutable.then(|| quote_mixed!(mut));
     if !params::needs_bindings(params, &mentions) {
         return quote_mixed!(#before let #mutable __distlock_call = #call;);
     }
+
     let call = params::with_bindings(quote_mixed!({ #before #call }), params, &mentions);
     quote_mixed!(let #mutable __distlock_call = #call;)
 }
@@ -103,6 +110,7 @@ fn classes(keys: &Keys) -> Vec<TokenStream> {
             if let [Piece::Placeholder(only)] = &pieces[..] {
                 return unique(only.shown.clone());
             }
+
             let text = pieces.iter().map(|piece| {
                 if let Piece::Literal(text) = piece {
                     text
@@ -114,6 +122,7 @@ fn classes(keys: &Keys) -> Vec<TokenStream> {
         }
         Key::Expression(expr) => unique(expr.to_token_stream().to_string()),
     };
+
     match keys {
         Keys::Expression(expr) => vec![unique(expr.to_token_stream().to_string())],
         keys => keys.each().iter().map(class).collect(),
@@ -139,6 +148,7 @@ fn fingerprint(values: &Fingerprint, krate: &Path) -> TokenStream {
                 let parts = tuple.elems.iter().map(|part| operand(part, place));
                 return quote_spanned!(place=> .fingerprint(&(#(&#parts,)*)));
             }
+
             let expr = operand(expr, place);
             quote_spanned!(place=> .fingerprint(&#expr))
         }
@@ -151,6 +161,7 @@ fn fingerprint(values: &Fingerprint, krate: &Path) -> TokenStream {
                 || required
                     .iter()
                     .any(|one| !one.binding.conditions.is_empty());
+
             let arguments = parameters.iter().map(|one| argument(one, krate));
             quote_mixed!(.parameters(&mut [#(#arguments),*], #is_tuple))
         }
@@ -174,6 +185,7 @@ fn argument(parameter: &Parameter, krate: &Path) -> TokenStream {
     } = &parameter.binding;
     let place = Span::mixed_site().located_at(name.span());
     let private = private(krate, place);
+
     let (role, method) = match parameter.comparison {
         Comparison::Required => ("Compared", "required"),
         Comparison::InKey => ("InKey", "in_key"),
@@ -181,23 +193,28 @@ fn argument(parameter: &Parameter, krate: &Path) -> TokenStream {
         Comparison::Skipped => ("Skipped", "optional"),
     };
     let [role, method] = [role, method].map(|name| Ident::new(name, place));
+
     let text = &parameter.name;
     let secret = parameter.is_secret().then(|| quote_mixed!(.secret()));
     let argument = quote_mixed!(#private::Argument::new(#text, #private::Role::#role)#secret);
+
     if !parameter.is_read() {
         return quote_mixed!(#(#conditions)* #argument);
     }
+
     let value = if text.starts_with('_') {
         quote_spanned!(place=> { #[allow(clippy::used_underscore_binding)] &#name })
     } else {
         quote_spanned!(place=> &#name)
     };
     let argument = quote_spanned!(place=> #private::Parameter::of(#value).#method(#argument));
+
     if parameter.comparison == Comparison::InKey {
         // The warning stays one under `#![deny(warnings)]`, and obeys the parameter's `#[allow]`.
         let allowed = attrs.iter().filter(|attr| attr.path().is_ident("allow"));
         return quote_mixed!(#(#conditions)* #[warn(warnings)] #(#allowed)* #argument);
     }
+
     quote_mixed!(#(#conditions)* #argument)
 }
 
@@ -216,6 +233,7 @@ fn manager(Spec { krate, manager, .. }: &Spec) -> TokenStream {
     let Some(manager) = manager else {
         return quote_mixed!(#krate::__private::Option::None);
     };
+
     let place = Span::mixed_site().located_at(manager.span());
     let private = private(krate, place);
     let manager = operand(manager, place);
@@ -298,6 +316,7 @@ pub(crate) fn key(krate: &Path, key: &Key) -> TokenStream {
                 }
                 statements.extend(key_piece(krate, piece, after.get(1)));
             }
+
             quote_mixed!(#statements.finish();)
         }
     }
@@ -317,6 +336,7 @@ fn key_piece(krate: &Path, piece: &Piece, next: Option<&Piece>) -> TokenStream {
             } else {
                 quote_mixed!(#krate::__private::format_args!(#format, #expr))
             };
+
             let value = quote_spanned!(place=> #text, &#value);
             if let Some(Piece::Literal(text)) = next {
                 let next = text.chars().next();
@@ -351,6 +371,7 @@ fn options(
 ) -> (TokenStream, TokenStream) {
     let mut constant = TokenStream::new();
     let mut late = TokenStream::new();
+
     if fencing_token.is_some() {
         constant.extend(quote_mixed!(.fencing_token(true)));
     }
@@ -360,6 +381,7 @@ fn options(
     if *kind == Kind::Once {
         constant.extend(quote_mixed!(.wait_out_a_crash()));
     }
+
     for (name, value) in options {
         let name = Ident::new(
             &name.to_string(),
@@ -374,10 +396,12 @@ fn options(
             _ => constant.extend(set),
         }
     }
+
     let constant = quote_mixed!(const { #krate::__private::Options::new()#constant });
     if late.is_empty() {
         return (late, constant);
     }
+
     let statements = quote_mixed!(let __distlock_options = #constant; #late);
     (statements, quote_mixed!(__distlock_options))
 }

@@ -80,7 +80,9 @@ impl Gated<'_> {
                 Some(self.gate(top, index, spec, spec.at_most_once.as_ref()?))
             })
             .collect();
+
         let declared = &self.declared;
+        // `open` records that the body starts, so it follows the marks and `recover` of all gates.
         let marking = gates.iter().map(|gate| &gate.marking);
         let opening = gates.iter().map(|gate| &gate.opening);
         let closing = gates.iter().map(|gate| &gate.closing);
@@ -103,6 +105,7 @@ impl Gated<'_> {
         let source = source(index);
         let is_blocking = self.is_blocking;
         let refuse = self.refuse(top, index, spec);
+
         let (before, recover) = options
             .recover
             .as_ref()
@@ -111,10 +114,12 @@ impl Gated<'_> {
         let finishing = (self.may_detach && recover.is_some())
             .then(|| quote_mixed!(.finishing(&__distlock_start)));
         let borrowing = spec.relies_on_caller.then(|| quote_mixed!(.borrowing()));
+
         let definite = options.definite.as_ref().map(|Definite { pattern, guard }| {
             let guard = guard.as_slice();
             quote_mixed!(#private::Result::Err(#pattern) #(if #guard)* => #gate.had_no_effect(),)
         });
+
         Gate {
             marking: quote_mixed! {
                 #before
@@ -147,6 +152,7 @@ impl Gated<'_> {
             .enumerate()
             .filter(|(other, spec)| *other != index && spec.is_idempotent())
             .map(|(other, _)| source(other));
+
         let private = private(&spec.krate, self.output);
         let [_, refusal] = or_else_pair(index);
         let error = quote_mixed!(__distlock_error);
@@ -155,6 +161,7 @@ impl Gated<'_> {
         } else {
             quote_spanned!(self.output=> #private::Outcome::lock_failed(#error))
         };
+
         quote_mixed! {
             #(#others.set_refused();)*
             return #value;
@@ -166,6 +173,7 @@ impl Gated<'_> {
     fn recover(&self, recover: &Expr, spec: &Spec, source: &Ident) -> (TokenStream, TokenStream) {
         let place = Span::mixed_site().located_at(recover.span());
         let private = private(&spec.krate, place);
+
         let mentions = Mentions::of(quote_mixed!(#recover));
         let is_used = |name: &&Ident| mentions.contains(&name.to_string());
         let lease = spec.lease.iter().filter(is_used);
@@ -176,6 +184,7 @@ impl Gated<'_> {
             #(let #token = #private::fencing_token(#source.again().get());)*
             #(#[allow(unused_mut)] let mut #mutable = #mutable;)*
         };
+
         let call = operand(recover, place);
         let answer = if self.is_blocking {
             call
@@ -183,6 +192,7 @@ impl Gated<'_> {
             quote_spanned!(place=> #call.await)
         };
         let answer = params::with_bindings(answer, self.params, &mentions);
+
         let ask = quote_spanned! {place=>
             let __distlock_found: #private::Result<#private::Option<_>, _> = #answer;
             if let #private::Option::Some(__distlock_found) = __distlock_found? {

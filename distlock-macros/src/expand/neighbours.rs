@@ -74,6 +74,7 @@ fn moves_an_argument(instrument: &Attribute) -> bool {
         .require_list()
         .map(|list| list.tokens.clone())
         .unwrap_or_default();
+
     arguments.into_iter().any(
         |token| matches!(token, TokenTree::Ident(it) if it == "parent" || it == "follows_from"),
     )

@@ -62,6 +62,7 @@ pub(crate) fn of_function(function: &Function, top: &Spec) -> TokenStream {
         warnings.extend(ignored_parameters(function, spec));
         warnings.extend(varying_parameters(function, spec));
         warnings.extend(rollback(function, spec));
+
         for (name, place) in [
             ("key_differs_in_each_call", fresh_value(&spec.keys)),
             (
@@ -76,6 +77,7 @@ pub(crate) fn of_function(function: &Function, top: &Spec) -> TokenStream {
             warnings.extend(place.map(|place| lenient_warning(krate, name, place, &[])));
         }
     }
+
     warnings
 }
 
@@ -107,14 +109,17 @@ fn ignored_parameters(function: &Function, spec: &Spec) -> TokenStream {
     if compares_nothing(spec) {
         return TokenStream::new();
     }
+
     let mentions = spec.mentions();
     let mut warnings = TokenStream::new();
     for parameter in function.parameters() {
         let name = parameter.name.to_string();
         let is_stated = mentions.contains(&name) || spec.skipped.contains(&parameter.name);
+
         // A parameter that the body doesn't use can't change the result.
         let is_used = !name.starts_with('_');
         let is_plain = parameter.ty.as_ref().is_some_and(types::is_plain_value);
+
         if is_used && !is_stated && (is_plain || spec.kind == Kind::Once) {
             warnings.extend(lenient_warning(
                 &spec.krate,
@@ -124,6 +129,7 @@ fn ignored_parameters(function: &Function, spec: &Spec) -> TokenStream {
             ));
         }
     }
+
     warnings
 }
 
@@ -141,16 +147,19 @@ fn compared(spec: &Spec) -> Mentions {
 fn varying_parameters(function: &Function, spec: &Spec) -> TokenStream {
     let compared = compared(spec);
     let in_key = spec.keys.mentions();
+
     let mut warnings = TokenStream::new();
     for Binding { name, attrs, .. } in function.parameters() {
         let text = name.to_string();
         let bare = text.trim_start_matches('_');
         let varies = REQUEST_IDS.contains(&bare) || OF_ONE_TRY.contains(&bare);
+
         if varies && compared.contains(&text) && !in_key.contains(&text) {
             let warning = "parameter_differs_in_a_retry";
             warnings.extend(lenient_warning(&spec.krate, warning, name.span(), &attrs));
         }
     }
+
     warnings
 }
 
@@ -160,9 +169,11 @@ fn ignored_receiver(function: &Function, spec: &Spec) -> Option<Span> {
     let receiver = function.sig.receiver()?;
     let is_stated = compared(spec).contains("self") || compares_nothing(spec);
     let is_skipped = spec.skipped.iter().any(|name| name == "self");
+
     let text = receiver.to_token_stream().to_string();
     let is_shared = text.contains('&') || text.contains("Arc") || text.contains("Rc");
     let may_be_request = !is_shared || spec.keys.mentions().contains("self");
+
     let is_ignored = spec.kind == Kind::Once && !is_stated && !is_skipped;
     (is_ignored && may_be_request).then_some(receiver.self_token.span)
 }
@@ -173,6 +184,7 @@ fn rollback(function: &Function, spec: &Spec) -> Option<TokenStream> {
     let (transaction, attrs) = params::typed(&function.sig)
         .find_map(|typed| Some((types::transaction(&typed.ty)?, &typed.attrs)))
         .filter(|_| spec.lease.is_none())?;
+
     let name = "result_survives_rollback";
     Some(warning(&spec.krate, name, transaction.span(), attrs))
 }
@@ -182,6 +194,7 @@ fn fresh_value(keys: &Keys) -> Option<Span> {
     if let Keys::Expression(expr) = keys {
         return fresh_call(expr.to_token_stream());
     }
+
     keys.each().iter().find_map(|key| match key {
         Key::Expression(expr) => fresh_call(expr.to_token_stream()),
         // The tokens of a placeholder count as generated code, for which lints may be silent.
@@ -194,6 +207,7 @@ fn fresh_value(keys: &Keys) -> Option<Span> {
 fn fresh_call(tokens: TokenStream) -> Option<Span> {
     let tokens: Vec<_> = tokens.into_iter().collect();
     let is_one_of = |name: &Ident, names: &[&str]| names.iter().any(|known| name == known);
+
     (0..tokens.len()).find_map(|start| match tokens.get(start..)? {
         [TokenTree::Group(group), ..] => fresh_call(group.stream()),
         [_, TokenTree::Group(_), _, TokenTree::Ident(method), ..]

@@ -101,6 +101,7 @@ impl Args {
             args = Self::read_all(names, input);
             Ok(())
         };
+
         // syn reports unparsed tokens inside brackets only at the end. After another error, that
         // may be a duplicate.
         if let Err(error) = read.parse2(with_precedence(tokens))
@@ -118,8 +119,11 @@ impl Args {
                 args.errors.push(error);
                 skip_argument(input);
             }
+
+            // Each argument ends at a comma or at the end of the input, where no comma is needed.
             let _ = input.parse::<Token![,]>();
         }
+
         args
     }
 
@@ -132,6 +136,7 @@ impl Args {
                 Lit::Str(text) if names.has("every") && millis(&text.value()).is_ok() => "every",
                 _ => "key",
             };
+
             self.mark_present(names, name);
             let message = format!(
                 "arguments have names here; write `{name} = {}`",
@@ -139,6 +144,7 @@ impl Args {
             );
             return Err(Error::new_spanned(value, message));
         }
+
         // `r#key` is the same name as `key`.
         let name = input.call(Ident::parse_any)?.unraw();
         let read = self.read_named(names, &name, input);
@@ -181,6 +187,7 @@ impl Args {
                 self.values.insert(text, value);
             }
         }
+
         end_of_argument(input)
     }
 
@@ -193,6 +200,7 @@ impl Args {
                 format!("`{name}` is given twice; keep one of them"),
             ));
         }
+
         *place = Some(name.clone());
         Ok(())
     }
@@ -220,6 +228,7 @@ fn with_precedence(tokens: TokenStream) -> TokenStream {
                         | Expr::Range(_)
                         | Expr::Unary(_))
                 );
+
             let delimiter = if operates {
                 Delimiter::Parenthesis
             } else {
@@ -249,6 +258,7 @@ fn definite(name: &Ident, input: ParseStream<'_>) -> syn::Result<Definite> {
              `definite = error if error.is_declined()`",
         ));
     }
+
     let pattern = Pat::parse_multi(input)?;
     let guard = input
         .parse::<Option<Token![if]>>()?
@@ -265,6 +275,7 @@ fn names_in_parentheses(name: &Ident, input: ParseStream<'_>) -> syn::Result<Vec
                        `error.is_busy()` in it";
         return Err(Error::new_spanned(name, message));
     }
+
     let names;
     parenthesized!(names in input);
     let names = names.parse_terminated(Ident::parse_any, Token![,])?;
@@ -275,9 +286,11 @@ fn names_in_parentheses(name: &Ident, input: ParseStream<'_>) -> syn::Result<Vec
 fn equals_sign(name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
     let example = example(&name.to_string());
     let message = format!("`{name}` needs a value, as in `{name} = {example}`");
+
     if !input.peek(Token![=]) || input.peek(Token![==]) {
         return Err(Error::new_spanned(name, message));
     }
+
     input.parse::<Token![=]>()?;
     if input.is_empty() || input.peek(Token![,]) {
         return Err(Error::new_spanned(name, message));
@@ -313,6 +326,7 @@ fn end_of_argument(input: ParseStream<'_>) -> syn::Result<()> {
 /// Skips to the next comma, to recover from an error.
 fn skip_argument(input: ParseStream<'_>) {
     while !input.is_empty() && !input.peek(Token![,]) {
+        // This can't fail, because the input has another token.
         let _ = input.parse::<TokenTree>();
     }
 }

@@ -10,6 +10,7 @@ pub(crate) fn millis(text: &str) -> Result<u64, String> {
     if duration.subsec_nanos() % 1_000_000 != 0 {
         return Err("is not a whole number of milliseconds".to_owned());
     }
+
     u64::try_from(duration.as_millis()).map_err(|_| "is out of range".to_owned())
 }
 
@@ -18,10 +19,12 @@ pub(crate) fn delays(text: &str) -> Result<(u64, u64), String> {
     let Some((first, max)) = text.split_once("..") else {
         return Err("lacks the longest delay; write both, as in `\"50ms..800ms\"`".to_owned());
     };
+
     let named =
         |part: &str| millis(part).map_err(|problem| format!("is wrong: `{part}` {problem}"));
     let first = named(first)?;
     let max = named(max)?;
+
     if first < 1 {
         Err("starts too low; the first delay is at least 1ms".to_owned())
     } else if max < first {

@@ -40,6 +40,7 @@ pub(crate) struct Binding {
 impl Parse for Function {
     fn parse(input: ParseStream<'_>) -> syn::Result<Self> {
         let mut attrs = Attribute::parse_outer(input)?;
+
         let start = input.fork();
         let vis = input.parse()?;
         if !starts_function(input) {
@@ -47,18 +48,22 @@ impl Parse for Function {
                 "this attribute belongs on an `async fn`; put it on each function to be locked",
             ));
         }
+
         let sig: Signature = input.parse()?;
         let shape = lockable(&sig, input)?;
+
         let body;
         let brace = braced!(body in input);
         let inner = Attribute::parse_inner(&body)?;
         attrs.extend(inner.into_iter().map(outer));
         let body = body.parse()?;
+
         let hidden = if shape.returns_future() {
             returning::hidden_patterns(&sig, &body)
         } else {
             Vec::new()
         };
+
         Ok(Self {
             shape,
             attrs,
@@ -81,6 +86,7 @@ impl ToTokens for Function {
             body,
             ..
         } = self;
+
         tokens.append_all(attrs);
         vis.to_tokens(tokens);
         sig.to_tokens(tokens);
@@ -104,6 +110,7 @@ impl Function {
             if let Some((_, pattern)) = self.hidden.iter().find(is_replaced) {
                 *typed.pat = pattern.clone();
             }
+
             let conditions = typed
                 .attrs
                 .iter()
@@ -111,6 +118,7 @@ impl Function {
             let mut names = params::certain_bindings(&typed);
             // `#[async_trait]` gives such a name to `_`.
             names.retain(|name| !name.to_string().starts_with("__arg"));
+
             bindings.extend(names.into_iter().map(|name| Binding {
                 ty: types::of_variable(&name, &typed.pat, &typed.ty).cloned(),
                 name,
@@ -118,6 +126,7 @@ impl Function {
                 conditions: conditions.clone().cloned().collect(),
             }));
         }
+
         bindings
     }
 
@@ -217,6 +226,7 @@ fn is_foreign(attr: &Attribute) -> bool {
         "track_caller",
         "warn",
     ];
+
     attr.path()
         .segments
         .first()
@@ -225,6 +235,7 @@ fn is_foreign(attr: &Attribute) -> bool {
 
 /// Returns whether `[const] [async] [unsafe] [extern ["abi"]] fn` follows.
 fn starts_function(input: ParseStream<'_>) -> bool {
+    // These calls only advance the fork past each optional token, so their results are ignored.
     let input = input.fork();
     let _ = input.parse::<Option<Token![const]>>();
     let _ = input.parse::<Option<Token![async]>>();
@@ -232,6 +243,7 @@ fn starts_function(input: ParseStream<'_>) -> bool {
     if let Ok(Some(_)) = input.parse::<Option<Token![extern]>>() {
         let _ = input.parse::<Option<LitStr>>();
     }
+
     input.peek(Token![fn])
 }
 
@@ -242,6 +254,7 @@ fn lockable(sig: &Signature, rest: ParseStream<'_>) -> syn::Result<Shape> {
         let message = "a `const fn` can't wait for a lock; remove `const`";
         return Err(Error::new_spanned(constness, message));
     }
+
     if let Some(abi) = &sig.abi {
         let message = format!(
             "an `extern` function can't be locked; lock a Rust function that does the work, and \
@@ -249,11 +262,13 @@ fn lockable(sig: &Signature, rest: ParseStream<'_>) -> syn::Result<Shape> {
         );
         return Err(Error::new_spanned(abi, message));
     }
+
     if rest.peek(Token![;]) {
         let message =
             format!("`{name}` has no body to lock; put the attribute on its implementations");
         return Err(Error::new_spanned(sig.fn_token, message));
     }
+
     Ok(Shape::of(sig))
 }
 
@@ -266,6 +281,7 @@ pub(crate) fn mocked(item: &TokenStream) -> Option<Error> {
     if !text.contains("__mock_") && !text.contains("mockall") {
         return None;
     }
+
     let message = "`#[automock]` can't copy a method with `#[distributed_lock]`; remove \
                    `#[automock]`, and declare the mock with `mockall::mock!`";
     Some(Error::new(Span::call_site(), message))

@@ -263,6 +263,7 @@ impl Names {
         if let Some((_, advice)) = self.advice.iter().find(|(names, _)| names.contains(&name)) {
             return format!("unknown argument `{name}`; {advice}");
         }
+
         let Some(meant) = self.meant(name) else {
             let list: Vec<String> = self
                 .arguments
@@ -271,6 +272,7 @@ impl Names {
                 .collect();
             return format!("unknown argument `{name}`; there are {}", list.join(", "));
         };
+
         let value = MODE
             .canonical(name)
             .map(|mode| format!(" = {mode}"))

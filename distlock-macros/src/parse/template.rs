@@ -43,6 +43,7 @@ pub(crate) fn parse(template: &str, span: Span) -> (Vec<Piece>, Vec<String>) {
     while let Some(first) = parser.rest.chars().next() {
         parser.step(first);
     }
+
     (parser.pieces, parser.problems)
 }
 
@@ -66,6 +67,7 @@ impl<'a> Parser<'a> {
     fn step(&mut self, first: char) {
         let tail = &self.rest[first.len_utf8()..];
         self.rest = tail;
+
         match first {
             '<' | '>' | '{' | '}' if tail.starts_with(first) => {
                 self.rest = &tail[1..];
@@ -103,6 +105,7 @@ impl<'a> Parser<'a> {
                 Err(problem) => first_failure = first_failure.or(Some((problem, rest))),
             }
         }
+
         let (problem, rest) = first_failure.unwrap_or_else(|| {
             let problem = format!(
                 "`{open}{tail}` is not closed in the key; add `{close}`, or write `{open}{open}` \
@@ -123,6 +126,7 @@ impl<'a> Parser<'a> {
                  or `<id>`"
             ));
         }
+
         let (expr, format) = match (self.expression(text), split_format(text)) {
             (Ok(expr), _) => (expr, "{}".to_owned()),
             (Err(error), None) => return Err(no_expression(&shown, &error)),
@@ -132,6 +136,7 @@ impl<'a> Parser<'a> {
                 Err(error) => return Err(no_expression(&shown, &error)),
             },
         };
+
         let format = LitStr::new(&format, Span::mixed_site().located_at(self.span));
         Ok(Placeholder {
             text: text.to_owned(),
@@ -170,6 +175,7 @@ impl<'a> Parser<'a> {
             }
             _ => {}
         }
+
         self.pieces.push(Piece::Placeholder(placeholder));
     }
 }
@@ -186,6 +192,7 @@ fn no_expression(shown: &str, error: &syn::Error) -> String {
              `r#{name}`"
         );
     }
+
     format!("the placeholder `{shown}` in the key is not an expression: {error}")
 }
 
@@ -216,6 +223,7 @@ fn is_format(format: &str) -> bool {
         Some(precision) => after_digits(precision),
         None => rest,
     };
+
     let types = ["", "?", "x?", "X?", "x", "X", "o", "b", "e", "E"];
     !format.is_empty() && types.contains(&rest)
 }
@@ -269,6 +277,7 @@ fn variables(expr: &Expr) -> Vec<String> {
         Expr::Tuple(tuple) => tuple.elems.iter().collect(),
         _ => Vec::new(),
     };
+
     operands.into_iter().flat_map(variables).collect()
 }
 

@@ -109,12 +109,14 @@ impl Words {
         if let Some((_, word, _)) = found {
             return Ok(*word);
         }
+
         // For the suggestion, also understand the runtime's `OnLost::Finish`, and a quoted keyword.
         let last = path
             .and_then(|path| path.segments.last())
             .map(|last| last.ident.to_string());
         let text = Literal::of(value).and_then(|literal| literal.text());
         let written = last.or(text).unwrap_or_default().to_lowercase();
+
         let Self { option, listed, .. } = self;
         let meant = self
             .canonical(&written)

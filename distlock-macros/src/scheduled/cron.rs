@@ -19,6 +19,7 @@ pub(super) fn check(args: &mut Args) {
         ("cron", expression as fn(&str) -> Result<(), String>),
         ("tz", zone),
     ] {
+        // A literal that is no string counts as the empty text, which both checks reject.
         args.checked(name, |_, value| {
             Literal::of(value).map_or(Ok(()), |text| parse(&text.text().unwrap_or_default()))
         });
@@ -63,6 +64,7 @@ fn zone(name: &str) -> Result<(), String> {
     if zones.get(name.trim()).is_ok_and(|zone| !zone.is_unknown()) {
         return Ok(());
     }
+
     let names: Vec<String> = zones.available().map(|name| name.to_string()).collect();
     let city = names
         .iter()

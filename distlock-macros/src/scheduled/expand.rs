@@ -40,19 +40,24 @@ use crate::syntax::returning;
 /// Generates the scheduled function. Each run gets its own clones of the arguments.
 pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -> TokenStream {
     let krate = &spec.krate;
+
+    // This needs the user's patterns, which `neighbours::params` may replace with names.
     let mut used = spec.used(&function);
     let (params, warning) = neighbours::params(&mut function, krate, params::borrows_mutably);
+
     let too_often = match &schedule.times {
         Times::Cron { expression, .. } => cron::too_often(expression)
             .map(|name| warnings::lenient_warning(krate, name, expression.span(), &[])),
         Times::Every(_) => None,
     };
+
     let call = call::bind(&function, &params, spec, false, false);
     let make_schedule = make_schedule(schedule, krate);
     let due = schedule.due.as_slice();
     let schedule_mentions = Mentions::of(make_schedule.clone());
     let make_schedule = params::with_bindings(make_schedule, &params, &schedule_mentions);
     used.extend(schedule_mentions);
+
     let Clones {
         mut before,
         mut in_closure,
@@ -67,6 +72,7 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
         });
         in_block.extend(quote_mixed!(let __distlock_self = __distlock_self.take();));
     }
+
     let moves = params::move_all(&function.sig, &params, &used);
     let lease = spec.lease.as_slice();
     let token = spec.fencing_token.as_slice();
@@ -94,6 +100,7 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
             #asyncness #block
         }
     };
+
     let place = output_span(&function);
     let private = private(krate, place);
     let functions = if let Some(or_else) = &spec.or_else {
@@ -103,6 +110,7 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     } else {
         quote_spanned!(place=> #private::job_functions())
     };
+
     let run = quote_spanned! {place=>
         #private::schedule(__distlock_call, __distlock_schedule, #functions, #run).await
     };
@@ -130,6 +138,7 @@ fn clone_all(params: &[Param], krate: &Path) -> Clones {
         let attrs =
             quote_spanned!(place=> #(#conditions)* #[allow(clippy::used_underscore_binding)]);
         let private = private(krate, place);
+
         clones
             .before
             .extend(quote_spanned!(place=> #attrs let mut #ident = { #ident };));
@@ -149,9 +158,11 @@ pub(super) fn runs_can_move_self(function: &Function) -> bool {
     let Some(receiver) = function.sig.receiver() else {
         return true;
     };
+
     if receiver.to_token_stream().to_string().contains('&') {
         return true;
     }
+
     is_shared(receiver) && can_rename_self(function.body.clone())
 }
 
@@ -183,11 +194,13 @@ fn can_rename_self(tokens: TokenStream) -> bool {
 fn own_self(function: &mut Function) -> Option<Ident> {
     let receiver = function.sig.receiver()?;
     let name = Ident::new("self", receiver.self_token.span);
+
     let mut is_renamed = false;
     if is_shared(receiver) {
         function.body =
             rename_moved_self(std::mem::take(&mut function.body), false, &mut is_renamed);
     }
+
     is_renamed.then_some(name)
 }
 
@@ -220,6 +233,7 @@ fn rename_moved_self(tokens: TokenStream, is_in_move: bool, is_renamed: &mut boo
             _ => {}
         }
     }
+
     tokens.into_iter().collect()
 }
 
@@ -235,6 +249,7 @@ fn make_schedule(Schedule { times, options, .. }: &Schedule, krate: &Path) -> To
             quote_mixed!(#krate::__private::Schedule::cron(&#expression, &#tz))
         }
     };
+
     let options = options.iter().map(|(name, value)| {
         // Coverage ignores a closure whose tokens all have the same location.
         let place = Span::mixed_site().located_at(name.span());
@@ -242,5 +257,6 @@ fn make_schedule(Schedule { times, options, .. }: &Schedule, krate: &Path) -> To
         let value = option_value(krate, value);
         quote_spanned!(place=> .map(|__distlock_schedule| __distlock_schedule.#name(#value)))
     });
+
     quote_mixed!(#times #(#options)*)
 }

@@ -67,6 +67,7 @@ fn each(tokens: TokenStream, change: &mut dyn FnMut(TokenTree) -> TokenTree) -> 
         let TokenTree::Group(group) = token else {
             return change(token);
         };
+
         let group = map_group(&group, |inner| each(inner, change));
         change(group.into())
     });

@@ -100,6 +100,7 @@ impl Mentions {
         let is_named = matches!(before, [.., TokenTree::Ident(_)]);
         let called = is_named && group.delimiter() != Delimiter::Brace;
         let fields = group.delimiter() == Delimiter::Brace && (is_named || ends_with(before, ">"));
+
         match macro_name(before).as_deref() {
             // These macros evaluate no variable.
             Some("concat" | "stringify") => {}
@@ -134,6 +135,7 @@ impl Mentions {
             fields: false,
             ..context
         };
+
         let mut bound = context.bound.to_vec();
         for argument in arguments.split(|token| is(token, ',')) {
             let value = match argument {
@@ -147,6 +149,7 @@ impl Mentions {
             };
             self.read(value, context);
         }
+
         if let Some(TokenTree::Literal(text)) = arguments.first() {
             self.read_text(text, &bound);
         }
@@ -158,6 +161,7 @@ impl Mentions {
         if !text.starts_with(['"', 'r']) {
             return;
         }
+
         let other = |letter: char| letter != '_' && !letter.is_alphanumeric();
         for inside in text
             .split('{')
@@ -174,6 +178,7 @@ impl Mentions {
                     .to_owned(),
                 bound,
             );
+
             for (width, _) in format
                 .match_indices('$')
                 .map(|(end, _)| format.split_at(end))
@@ -193,6 +198,7 @@ impl Mentions {
     fn read_closure(&mut self, rest: &[TokenTree], context: Context<'_>) -> usize {
         let (parameters, rest) = split_before(rest, |token| is(token, '|'));
         let (body, _) = split_before(rest, |token| is(token, ',') || is(token, ';'));
+
         let mut bound = context.bound.to_vec();
         bound.extend(parameters.split(|token| is(token, ',')).flat_map(bindings));
         self.read(
@@ -202,6 +208,7 @@ impl Mentions {
                 ..context
             },
         );
+
         parameters.len() + body.len()
     }
 
@@ -210,6 +217,7 @@ impl Mentions {
         let (local, rest) = split_before(rest, |token| is(token, ';'));
         let (pattern, value) = split_before(local, |token| is_alone(token, '='));
         self.read(value, context);
+
         let bound = [context.bound, &bindings(pattern)].concat();
         self.read(
             rest,
@@ -225,6 +233,7 @@ impl Mentions {
 fn bindings(pattern: &[TokenTree]) -> Vec<String> {
     let ends = |at: &usize| is_type_colon(pattern.split_at(*at));
     let (pattern, _) = pattern.split_at((0..pattern.len()).find(ends).unwrap_or(pattern.len()));
+
     let mut names = Mentions::default();
     names.read(pattern, Context::default());
     names.0

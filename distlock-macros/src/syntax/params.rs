@@ -73,6 +73,7 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
         let FnArg::Typed(typed) = input else { continue };
         let mut names = certain_bindings(typed);
         let attrs = attributes_of_let(&mut typed.attrs);
+
         walk(&mut typed.pat, &mut |binding| {
             let mutability = binding.mutability.filter(|_| binding.by_ref.is_none());
             // Each alternative of an or-pattern binds the same names, so take each name once.
@@ -91,12 +92,14 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
                 });
             }
         });
+
         // A `mut` has to stay, because it may decide whether a binding is a reference. But only the
         // body's copy is mutated, so the compiler would call this one unused.
         if mutable(&params).next().is_some() {
             typed.attrs.push(parse_quote!(#[allow(unused_mut)]));
         }
     }
+
     params
 }
 
@@ -116,6 +119,7 @@ fn name(position: usize, typed: &mut PatType) -> Param {
     let ours = || format_ident!("__distlock_arg{position}", span = span);
     let ident = named(&typed.pat).cloned().unwrap_or_else(ours);
     let attrs = attributes_of_let(&mut typed.attrs);
+
     let named = Pat::Ident(PatIdent {
         attrs: Vec::new(),
         by_ref: None,
@@ -163,6 +167,7 @@ fn attributes_of_let(attrs: &mut Vec<Attribute>) -> Vec<Attribute> {
         ];
         names.iter().any(|name| attr.path().is_ident(name))
     };
+
     let copies = attrs.iter().filter(of_let).cloned().collect();
     attrs.retain(|attr| !attr.path().is_ident("expect"));
     copies
@@ -191,6 +196,7 @@ pub(crate) fn move_all(sig: &Signature, params: &[Param], mentions: &Mentions) -
     // `self` is in the plain function.
     let receiver = sig.receiver().map(|receiver| receiver.self_token);
     let receiver = receiver.map(|this| quote!(let _ = &#this;));
+
     let moves = params.iter().map(|param| move_one(param, mentions));
     quote!(#receiver #(#moves)*)
 }
@@ -199,6 +205,7 @@ pub(crate) fn move_all(sig: &Signature, params: &[Param], mentions: &Mentions) -
 fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
     let Param { attrs, ident, pat } = param;
     let attrs = quote!(#(#attrs)*);
+
     if let Some(name) = named(pat) {
         if is_unused(name) {
             // clippy warns of using an underscore name, and of a lone `let _name = value`, although
@@ -207,11 +214,13 @@ fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
             let value = quote_mixed!({ #[allow(clippy::used_underscore_binding)] #ident });
             return quote_mixed!(#attrs let #pat = #value;);
         }
+
         let touched = mentions
             .contains(&name.to_string())
             .then(|| quote_mixed!(#attrs let _ = &#name;));
         return quote_mixed!(#attrs let #pat = #ident; #touched);
     }
+
     // Move the whole argument first, so that the block also owns what the pattern leaves unbound.
     let mutable = borrows_mutably(pat).then(|| quote_mixed!(mut));
     // An `#[expect]` is fulfilled by the pattern, and not by this move.
@@ -220,10 +229,12 @@ fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
         .iter()
         .filter(|attr| !attr.path().is_ident("expect"));
     let whole = quote_mixed!(#(#kept)* let #mutable #ident = #ident;);
+
     let bound = match pat {
         Pat::Wild(_) => None,
         pat => Some(quote_mixed!(#attrs let #pat = #ident;)),
     };
+
     let names = bindings(pat);
     let touched = without_underscore(&names).filter(|name| mentions.contains(&name.to_string()));
     quote_mixed!(#whole #bound #(#attrs let _ = &#touched;)*)
@@ -273,15 +284,18 @@ pub(crate) fn with_bindings(
         if !is_pattern_used(param, mentions) {
             return value;
         }
+
         let names = bindings(&param.pat);
         let ident = &param.ident;
         let touched = without_underscore(&names);
+
         let mut pat = param.pat.clone();
         // An or-pattern needs parentheses as a parameter, but they are redundant in a match arm.
         while let Pat::Paren(paren) = pat {
             pat = *paren.pat;
         }
         walk(&mut pat, &mut |binding| binding.mutability = None);
+
         quote! {
             loop {
                 match #ident {
@@ -359,6 +373,7 @@ fn walk(pat: &mut Pat, visit: &mut dyn FnMut(&mut PatIdent)) {
         Pat::TupleStruct(pat) => pat.elems.iter_mut().collect(),
         _ => Vec::new(),
     };
+
     for pat in &mut inner {
         walk(pat, visit);
     }

@@ -118,6 +118,7 @@ pub(crate) fn hidden_patterns(sig: &Signature, body: &TokenStream) -> Vec<(Ident
     let names: Vec<&Ident> = names(sig)
         .filter(|name| name.to_string().starts_with("__arg"))
         .collect();
+
     let mut hidden = Vec::new();
     if !names.is_empty() {
         in_async_blocks(body.clone(), &mut |block| {
@@ -128,14 +129,17 @@ pub(crate) fn hidden_patterns(sig: &Signature, body: &TokenStream) -> Vec<(Ident
                     hidden.push(((*name).clone(), local.pat.clone()));
                 }
             }
+
             if hidden.len() == found {
                 // Look one level deeper, because `#[instrument]` adds an async block around the
                 // body.
                 hidden.extend(hidden_patterns(sig, &block.inner()));
             }
+
             block.tokens()
         });
     }
+
     hidden
 }
 
@@ -156,6 +160,7 @@ pub(crate) fn touch(sig: &Signature, body: TokenStream, mentions: &Mentions) -> 
         {
             return block.with(|inner| touch(sig, inner, mentions));
         }
+
         let touched = stmts.iter().map(|stmt| {
             let local = names(sig).find_map(|name| binding_of(stmt, name));
             let bound = local
@@ -165,6 +170,7 @@ pub(crate) fn touch(sig: &Signature, body: TokenStream, mentions: &Mentions) -> 
                 .filter(|name| mentions.contains(&name.to_string()));
             quote_mixed!(#stmt #(let _ = &#touched;)*)
         });
+
         block.with(|_| touched.collect())
     })
 }
@@ -183,6 +189,7 @@ fn binding_of<'a>(stmt: &'a Stmt, name: &Ident) -> Option<&'a Local> {
     let Stmt::Local(local) = stmt else {
         return None;
     };
+
     let last = match &*local.init.as_ref()?.expr {
         Expr::Block(block) => block.block.stmts.last().map(Stmt::to_token_stream),
         expr => Some(expr.to_token_stream()),
@@ -216,6 +223,7 @@ pub(crate) fn bind_lease(
         if !Mentions::of(block.inner()).contains(&lease.to_string()) {
             return block.tokens();
         }
+
         let source = format_ident!(
             "__distlock_{}{}",
             lease.unraw(),
@@ -223,6 +231,7 @@ pub(crate) fn bind_lease(
             span = Span::mixed_site()
         );
         let value = get(&source);
+
         let bound = block.with(|inner| quote_mixed!(let #lease = #value; #inner));
         // Without the parentheses, a block at the start of a statement would end that statement.
         let bound = quote_mixed!(({ let #source = #source.again(); #bound }));
@@ -256,6 +265,7 @@ impl AsyncBlock {
             [.., last] if is(last, "async") => 1,
             _ => return None,
         };
+
         let block = braced(next)?;
         Some(Self {
             head: before.split_off(before.len() - length),
@@ -314,6 +324,7 @@ fn in_async_blocks(
             changed.extend(change(block));
             continue;
         }
+
         changed.push(match token {
             TokenTree::Group(group) => {
                 map_group(&group, |inner| in_async_blocks(inner, change)).into()
@@ -321,6 +332,7 @@ fn in_async_blocks(
             token => token,
         });
     }
+
     changed.into_iter().collect()
 }
 
@@ -331,6 +343,7 @@ pub(crate) fn owning(closure: &Expr) -> Expr {
     while let Expr::Paren(ExprParen { expr, .. }) | Expr::Group(ExprGroup { expr, .. }) = inner {
         inner = expr;
     }
+
     if let Expr::Closure(closure) = inner {
         closure.capture.get_or_insert_default();
     }

@@ -52,6 +52,7 @@ pub(crate) fn unfinished_work(ty: &Type) -> Option<Ident> {
         "FusedStream",
         "TryStream",
     ];
+
     parts(ty).iter().find_map(|ty| {
         let of_type = last_segment(ty).filter(|last| is_one_of(last, TYPES));
         let last = of_type.or_else(|| traits(ty).find(|last| is_one_of(last, TRAITS)))?;
@@ -116,6 +117,7 @@ pub(crate) fn transaction(ty: &Type) -> Option<Ident> {
         matches!(ty, Type::Reference(_))
             || last_segment(ty).is_some_and(|last| is_one_of(last, &["Arc", "Rc"]))
     };
+
     let parts = parts(ty);
     let shared = parts.iter().skip_while(|ty| !is_pointer(ty));
     shared
@@ -139,14 +141,17 @@ fn is_transaction(segment: &PathSegment) -> bool {
     const DATABASES: &[&str] = &[
         "", "Any", "Database", "Db", "MySql", "Pg", "Postgres", "Sql", "Sqlite",
     ];
+
     let has_lifetime = matches!(
         arguments(segment).next(),
         Some(GenericArgument::Lifetime(_))
     );
+
     let name = segment.ident.to_string();
     let database = ["Transaction", "Tx", "Txn"]
         .iter()
         .find_map(|end| name.strip_suffix(end));
+
     // SeaORM's `DatabaseTransaction` has no lifetime.
     name == "DatabaseTransaction"
         || has_lifetime && database.is_some_and(|database| DATABASES.contains(&database))
@@ -167,6 +172,7 @@ pub(crate) fn saved_reference(returned: &Type) -> Option<Type> {
         }
         _ => returned,
     };
+
     parts(saved)
         .into_iter()
         .find(|ty| matches!(ty, Type::Reference(_)))
@@ -226,6 +232,7 @@ fn is_plain_or(ty: &Type, is_other: fn(&str) -> bool) -> bool {
         "BigDecimal",
     ];
     const WRAPPERS: &[&str] = &["Option", "Box", "Rc", "Arc", "Cow"];
+
     match bare(ty) {
         // A mutable reference is a place for output.
         Type::Reference(reference) => {

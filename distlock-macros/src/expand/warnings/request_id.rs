@@ -60,6 +60,7 @@ impl Values {
         let mut rest = tokens.as_slice();
         while let [token, after @ ..] = rest {
             rest = after;
+
             match token {
                 TokenTree::Group(group) => self.read(group.stream(), parameters),
                 TokenTree::Literal(text) => self.read_format_string(text),
@@ -105,6 +106,7 @@ fn last_field(tokens: &mut &[TokenTree]) -> Option<String> {
         last = Some(name.to_string());
         *tokens = after;
     }
+
     last
 }
 
