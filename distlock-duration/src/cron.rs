@@ -99,6 +99,7 @@ fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
     let needs_both = steps
         .iter()
         .any(|(step, size)| step.is_some_and(|step| step == 1 || step >= *size));
+
     let pattern = read(&fields.join(" "), needs_both).ok_or_else(|| {
         mistakes::wrong_field(&fields).unwrap_or_else(|| "can't be read".to_owned())
     })?;
@@ -171,6 +172,7 @@ fn read(text: &str, needs_day_and_weekday: bool) -> Option<Cron> {
         .seconds(Seconds::Optional)
         .year(Year::Disallowed)
         .sloppy_ranges(true);
+
     // As in cronie, only a minute or an hour that begins with `*` follows real time when the
     // clocks change. croner's own rule would also count `2-10/4`.
     let mut minute_and_hour = text.split(' ').skip(1).take(2);
@@ -180,6 +182,7 @@ fn read(text: &str, needs_day_and_weekday: bool) -> Option<Cron> {
     } else {
         FixedTimeRule::All
     };
+
     parser
         .fixed_time_rule(rule)
         .dom_and_dow(needs_day_and_weekday)

@@ -25,9 +25,11 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     if text.starts_with('-') {
         return Err("can't be negative; write it as in `\"30s\"`".to_owned());
     }
+
     if is_one_year(text) {
         return Ok(Duration::from_secs(365 * 86_400));
     }
+
     match text.strip_prefix(['P', 'p']) {
         Some(rest) if rest.starts_with(|c: char| c.is_ascii_digit() || c == 'T' || c == 't') => {
             iso(rest)
@@ -65,6 +67,7 @@ fn with_last_unit(text: &str) -> Option<String> {
         'm' => 's',
         _ => return None,
     };
+
     let whole = format!("{text}{unit}");
     let is_valid = before.len() < text.len() && sum(terms(&whole).into_iter().map(term)).is_ok();
     is_valid.then_some(whole)
@@ -134,6 +137,7 @@ fn term(text: &str) -> Result<Duration, String> {
     if unit == "M" {
         return Err("has the unknown unit `M`; write `m` for minutes, or `month`".to_owned());
     }
+
     humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|error| match error {
         DurationError::UnknownUnit { value, .. } if unit.is_empty() => {
             format!("lacks a unit; write `\"{value}s\"` or `\"{value}ms\"`")

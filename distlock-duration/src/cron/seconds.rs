@@ -48,6 +48,7 @@ impl<'a> Fields<'a> {
         if let Some(message) = mistakes::other_format(words) {
             return Err(message);
         }
+
         let ([second, minute, hour, day, month, sixth]
         | [second, minute, hour, day, month, sixth, "*"]) = *words
         else {
@@ -59,9 +60,11 @@ impl<'a> Fields<'a> {
         if weekday.contains('+') || weekday.is_empty() || read_field(5, weekday).is_none() {
             return Err(mistakes::wrong_sixth_word(weekday));
         }
+
         if let Some(message) = mistakes::wrong_field(&[second, minute, hour, day, month]) {
             return Err(format!("{message}; its first field is the second"));
         }
+
         if operator == "|" && (is_unset(day) || is_unset(weekday)) {
             return Err("has `|`, which needs both a day and a weekday; leave it out".to_owned());
         }
@@ -105,6 +108,7 @@ impl<'a> Fields<'a> {
             ("", Dialect::Croner) => "|",
             (written, _) => written,
         };
+
         Some(Reading {
             operator,
             weekday: weekdays.to_string(),
@@ -120,6 +124,7 @@ impl<'a> Fields<'a> {
                 weekday: &reading.weekday,
                 ..*self
             };
+
             let has_due_time = form
                 .expression()
                 .is_ok_and(|it| matches_a_date(&it.pattern));
@@ -184,6 +189,7 @@ impl<'a> Fields<'a> {
         } else {
             (self.day.to_owned(), self.sixth())
         };
+
         let mut expression = crontab([
             self.second,
             self.minute,
