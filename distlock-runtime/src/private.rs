@@ -189,6 +189,7 @@ impl Call {
             let engine = scope::engine_for(self.manager)?;
             let keys = self.keys?;
             engine.warn_of_escaping(&keys, self.site);
+
             let request = engine.request(
                 keys,
                 &self.options,
@@ -198,12 +199,14 @@ impl Call {
                     ..self.identity?
                 },
             )?;
+
             Ok(Prepared {
                 engine,
                 acquisition: Acquisition::new(request),
                 lease: self.lease,
             })
         };
+
         prepare().inspect_err(|error| events::not_run(Some(self.site.function), error))
     }
 }
@@ -285,6 +288,7 @@ impl LeaseSource {
         // A panic leaves the lease in a valid state.
         let source = AssertUnwindSafe(self);
         body.inspect(move |returned| {
+            // The closure must capture the whole `AssertUnwindSafe`, and not only its field.
             let source = source;
             if let Some(held) = source.0.0.get() {
                 held.lease

@@ -180,7 +180,10 @@ pub async fn schedule<F: Future, G>(
         let engine = scope::engine_for(manager)?;
         let keys = keys?;
         engine.warn_of_escaping(&keys, site);
+
+        // `#[scheduled]` has no argument `keys`, so there is exactly one key.
         let keys = vec![keys.first().to_string()];
+
         let work = |run| {
             let body = body(run);
             async move { of_run(body.await) }
@@ -193,6 +196,7 @@ pub async fn schedule<F: Future, G>(
         .schedule(schedule?, work)
         .await
     };
+
     let ended = job.await;
     match &ended {
         // `not_run` would only warn, because an ordinary call's option may come from an end user.
@@ -207,6 +211,7 @@ pub async fn schedule<F: Future, G>(
         Err(error) => events::not_run(Some(site.function), error),
         Ok(()) => {}
     }
+
     match ended {
         Ok(()) => (functions.at_shutdown)(),
         Err(error) => (functions.not_started)(functions.or_else, error),
