@@ -78,6 +78,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         &[],
     )?;
     let parameters = Parameters::read(config.url(), |name| std::env::var(name).ok())?;
+
     let prefix = config.url_prefix.as_deref();
     let chosen = config
         .schema
@@ -91,6 +92,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         ));
     }
     let schema = chosen.unwrap_or("public");
+
     let pool_size = config.pool_size.unwrap_or(2);
     if !(1..=1_000).contains(&pool_size) {
         return Err(invalid(
@@ -98,7 +100,9 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
             format!("{pool_size}; it must be from 1 to 1,000"),
         ));
     }
+
     // The name is put into function bodies that are quoted with `$$`.
+    // PostgreSQL would truncate a name above 63 bytes.
     let is_odd = schema.contains('\0') || schema.contains("$$");
     if schema.is_empty() || schema.len() > 63 || is_odd {
         return Err(invalid(
@@ -106,6 +110,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
             "it must have from 1 to 63 bytes, and no `$$`",
         ));
     }
+
     let waiters = Waiters::default();
     let target = Target::new(&parameters, config, waiters.wakeups.clone())?;
     Ok(Arc::new(PostgresStore {

@@ -16,12 +16,14 @@ use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
 /// Returns the process id that `client` got at login.
 pub(super) fn at_login(client: &Client) -> Option<i32> {
+    // The in-memory stream is always ready, so one poll is enough.
     let mut request = Vec::new();
     client
         .cancel_token()
         .cancel_query_raw(LastWrite(&mut request), Unencrypted)
         .now_or_never()?
         .ok()?;
+
     // The length and the request code come first.
     Some(i32::from_be_bytes(request.get(8..12)?.try_into().ok()?))
 }

@@ -85,6 +85,7 @@ impl Batches {
             timeout,
             caller,
         };
+
         let mut open = self.open.lock();
         let latest = open
             .iter_mut()
@@ -100,6 +101,7 @@ impl Batches {
             drop(open);
             start();
         }
+
         reply
     }
 
@@ -112,6 +114,7 @@ impl Batches {
             .position(|batch| Arc::ptr_eq(&batch.query, query))?;
         let mut batch = open.remove(index);
         drop(open);
+
         batch.members.retain(|member| !member.caller.is_closed());
         Some(batch).filter(|batch| !batch.members.is_empty())
     }
@@ -126,6 +129,7 @@ impl Batch {
             .iter()
             .map(|member| &*member.parameters)
             .collect();
+
         let time = self
             .members
             .iter()
@@ -137,10 +141,12 @@ impl Batch {
         } else {
             SPLIT_LOCK_TIMEOUT
         };
+
         let members = format!("[{}]", objects.join(","));
         // Each member gets an equal share. For a longer result, the server returns only the length.
         let max_result = MAX_RESULT_BYTES / i64::try_from(objects.len()).unwrap_or(i64::MAX).max(1);
         let limits = Limits { time, lock_timeout };
+
         match connection
             .ask(&self.query, &[&members, &max_result], limits)
             .await
@@ -154,6 +160,8 @@ impl Batch {
             )),
             // The batch may have committed, so its members must not be resent here.
             Err(error) if error.is_unanswered() => Err(error),
+            // The members retry in smaller batches and then alone, so that only the request that
+            // caused this error gets it.
             Err(_) => Ok(Vec::new()),
         }
     }

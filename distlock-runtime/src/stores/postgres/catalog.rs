@@ -59,6 +59,7 @@ impl<'a> Catalog<'a> {
             };
             connection.ask(&query, &[&schema], limits).await?
         };
+
         let mut objects = Vec::new();
         for row in rows {
             let text = |column| {
@@ -82,6 +83,7 @@ impl<'a> Catalog<'a> {
             .details("table", "distlock_locks")
             .find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok());
         let is_newer = found > Some(VERSION);
+
         let mut repairs = Vec::new();
         for statement in SCHEMA.split("\nCREATE ").skip(1) {
             let name = statement
@@ -92,6 +94,7 @@ impl<'a> Catalog<'a> {
             // Only a function has a body, so `None` means a table.
             let body = statement.split("$$").nth(1);
             let create = format!("CREATE {statement}\n");
+
             match body {
                 _ if self
                     .details(body.map_or("table", |_| "function"), name)
@@ -110,6 +113,7 @@ impl<'a> Catalog<'a> {
                 Some(_) => repairs.extend([format!("DROP FUNCTION public.{name}"), create]),
             }
         }
+
         if !repairs.is_empty() && found < Some(VERSION) {
             repairs.push(format!(
                 "COMMENT ON TABLE public.distlock_locks IS 'distlock {VERSION}'"
@@ -141,6 +145,7 @@ impl<'a> Catalog<'a> {
             let (Some(column), Some(kind)) = (words.next(), words.next()) else {
                 continue;
             };
+
             let refuse = |problem| {
                 Err(StoreError::permanent(format!(
                     "`{table}.{column}` {problem}; {BEYOND_REPAIR}"
@@ -164,12 +169,14 @@ impl<'a> Catalog<'a> {
                 Some(_) => {}
             }
         }
+
         keys.retain(|columns| {
             !self
                 .details("unique", table)
                 .any(|index| index.contains(columns))
         });
         missing.extend(keys.iter().map(|columns| format!("PRIMARY KEY {columns}")));
+
         Ok(missing
             .iter()
             .map(|part| format!("ALTER TABLE public.{table} ADD {part}"))

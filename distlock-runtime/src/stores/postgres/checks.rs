@@ -49,11 +49,13 @@ impl Checks {
         let mut inspection = Inspection::new(pools, schema);
         inspection.check_rights().await?;
         let exposure = inspection.exposure().await?;
+
         if !inspection.unchecked.is_empty() && self.unchecked.swap(false, Ordering::Relaxed) {
             for Finding { found, fix, .. } in inspection.unchecked {
                 warn!(target: "distlock", advice = fix, "{found}");
             }
         }
+
         self.warn_of_exposure(&MaybeRow(exposure.as_ref()), schema)
     }
 
@@ -67,6 +69,7 @@ impl Checks {
                 choose a schema, or to confirm `public`";
             warn!(target: "distlock", search_path, "{text}");
         }
+
         if let Some(roles) = row.get::<String>("roles")?
             && self.roles.swap(false, Ordering::Relaxed)
         {
@@ -74,6 +77,7 @@ impl Checks {
                 the tables of distlock, or choose a private schema with `.schema()` on the builder";
             warn!(target: "distlock", schema, roles, "{text}");
         }
+
         if let Some(tables) = row.get::<String>("unlogged")?
             && self.unlogged.swap(false, Ordering::Relaxed)
         {
@@ -81,6 +85,7 @@ impl Checks {
                 results; run `ALTER TABLE .. SET LOGGED`";
             warn!(target: "distlock", schema, tables, "{text}");
         }
+
         Ok(())
     }
 }
@@ -92,6 +97,7 @@ pub(super) async fn inspect(
     schema: &str,
 ) -> Result<(Option<Row>, Vec<Finding>)> {
     let mut inspection = Inspection::new(pools, schema);
+    // The connect reports a missing privilege. Only a refused query matters here.
     let _ = inspection.check_rights().await;
     let exposure = inspection.exposure().await?;
     Ok((exposure, inspection.unchecked))
@@ -112,11 +118,13 @@ impl<'a> Inspection<'a> {
         let rights = rights.await?;
         let rights = MaybeRow(rights.as_ref());
         let mut missing = rights.get::<String>("missing")?;
+
         if missing.is_none() && rights.get("has_policies")? == Some(true) {
             let policies = include_str!("sql/policies.sql");
             let policies = self.query("permissions", "the row-level security policies", policies);
             missing = MaybeRow(policies.await?.as_ref()).get("missing")?;
         }
+
         let Some(missing) = missing else {
             return Ok(());
         };
@@ -137,6 +145,7 @@ impl<'a> Inspection<'a> {
         let Inspection { pools, schema, .. } = *self;
         let query = Query::new(sql, schema, &[TEXT]);
         let time = pools.target.connect_timeout;
+
         match pools.query(Purpose::Other, &query, &[&schema], time).await {
             Ok(rows) => Ok(rows.into_iter().next()),
             Err(error) if error.is_transient() => Err(error.nothing_done()),

@@ -38,6 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn run(pools: &Arc<Pools>, schema: &str, due: &Notify, sweeping: &Sweeping) {
     loop {
         let _ = timeout(PERIOD.mul_f64(0.5 + fastrand::f64()), due.notified()).await;
+
         // Missing tables need no warning here, since each call reports them.
         if let Err(error) = round(pools, schema, sweeping).await
             && !has_code(&error, &SqlState::UNDEFINED_TABLE)
@@ -54,12 +55,15 @@ pub(super) async fn run(pools: &Arc<Pools>, schema: &str, due: &Notify, sweeping
 /// An error in one table doesn't stop the others.
 async fn round(pools: &Arc<Pools>, schema: &str, sweeping: &Sweeping) -> Result<()> {
     let mut result = Ok(());
+
+    // A shutdown waits for the first turn, or a short-lived process might never delete anything.
     let first = async {
         let mut sweeps = begin(pools, schema).await?;
         let pause = turn(pools, &mut sweeps, &mut result).await;
         Result::<_>::Ok((sweeps, pause))
     };
     let (mut sweeps, mut pause) = sweeping.run(first).await?;
+
     while !sweeps.is_empty() {
         sleep(pause).await;
         pause = turn(pools, &mut sweeps, &mut result).await;
@@ -75,6 +79,7 @@ async fn begin(pools: &Arc<Pools>, schema: &str) -> Result<Vec<Sweep>> {
         limit: MAX_ROWS,
         wraps: false,
     };
+
     // Start at a random lock. From the first key on, short-lived processes might all scan the same
     // live rows.
     let random_key = Query::new(include_str!("sql/random_key.sql"), schema, &[TEXT]);
@@ -86,6 +91,7 @@ async fn begin(pools: &Arc<Pools>, schema: &str) -> Result<Vec<Sweep>> {
             TIMEOUT,
         )
         .await?;
+
     let mut sweeps = vec![
         sweep(include_str!("sql/clean_results.sql"), None),
         sweep(include_str!("sql/clean_callers.sql"), None),
@@ -104,10 +110,12 @@ async fn turn(pools: &Arc<Pools>, sweeps: &mut Vec<Sweep>, result: &mut Result<(
     let mut pauses = Duration::ZERO;
     for mut sweep in std::mem::take(sweeps) {
         let mut batch = sweep.next_batch(pools).await;
+
         // The rest of a table may be a few rows, so the first rows belong to the same turn.
         if matches!(batch, Ok(None)) && std::mem::take(&mut sweep.wraps) {
             batch = sweep.next_batch(pools).await;
         }
+
         match batch {
             Ok(Some(pause)) => {
                 pauses += pause;
@@ -152,15 +160,18 @@ impl Sweep {
             rows => rows?,
         };
         let row = MaybeRow(rows.first());
+
         // A short batch means that the end of the table is reached.
         if row.get("seen")? < Some(self.limit) {
             self.cursor = None;
             return Ok(None);
         }
         self.cursor = row.get("cursor")?;
+
         if begin.elapsed() > SLOW_BATCH && self.limit > MAX_ROWS / 10 {
             self.limit /= 2;
         }
+
         // Use at most half of one connection's time, and less while there is nothing to delete.
         let factor = if row.get("deleted")? == Some(0_i64) {
             10

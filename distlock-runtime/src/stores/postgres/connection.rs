@@ -122,6 +122,7 @@ impl Connection {
             health,
             ping: Mutex::default(),
         };
+
         let explained = |error| explain(error, address).nothing_done();
         let sent = Time::now();
         let rows = connection
@@ -138,9 +139,11 @@ impl Connection {
         let pid = row.get(0);
         let is_direct = backend_pid::at_login(&connection.client) == Some(pid);
         check(&row, address, is_direct)?;
+
         connection.statement_timeout = Duration::try_from_secs_f64(row.get(4))
             .ok()
             .filter(|time| !time.is_zero());
+
         if is_direct {
             let settings = format!(
                 "SET default_transaction_isolation = 'read committed'; {}",
@@ -153,6 +156,7 @@ impl Connection {
             .await
             .0
             .map_err(explained)?;
+
             let backend = row
                 .get::<_, Option<i64>>(5)
                 .map(|start| format!("({pid}, {start})"));
@@ -162,6 +166,7 @@ impl Connection {
                 limits: Mutex::default(),
             });
         }
+
         *connection.is_busy.get_mut() = false;
         Ok(connection)
     }
@@ -177,6 +182,7 @@ impl Connection {
             .extract_if(.., is_here)
             .map(|(_, backend)| backend)
             .collect();
+
         if !backends.is_empty() {
             let sql = format!(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
@@ -221,6 +227,7 @@ impl Connection {
             }
             self.is_suspect.store(false, Ordering::Relaxed);
         }
+
         // The server handles a connection's requests in order, so the reply to an empty query
         // proves that the earlier request is over.
         let has_answered = !self.is_busy.load(Ordering::Relaxed)
@@ -245,10 +252,12 @@ impl Connection {
                 .await;
                 return started.and(rows).and_then(|rows| committed.map(|()| rows));
             };
+
             // The session usually has the right timeouts already.
             if session.limits.lock().replace(limits) == Some(limits) {
                 return self.send(query, values).await;
             }
+
             let set = limits.commands("SESSION", self.statement_timeout);
             let (is_set, rows) =
                 join(self.client.batch_execute(&set), self.send(query, values)).await;
@@ -284,6 +293,7 @@ impl Connection {
                 .collect();
             return self.client.query_typed(&query.text, &typed).await;
         };
+
         let prepare = || self.client.prepare_typed(&query.text, query.types);
         self.client
             .query(statement.get_or_try_init(prepare).await?, values)
@@ -307,8 +317,10 @@ impl Connection {
             self.health.timeouts.fetch_add(1, Ordering::Relaxed);
             StoreError::unanswered(format!("{} did not answer within {time:?}", self.address))
         };
+
         let sent = Time::now();
         let reply = timeout(time, request).await.map_err(late)?;
+
         *self.health.latency.lock() = sent.age();
         self.survived.store(
             self.health.timeouts.load(Ordering::Relaxed),
@@ -345,6 +357,7 @@ impl Drop for Connection {
         if *self.is_busy.get_mut() || *self.is_suspect.get_mut() {
             self.driver.abort();
         }
+
         let is_abandoned = *self.is_busy.get_mut() && !*self.is_saving.get_mut();
         if is_abandoned
             && let Some(session) = &mut self.session
@@ -366,11 +379,13 @@ fn check(row: &Row, address: &str, is_direct: bool) -> Result<()> {
              `default_transaction_read_only`"
         )));
     }
+
     if row.get::<_, &str>(3) != "UTF8" {
         return Err(StoreError::permanent(format!(
             "the database at {address} doesn't have the encoding UTF8"
         )));
     }
+
     match row.get::<_, &str>(2) {
         // A direct connection sets the isolation level for its session.
         isolation if is_direct || isolation == "read committed" => Ok(()),

@@ -30,10 +30,12 @@ pub(super) async fn diagnose(pools: &Arc<Pools>, schema: &str, time: Duration) -
         )]
     };
     let mut findings = of_server(pools, schema, time).await.unwrap_or_else(unknown);
+
     if pools.target.hosts.len() > 1 {
         let primaries = primaries(&pools.target, schema, time).await;
         findings.extend(primaries.map_or_else(unknown, Vec::from_iter));
     }
+
     findings.push(transport(&pools.target));
     findings
 }
@@ -45,11 +47,13 @@ async fn primaries(target: &Arc<Target>, schema: &str, time: Duration) -> Result
         schema,
         &[],
     );
+
     let mut starts = HashSet::new();
     for connection in target.connect_to_all().await? {
         let rows = connection.ask(&query, &[], Limits::within(time)).await?;
         starts.insert(MaybeRow(rows.first()).get::<String>("start")?);
     }
+
     Ok((starts.len() > 1).then(|| {
         Finding::error(
             "replicas",
@@ -71,20 +75,25 @@ async fn of_server(pools: &Arc<Pools>, schema: &str, time: Duration) -> Result<V
         )
         .await?;
     let settings = MaybeRow(settings.first());
+
     let version = version(&settings)?;
     // The further queries may fail on an old server, and that would hide the cause.
     if version.severity == Severity::Error {
         return Ok(vec![version]);
     }
+
     let mut findings = vec![version, tables(&connection, schema, time).await];
     let pooler = pooler(connection.is_direct());
+
     // The pool may have only one connection.
     drop(connection);
+
     let (exposure, unchecked) = checks::inspect(pools, schema).await?;
     let exposure = MaybeRow(exposure.as_ref());
     findings.extend(persistence(&settings, &exposure)?);
     findings.extend(unchecked);
     findings.extend([replicas(&settings)?, pooler, vacuum(&settings)?]);
+
     if let Some(roles) = exposure.get::<String>("roles")? {
         findings.push(Finding::warning(
             "permissions",
@@ -101,6 +110,7 @@ async fn tables(connection: &Pooled, schema: &str, time: Duration) -> Finding {
         Ok(catalog) => catalog,
         Err(error) => return checks::unchecked("tables", "the tables and functions", &error),
     };
+
     match catalog.repairs(Functions::Replace) {
         Ok(repairs) if repairs.is_empty() => {
             Finding::ok("tables", format!("complete in the schema `{schema}`"))
@@ -140,6 +150,7 @@ fn persistence(settings: &MaybeRow<'_>, exposure: &MaybeRow<'_>) -> Result<Vec<F
             fix,
         )
     };
+
     let mut findings = Vec::new();
     if settings.get("fsync")? == Some(false) {
         findings.push(lost("`fsync = off`", "set `fsync = on`"));
@@ -156,6 +167,7 @@ fn persistence(settings: &MaybeRow<'_>, exposure: &MaybeRow<'_>) -> Result<Vec<F
             "run `ALTER TABLE .. SET LOGGED`",
         ));
     }
+
     if findings.is_empty() && exposure.0.is_some() {
         findings.push(Finding::ok(
             "persistence",
@@ -168,11 +180,13 @@ fn persistence(settings: &MaybeRow<'_>, exposure: &MaybeRow<'_>) -> Result<Vec<F
 /// Checks whether a failover can lose locks and results.
 fn replicas(settings: &MaybeRow<'_>) -> Result<Finding> {
     let count: i64 = settings.get("replicas")?.unwrap_or_default();
+
     // Whether a commit waits for a standby.
     let waits = settings
         .get::<String>("synchronous_commit")?
         .is_some_and(|level| level != "off" && level != "local")
         && settings.get("has_synchronous_standbys")? == Some(true);
+
     Ok(match (count, waits) {
         (0, false) => Finding::ok("replicas", "none, so no failover loses a lock"),
         (0, true) => Finding::error(
@@ -193,6 +207,7 @@ fn pooler(is_direct: bool) -> Finding {
     if is_direct {
         return Finding::ok("pooler", "none");
     }
+
     let found = "a pooler passes on no notifications, so waiting calls poll: slower, but safe";
     Finding::warning(
         "pooler",
@@ -205,6 +220,7 @@ fn vacuum(settings: &MaybeRow<'_>) -> Result<Finding> {
     if settings.get("autovacuum")? == Some(true) {
         return Ok(Finding::ok("compaction", "autovacuum is on"));
     }
+
     let fix = "set `autovacuum = on` and `track_counts = on`";
     Ok(Finding::warning(
         "compaction",
@@ -220,6 +236,7 @@ fn transport(target: &Target) -> Finding {
     let hosts = target.hosts.iter().map(|host| host.address.as_str());
     let mut finding =
         Finding::of_transport(is_verified, hosts, "write `sslmode=verify-full` in the URL");
+
     if finding.severity != Severity::Ok && target.config.get_ssl_mode() != SslMode::Disable {
         finding.found = "TLS is optional, or the server's certificate isn't verified".into();
     }

@@ -39,6 +39,7 @@ pub(super) fn explain_connect(
         );
         return StoreError::permanent(text).with_source(error);
     }
+
     let cause = error.source().map(ToString::to_string);
     // Without a user, the driver asks the system for this process's, and passes on its error.
     let is_unknown_user = |cause: &String| {
@@ -53,6 +54,7 @@ pub(super) fn explain_connect(
         );
         return StoreError::permanent(text).with_source(error);
     }
+
     match cause {
         Some(cause) if error.as_db_error().is_none() => {
             let text = format!(
@@ -142,6 +144,7 @@ fn classify(reply: &DbError, address: &str) -> StoreError {
         }
         _ => text,
     };
+
     match *code {
         // The server ends our connection. It may have done so after the request.
         SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN => StoreError::interrupted(text),

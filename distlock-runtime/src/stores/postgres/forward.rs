@@ -29,11 +29,13 @@ impl Pools {
     ) -> Rows {
         let encoded: Result<Vec<_>, _> = values.iter().zip(query.types).map(encode).collect();
         let encoded = encoded?;
+
         let (pools, query) = (self.clone(), query.clone());
         let request = runtime.spawn(async move {
             let values: Vec<&(dyn ToSql + Sync)> = encoded.iter().map(|it| it as _).collect();
             pools.query_here(purpose, &query, &values, limits).await
         });
+
         let _cancel_on_drop = Task::of(&request);
         request
             .await

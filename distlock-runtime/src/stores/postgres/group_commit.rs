@@ -55,6 +55,7 @@ impl Pools {
     ) -> Rows {
         let pool = self.pool()?;
         let _caller = pool.batches.callers.count();
+
         let mut limits = Limits::within(time);
         if let Some(batched) = &query.batched
             && pool.batches.callers.get() > 1
@@ -66,10 +67,12 @@ impl Pools {
             {
                 return Ok(vec![row]);
             }
+
             // Both batches were rolled back. This request may be the blocked one, so keep its first
             // try short.
             limits.lock_timeout = SPLIT_LOCK_TIMEOUT;
         }
+
         self.query_alone(Purpose::Other, query, values, limits)
             .await
     }
@@ -92,6 +95,7 @@ impl Pools {
             }
             sleep(time).await;
         });
+
         for size in [MAX_BATCH_LEN, MAX_BATCH_LEN.isqrt()] {
             let start = || {
                 pool.runtime
@@ -104,10 +108,12 @@ impl Pools {
                     self.target.address()
                 )));
             };
+
             if let Some(row) = reply? {
                 return Ok(Some(row));
             }
         }
+
         Ok(None)
     }
 
@@ -118,6 +124,7 @@ impl Pools {
         let Some(batch) = pool.batches.close(&query) else {
             return;
         };
+
         let rows = match connection {
             Ok(connection) => batch.send(&connection).await,
             Err(error) => Err(error),

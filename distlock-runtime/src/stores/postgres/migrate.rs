@@ -35,6 +35,7 @@ const LOCK: &str =
 pub fn migration(schema: &str) -> String {
     let name = quoted(schema, '"');
     let text = quoted(schema, '\'');
+
     let create = format!(
         "DO $$ BEGIN
     IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = {text}) THEN
@@ -47,6 +48,7 @@ END $$;\n\n"
     } else {
         create
     };
+
     let tables = in_schema(SCHEMA, schema);
     format!("{create}{tables}\nCOMMENT ON TABLE {name}.distlock_locks IS 'distlock {VERSION}';\n")
 }
@@ -59,6 +61,7 @@ pub(super) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
         Err(error) if has_code(&error, &SqlState::INVALID_FUNCTION_DEFINITION) => {
             attempt(pools, schema, Functions::Recreate).await
         }
+        // The retry reads the catalog again, so it is safe even if the first attempt has committed.
         Err(error) if error.is_interrupted() => attempt(pools, schema, Functions::Replace).await,
         migrated => migrated,
     };
@@ -75,11 +78,13 @@ async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<()
     {
         return Ok(());
     }
+
     // Several processes may start at the same time, and one may be newer. So the catalog is read
     // again under a lock.
     connection.is_in_transaction = true;
     connection.run(BEGIN, TIMEOUT).await?;
     connection.run(LOCK, TIMEOUT).await?;
+
     let catalog = Catalog::read(&connection, schema, TIMEOUT).await?;
     let create = if catalog.has_schema() {
         String::new()
@@ -87,6 +92,7 @@ async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<()
         format!("CREATE SCHEMA {};", quoted(schema, '"'))
     };
     let repairs = in_schema(&catalog.repairs(functions)?.join(";\n"), schema);
+
     connection
         .run(&format!("{create} {repairs}; COMMIT"), TIMEOUT)
         .await?;
@@ -99,6 +105,7 @@ fn explain(error: StoreError) -> StoreError {
     let Some(reply) = db_error(&error) else {
         return error;
     };
+
     let message = reply.message();
     match *reply.code() {
         SqlState::INSUFFICIENT_PRIVILEGE => StoreError::permanent(format!(

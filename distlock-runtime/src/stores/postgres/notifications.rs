@@ -34,13 +34,16 @@ async fn listen(pools: &Pools) -> Result<Infallible, StoreError> {
         info!(target: "distlock", "there is a pooler before PostgreSQL, so waiting callers poll");
         return pending().await;
     }
+
     let mut evicted = pools.evict_listener.subscribe();
     let connection = pools.target.connect().await?;
+
     loop {
         connection
             .run("LISTEN distlock", pools.target.connect_timeout)
             .await?;
         pools.target.wakeups.subscribed();
+
         for _ in 0..RELISTEN_SECS {
             if timeout(Duration::from_secs(1), evicted.changed())
                 .await
@@ -50,6 +53,7 @@ async fn listen(pools: &Pools) -> Result<Infallible, StoreError> {
                     "the server's connection limit leaves none for notifications",
                 ));
             }
+
             if connection.is_closed() {
                 return Err(StoreError::interrupted(
                     "the connection for notifications was closed",

@@ -120,6 +120,7 @@ impl Pool {
             for (open, _) in &*self.idle.lock() {
                 open.connection.ping_if_suspect();
             }
+
             let (open, _) = self.idle.lock().pop()?;
             if open.connection.is_reusable().await {
                 return Some(open);
@@ -153,6 +154,7 @@ impl Pool {
             sleep(IDLE_CHECK).await;
             let mut idle = self.idle.lock();
             idle.retain(|(open, _)| !open.connection.is_closed());
+
             let old = idle
                 .iter()
                 .take_while(|(_, since)| since.elapsed() >= IDLE_TIMEOUT)

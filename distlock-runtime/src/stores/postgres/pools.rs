@@ -89,6 +89,7 @@ impl Pools {
             },
             Purpose::Other => Limits::within(time),
         };
+
         let send = || self.query_alone(purpose, query, values, limits);
         match send().await {
             Err(error) if error.is_interrupted() => {
@@ -132,12 +133,14 @@ impl Pools {
             let rows = self.get(purpose).await?.ask(query, values, limits).await;
             // Let the next blocked query retry before this one does again.
             drop(turn.take());
+
             if !rows.as_ref().is_err_and(is_lock_timeout)
                 || purpose == Purpose::Renewal
                 || Instant::now() + LOCK_TIMEOUT >= deadline
             {
                 return rows;
             }
+
             let Ok(ours) = timeout_at(deadline, pool.batches.blocked.lock()).await else {
                 return rows;
             };
@@ -172,12 +175,14 @@ impl Pools {
 
     async fn get_from(&self, pool: &Arc<Pool>, purpose: Purpose) -> Result<Pooled> {
         let deadline = Instant::now() + self.target.connect_timeout;
+
         // A task that sends one request after another, such as the cleaning, would take its
         // connection back before a waiting renewal could run. The return has already woken that
         // renewal on the watchdog's only thread, so one yield lets it go first.
         if purpose != Purpose::Renewal && pool.has_waiting_renewals() {
             yield_now().await;
         }
+
         let unreserved = match &pool.unreserved {
             Some(permits) if purpose != Purpose::Renewal => {
                 Some(self.permit(permits, deadline).await?)
@@ -185,6 +190,7 @@ impl Pools {
             _ => None,
         };
         let slot = self.permit(&pool.slots, deadline).await?;
+
         // During a backoff, an idle connection belongs to the callers that already queue for one.
         let idle = if pool.may_grow() {
             pool.reuse().await
@@ -198,6 +204,7 @@ impl Pools {
             }
             None => Box::pin(self.open_or_queue(pool, slot, purpose, deadline)).await?,
         };
+
         pooled.unreserved = unreserved;
         Ok(pooled)
     }
@@ -236,11 +243,13 @@ impl Pools {
                 };
                 turn = Some(ours);
             }
+
             // Register before the check, so that a connection that returns in between wakes us.
             let returned = pool.returned.notified();
             if let Some(open) = pool.reuse().await {
                 return Ok(pool.lend(open, slot));
             }
+
             if is_urgent || pool.may_grow() {
                 drop(turn.take());
                 let error;
@@ -248,6 +257,7 @@ impl Pools {
                     Ok(pooled) => return Ok(pooled),
                     Err(failed) => failed,
                 };
+
                 // At the limit, a connect in progress may be the one that succeeds, so it counts.
                 // Any other error will fail that connect, too.
                 let is_full = is_connection_limit(&error);
@@ -266,10 +276,12 @@ impl Pools {
                 is_urgent = timeout(MAX_RENEWAL_WAIT, returned).await.is_err()
                     && purpose == Purpose::Renewal;
             }
+
             if Instant::now() >= deadline {
                 break;
             }
         }
+
         Err(failure.unwrap_or_else(|| self.busy()))
     }
 
@@ -279,11 +291,13 @@ impl Pools {
         if self.target.wakeups.pause() {
             self.evict_listener.send_replace(());
         }
+
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         while self.target.open.get() > 0 && Instant::now() < deadline {
             for pool in self.runtimes.all() {
                 pool.close_idle();
             }
+
             // The caller may have no runtime, and so no timer.
             if reconnect::runtime().is_err() {
                 return;
@@ -318,6 +332,7 @@ impl Pools {
         loop {
             sleep(2 * IDLE_CHECK).await;
             if self.pool().is_ok_and(|pool| pool.connections.get() == 0) {
+                // After a failure, the pool is still empty, so the next round tries again.
                 let _ = self.get(Purpose::Renewal).await;
             }
         }
@@ -333,6 +348,7 @@ impl Pools {
         let target = self.target.clone();
         let pool = pool.clone();
         let counted = pool.connections.count();
+
         let opening = pool.runtime.clone().spawn(async move {
             match target.connect().await {
                 Ok(connection) => Ok(pool.lend(
@@ -353,6 +369,7 @@ impl Pools {
                 }
             }
         });
+
         opening
             .await
             .map_err(|_| StoreError::transient("the runtime ended while it was connecting"))
@@ -377,6 +394,7 @@ impl Pools {
             None if needy.connections.get() == 0 && self.runtimes.retire_own_pools(needy) => {}
             None => return false,
         }
+
         sleep(CLOSE_DELAY).await;
         true
     }

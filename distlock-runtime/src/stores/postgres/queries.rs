@@ -169,6 +169,7 @@ impl Queries {
         };
         let unprepared = |sql, types| Query::new(sql, schema, types);
         let ask = builder.ask();
+
         Queries {
             acquire: builder.acquire(),
             acquire_marking: builder.acquire_marking(),
@@ -282,11 +283,13 @@ impl Builder<'_> {
         let template = with_release(template, &ReleaseArguments::COLUMNS);
         let batch = fill(&template, "<alias>", "m");
         let columns = format!("{RELEASE_COLUMNS}, mark_key text");
+
         // A lone request is a batch of one row, so that one file has the rule for both. The columns
         // of `VALUES` have no names of their own, so the alias names them.
         let sql = fill(&template, "<members>", "VALUES ($1, $2, $3, $4, $5, $6, 1)");
         let alias = "m (key, token, result, keep, unanswered, mark_key, ordinality)";
         let sql = fill(&sql, "<alias>", alias);
+
         Query {
             batched: Some(self.batch(&batch, &columns)),
             ..self.prepared(&sql, &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT])

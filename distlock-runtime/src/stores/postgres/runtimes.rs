@@ -78,13 +78,16 @@ impl Runtimes {
         if let Some(pool) = find(&self.entries.read(), &runtime) {
             return Ok(pool);
         }
+
         let mut entries = self.entries.write();
         // Another thread may have created the pool between the two locks.
         if let Some(pool) = find(&entries, &runtime) {
             return Ok(pool);
         }
+
         entries.retain(|entry| entry.pool.strong_count() > 0);
         let (role, runtime, size) = if task::is_watchdog() {
+            // One slot is reserved for renewals, so the other requests need a second one.
             (Role::Watchdog, runtime, (self.size / 2).max(2))
         } else if has_place(&entries) {
             (Role::Application, runtime, self.size)
@@ -95,6 +98,7 @@ impl Runtimes {
             let runtime = thread.runtime.clone();
             (Role::Shared { _thread: thread }, runtime, 2 * self.size)
         };
+
         let reserves_one = matches!(role, Role::Watchdog);
         let pool = Arc::new(Pool::new(runtime.clone(), size, reserves_one));
         entries.push(Entry {
@@ -118,6 +122,7 @@ impl Runtimes {
             .filter_map(|entry| Some((entry.pool.upgrade()?, &mut entry.role)))
             .collect();
         let saves_one = pools.len() > 1;
+
         let mut is_freeing = false;
         let mut is_needy_retired = false;
         for (pool, role) in pools {
@@ -131,6 +136,7 @@ impl Runtimes {
                 pool.close_one();
             }
         }
+
         is_freeing && !is_needy_retired
     }
 
@@ -149,9 +155,11 @@ fn find(entries: &[Entry], runtime: &Handle) -> Option<Arc<Pool>> {
     if let Some(pool) = own.find_map(|entry| entry.pool.upgrade()) {
         return Some(pool);
     }
+
     if has_place(entries) || task::is_watchdog() {
         return None;
     }
+
     let mut shared = entries
         .iter()
         .filter(|entry| matches!(entry.role, Role::Shared { .. }));

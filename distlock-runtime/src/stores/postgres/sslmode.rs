@@ -26,6 +26,7 @@ pub(super) fn tls(
             ));
         }
     };
+
     // Environment variables never override the builder, and count only if TLS is enforced.
     let file = |name, may_default| {
         if may_default {
@@ -38,6 +39,7 @@ pub(super) fn tls(
         "sslrootcert",
         mode == SslMode::Require && certificates.roots.is_none(),
     );
+
     let client_files = match ["sslcert", "sslkey"].map(|name| {
         file(
             name,
@@ -59,10 +61,12 @@ pub(super) fn tls(
             ));
         }
     };
+
     let is_system = root == Some("system");
     if is_system && mode != SslMode::Require {
         return Err(bad("sslmode", "`verify-full` with `sslrootcert=system`"));
     }
+
     let has_roots = root.is_some() || certificates.roots.is_some();
     // A public authority signs for anybody, so its signature proves nothing without a check of the
     // host name.
@@ -73,6 +77,7 @@ pub(super) fn tls(
     } else {
         Trust::Anybody
     };
+
     let mut certificates = certificates.clone();
     if let Some(path) = root {
         certificates.roots = (!is_system).then(|| Pem::file("url", "sslrootcert", path));
@@ -83,11 +88,14 @@ pub(super) fn tls(
             Pem::file("url", "sslkey", key),
         ));
     }
+
     if mode == SslMode::Disable {
         certificates.none_for("the URL has `sslmode=disable`")?;
     }
+
     // `sslnegotiation=direct` needs this ALPN protocol.
     let tls = Tls::new(trust, &certificates, &["postgresql"])?;
+
     // Report invalid certificates now, rather than at the first connect.
     let is_socket = parameters
         .get("host")
@@ -98,6 +106,7 @@ pub(super) fn tls(
     } else {
         tls.check()?;
     }
+
     Ok((mode, tls))
 }
 
@@ -113,6 +122,7 @@ fn mode_name(parameters: &Parameters, certificates: &Certificates) -> Result<Str
         Some("false" | "0") | None => false,
         Some(_) => return Err(bad("ssl", "`true` or `false`")),
     };
+
     let has_certificates = certificates
         .option()
         .or(parameters.in_url("sslrootcert"))
@@ -123,6 +133,7 @@ fn mode_name(parameters: &Parameters, certificates: &Certificates) -> Result<Str
         Some(_) => has_ssl && parameters.in_url("ssl").is_some(),
         None => has_ssl || has_certificates,
     };
+
     let name = parameters
         .get("sslmode")
         .unwrap_or("prefer")

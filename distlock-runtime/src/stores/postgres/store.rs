@@ -69,6 +69,7 @@ impl PostgresStore {
             unanswered: &self.unanswered,
             locks,
         };
+
         let mut rows = self.pools.query_once(query, values, &member, time).await;
         if rows.as_ref().is_err_and(StoreError::is_interrupted) {
             // Even if the retry succeeds, the first request may still arrive later.
@@ -79,6 +80,7 @@ impl PostgresStore {
                 .await
                 .map_err(StoreError::after_unanswered);
         }
+
         if !rows.as_ref().is_err_and(StoreError::is_unanswered) {
             // Disarm the guard.
             guard.locks = &[];
@@ -98,6 +100,7 @@ impl PostgresStore {
         } = *lock;
         let locks = from_ref(lock);
         let ttl = millis(lock.ttl);
+
         let Some(mark) = lock.mark else {
             let values: Values<'_> = &[&key, &token, &owner, &ttl, &idempotent];
             let member = || {
@@ -110,6 +113,7 @@ impl PostgresStore {
                 .query_for(locks, &self.queries.acquire, values, member, timeout)
                 .await;
         };
+
         let keep = millis(mark.keep);
         let values: Values<'_> = &[
             &key,
@@ -127,6 +131,7 @@ impl PostgresStore {
                 "mark_key": mark.key, "mark": mark.text, "keep": keep,
             })
         };
+
         mark.note_sent();
         self.query_for(
             locks,
@@ -151,10 +156,12 @@ impl PostgresStore {
         let rows = self
             .query_for(&[], &self.queries.replace, values, member, lock.timeout)
             .await?;
+
         let row = MaybeRow(rows.first());
         if row.get("is_replaced")? == Some(true) {
             return Ok(replacement.done());
         }
+
         let found = self.result_in(&row, lock).await?;
         if found.as_deref() == old {
             return Err(key_is_busy());
@@ -168,6 +175,7 @@ impl PostgresStore {
         let Some(lock) = locks.first() else {
             return Ok(waiters::AcquireReply::Granted(Grant::default()));
         };
+
         let (keys, tokens) = keys_and_tokens(locks);
         let idempotent: Vec<_> = locks
             .iter()
@@ -180,6 +188,7 @@ impl PostgresStore {
         } else {
             lock.reserved_pause()
         });
+
         let owner = owner::stored(lock);
         let mode = mode_code(lock.mode);
         let ttl = millis(lock.ttl);
@@ -193,6 +202,7 @@ impl PostgresStore {
             &waits,
             &patience,
         ];
+
         // `ask_share.sql` and `batch_ask.sql` have a fast path for plain shares. It issues no
         // fencing token, and looks for no result.
         let is_plain_share =
@@ -204,6 +214,7 @@ impl PostgresStore {
                 "is_plain_share": is_plain_share,
             })
         };
+
         // Without notifications, a waiter paces its polls by its position, which `poll.sql`
         // returns.
         let polls = waits && !self.waiters.wakeups.may_come();
@@ -214,10 +225,12 @@ impl PostgresStore {
         } else {
             &self.queries.ask
         };
+
         let rows = self
             .query_for(locks, query, values, member, lock.timeout)
             .await?;
         let row = MaybeRow(rows.first());
+
         if let Some(result) = self
             .result_in(
                 &row,
@@ -231,6 +244,7 @@ impl PostgresStore {
             // The result has expired between the reply and its download.
             return Box::pin(self.ask(locks, waits)).await;
         }
+
         if let Some(fence) = row.get("fence")? {
             let contended = row.get("contended")?.unwrap_or_default();
             return Ok(waiters::AcquireReply::Granted(Grant {
@@ -238,6 +252,7 @@ impl PostgresStore {
                 contended,
             }));
         }
+
         // The server counts the locks from 1.
         let place: i32 = row.get("refused")?.unwrap_or(1);
         let remaining: i64 = row.get("remaining")?.unwrap_or_default();
@@ -247,6 +262,7 @@ impl PostgresStore {
             remaining: Duration::from_millis(remaining.unsigned_abs()),
             unsettled: self.has_unanswered(locks),
         };
+
         let ahead = match row.get("is_first")? {
             Some(true) => Some(0),
             _ if polls => row
@@ -265,6 +281,7 @@ impl PostgresStore {
         let (None, Some(bytes)) = (&result, bytes) else {
             return Ok(result);
         };
+
         let values: Values<'_> = &[&lock.key];
         let read = self.query_for(
             &[],
@@ -273,6 +290,7 @@ impl PostgresStore {
             || json!({ "key": lock.key }),
             lock.timeout,
         );
+
         let pool = self.pools.pool()?;
         let rows = Box::pin(
             pool.downloads
@@ -299,10 +317,12 @@ impl SendHeartbeats for PostgresStore {
             .filter(|lock| lock.idempotent)
             .map(|lock| lock.token)
             .collect();
+
         let Some(first) = locks.first() else {
             return Ok(Refusals::new());
         };
         let keep = millis(waiter_timeout(first) + extra);
+
         let mut refusals = HashMap::new();
         for row in self
             .query(
@@ -319,6 +339,7 @@ impl SendHeartbeats for PostgresStore {
                 refusals.insert(token, Refusal::by(owner::split(holder).0, remaining));
             }
         }
+
         Ok(tokens.iter().map(|token| refusals.remove(*token)).collect())
     }
 }
@@ -445,6 +466,7 @@ impl Store for PostgresStore {
                 if let Some(result) = self.result_in(&row, lock).await? {
                     return Ok(Acquired::Done(result));
                 }
+
                 if let Some(fence) = row.get("fence")? {
                     if let Some(mark) = lock.mark
                         && row.get("is_marked")? == Some(true)
@@ -456,6 +478,7 @@ impl Store for PostgresStore {
                         contended: false,
                     }));
                 }
+
                 // A caller that will queue needn't know the holder, so skip the second request. But
                 // not if the lock is unanswered: a late request of this same call may have had the
                 // row locked just now.
@@ -466,6 +489,7 @@ impl Store for PostgresStore {
                     )));
                 }
             }
+
             self.ask(locks, false).await.map(Acquired::from)
         })
     }
@@ -501,6 +525,7 @@ impl Store for PostgresStore {
             let rows = self
                 .query(&self.queries.fence, &[&lock.key, &lock.token], lock.timeout)
                 .await?;
+
             let used_up = || StoreError::permanent("the key's fencing tokens have passed 2^53");
             let fenced = Lock {
                 fenced: true,
@@ -557,6 +582,7 @@ impl Store for PostgresStore {
             let rows = self
                 .query(&self.queries.keys, &[&cursor, &prefix], timeout)
                 .await?;
+
             let row = MaybeRow(rows.first());
             let locks = match row.get("keys")? {
                 Some(keys) => self.statuses(keys, timeout).await?,

@@ -75,9 +75,11 @@ impl Target {
             .connect_timeout
             .or(from_url)
             .unwrap_or(CONNECT_TIMEOUT);
+
         let (mode, tls) = sslmode::tls(parameters, &settings.certificates)?;
         let mut config = login(parameters)?;
         config.ssl_mode(mode);
+
         Ok(Target {
             hosts: hosts(parameters)?,
             config,
@@ -111,6 +113,7 @@ impl Target {
             |_| false,
             |host| self.connect_to(&config, host),
         );
+
         let late = || {
             let address = self.address();
             StoreError::transient(format!(
@@ -121,6 +124,7 @@ impl Target {
             .await
             .ok_or_else(late)?
             .map_err(StoreError::of_all)?;
+
         if !connection.is_direct() {
             self.wakeups.never_come();
         }
@@ -156,6 +160,7 @@ impl Target {
                 tokio::net::UnixStream::connect(format!("{}/.s.PGSQL.{}", host.address, host.port))
                     .await
                     .map_err(failed)?;
+
             // As for libpq, `sslmode` doesn't apply to a Unix socket.
             let mut config = config.clone();
             config
@@ -165,11 +170,13 @@ impl Target {
                 .log_in(stream, NameWatch::default(), &config, host, &self.health)
                 .await;
         }
+
         let greet = async |stream: TcpStream| {
             let address = stream.peer_addr().map_err(failed)?;
             let peer = self.names.watch(&host.address, address, self.trial(host));
             self.log_in(stream, peer, config, host, &self.health).await
         };
+
         let time = self.connect_timeout;
         let addresses = self.names.addresses(&host.address, host.port, time).await;
         dial(addresses.map_err(failed)?, time, failed, greet)
@@ -187,6 +194,7 @@ impl Target {
         let config = self.with_credentials().await?;
         let stream = connect(address).await;
         let stream = stream.map_err(|error| host.not_connected(&error))?;
+
         // The latency and the abandoned backends of the server in use don't apply to this one.
         let health = Arc::default();
         self.log_in(stream, NameWatch::default(), &config, &host, &health)
@@ -213,6 +221,7 @@ impl Target {
             .connect_raw(stream, tls)
             .await
             .map_err(|error| explain_connect(error, config, address))?;
+
         let notified = self.wakeups.clone();
         let open = self.open.count();
         let messages = poll_fn(move |cx| {
@@ -223,11 +232,14 @@ impl Target {
             }
             Poll::Ready(())
         });
+
         let has_moved = peer.flag();
         let driver = tokio::spawn(async move {
             messages.await;
+            // The task owns these guards, so that they last as long as the socket.
             drop((open, peer));
         });
+
         Connection::open(
             client,
             driver.abort_handle(),
@@ -263,6 +275,7 @@ fn login(parameters: &Parameters) -> Result<Config, LockError> {
     if let Some(options) = parameters.get("options") {
         config.options(options);
     }
+
     config.application_name(parameters.get("application_name").unwrap_or("distlock"));
     config.channel_binding(match parameters.get("channel_binding") {
         Some("disable") => ChannelBinding::Disable,
@@ -301,6 +314,7 @@ fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
     if ports.len() != 1 && ports.len() != count {
         return Err(bad("port", "one number, or one for each host"));
     }
+
     let host = |index: usize| {
         let [name, address, port] = [&names, &addresses, &ports].map(|list| {
             list.get(index)
@@ -311,9 +325,11 @@ fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
         let port = port
             .map_or(Ok(5432), str::parse)
             .map_err(|_| bad("port", &format!("a number up to 65535; {ENCODE}")))?;
+
         if address.is_some_and(|address| address.parse::<IpAddr>().is_err()) {
             return Err(bad("hostaddr", "an IP address"));
         }
+
         let name = name.or(address).unwrap_or("localhost");
         if !name.starts_with('/')
             && !name
@@ -325,6 +341,7 @@ fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
                 &format!("a name, an IP address or a folder; {ENCODE}"),
             ));
         }
+
         let address = address.unwrap_or(name).to_owned();
         // With an unescaped character in the password, the supposed host may be a part of that
         // password.
@@ -340,5 +357,6 @@ fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
             label,
         })
     };
+
     (0..count).map(host).collect()
 }

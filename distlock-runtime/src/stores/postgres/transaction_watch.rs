@@ -56,10 +56,12 @@ impl TransactionWatch {
             } else if timeout(pause, self.added.notified()).await.is_ok() {
                 last_added = Time::now();
             }
+
             let keys: HashSet<String> = self.keys.lock().values().cloned().collect();
             if keys.is_empty() {
                 continue;
             }
+
             let keys = Vec::from_iter(keys);
             let sent = Time::now();
             let rows = pools
@@ -71,12 +73,14 @@ impl TransactionWatch {
                 self.keys.lock().clear();
                 continue;
             };
+
             let ended = HashSet::<String>::from_iter(ended);
             let has_ended = |_: &_, key: &mut _| ended.contains(key);
             let woken: Vec<_> = self.keys.lock().extract_if(has_ended).collect();
             for (token, _) in woken {
                 wakeups.wake(&token);
             }
+
             // Leave the connection to other work for half of the time, also with many keys.
             if sent.age() > MIN_PAUSE {
                 sleep(sent.age()).await;

@@ -89,6 +89,7 @@ impl Parameters {
         for parameter in url.parameters() {
             read.add(&parameter)?;
         }
+
         let credentials = url.credentials.unwrap_or_default();
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         let (hosts, database) = url.location.split_once('/').unwrap_or((url.location, ""));
@@ -110,6 +111,7 @@ impl Parameters {
                 .entry(name)
                 .or_insert_with(|| percent_decode_str(value).collect());
         }
+
         // An empty value counts as unset, except in the parameters for TLS.
         read.from_url.retain(|name, value| {
             !value.is_empty() || name.starts_with("ssl") || *name == "channel_binding"
@@ -119,6 +121,7 @@ impl Parameters {
         }) {
             return Err(bad(name, "UTF-8 without NUL"));
         }
+
         let variables = HONOURED
             .iter()
             .filter_map(|(name, known, _)| Some((*name, variable((*known)?)?)));
@@ -127,6 +130,7 @@ impl Parameters {
         if read.in_url("host").is_some() {
             read.from_env.remove("hostaddr");
         }
+
         Ok(read)
     }
 
@@ -135,6 +139,7 @@ impl Parameters {
         check_separators(parameter.value)?;
         let given = percent_decode_str(parameter.name).decode_utf8_lossy();
         let value = percent_decode_str(parameter.value);
+
         // `options[name]=value` is short for `-c name=value` in `options`.
         if let Some(setting) = given
             .strip_prefix("options[")
@@ -146,6 +151,7 @@ impl Parameters {
             self.append("options", b' ', format!("-c {option}").bytes());
             return Ok(());
         }
+
         match HONOURED
             .iter()
             .find(|(name, _, others)| *name == given || others.contains(&&*given))

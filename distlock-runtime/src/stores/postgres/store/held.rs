@@ -42,6 +42,7 @@ impl PostgresStore {
             .enumerate()
             .partition(|(_, lock)| lock.save.is_some());
         self.renew_together(plain, answer).await;
+
         for (index, lock) in saving {
             let Some(Save { result, keep, late }) = lock.save else {
                 continue;
@@ -60,6 +61,7 @@ impl PostgresStore {
             )
             .await;
             let saved = saved.and_then(|rows| column::<bool>(&rows));
+
             answer(
                 index,
                 saved.map(|saved| {
@@ -83,16 +85,19 @@ impl PostgresStore {
         let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else {
             return;
         };
+
         let renewing = async {
             let mut renewed = self.renew_merged(&locks, time).await;
             if renewed.as_ref().is_err_and(StoreError::is_interrupted) {
                 renewed = self.renew_alone(&locks, time).await;
             }
+
             loop {
                 let error = match renewed {
                     Err(error) if is_lock_timeout(&error) => error,
                     renewed => return renewed,
                 };
+
                 let (keys, tokens) = keys_and_tokens(locks.iter().map(|(_, lock)| *lock));
                 let blocked = self
                     .pools
@@ -104,6 +109,7 @@ impl PostgresStore {
                     )
                     .await?;
                 let blocked = HashSet::<i64>::from_iter(column(&blocked)?);
+
                 // `blocked.sql` counts the locks from 1.
                 let mut places = 1..;
                 if blocked.len() == locks.len() {
@@ -114,9 +120,11 @@ impl PostgresStore {
                 }) {
                     answer(index, Err(error.clone()));
                 }
+
                 renewed = self.renew_alone(&locks, time).await;
             }
         };
+
         match within(time, renewing).await {
             Ok(results) => {
                 for ((index, _), result) in locks.iter().zip(results) {
@@ -137,11 +145,13 @@ impl PostgresStore {
         let pool = self.pools.pool()?;
         let (sender, mut reply) = oneshot::channel();
         let owned = locks.iter().map(|(_, lock)| OwnedLock::new(lock)).collect();
+
         // Drop the entries of cancelled callers, so that the list doesn't grow during an outage.
         pool.renewals
             .lock()
             .retain(|(_, sender)| !sender.is_closed());
         pool.renewals.lock().push((owned, sender));
+
         let result = match select(&mut reply, Box::pin(self.pools.get(Purpose::Renewal))).await {
             Either::Left((result, _)) => result,
             Either::Right((connection, _)) => {
@@ -164,6 +174,7 @@ impl PostgresStore {
         if waiting.is_empty() {
             return;
         }
+
         let all: Vec<_> = waiting
             .iter()
             .flat_map(|(locks, _)| locks)
@@ -173,7 +184,9 @@ impl PostgresStore {
             .send_renewals(connection, &all, time)
             .await
             .map(Vec::into_iter);
+
         for (locks, sender) in waiting {
+            // The caller may have been cancelled while the statement ran.
             let _ = sender.send(
                 results
                     .as_mut()
@@ -204,6 +217,7 @@ impl PostgresStore {
             // a slot is free in time for the ping that detects the outage.
             time = (time / 2).min(COMMAND_TIMEOUT);
         }
+
         let (keys, tokens) = keys_and_tokens(locks);
         let ttls: Vec<_> = locks.iter().map(|lock| millis(lock.ttl)).collect();
         let has_shared_locks = locks.iter().any(|lock| lock.mode.is_shared());
@@ -211,6 +225,7 @@ impl PostgresStore {
             time,
             lock_timeout: RENEWAL_LOCK_TIMEOUT,
         };
+
         let rows = connection
             .ask(
                 &self.queries.renew,
@@ -218,6 +233,7 @@ impl PostgresStore {
                 limits,
             )
             .await?;
+
         // The positions of the renewed locks, counted from 1, and the negated positions of the
         // revoked locks.
         let places = HashSet::<i64>::from_iter(column(&rows)?);
@@ -240,6 +256,7 @@ impl PostgresStore {
             .iter()
             .enumerate()
             .partition(|(_, lock)| lock.save.is_some());
+
         // A result has to be flushed before the call goes on. The other releases needn't wait for a
         // flush, so they don't share its transaction.
         let saved = join_all(
@@ -255,17 +272,20 @@ impl PostgresStore {
         let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else {
             return;
         };
+
         let unanswered: Vec<_> = locks
             .iter()
             .map(|(_, lock)| self.has_unanswered(from_ref(lock)))
             .collect();
         let released = within(time, self.release_all(locks, &unanswered, time)).await;
+
         for (place, ((index, lock), was_unanswered)) in locks.iter().zip(unanswered).enumerate() {
             let released = released.as_ref().map_err(StoreError::clone);
             // The server now has a tombstone, so a late acquisition can't take the lock.
             if released.is_ok() && was_unanswered {
                 self.unanswered.change(lock, |entry| *entry = None);
             }
+
             answer(
                 *index,
                 released.map(|held| Released {
@@ -287,6 +307,7 @@ impl PostgresStore {
         if let ([(_, lock)], [unanswered]) = (locks, unanswered) {
             return self.release_one(lock, *unanswered, time).await;
         }
+
         let (keys, tokens) = keys_and_tokens(locks.iter().map(|(_, lock)| *lock));
         let values: Values<'_> = &[&keys, &tokens, &unanswered];
         column(
@@ -306,11 +327,13 @@ impl PostgresStore {
     ) -> Result<Vec<bool>> {
         let result = lock.save.map(|save| save.result);
         let keep = lock.save.map(|save| millis(save.keep));
+
         // `distlock_release` never replaces a saved result.
         if result.is_some() && lock.replaces_result {
             let values: Values<'_> = &[&lock.key, &lock.token, &result, &keep];
             self.query(&self.queries.replace_held, values, time).await?;
         }
+
         let mark = lock.mark.filter(|_| result.is_some());
         let mark_key = mark.map(|mark| mark.key.as_str());
         let plain: Values<'_> = &[&lock.key, &lock.token, &result, &keep, &unanswered];
@@ -328,6 +351,7 @@ impl PostgresStore {
             None if lock.mode.is_shared() => (&self.queries.release_share, plain),
             None => (&self.queries.release, plain),
         };
+
         let member = || {
             let mut member = json!({
                 "key": lock.key, "token": lock.token, "result": result, "keep": keep,
@@ -338,6 +362,7 @@ impl PostgresStore {
             }
             member
         };
+
         let held = column(&self.pools.query_once(query, values, member, time).await?)?;
         if let Some(mark) = mark.filter(|_| held == [true]) {
             mark.confirm();

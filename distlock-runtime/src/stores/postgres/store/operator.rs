@@ -43,6 +43,7 @@ impl PostgresStore {
         let deadline = Instant::now() + lock.timeout;
         let mut pending = revocable(&holders);
         let mut revoked = HashSet::new();
+
         // `revoke.sql` skips a share whose row is locked, so this may take several rounds.
         while !pending.is_empty() {
             let tokens: Vec<_> = pending.iter().collect();
@@ -55,15 +56,18 @@ impl PostgresStore {
             if pending.is_empty() {
                 break;
             }
+
             if Instant::now() > deadline {
                 return Err(StoreError::unanswered(
                     "the rows of some holders stay in use, so these aren't revoked",
                 ));
             }
             sleep(PAUSE).await;
+
             // Forget the holders that have released the lock meanwhile.
             pending = &pending & &revocable(&self.status(lock).await?.holders);
         }
+
         for holder in &mut holders {
             holder.is_revoked |= holder
                 .token
@@ -97,6 +101,7 @@ fn add_row(status: &mut LockStatus, row: &MaybeRow<'_>) -> Result<()> {
         ..0 => LockMode::Read,
         permits => LockMode::Permits(permits.unsigned_abs()),
     };
+
     match text("state")?.as_str() {
         "result" => status.result = Some(SavedResult::lasting(remaining)),
         "waits" => status.waiters.push(Waiter::new(name, mode)),
