@@ -35,6 +35,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         &[Prefix, ConnectTimeout, Tls, Credentials],
         &[PoolSize],
     )?;
+
     let table = Table::new(Pool::new(url::read(config)?), config.short_prefix()?);
     // This timeout covers the whole login. A silent server fails after a single `connect_timeout`.
     Ok(Arc::new(RecordStore::new(

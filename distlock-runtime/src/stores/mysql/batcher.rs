@@ -110,6 +110,7 @@ impl Batcher {
     ) -> Batcher {
         let taken = pool.spare.forget_permits(reserved as usize);
         debug_assert_eq!(taken, reserved as usize, "the pool has too few connections");
+
         Batcher {
             worker: Arc::new(Worker {
                 pool: pool.clone(),
@@ -132,7 +133,9 @@ impl Batcher {
             tokio::spawn(self.worker.clone().run(requests));
             sender
         });
+
         let (reply, result) = oneshot::channel();
+        // A failed send drops `reply`, so the caller gets the error below.
         let _ = queue.send(Queued { request, reply });
         result
             .await
@@ -149,10 +152,12 @@ impl Worker {
             if queue.recv_many(&mut batch, self.max_len).await == 0 {
                 return;
             }
+
             // During an outage, each batch of cancelled requests would cost an attempt to connect.
             if batch.iter().all(|queued| queued.reply.is_closed()) {
                 continue;
             }
+
             // Requests join the batch until it has a connection. Otherwise, many small batches
             // would queue where connections are scarce.
             let reserved = self.reserved.clone().acquire_owned();
@@ -167,18 +172,22 @@ impl Worker {
             {
                 batch.push(request);
             }
+
             batch.sort_by(|one, other| one.request.name.cmp(&other.request.name));
             // Whether other requests are in this batch or in flight. One slot is this batch's own.
             let is_busy = batch.len() > 1 || slots.available_permits() + 1 < MAX_IN_FLIGHT as usize;
             let is_full = batch.len() > 1 && batch.len() == self.max_len;
+
             let worker = self.clone();
             let task = tokio::spawn(async move {
                 let result = worker.send(connection, &mut batch, is_busy).await;
                 for queued in batch {
+                    // The caller may have been cancelled while the batch was in flight.
                     let _ = queued.reply.send(result.clone());
                 }
                 drop((permit, slot));
             });
+
             // On a slow link, spread the batches evenly over a round trip.
             let spacing = *self.round_trip.lock() / MAX_IN_FLIGHT;
             if !is_full {
@@ -199,11 +208,13 @@ impl Worker {
             // The server may have closed a reused connection while it was idle. A new connection
             // gets no retry, which ends this loop.
             let may_repeat = connection.was_idle && self.kind == Kind::Repeatable;
+
             batch.retain(|request| !request.reply.is_closed());
             if batch.is_empty() {
                 self.pool.put(connection);
                 return Err(StoreError::transient("the callers are gone"));
             }
+
             let sent = Time::now();
             let (requests, callers): (Vec<_>, Vec<_>) = batch
                 .iter_mut()
@@ -214,6 +225,7 @@ impl Worker {
                     caller.closed().await;
                 }
             };
+
             // A batch has no timeout of its own. It is abandoned once all its callers are gone and
             // `connect_timeout` has passed.
             let given_up = join(all_gone, sleep(self.pool.address().target.connect_timeout));
@@ -222,18 +234,21 @@ impl Worker {
                 Either::Left((reply, _)) => Some(reply),
                 Either::Right(_) => None,
             };
+
             let server = &connection.server;
             let result = match reply {
                 Some(Ok(sets)) => Ok(BatchReply { sets, sent }),
                 Some(Err(error)) => Err(explain(error, server)),
                 None => Err(StoreError::unanswered(format!("{server} did not answer"))),
             };
+
             // After an error, the connection is dropped, which rolls the batch back.
             let Err(error) = &result else {
                 *self.round_trip.lock() = sent.age();
                 self.pool.put(connection);
                 return result;
             };
+
             if error.is_unanswered() {
                 self.pool.clear();
             }
@@ -260,6 +275,7 @@ impl Worker {
         {
             return Ok([written].into());
         }
+
         let sql = (self.compose)(&self.prefix, requests, is_busy);
         connection.query(sql).await
     }

@@ -37,10 +37,12 @@ impl Cache {
     pub(super) fn guess(&self, key: &str) -> Option<Found<u64>> {
         let (reading, sent) = self.clock?;
         let elapsed = u64::try_from(sent.age().as_micros()).ok()?;
+
         let record = match self.rows.get(key) {
             Some(row) => Some(row.clone()?),
             None => None,
         };
+
         Some(Found {
             record,
             now: reading
@@ -62,6 +64,7 @@ impl Cache {
         if self.rows.len() == MAX_ROWS {
             self.rows.clear();
         }
+
         match row {
             Some(row) => self.rows.insert(
                 key.to_owned(),

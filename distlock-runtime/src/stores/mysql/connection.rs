@@ -121,6 +121,7 @@ impl Dialer {
             .max_allowed_packet(Some(1 << 30))
             .wait_timeout(Some(30))
             .connect_attribute("program_name", "distlock");
+
         let server = match endpoint {
             Endpoint::Tcp(host, _) => format!("MySQL at {host}"),
             Endpoint::Socket(path) => format!("MySQL at {path}"),
@@ -139,6 +140,7 @@ impl Dialer {
             .map_err(|error| explain_login(error, &server))?;
             Connection::init(client, server.clone(), is_relayed, open).await
         };
+
         let time = target.connect_timeout;
         let silent = || {
             Err(StoreError::transient(format!(
@@ -168,6 +170,7 @@ impl Dialer {
         } else {
             Some(true)
         };
+
         let (has_tls, address) = match known {
             Some(has_tls) => (has_tls, server),
             None => relay::start(server, self.open.count()).await?,
@@ -175,10 +178,12 @@ impl Dialer {
         let options = options
             .resolved_ips(Some([address.ip()]))
             .tcp_port(address.port());
+
         let tls = target.tls.as_ref().filter(|_| has_tls);
         if tls.is_some() {
             install_provider().map_err(|error| Error::Other(error.into()))?;
         }
+
         // The cleartext plugin sends an access token as it is, so enable it only if the server is
         // verified.
         let is_verified = tls.is_some_and(|tls| tls.trust != Trust::Anybody);
@@ -188,11 +193,13 @@ impl Dialer {
                 .enable_cleartext_plugin(is_verified),
         )
         .await;
+
         // After a failed login, forget whether the server has TLS: that may have changed.
         match client {
             Ok(_) => self.has_tls.lock().insert(server, has_tls),
             Err(_) => self.has_tls.lock().remove(&server),
         };
+
         match client {
             // The server no longer offers TLS. Report a transient error, so that the next try
             // detects that.
@@ -224,6 +231,7 @@ impl Connection {
             permit: None,
             _open: open,
         };
+
         let sql =
             format!("SELECT {IS_READ_ONLY}, @@server_id, @@hostname, @@port, @@datadir; {SESSION}");
         let sets = connection.query(sql).await.map_err(|error| match error {
@@ -233,6 +241,7 @@ impl Connection {
             }
             error => explain(error, &connection.server),
         })?;
+
         if let Some([is_read_only, identity @ ..]) = sets
             .first()
             .and_then(|first| first.rows.first())
@@ -263,6 +272,7 @@ impl Connection {
         let sql = "SHOW GLOBAL STATUS LIKE 'wsrep_cluster_state_uuid'";
         let sets = self.query(sql.to_owned()).await.ok()?;
         let id = sets.first()?.rows.first()?.last()?;
+
         // A node that has never joined a cluster has the nil UUID.
         id.iter()
             .any(|byte| !b"0-".contains(byte))
@@ -302,6 +312,7 @@ impl Connection {
                 executed => executed.map(|()| true)?,
             },
         };
+
         if !is_executed {
             self.writes_until_prepared = None;
         }
@@ -319,6 +330,7 @@ impl Connection {
             Value::Bytes(bytes) => bytes,
             _ => Vec::new(),
         };
+
         let mut stream = client.query_iter(sql).await?;
         let mut sets = Vec::new();
         // `is_empty` would skip a last result set without rows.
@@ -334,6 +346,7 @@ impl Connection {
                 has_insert_id,
             });
         }
+
         // This returns the error of any statement but the first.
         stream.drop_result().await?;
         Ok(sets.into())
@@ -371,6 +384,7 @@ fn ssl_options(tls: &Tls) -> SslOpts {
     let identity = certificates
         .client
         .map(|(chain, key)| ClientIdentity::new(chain.text.into(), key.text.into()));
+
     SslOpts::default()
         .with_disable_built_in_roots(!roots.is_empty())
         .with_root_certs(roots)

@@ -48,6 +48,7 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
             return Finding::of_connection(&error);
         }
     };
+
     let table = match query(ENGINE)
         .await
         .map(|rows| text(rows.iter().flatten().next()))
@@ -66,12 +67,15 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
         ),
         Err(error) => Finding::unknown("tables", error.to_string(), "look for `distlock_records`"),
     };
+
     let list = if is_mariadb(&variables) {
         "SHOW REPLICA HOSTS"
     } else {
         "SHOW REPLICAS"
     };
+    // Our user may lack the privilege for this list. `replicas` then reports that as unknown.
     let count = query(list).await.ok().map(|rows| rows.len());
+
     let Address {
         target,
         socket,
@@ -94,11 +98,13 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     if tls.severity != Severity::Ok && target.tls.is_some() {
         "TLS is optional, or the server's certificate isn't verified".clone_into(&mut tls.found);
     }
+
     let mut findings = settings(&variables);
     findings.extend([table, replicas(&variables, count, target.hosts.len()), tls]);
     for rival in servers.rivals.lock().values() {
         findings.push(Finding::error("replicas", rival, FIX));
     }
+
     for host in &target.hosts {
         // One address is enough, since a server may listen only on IPv4.
         let is_up = servers.reachable.lock().iter().any(|found| match found {
@@ -113,6 +119,7 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
             ));
         }
     }
+
     findings
 }
 
@@ -130,6 +137,7 @@ fn settings(variables: &Variables) -> Vec<Finding> {
     } else {
         ("MySQL", "8.0.22")
     };
+
     let flush = get("innodb_flush_log_at_trx_commit");
     let has_log = get("log_bin") == "ON";
     let persistence = if ["0", "2"].contains(&flush) {
@@ -147,6 +155,7 @@ fn settings(variables: &Variables) -> Vec<Finding> {
             "each lock is on the disk before it's granted",
         )
     };
+
     let mut findings = vec![
         Finding::of_version(server, get("version"), oldest),
         persistence,
@@ -158,6 +167,7 @@ fn settings(variables: &Variables) -> Vec<Finding> {
             "set it to `ROW`",
         ));
     }
+
     if get("max_allowed_packet")
         .parse()
         .is_ok_and(|bytes: u64| bytes < 4 << 20)
@@ -184,6 +194,7 @@ fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Findin
     let is_group = variables
         .get("group_replication_group_name")
         .is_some_and(|name| !name.is_empty());
+
     let fix = "turn on semi-synchronous replication, or use fencing tokens";
     match count {
         _ if is("wsrep_on", "ON") || is("group_replication_single_primary_mode", "OFF") => {

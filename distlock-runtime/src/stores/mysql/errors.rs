@@ -15,6 +15,7 @@ pub(super) fn explain(error: Error, server: &str) -> StoreError {
         "the connection to {server} failed ({})",
         error.to_string().replace("Input/output error: ", "")
     );
+
     match &error {
         Error::Server(reply) => classify(reply, server),
         Error::Io(IoError::Io(cause)) if !is_about_certificates(cause) => {
@@ -59,6 +60,7 @@ pub(super) fn explain_syntax_error(
 ) -> StoreError {
     // MySQL has no version 10 or 11, so these are MariaDB.
     let is_old = version < (8, 0, 22) || ((10, 0, 0)..(10, 6, 0)).contains(&version);
+
     let (major, minor, patch) = version;
     StoreError::permanent(if is_old {
         format!(

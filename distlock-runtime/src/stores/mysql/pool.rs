@@ -79,6 +79,7 @@ impl Pool {
             if let Some(idle) = self.take() {
                 return Ok(idle);
             }
+
             // Connect in a task that outlives a cancelled caller. Otherwise, a server that is
             // slower than the timeout could never be connected to.
             let task = connecting.get_or_insert_with(|| tokio::spawn(self.clone().grow()));
@@ -100,30 +101,36 @@ impl Pool {
     /// Opens a connection, and adds it to the idle ones.
     async fn grow(self: Arc<Self>) -> Result<()> {
         let _turn = self.connecting.acquire().await;
+
         // A connection may have become idle while this task waited for its permit.
         if !self.idle.lock().is_empty() {
             return Ok(());
         }
+
         if let Some((error, time)) = &*self.refusal.lock()
             && time.elapsed() < LOGIN_PAUSE
         {
             return Err(error.clone());
         }
+
         let Ok(permit) = self.capacity.clone().try_acquire_owned() else {
             // The pool is full only while a login for an earlier caller is in progress. The caller
             // gets that connection, or tries again after the login has failed.
             sleep(LOGIN_PAUSE / 100).await;
             return Ok(());
         };
+
         let connected = self.servers.connect().await;
         if let Err(error) = &connected
             && is_refusal(error)
         {
             *self.refusal.lock() = Some((error.clone(), Instant::now()));
         }
+
         let mut connection = connected?;
         connection.permit = Some(permit);
         self.put(connection);
+
         self.has_logged_in
             .call_once(|| self.connecting.add_permits(MAX_CONNECTING - 1));
         Ok(())
@@ -141,6 +148,7 @@ impl Pool {
     /// Adds an idle connection, and wakes the callers that wait for one.
     pub(super) fn put(&self, mut connection: Connection) {
         connection.was_idle = true;
+
         let mut idle = self.idle.lock();
         // A relayed connection is slower, so it goes to the bottom of the stack.
         let position = if connection.is_relayed { 0 } else { idle.len() };

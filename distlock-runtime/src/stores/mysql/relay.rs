@@ -26,21 +26,27 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn start(address: SocketAddr, open: Counted) -> io::Result<(bool, SocketAddr)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let mut server = dial::connect(address).await?;
+
     let mut greeting = [0; 256];
     let length = server.peek(&mut greeting).await?;
+
     let local = listener.local_addr()?;
     tokio::spawn(async move {
         let (mut driver, _) = timeout(ACCEPT_TIMEOUT, listener.accept()).await??;
         drop(listener);
         driver.set_nodelay(true)?;
+
         let (mut requests, mut to_driver) = driver.split();
         let (mut replies, mut to_server) = server.split();
         let sending = pin!(copy(&mut requests, &mut to_server));
         let receiving = pin!(copy(&mut replies, &mut to_driver));
+        // The relay ends with either direction. The driver sees a failure as a closed connection.
         let _ = select(sending, receiving).await;
+
         drop(open);
         io::Result::Ok(())
     });
+
     Ok((
         greeting.get(..length).and_then(offers_tls) != Some(false),
         local,

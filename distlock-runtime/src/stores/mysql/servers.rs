@@ -100,11 +100,13 @@ impl Servers {
                 "{rival}, and other processes may use it; {FIX}"
             )));
         }
+
         let (first, before) = self.chosen.lock().clone().unzip();
         let (mut endpoints, mut errors) = self.endpoints().await;
         // The chosen endpoint moves to the front. The sort is stable, so the others keep their
         // order.
         endpoints.sort_by_key(|endpoint| Some(endpoint) != first.as_ref());
+
         let unlisted = first.filter(|first| !endpoints.contains(first));
         let mut moved = None;
         if let Some(first) = unlisted.clone() {
@@ -116,6 +118,7 @@ impl Servers {
                 endpoints.insert(0, first);
             }
         }
+
         let has_choice = endpoints.len() > 1;
         for endpoint in endpoints {
             let found = self.open(&endpoint, has_choice).await;
@@ -138,12 +141,14 @@ impl Servers {
             {
                 self.rivals.lock().remove(&found.identity);
             }
+
             match found.and_then(|found| self.choose(endpoint, found, before.as_ref())) {
                 // A server that refuses us is up, and may be the primary.
                 Err(error) if !is_refusal(&error) => errors.push(error),
                 result => return result,
             }
         }
+
         Err(StoreError::of_all(errors))
     }
 
@@ -160,6 +165,7 @@ impl Servers {
                 .await
                 .map_err(|_| silent)??;
         }
+
         Ok(connection)
     }
 
@@ -177,14 +183,17 @@ impl Servers {
             is_read_only,
             ..
         } = &connection;
+
         if *is_read_only {
             return Err(read_only(server));
         }
+
         if let Some(rival) = self.rivals.lock().get(identity) {
             return Err(StoreError::transient(format!(
                 "{rival}; if it is the primary now, restart this process"
             )));
         }
+
         let mut chosen = self.chosen.lock();
         if let Some((_, current)) = &*chosen
             && current != identity
@@ -198,6 +207,7 @@ impl Servers {
             }
             warn!(target: "distlock", server, "the locks are on another server from now on");
         }
+
         self.reachable.lock().insert(endpoint.clone(), true);
         *chosen = Some((endpoint, identity.clone()));
         Ok(connection)
@@ -213,9 +223,11 @@ impl Servers {
         if is_recent(probed.names, period.min(names::PERIOD / 2)) {
             return;
         }
+
         let Some((chosen, identity)) = self.chosen.lock().clone() else {
             return;
         };
+
         probed.names = Some(Instant::now());
         let (endpoints, _) = self.endpoints().await;
         if self.has_left(&chosen, &endpoints).await {
@@ -224,9 +236,11 @@ impl Servers {
             let _ = self.connect().await;
             return;
         }
+
         if is_recent(probed.rivals, period) {
             return;
         }
+
         // Forget the addresses that a host no longer has.
         self.reachable
             .lock()
@@ -237,6 +251,7 @@ impl Servers {
                 .map(|endpoint| self.writable_at(endpoint, &chosen, &identity)),
         )
         .await;
+
         let earlier = endpoints
             .iter()
             .position(|endpoint| *endpoint == chosen)
@@ -250,6 +265,7 @@ impl Servers {
             }
             None => None,
         };
+
         probed.rivals = Some(Instant::now());
     }
 
@@ -264,15 +280,18 @@ impl Servers {
         if endpoint == chosen {
             return None;
         }
+
         let other = self.open(endpoint, true).await;
         self.reachable
             .lock()
             .insert(endpoint.clone(), other.is_ok());
         let mut other = other.ok().filter(|other| other.identity != identity)?;
+
         if other.is_read_only {
             self.rivals.lock().remove(&other.identity);
             return None;
         }
+
         // Check the chosen server last. If it is no longer writable, the other server was promoted
         // in a failover, and is no rival.
         let mut ours = self
@@ -280,15 +299,20 @@ impl Servers {
             .await
             .ok()
             .filter(|ours| !ours.is_read_only && ours.identity == identity)?;
+
         let time = self.dialer.address.target.connect_timeout;
         let clusters = timeout(time, join(ours.cluster(), other.cluster())).await;
         if clusters.is_ok_and(|(ours, theirs)| ours.is_some() && ours == theirs) {
             self.rivals.lock().remove(&other.identity);
             return Some(Writable::Member(endpoint.clone(), Box::new(other)));
         }
+
+        // The other server is a rival only if the chosen one can commit. A primary that has lost
+        // its group's majority still seems writable.
         if timeout(time, ours.try_commit()).await != Ok(true) {
             return None;
         }
+
         let text = format!(
             "{} took writes while the server in use did, so distlock won't fail over to it",
             other.server
@@ -301,6 +325,7 @@ impl Servers {
         {
             warn!(target: "distlock", advice = FIX, "{text}");
         }
+
         Some(Writable::Rival(text))
     }
 
@@ -310,6 +335,7 @@ impl Servers {
         let lacks_it = |endpoints: &[Endpoint]| {
             !endpoints.contains(chosen) && endpoints.iter().any(|other| is_same_host(chosen, other))
         };
+
         let mut has_left = lacks_it(endpoints);
         for _ in 1..names::LOOKUPS {
             has_left = has_left && lacks_it(&self.endpoints().await.0);
@@ -326,6 +352,7 @@ impl Servers {
         if let Some(path) = socket {
             return (vec![Endpoint::Socket(path.clone())], errors);
         }
+
         let look_up = async |host: &Host| {
             timeout(
                 target.connect_timeout,
@@ -333,6 +360,7 @@ impl Servers {
             )
             .await?
         };
+
         for (host, found) in target
             .hosts
             .iter()
@@ -349,6 +377,7 @@ impl Servers {
                 ))),
             }
         }
+
         (endpoints, errors)
     }
 }

@@ -102,6 +102,7 @@ pub(super) fn prepared(prefix: &str, write: &Request) -> Prepared {
         ]
     });
     let [insert, update, delete] = &*STATEMENTS;
+
     let digits = |literal: &str| Value::from(literal.trim_matches(['x', '\'']));
     let mut parameters = Vec::with_capacity(9);
     if let Some(new) = &write.new {
@@ -110,9 +111,11 @@ pub(super) fn prepared(prefix: &str, write: &Request) -> Prepared {
     }
     parameters.extend([digits(prefix), digits(&write.name)]);
     parameters.extend(write.old.map(Value::from));
+
     let any_time = (0, i64::MAX.cast_unsigned());
     let (first, last) = write.guess.map_or(any_time, Guess::window);
     parameters.extend([first, last].map(Value::from));
+
     let statement = match (write.old, &write.new) {
         (None, _) => insert,
         (Some(_), Some(_)) => update,
@@ -166,6 +169,7 @@ pub(super) fn insert(prefix: &str, batch: &[&Request], is_busy: bool) -> String 
             )
         })
     });
+
     // A plain duplicate-key error would take a shared lock, and two of those deadlock. If a proxy
     // sets `CLIENT_FOUND_ROWS`, a duplicate counts as an affected row, so `LAST_INSERT_ID` marks it
     // with an insert id.
@@ -173,9 +177,11 @@ pub(super) fn insert(prefix: &str, batch: &[&Request], is_busy: bool) -> String 
         "{} ON DUPLICATE KEY UPDATE stamp = LAST_INSERT_ID(stamp)",
         guard(batch, "n")
     );
+
     if !is_busy {
         return format!("{into} {values} FROM DUAL WHERE {end}");
     }
+
     let rows = rows(prefix, batch);
     format!(
         "SELECT GROUP_CONCAT(CRC32(name)) INTO @taken {rows}; \
@@ -204,6 +210,7 @@ pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
         rows(prefix, batch),
         guard(batch, "name")
     );
+
     let claimed = |batch: &[&Request]| {
         let stamp = |request: &Request| request.old.unwrap_or_default();
         let names = joined(batch, ",", |sql, request| {
@@ -213,6 +220,7 @@ pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
         let stamps = joined(batch, ",", |sql, request| write!(sql, "{}", stamp(request)));
         format!("WHERE prefix = {prefix} AND name IN ({names}) AND stamp IN ({stamps})")
     };
+
     let mut deletions = Vec::new();
     for request in batch {
         let Some(new) = &request.new else {
@@ -230,6 +238,7 @@ pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
             claimed(&[request])
         );
     }
+
     if !deletions.is_empty() {
         // Force the index, because a table scan would wait for the row locks of other keys.
         let _ = write!(
@@ -238,6 +247,7 @@ pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
             claimed(&deletions)
         );
     }
+
     if batch.len() == 1 {
         sql
     } else {
@@ -256,6 +266,7 @@ fn guard(batch: &[&Request], column: &str) -> String {
     let Some((first, last)) = common else {
         return "1".to_owned();
     };
+
     let guard = format!("NOT ({IS_READ_ONLY}) AND {NOW} BETWEEN {first} AND {last}");
     let mut others = batch.to_vec();
     others.retain(|request| request.guess.is_none());

@@ -44,6 +44,7 @@ impl Position {
             );
             let mut found = query(sql).await?.concat();
             found.sort();
+
             let [first, _, last] = &found[..] else { break };
             if fastrand::bool() {
                 after = middle(first, last);
@@ -51,6 +52,7 @@ impl Position {
                 until = middle(first, last);
             }
         }
+
         Ok(Position { after, last: None })
     }
 
@@ -64,11 +66,13 @@ impl Position {
         let Some(after) = end else {
             return Ok(Position::default());
         };
+
         let mut last = self.last;
         if last.is_none() {
             let sql = format!("{} DESC LIMIT 1", select(prefix, &[], &[END]));
             last = query(sql).await?.concat().pop();
         }
+
         if last.as_ref().is_some_and(|last| after < *last) {
             Ok(Position { after, last })
         } else {

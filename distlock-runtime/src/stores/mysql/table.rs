@@ -92,10 +92,12 @@ impl Table {
             .other
             .submit(raw(format!("SELECT {NOW}; {sql}")))
             .await?;
+
         let now = sets
             .first()
             .and_then(|clock| parse(clock.rows.first()?.first()?));
         self.cache.lock().set_clock(now, sent);
+
         Ok(sets
             .get(1)
             .map(|first| first.rows.clone())
@@ -132,6 +134,7 @@ impl Table {
              WHERE prefix = {prefix} AND name > {after} ORDER BY name LIMIT {PAGE_ROWS}"
         );
         let rows = self.query(&sql).await?;
+
         let found = rows
             .iter()
             .filter(|row| row.last().is_some_and(|is_found| is_found == b"1"));
@@ -153,11 +156,13 @@ impl Table {
         let Some([now, is_read_only, ..]) = rows.first().map(Vec::as_slice) else {
             return Err(unreadable());
         };
+
         if is_read_only != b"0" {
             // The server has become a replica. New connections will look for the primary.
             self.pool.clear();
             return Err(read_only(&self.pool.address().target.to_string()));
         }
+
         let is_ours = |row: &&[Vec<u8>]| row.first().is_some_and(|name| name == key.as_bytes());
         let record = match rows.iter().filter_map(|row| row.get(2..)).find(is_ours) {
             None => None,
@@ -168,6 +173,7 @@ impl Table {
             Some(_) => return Err(unreadable()),
         };
         let now = parse(now).ok_or_else(unreadable)?;
+
         let mut cache = self.cache.lock();
         cache.set_clock(Some(now), *sent);
         cache.set_row(key, record.as_ref());
@@ -193,6 +199,7 @@ impl Backend for Table {
         if let Some(found) = self.found(key, &self.reads.submit(request).await?)? {
             return Ok(found);
         }
+
         // The record is too long for a batch, so read it alone.
         let reply = self
             .long
@@ -204,6 +211,7 @@ impl Backend for Table {
 
     async fn put_if(&self, key: &str, old: Option<u64>, change: Change) -> Result<bool> {
         self.check_rights().await?;
+
         let Change {
             record,
             held_until,
@@ -212,12 +220,15 @@ impl Backend for Table {
             guessed_now,
             ..
         } = change;
+
         // A UUID is the source, because `fastrand` may have the same seed in two processes.
         let (high, low) = crate::task::uuid().as_u64_pair();
         let new = (high ^ low).max(1);
+
         if old.is_none() && record.is_none() {
             return Ok(true);
         }
+
         let stamp = old.unwrap_or(new);
         let request = Request {
             name: literal(key),
@@ -234,6 +245,7 @@ impl Backend for Table {
                 made: Time::now(),
             }),
         };
+
         let (batcher, compose): (_, Compose) = match old {
             None => (&self.inserts, sql::insert),
             Some(_) if is_renewal => (&self.renewals, sql::change),
@@ -251,11 +263,13 @@ impl Backend for Table {
         } else {
             batcher.submit(request).await
         };
+
         let sets = match reply {
             // The server has rolled back a deadlock. Report a conflict, so that the step retries.
             Err(error) if error.is(Cause::LockTimeout) => return Ok(false),
             reply => reply?.sets,
         };
+
         // A batch returns a list of stamps, which has ours if our write was made. A lone write
         // returns no rows, and only its count of affected rows. See `sql::insert` for the insert
         // id.
@@ -267,6 +281,7 @@ impl Backend for Table {
                 .last()
                 .is_some_and(|own| own.affected == 1 && !own.has_insert_id),
         };
+
         if is_written {
             self.cache
                 .lock()
@@ -279,14 +294,17 @@ impl Backend for Table {
         if search == Search::Held {
             return self.scan("held_until >", &from.unwrap_or_default()).await;
         }
+
         // The sweep calls this regularly, so it also drives the periodic probe.
         self.probe(PROBE_PERIOD, Duration::ZERO).await;
+
         let query = |sql: String| async move { self.query(&sql).await };
         let known = self.sweep.lock().clone();
         let position = match known {
             Some(position) => position,
             None => Position::random(&self.prefix, query).await?,
         };
+
         let (keys, end) = self.scan("expires <=", &position.after).await?;
         let next = position.next(end, &self.prefix, query).await?;
         *self.sweep.lock() = Some(next);
@@ -296,6 +314,7 @@ impl Backend for Table {
     async fn connect(&self) -> Result<()> {
         self.query("DO 0").await.map_err(StoreError::nothing_done)?;
         self.probe(PROBE_PERIOD, PROBE_WAIT).await;
+
         // Other errors are ignored: the table may still be missing, and a read-only user can
         // inspect locks.
         match self.check_rights().await {

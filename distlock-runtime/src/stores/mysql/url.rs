@@ -50,6 +50,7 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
                     .split(' ')
                     .any(|part| plain(name).contains(part))
     };
+
     let known: Vec<_> = Url::split(config.url())
         .parameters()
         .map(|parameter| parameter.name)
@@ -61,6 +62,7 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
         .drain()
         .map(|(name, value)| (plain(&name), value))
         .collect();
+
     let (user, password) = url.login.take().unzip();
     let password = parameters
         .get("password")
@@ -72,6 +74,7 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
         .cloned()
         .or(user)
         .map(|user| (user, password));
+
     let socket = parameters
         .get("socket")
         .or(parameters.get("unixsocket"))
@@ -85,6 +88,7 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
         },
         3306,
     )?;
+
     if database.contains('&') && database.contains('=') {
         return Err(invalid(
             "url",
@@ -98,6 +102,7 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
             "it names no database; write `mysql://user:password@host/database`",
         ));
     }
+
     let (tls, is_tls_optional) = tls(&parameters, config)?;
     if socket.is_some() && !is_tls_optional {
         return Err(invalid(
@@ -105,6 +110,7 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
             "a Unix socket has no TLS; remove the socket, or the settings for TLS",
         ));
     }
+
     Ok(Address {
         target: Target::with_tls("MySQL", hosts, tls, &url, config),
         socket,
@@ -140,6 +146,7 @@ fn tls(
             ));
         }
     }
+
     let flag = |name: &str| match parameters
         .get(name)
         .map(|value| value.to_ascii_lowercase())
@@ -157,6 +164,7 @@ fn tls(
     let requires = flag("requiressl")? == Some(true);
     let verifies = flag("verifyca")?.or(flag("verifyservercertificate")?);
     let checks_name = flag("verifyidentity")?;
+
     // Without `ssl-mode`, the flags of the other dialects determine the mode.
     let default = match (verifies.or(checks_name), uses) {
         (Some(true), _) => "verify_identity",
@@ -171,6 +179,7 @@ fn tls(
         .map_or(default, String::as_str)
         .to_ascii_lowercase()
         .replace('-', "_");
+
     let trust = match mode.as_str() {
         "disabled" | "disable" => None,
         "preferred" | "required" if certificates.roots.is_none() => Some(Trust::Anybody),
@@ -183,6 +192,7 @@ fn tls(
             return Err(invalid("url", format!("its `ssl-mode` must be {modes}")));
         }
     };
+
     let is_verified = trust == Some(Trust::AuthorityAndName);
     let is_off = trust.is_none();
     if is_off && requires
@@ -192,12 +202,14 @@ fn tls(
         let text = "its parameters for TLS contradict each other; write only `ssl-mode`";
         return Err(invalid("url", text));
     }
+
     if checks_name == Some(false) && verifies.is_none() {
         return Err(invalid(
             "url",
             "the authority can't be checked without the name; remove `verify_identity`",
         ));
     }
+
     let Some(trust) = trust else {
         certificates.none_for("the URL turns TLS off")?;
         return Ok((None, true));
