@@ -46,6 +46,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         &[Prefix, ConnectTimeout],
         &[Credentials, PoolSize, SkipCheck],
     )?;
+
     let root = url::path(config.url(), cfg!(windows))?;
     let files = Files::new(root.into(), config.short_prefix()?);
     Ok(Arc::new(RecordStore::new(files, config.connect_timeout())?))
@@ -59,6 +60,7 @@ fn diagnose_location(root: &Path) -> Option<Finding> {
         .iter()
         .flat_map(|folder| folder.canonicalize())
         .find(|folder| root.starts_with(folder))?;
+
     let found =
         "the folder is a temporary one, which the system may empty, or keep apart for each service";
     let fix = if cfg!(windows) {

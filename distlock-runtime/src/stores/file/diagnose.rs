@@ -39,6 +39,7 @@ pub(super) fn risk(folder: &Path) -> Option<Finding> {
 /// Finds a subfolder or a file that this user can't use, or else one that the root's group can't.
 fn rights(tree: &Tree) -> Option<Finding> {
     let is_shared = tree.root.metadata().ok()?.mode() & 0o020 != 0;
+
     let with_files = |folder: PathBuf| {
         let files = fs::read_dir(&folder)
             .into_iter()
@@ -51,6 +52,7 @@ fn rights(tree: &Tree) -> Option<Finding> {
                 .take(MAX_SAMPLES),
         )
     };
+
     let subfolders = (0..=255).map(|number| tree.subfolder_path(number));
     let problems = [tree.records()]
         .into_iter()
@@ -71,6 +73,7 @@ fn rights(tree: &Tree) -> Option<Finding> {
                 )),
             }
         });
+
     let (severity, who, path) = problems.max()?;
     let fix = "put all users into the folder's group, and run `chgrp -R <group>` and \
         `chmod -R g+rwX` on the folder";
@@ -144,6 +147,7 @@ fn judge(magic: i128) -> Finding {
             return Finding::unknown(CHECK, found, FIX);
         }
     };
+
     Finding::error(
         CHECK,
         format!("the folder is on {shared}, where caches and clocks can give a lock two holders"),

@@ -55,6 +55,7 @@ impl Disk {
         let permit = self.permits.clone().acquire_owned().await;
         let (sender, result) = oneshot::channel();
         self.threads.start(Box::new(move || {
+            // The caller may have timed out while the work ran.
             let _ = sender.send(work());
             drop(permit);
         }))?;
@@ -73,6 +74,7 @@ impl Threads {
             return Ok(());
         }
         drop(queue);
+
         let threads = self.clone();
         let work = move || {
             job();
@@ -80,6 +82,7 @@ impl Threads {
                 job();
             }
         };
+
         let started = thread::Builder::new()
             .name("distlock-disk".to_owned())
             .spawn(work);

@@ -81,6 +81,7 @@ fn is_share(path: &Path) -> bool {
 fn try_to_link(path: &Path) -> io::Result<()> {
     let link = path.with_extension("link");
     let linked = fs::hard_link(path, &link);
+
     // A sweep deletes what stays.
     let _ = (fs::remove_file(path), fs::remove_file(link));
     linked

@@ -53,6 +53,7 @@ pub(super) fn unwrap<'a>(key: &str, file: &'a [u8]) -> Option<&'a str> {
         .ok()?
         .strip_prefix(VERSION)?
         .split_once(' ')?;
+
     let is_whole = u32::from_str_radix(checksum, 16) == Ok(CHECKSUM.checksum(rest.as_bytes()));
     (is_whole && head(file)?.key == key).then_some(rest.split_once('\n')?.1)
 }
@@ -65,6 +66,7 @@ pub(super) fn head(file: &[u8]) -> Option<Head> {
     else {
         return None;
     };
+
     Some(Head {
         key: unescape(key)?,
         held_until: held_until.parse().ok()?,

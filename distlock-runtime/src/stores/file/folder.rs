@@ -119,14 +119,17 @@ impl Folder {
             }
             created => created?,
         };
+
         if syncs {
             file.sync_all()?;
             root.sync_all()?;
         }
         drop(file);
+
         let probe = Temporary::new(&root);
         first.link(&probe.name)?;
         drop(first);
+
         let lock = || self.lock_if(&root, &probe.name, b"");
         let locked = lock()?;
         if locked.is_none() || lock()?.is_some() {
@@ -136,6 +139,7 @@ impl Folder {
                  holders; use a local disk, and with Docker Desktop a named volume",
             ));
         }
+
         let (second, _) = self.temporary(&root, "", true)?;
         self.swap(&root, &probe.name, Some(b""), locked, Some(second))?;
         self.swap(&root, &probe.name, Some(b""), None, None)
@@ -155,6 +159,7 @@ impl Folder {
     pub(super) async fn get(self: &Arc<Self>, key: &str) -> io::Result<Option<Found<Vec<u8>>>> {
         let (number, name) = hash(key);
         let now = unix_micros();
+
         let found = match self.tree.subfolder(number, false)? {
             Some(folder) => self.read(&folder, &name, MAX_FILE_BYTES)?,
             None => None,
@@ -162,12 +167,14 @@ impl Folder {
         let Some((bytes, file)) = found else {
             return Ok(Some(Found { record: None, now }));
         };
+
         let text = match envelope::unwrap(key, &bytes) {
             Some(text) => text.to_owned(),
             // A power failure may have truncated this unsynced file.
             None if is_expendable(&file) => "record 1\n".to_owned(),
             None => return Ok(None),
         };
+
         // The writer may be between its rename and its sync of the subfolder. Sync here, so that a
         // power failure can't undo a result that was already replayed.
         if text.contains("\nresult ") && !is_older(&file, WRITEBACK_SECS) {
@@ -181,6 +188,7 @@ impl Folder {
             })
             .await?;
         }
+
         Ok(Some(Found {
             record: Some((text, bytes)),
             now,
@@ -205,6 +213,7 @@ impl Folder {
             is_durable: change.is_durable,
             is_guess: change.guessed_now.is_some(),
         };
+
         // An expendable write only touches the page cache, which takes less time than a switch of
         // threads.
         if swap.is_expendable
@@ -212,6 +221,7 @@ impl Folder {
         {
             return self.write(&folder, swap, || false);
         }
+
         // A sync follows, if only that of a new subfolder. `waiting` ends with this future.
         let waiting = Arc::new(());
         let caller = Arc::downgrade(&waiting);
@@ -234,6 +244,7 @@ impl Folder {
         has_timed_out: impl Fn() -> bool,
     ) -> io::Result<Written> {
         let (name, old) = (&swap.name, swap.old.as_deref());
+
         // A wrong guess should cost no new file.
         if swap.is_guess && swap.new.is_some() {
             let found = self.read(folder, name, MAX_HEAD_BYTES)?;
@@ -241,10 +252,12 @@ impl Folder {
                 return Ok(Written::Conflict);
             }
         }
+
         if swap.new.is_some() && self.owes_test.load(Ordering::Relaxed) {
             self.try_all_steps(true)?;
             self.owes_test.store(false, Ordering::Relaxed);
         }
+
         // After losing a race for this file, lock it before the slow write. Otherwise, a busy
         // process could change the record during each of our tries.
         let contended = self.contended.get(usize::from(swap.number));
@@ -256,6 +269,7 @@ impl Folder {
                 return Ok(Written::Conflict);
             }
         }
+
         let mut new = None;
         if let Some(text) = &swap.new {
             let (temporary, file) = self.temporary(folder, text, swap.is_expendable)?;
@@ -268,14 +282,17 @@ impl Folder {
             }
             new = Some(temporary);
         }
+
         // The sync may have outlasted the request. Its caller has had an error by then, and a late
         // write could grant a lock that nobody releases.
         let is_swapped = !has_timed_out() && self.swap(folder, name, old, locked, new)?;
+
         if let Some(last) = contended
             && (has_lost || !is_swapped)
         {
             *last.lock() = if is_swapped { String::new() } else { swap.name };
         }
+
         Ok(if !is_swapped {
             Written::Conflict
         } else if swap.is_durable {
@@ -298,10 +315,12 @@ impl Folder {
         let Some(folder) = self.tree.subfolder(number, false)? else {
             return Ok(keys);
         };
+
         for entry in Dir::read_from(&folder)? {
             if keys.len() == scan.max_keys {
                 break;
             }
+
             let entry = entry?;
             let name = entry.file_name().to_str().unwrap_or_default();
             if layout::is_record(name) {
@@ -313,13 +332,16 @@ impl Folder {
                     Search::Expired => file.ok().flatten(),
                 };
                 let Some((bytes, file)) = file else { continue };
+
                 let Some(head) = envelope::head(&bytes) else {
                     // A power failure has truncated this file, so it counts as an empty record.
                     if matches!(search, Search::Expired) && is_expendable(&file) {
+                        // After a failure, the file stays for a later sweep.
                         let _ = self.swap(&folder, name, Some(&bytes), None, None);
                     }
                     continue;
                 };
+
                 if layout::is_found(search, &head, now, number, name) {
                     keys.push(head.key);
                 }
@@ -331,9 +353,11 @@ impl Folder {
                     .open(&folder, name, OFlags::RDONLY)
                     .is_ok_and(|file| is_older(&file, ABANDONED_SECS))
             {
+                // After a failure, the file stays for a later sweep.
                 let _ = unlinkat(&folder, name, AtFlags::empty());
             }
         }
+
         Ok(keys)
     }
 
@@ -364,6 +388,7 @@ impl Folder {
         let mut file = self
             .tree
             .open_with(folder, &temporary.name, flags, sticky)?;
+
         temporary.is_expendable = self.tree.set_access(&file, 0o660)? & STICKY_BIT != 0;
         file.write_all(text.as_bytes())?;
         Ok((temporary, file))
@@ -384,6 +409,7 @@ impl Folder {
         let Some(old) = old else {
             return new.map_or(Ok(true), |new| new.link(name));
         };
+
         if locked.is_none() {
             locked = self.lock_if(folder, name, old)?;
         }
@@ -410,10 +436,12 @@ impl Folder {
         let Some((_, file)) = found.filter(|(bytes, _)| bytes == old) else {
             return Ok(None);
         };
+
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Ok(None),
             locked => locked?,
         }
+
         // Between our `open` and our `flock`, another writer may have replaced or deleted the file
         // and released its lock. We would then have locked a file without a name.
         let own = fstat(&file)?;
@@ -438,6 +466,7 @@ impl Folder {
         let Some(file) = existing(self.tree.open(folder, name, flags))? else {
             return Ok(None);
         };
+
         let mut bytes = Vec::with_capacity(1_024);
         (&file).take(limit).read_to_end(&mut bytes)?;
         Ok(Some((bytes, file)))
@@ -497,6 +526,7 @@ impl Temporary<'_> {
 impl Drop for Temporary<'_> {
     fn drop(&mut self) {
         if !self.name.is_empty() {
+            // If this fails in a subfolder, a sweep deletes the abandoned file later.
             let _ = unlinkat(self.folder, &self.name, AtFlags::empty());
         }
     }

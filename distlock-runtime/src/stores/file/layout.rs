@@ -34,9 +34,11 @@ pub(super) fn prefix_folder(prefix: &str) -> Option<String> {
         if byte.is_ascii_lowercase() || byte.is_ascii_digit() {
             name.push(byte.into());
         } else {
+            // Writing to a `String` can't fail.
             let _ = write!(name, "%{byte:02X}");
         }
     }
+
     (!prefix.is_empty()).then_some(name)
 }
 
@@ -71,6 +73,7 @@ pub(super) fn page(search: Search, from: Option<u8>) -> (Scan, Option<u8>) {
         Search::Held => number.checked_add(1),
         Search::Expired => Some(number.wrapping_add(1)),
     };
+
     (
         Scan {
             search,
@@ -88,6 +91,7 @@ pub(super) fn is_found(search: Search, head: &Head, now: u64, number: u8, name: 
         Search::Held => head.held_until > now,
         Search::Expired => head.expires <= now,
     };
+
     // The checksum isn't verified here, so check the key against the file's name.
     is_match && hash(&head.key) == (number, name.to_owned())
 }

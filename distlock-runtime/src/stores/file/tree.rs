@@ -76,6 +76,7 @@ impl Tree {
             }
             self.has_seen_root.store(true, Ordering::Relaxed);
         }
+
         existing(self.with_spares(|| File::open(&self.root)))?.ok_or_else(root_is_gone)
     }
 
@@ -86,6 +87,7 @@ impl Tree {
         {
             return Ok(Some(folder));
         }
+
         let mut folder = self.root()?;
         for name in self.prefix.iter().chain([&layout::subfolder(number)]) {
             folder = match existing(self.open(&folder, name, OFlags::DIRECTORY))? {
@@ -115,10 +117,12 @@ impl Tree {
     fn create_in(&self, parent: &File, name: &str) -> io::Result<File> {
         let temporary = temporary_name();
         mkdirat(parent, &temporary, Mode::RWXU)?;
+
         // The umask may remove even the owner's permissions.
         if accessat(parent, &temporary, Access::READ_OK, AtFlags::empty()) == Err(Errno::ACCESS) {
             chmodat(parent, &temporary, Mode::RWXU, AtFlags::empty())?;
         }
+
         let placed = self
             .open(parent, &temporary, OFlags::DIRECTORY)
             .and_then(|new| {
@@ -126,6 +130,7 @@ impl Tree {
                 // A rename replaces an empty folder, even one that another process has just created
                 // and opened. This file keeps every folder from being empty.
                 self.open(&new, ".keep", OFlags::CREATE)?;
+
                 let renamed = renameat(parent, &temporary, parent, name);
                 if renamed.is_err() {
                     unlinkat(&new, ".keep", AtFlags::empty())?;
@@ -136,8 +141,11 @@ impl Tree {
                     renamed => Ok(renamed?),
                 }
             });
+
+        // The temporary name is gone if the rename has succeeded.
         let _ = unlinkat(parent, &temporary, AtFlags::REMOVEDIR);
         placed?;
+
         parent.sync_all()?;
         self.open(parent, name, OFlags::DIRECTORY)
     }
@@ -156,16 +164,19 @@ impl Tree {
         let own = file.metadata()?;
         let has_group = || own.gid() == root.gid() || fchown(file, None, Some(root.gid())).is_ok();
         let is_shared = root.mode() & 0o020 != 0 && (has_group() || has_acl(file));
+
         // A subfolder keeps its setgid bit, so that files inherit the group.
         let mode = own.mode() & 0o7000 | shared_mode & if is_shared { 0o770 } else { 0o700 };
         let sets_mode = own.mode() & 0o7777 != mode;
         if sets_mode {
             let _ = file.set_permissions(Permissions::from_mode(mode));
         }
+
         let sets_owner = own.uid() == 0 && root.uid() != 0;
         if sets_owner {
             let _ = fchown(file, Some(root.uid()), Some(root.gid()));
         }
+
         if sets_mode || sets_owner || is_shared {
             return Ok(file.metadata()?.mode());
         }
@@ -238,6 +249,7 @@ fn create_all(folder: &Path, mode: u32) -> io::Result<()> {
         return Ok(());
     };
     create_all(parent, 0o755)?;
+
     match DirBuilder::new().mode(mode).create(folder) {
         Ok(()) => {
             let _ = fs::set_permissions(folder, Permissions::from_mode(mode));
@@ -245,5 +257,6 @@ fn create_all(folder: &Path, mode: u32) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) => return Err(error),
     }
+
     File::open(parent)?.sync_all()
 }

@@ -48,6 +48,7 @@ impl Files {
         if cache.len() == MAX_CACHED_FILES {
             cache.clear();
         }
+
         match file.filter(|file| file.len() <= MAX_CACHED_BYTES) {
             Some(file) => cache.insert(key.to_owned(), file.to_vec()),
             None => cache.remove(key),
@@ -79,9 +80,11 @@ impl Backend for Files {
     async fn connect(&self) -> Result<()> {
         let root = |folder: &Folder| folder.tree.root.clone();
         self.finish(self.folder.tree.root().map(drop), root)?;
+
         let risk = diagnose::risk(&self.folder.tree.root);
         // A local disk can sync, and trying it would make each start wait for the disk.
         self.finish(self.folder.connect(risk.is_some()), root)?;
+
         if let Some(Finding { found, fix, .. }) = risk {
             self.warning
                 .call_once(|| warn!(target: "distlock", advice = fix, "{found}"));
@@ -113,8 +116,10 @@ impl Backend for Files {
     async fn put_if(&self, key: &str, old: Option<Vec<u8>>, change: Change) -> Result<bool> {
         let path = |folder: &Folder| folder.path(key);
         let new = envelope::wrap(key, &change);
+
         // After a conflict, the step reads the file, which corrects this.
         self.remember(key, new.as_deref().map(str::as_bytes));
+
         // On a full disk, a record that only keeps a fencing token is deleted, so that `forget` and
         // releases free space. Tokens are times, so they keep rising unless the clock is set back.
         let to_delete = change.is_only_token.then(|| old.clone());
@@ -125,6 +130,7 @@ impl Backend for Files {
             self.remember(key, None);
             written = self.folder.put_if(key, old, None, &change).await;
         }
+
         match self.finish(written, path)? {
             Written::Conflict => Ok(false),
             Written::Done => Ok(true),

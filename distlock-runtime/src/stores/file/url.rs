@@ -25,6 +25,7 @@ pub(super) fn path(url: &str, is_windows: bool) -> Result<String, LockError> {
              `file:///var/lib/shop/locks`",
         ));
     };
+
     if location.contains(['?', '#']) {
         return Err(invalid(
             "url",
@@ -32,10 +33,12 @@ pub(super) fn path(url: &str, is_windows: bool) -> Result<String, LockError> {
         ));
     }
     paste::check_path(&location)?;
+
     let path = decoded(&location)?;
     if !is_windows {
         return Ok(path);
     }
+
     let after_drive = path.get(2..).unwrap_or_default();
     match after_drive
         .matches(['"', '*', ':', '<', '>', '?', '|'])
@@ -52,6 +55,7 @@ pub(super) fn path(url: &str, is_windows: bool) -> Result<String, LockError> {
 /// Returns a path that begins with a drive, and has only forward slashes.
 fn windows_path(location: &str) -> Result<String, LockError> {
     let location = location.replace('\\', "/");
+
     // `Path::canonicalize` returns this prefix, and editors encode the colon.
     let path = location.trim_start_matches("//?/").trim_start_matches('/');
     let path = match path.split_at_checked(1) {
@@ -60,6 +64,7 @@ fn windows_path(location: &str) -> Result<String, LockError> {
         }
         _ => path.to_owned(),
     };
+
     match path.as_bytes() {
         [drive, b':', b'/', ..] if drive.is_ascii_alphabetic() => Ok(path),
         _ if location.starts_with("//") => Err(invalid("url", ON_NETWORK)),

@@ -130,6 +130,7 @@ impl Folder {
                 .map(drop)
                 .ok_or_else(root_is_gone);
         }
+
         drive::refuse_network(&self.root)?;
         fs::create_dir_all(&self.root)?;
         self.has_seen_root.store(true, Ordering::Relaxed);
@@ -161,6 +162,7 @@ impl Backend for Files {
             }
             Ok(drive::risk(&folder.root))
         };
+
         if let Some(Finding { found, fix, .. }) = self.run(self.test_path(), test).await? {
             self.warning
                 .call_once(|| warn!(target: "distlock", advice = fix, "{found}"));
@@ -178,6 +180,7 @@ impl Backend for Files {
         let Some(bytes) = read.await? else {
             return Ok(Found { record: None, now });
         };
+
         let text = envelope::unwrap(key, &bytes).ok_or_else(|| damaged(&self.locate(key)))?;
         Ok(Found {
             record: Some((text.to_owned(), bytes)),
@@ -187,10 +190,12 @@ impl Backend for Files {
 
     async fn put_if(&self, key: &str, old: Option<Vec<u8>>, change: Change) -> Result<bool> {
         let new = envelope::wrap(key, &change);
+
         if !change.is_only_token && self.folder.owes_test.load(Ordering::Relaxed) {
             self.ping().await?;
             self.folder.owes_test.store(false, Ordering::Relaxed);
         }
+
         let write = move |path: &Path| {
             let write = |new| swap(path, old.as_deref(), new, change.is_durable);
             match write(new.as_deref()) {
@@ -199,6 +204,7 @@ impl Backend for Files {
                 written => written,
             }
         };
+
         match self.run(self.path(key), write).await? {
             Written::Conflict => Ok(false),
             Written::Done => Ok(true),
@@ -254,11 +260,13 @@ fn swap(
     if read(path, MAX_FILE_BYTES)?.as_deref() != old {
         return Ok(Written::Conflict);
     }
+
     // Windows would refuse the change with the same error as for a file that is in use.
     if old.is_some() && path.metadata()?.permissions().readonly() {
         let reason = "it is read-only";
         return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
     }
+
     let Some(new) = new else {
         let deleted = patiently(MAX_WRITE_WAIT, || existing(fs::remove_file(path)));
         return Ok(match unless_in_use(deleted)? {
@@ -266,12 +274,14 @@ fn swap(
             None => Written::Conflict,
         });
     };
+
     let temporary = path.with_extension("new");
     let Some(mut file) = unless_in_use(File::create(&temporary))? else {
         return Ok(Written::Conflict);
     };
     file.write_all(new.as_bytes())?;
     file.sync_all()?;
+
     let renamed = unless_in_use(patiently(MAX_WRITE_WAIT, || fs::rename(&temporary, path)))?;
     Ok(match renamed {
         None => Written::Conflict,
@@ -293,6 +303,7 @@ fn lock(record: &Path) -> io::Result<Option<File>> {
             .custom_flags(FILE_FLAG_DELETE_ON_CLOSE)
             .open(path)
     };
+
     let path = record.with_extension("lock");
     match open(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -316,6 +327,7 @@ fn try_all_steps(path: &Path) -> io::Result<()> {
             "its file system lets two writers open one lock file; use a local disk",
         ));
     }
+
     for (old, new) in [(None, Some("1")), (Some("1"), Some("2")), (Some("2"), None)] {
         let step = || -> io::Result<()> {
             match swap(path, old.map(str::as_bytes), new, false)? {
@@ -342,6 +354,7 @@ fn keys(subfolder: &Path, scan: layout::Scan) -> io::Result<Vec<String>> {
         if keys.len() == scan.max_keys {
             break;
         }
+
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name());
         let name = name.to_str().unwrap_or_default();
@@ -354,6 +367,7 @@ fn keys(subfolder: &Path, scan: layout::Scan) -> io::Result<Vec<String>> {
                 })?,
                 (bytes, Search::Expired) => bytes.unwrap_or_default(),
             };
+
             let head = bytes.and_then(|bytes| envelope::head(&bytes));
             let found = head.filter(|head| layout::is_found(search, head, now, number, name));
             keys.extend(found.map(|head| head.key));
@@ -361,11 +375,14 @@ fn keys(subfolder: &Path, scan: layout::Scan) -> io::Result<Vec<String>> {
             && name.strip_suffix(".new").is_some_and(layout::is_record)
             && let Ok(Some(_lock)) = lock(&path)
         {
+            // The lock file proves that no writer is using this file. After a failure, the file
+            // stays for a later sweep.
             let _ = fs::remove_file(path);
         } else if search == Search::Expired && is_abandoned_test_file(&path) {
             let _ = fs::remove_file(path);
         }
     }
+
     Ok(keys)
 }
 
@@ -386,6 +403,7 @@ fn read_record(path: &Path, limit: u64) -> io::Result<Option<Vec<u8>>> {
         if found.is_some() || !path.parent().unwrap_or(path).try_exists()? {
             return Ok(found);
         }
+
         match lock(path) {
             Ok(Some(_lock)) => return read(path, limit),
             Ok(None) if begin.elapsed() < MAX_WAIT => thread::sleep(Duration::from_millis(1)),
@@ -406,6 +424,7 @@ fn read(path: &Path, limit: u64) -> io::Result<Option<Vec<u8>>> {
         let Some(file) = existing(File::open(path))? else {
             return Ok(None);
         };
+
         let mut bytes = Vec::with_capacity(1_024);
         file.take(limit).read_to_end(&mut bytes)?;
         Ok(Some(bytes))
