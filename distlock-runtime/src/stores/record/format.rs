@@ -29,6 +29,7 @@ pub(super) fn write(record: &Record) -> String {
     // This has room for one holder. Writing to a `String` can't fail.
     let mut text = String::with_capacity(256);
     let _ = writeln!(text, "{VERSION}\ntoken {}", record.last_token);
+
     for Caller {
         role,
         mode,
@@ -47,6 +48,7 @@ pub(super) fn write(record: &Record) -> String {
             LockMode::Read => "read".into(),
             LockMode::Permits(permits) => permits.to_string().into(),
         };
+
         let _ = writeln!(
             text,
             "{role} {mode} {} {since} {} {}",
@@ -55,6 +57,7 @@ pub(super) fn write(record: &Record) -> String {
             escape(owner)
         );
     }
+
     if let Some(saved) = &record.result {
         let _ = write!(text, "result {}\n{}", micros(saved.until), saved.text);
     }
@@ -83,6 +86,7 @@ pub(super) fn read(text: &str) -> Option<Record> {
                     "read" => LockMode::Read,
                     permits => LockMode::Permits(permits.parse().ok()?),
                 };
+
                 let callers = if matches!(role, Role::Holds | Role::Revoked) {
                     &mut record.holders
                 } else {
@@ -100,6 +104,7 @@ pub(super) fn read(text: &str) -> Option<Record> {
             _ => return None,
         }
     }
+
     Some(record)
 }
 

@@ -110,6 +110,7 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
     if let Some(done) = pairs().find_map(|(record, lock)| record.replay(lock)) {
         return done;
     }
+
     let refusal = pairs().enumerate().find_map(|(index, (record, lock))| {
         Some(Refusal {
             index,
@@ -119,6 +120,7 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
     let Some(refusal) = refusal else {
         return grant(records, locks, now);
     };
+
     // A reservation or cooldown of one key prevents a new reservation of any. Otherwise, the keys
     // could be reserved in turns, and never be free together.
     if records
@@ -130,6 +132,7 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
             record.reserve(lock, now);
         }
     }
+
     Acquired::Refused(refusal)
 }
 
@@ -144,9 +147,11 @@ fn grant(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
         upsert(&mut record.holders, Role::Holds, lock, lock.ttl, now);
         grant.contended |= record.waiters().next().is_some();
     }
+
     if locks.iter().any(|lock| lock.fenced) {
         grant.fencing_token = issue_token(records, now);
     }
+
     Acquired::Granted(grant)
 }
 
@@ -157,6 +162,7 @@ fn issue_token(records: &mut [Record], now: Now) -> Option<FencingToken> {
         .map(|record| record.last_token.saturating_add(FencingToken::STEP))
         .max()?
         .max(now.unix_micros);
+
     for record in records {
         record.last_token = token;
     }
@@ -221,6 +227,7 @@ impl Record {
             .iter()
             .find(|entry| entry.token == WRITTEN)
             .map(|entry| entry.since);
+
         let mut has_changed = false;
         for caller in self.holders.iter_mut().chain(&mut self.queue) {
             let written = written
@@ -234,6 +241,7 @@ impl Record {
                 has_changed = true;
             }
         }
+
         has_changed
     }
 
@@ -259,6 +267,7 @@ impl Record {
             self.remove(lock);
             return done;
         }
+
         self.keep_waiting(lock, waiter_timeout(lock), slack, now);
         match self.refusal(lock, now) {
             Some(refusal) => Acquired::Refused(refusal),
@@ -304,6 +313,7 @@ impl Record {
             Some(_) if lock.save.is_none() => return Err(StoreError::revoked()),
             _ => {}
         }
+
         Ok(if self.save(lock, now) {
             Renewed::Extended
         } else {
@@ -335,9 +345,11 @@ impl Record {
         if found.as_deref() != replacement.old {
             return Ok(found);
         }
+
         if !self.holders.is_empty() {
             return Err(key_is_busy());
         }
+
         self.result = replacement.save().map(|save| Saved {
             text: save.result.into(),
             until: now.time.saturating_add(save.keep),
@@ -466,6 +478,7 @@ impl Record {
         let Some(Save { result, keep, late }) = lock.save else {
             return held;
         };
+
         if held || late && self.result.is_none() && self.holders.is_empty() {
             self.result = Some(Saved {
                 text: result.into(),
@@ -473,6 +486,7 @@ impl Record {
             });
             return true;
         }
+
         // This may be the retry of a request that saved the result, and whose reply was lost.
         self.result
             .as_ref()
@@ -492,6 +506,7 @@ impl Record {
         if self.holder(lock).is_some() {
             return None;
         }
+
         if self.has_room_for(lock.mode) {
             let first = self.reservation_against(lock.mode).or(self.next_waiter());
             let first = first.filter(|first| first.token != lock.token)?;
@@ -500,6 +515,7 @@ impl Record {
                 first.until.saturating_since(now.time),
             ));
         }
+
         // Report the holder whose expiry lets the caller in. One free permit is enough, but a
         // writer needs all readers to leave.
         let alike = self
@@ -513,6 +529,7 @@ impl Record {
         } else {
             holders.max_by_key(by_end)
         }?;
+
         Some(Refusal::by_several(
             &holder.owner,
             self.holders.len() - 1,

@@ -121,10 +121,12 @@ impl<B: Backend> Steps<B> {
         for entry in &entries {
             guards.push(entry.mutex.lock().await);
         }
+
         // Whether this step may have changed a record. A write without a reply counts, except for a
         // guessed one that is tracked in `lost_reply`.
         let mut has_written = false;
         let mut max_pause = 0;
+
         // The error of a guessed write to an existing record, if that write got no reply.
         let mut lost_reply = None;
         if let [lock] = locks
@@ -149,10 +151,12 @@ impl<B: Backend> Steps<B> {
                 _ => {}
             }
         }
+
         let error = loop {
             if is_gone() && !has_written {
                 break StoreError::transient("the caller is gone");
             }
+
             let attempt = async {
                 let found = try_join_all(locks.iter().map(|lock| self.get(lock))).await?;
                 self.apply(locks, found, false, &rule, &mut has_written)
@@ -170,6 +174,7 @@ impl<B: Backend> Steps<B> {
                 Ok(Applied::Conflict(key)) => key,
                 Err(error) => break error,
             };
+
             // Give up before the timeout, which would report the request as unanswered.
             if Instant::now() + 2 * Duration::from_millis(MAX_PAUSE_MILLIS) >= deadline {
                 let place = self.backend.locate(conflict);
@@ -177,6 +182,7 @@ impl<B: Backend> Steps<B> {
                     "other processes keep {place} busy; one of them may be paused"
                 ));
             }
+
             // Random backoff with a bound that grows linearly. The first retries follow at once,
             // since a timer takes at least a millisecond.
             if max_pause > 2 {
@@ -184,6 +190,7 @@ impl<B: Backend> Steps<B> {
             }
             max_pause = (max_pause + 1).min(MAX_PAUSE_MILLIS);
         };
+
         Err(if has_written || lost_reply.is_some() {
             error.after_unanswered()
         } else {
@@ -210,6 +217,7 @@ impl<B: Backend> Steps<B> {
                 .min()
                 .unwrap_or_default(),
         );
+
         let mut before = Vec::with_capacity(locks.len());
         for (index, (lock, found)) in locks.iter().zip(&found).enumerate() {
             before.push(
@@ -217,14 +225,17 @@ impl<B: Backend> Steps<B> {
                     .map_err(|error| error.at(index))?,
             );
         }
+
         let mut after = before.clone();
         let output = rule(&mut after, now);
+
         let mut keys: Vec<_> = locks
             .iter()
             .zip(found)
             .zip(before.iter().zip(&after))
             .collect();
         keys.sort_unstable_by_key(|((lock, _), _)| lock.key);
+
         let mut writes = Vec::new();
         for ((lock, Found { record, .. }), (before, after)) in keys {
             let is_swept =
@@ -239,10 +250,12 @@ impl<B: Backend> Steps<B> {
                 writes.push(async move { (lock.key, self.write(lock, old, change).await) });
             }
         }
+
         let mut at_once = 1;
         while !writes.is_empty() {
             let results = join_all(writes.drain(..at_once.min(writes.len()))).await;
             at_once = locks.len().div_ceil(MAX_SERIAL_WRITES);
+
             *has_written |= results.iter().any(|(_, written)| {
                 written
                     .as_ref()
@@ -254,11 +267,13 @@ impl<B: Backend> Steps<B> {
                 }
             }
         }
+
         for (before, after) in before.iter().zip(&after) {
             for token in after.due_waiters(after.result != before.result) {
                 self.waiters.wakeups.wake(token);
             }
         }
+
         Ok(Applied::Done(output))
     }
 
@@ -269,6 +284,7 @@ impl<B: Backend> Steps<B> {
         if corrected(lock, &first).is_none() {
             return Ok(first);
         }
+
         // The backend may read its clock before the record, and another process may write in
         // between. That looks like a clock that was set back. The second reading of the clock is
         // later than the write, if the record is still the same.
@@ -278,12 +294,14 @@ impl<B: Backend> Steps<B> {
             && first.record.is_some_and(|(first, _)| first == text)
         {
             record.prune(now);
+
             // Ignore a failure: a read-only user gets the record uncorrected.
             let _ = self
                 .backend
                 .put_if(lock.key, Some(old), change(lock, &record, &record, now))
                 .await;
         }
+
         self.backend.get(lock.key).await
     }
 
@@ -292,6 +310,7 @@ impl<B: Backend> Steps<B> {
         let Some((text, _)) = &found.record else {
             return Ok(Record::default());
         };
+
         let mut record =
             format::read(text).ok_or_else(|| damaged(&self.backend.locate(lock.key)))?;
         record.prune(now);
@@ -350,6 +369,7 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
         .map(|holder| format::micros(holder.until))
         .max()
         .unwrap_or_default();
+
     // A backend lists only held keys, so the record of a mark or a job, which `list_results` must
     // find, counts as held.
     let held_until = if is_listed(lock.key) {
@@ -357,6 +377,7 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
     } else {
         lease_end
     };
+
     let is_durable = before.result != after.result || before.last_token != after.last_token;
     let is_holder = |record: &Record| {
         let mut holders = record.holders.iter();
@@ -367,6 +388,7 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
         written.stamp_write(now);
         format::write(&written)
     };
+
     Change {
         record: (expires > now.unix_micros).then(text),
         held_until,

@@ -78,6 +78,7 @@ impl<B: Backend> RecordStore<B> {
         let threads = (0..if B::MAY_BLOCK { BLOCKING_THREADS } else { 1 })
             .map(|_| start("distlock-records"))
             .collect::<Result<_, LockError>>()?;
+
         Ok(RecordStore {
             steps: Arc::new(Steps::new(backend)),
             connect_timeout,
@@ -106,6 +107,7 @@ impl<B: Backend> RecordStore<B> {
         work: impl FnOnce(Arc<Steps<B>>) -> F,
     ) -> Result<T> {
         let work = work(self.steps.clone());
+
         let mut hasher = DefaultHasher::new();
         hasher.write(key.as_bytes());
         let [hash, ..] = hasher.finish().to_le_bytes();
@@ -113,6 +115,7 @@ impl<B: Backend> RecordStore<B> {
             .threads
             .get(usize::from(hash) % self.threads.len())
             .ok_or_else(|| StoreError::permanent("the store has no thread"))?;
+
         let task = thread
             .runtime
             .spawn(async move { timeout(time, work).await });
@@ -120,6 +123,7 @@ impl<B: Backend> RecordStore<B> {
             Some(timers) => timers.timeout(time, task).await.ok(),
             None => Some(task.await),
         };
+
         match answer {
             Some(Ok(Ok(answer))) => answer,
             Some(Err(_)) => Err(StoreError::unanswered("the store's thread has ended")),
@@ -140,6 +144,7 @@ impl<B: Backend> RecordStore<B> {
             .first()
             .map_or(("", LONG_TIMEOUT), |lock| (lock.key, lock.timeout));
         let locks: Vec<_> = locks.iter().map(OwnedLock::new).collect();
+
         // Nothing is sent. The channel closes when this future is dropped, which tells the step
         // that its caller is gone.
         let (caller, _alive) = oneshot::channel::<()>();
@@ -201,6 +206,7 @@ impl<B: Backend> RecordStore<B> {
     /// page.
     async fn sweep(&self, from: Option<B::Cursor>) -> Result<(usize, Option<B::Cursor>)> {
         let (keys, next) = self.keys(Search::Expired, from, LONG_TIMEOUT).await?;
+
         let mut deleted = 0;
         for keys in keys.chunks(MAX_BACKGROUND) {
             // The rule changes nothing. The step reads the record again, so it spares a record that
@@ -215,6 +221,7 @@ impl<B: Backend> RecordStore<B> {
                 }
             }
         }
+
         Ok((deleted, next))
     }
 }
@@ -246,6 +253,7 @@ impl<B: Backend> Store for RecordStore<B> {
             self.sweeping.wait().await;
             let close =
                 |steps: Arc<Steps<B>>| async move { steps.backend.disconnect().map(Ok).await };
+            // A shutdown goes on after the timeout, even if some connections are still open.
             let _ = self.on_thread(CLOSE_TIMEOUT, close).await;
         })
     }
@@ -269,6 +277,7 @@ impl<B: Backend> Store for RecordStore<B> {
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         self.is_disconnected.store(false, Ordering::Relaxed);
+
         let step = self.step(locks, |records, locks, now| {
             let answer = rules::acquire(records, locks, now);
             if locks.len() > 1 && !matches!(answer, Acquired::Granted(_)) {
@@ -280,6 +289,7 @@ impl<B: Backend> Store for RecordStore<B> {
             }
             answer
         });
+
         Box::pin(step.map(|mut answer| {
             if let Ok(Acquired::Refused(refusal)) = &mut answer {
                 refusal.unsettled = locks
@@ -323,11 +333,13 @@ impl<B: Backend> Store for RecordStore<B> {
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         concurrently(MAX_IN_FLIGHT, locks, answer, move |&lock| async move {
             let held = self.step_one(lock, Record::release).await?;
+
             // A lock carries a mark only if the backend has `DELETES_MARKS`. A deletion within the
             // release ends the mark even if the process exits right after the call.
             if let Some(mark) = lock.mark.filter(|_| held && lock.save.is_some()) {
                 self.delete_mark(mark, lock.timeout).await;
             }
+
             Ok(Released {
                 held,
                 settled: !self.steps.has_unanswered(lock.token),
@@ -375,6 +387,7 @@ impl<B: Backend> Store for RecordStore<B> {
         paged(None, move |from| async move {
             let (mut keys, next) = self.keys(Search::Held, from, timeout).await?;
             keys.retain(|key| key.starts_with(prefix) && !is_listed(key));
+
             let mut page = Vec::new();
             for keys in keys.chunks(MAX_BACKGROUND) {
                 let status = |key| {
@@ -394,6 +407,7 @@ impl<B: Backend> Store for RecordStore<B> {
                     }
                 }
             }
+
             Ok((page, next.map(Some)))
         })
     }
@@ -435,6 +449,7 @@ impl<B: Backend> Store for RecordStore<B> {
                 while self.is_disconnected.load(Ordering::Relaxed) {
                     sleep(SWEEP_PAUSE).await;
                 }
+
                 match self.sweeping.run(self.sweep(from.take())).await {
                     Ok((deleted, next)) => {
                         from = next;
@@ -449,6 +464,7 @@ impl<B: Backend> Store for RecordStore<B> {
                 }
             }
         };
+
         Box::pin(join(sweeps, self.steps.waiters.send_heartbeats(self)).map(drop))
     }
 }
@@ -470,6 +486,7 @@ impl<B: Backend> SendHeartbeats for RecordStore<B> {
                     record.heartbeat(lock, time + extra, time / 4, now)
                 }));
             }
+
             // An error becomes `None`, which makes that waiter poll by itself.
             refusals.extend(
                 join_all(steps)
@@ -478,6 +495,7 @@ impl<B: Backend> SendHeartbeats for RecordStore<B> {
                     .map(Result::unwrap_or_default),
             );
         }
+
         Ok(refusals)
     }
 }
