@@ -58,9 +58,11 @@ impl Admission {
         let Some(shard) = self.store.shard(keys.first().as_str()) else {
             return Some(Permit::default());
         };
+
         if self.outage(keys, lane).is_some() || self.lanes.must_yield(shard, lane) {
             return None;
         }
+
         Some(Permit {
             _slots: [Some(self.lanes.try_enter(shard, lane)?), None],
         })
@@ -78,6 +80,7 @@ impl Admission {
             if let Some(outage) = self.outage(keys, lane) {
                 return Err(outage);
             }
+
             match permit {
                 Some(permit) => return Ok(permit),
                 None => permit = self.enter(keys, lane).await,
@@ -109,12 +112,14 @@ impl Admission {
         let Some(shard) = self.store.shard(keys.first().as_str()) else {
             return Some(Permit::default());
         };
+
         let own = self.lanes.enter(shard, lane).await?;
         let yielding = if self.lanes.must_yield(shard, lane) {
             Some(self.lanes.enter(shard, Lane::Yielding).await?)
         } else {
             None
         };
+
         Some(Permit {
             _slots: [Some(own), yielding],
         })
@@ -127,6 +132,7 @@ impl Admission {
             .iter()
             .enumerate()
             .map(|(index, key)| self.breaker.outage(key, index));
+
         if lane.frees_locks() {
             outages.reduce(Option::and).flatten()
         } else {

@@ -94,6 +94,7 @@ impl Request {
         let idempotent = settings
             .idempotent
             .filter(|_| self.result_key() == Some(keys.given_first()));
+
         Request {
             engine: self.engine,
             origin: AssertUnwindSafe(self.origin.0.clone()),
@@ -322,6 +323,7 @@ impl Acquisition {
     pub(crate) fn locks<'a>(&'a self, timeout: Duration) -> Locks<'a> {
         let keys = &self.request.keys;
         let asked_before = self.request.context.attempts() > 1 || !self.others.is_empty();
+
         let lock = |key: &'a Key, token: &'a Token| {
             let result = self.result().filter(|result| result.key == *key);
             Lock {
@@ -337,9 +339,11 @@ impl Acquisition {
                 ..self.request.lock(key, token.as_str(), timeout)
             }
         };
+
         if keys.len() == 1 {
             return Locks::One([lock(keys.first(), &self.token)]);
         }
+
         // Each key has its own token if there are `others`. Otherwise all keys share the first
         // token.
         let tokens = [&self.token]

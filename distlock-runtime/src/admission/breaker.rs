@@ -94,6 +94,7 @@ impl Outage {
     /// Otherwise it could overtake that save, and repeat the work.
     pub(crate) async fn ended(&self, settings: &Settings, lane: Lane) {
         let _closed = self.incident.end.acquire().await;
+
         // When the outage began, a third of the ttl may have passed since the last renewal. The
         // first failure may have taken another third to time out.
         let may_have_expired = self.incident.begin.age() > settings.ttl / 3;
@@ -169,6 +170,7 @@ impl Breaker {
         let incident = self.incident(key)?;
         let mut health = incident.health.lock();
         health.key = key.clone();
+
         let (error, latency) = health.down.as_ref()?;
         let error = StoreError::transient(format!("the store is down: {error}")).at(index);
         Some(Outage {
@@ -192,10 +194,12 @@ impl Breaker {
         let (Some(shard), Some(runtime)) = (self.shard(key), self.lanes.runtime.get()) else {
             return;
         };
+
         let mut incidents = self.incidents.lock();
         if incidents.iter().any(|incident| incident.shard == shard) {
             return;
         }
+
         let health = Mutex::new(Health {
             key: key.clone(),
             has_answered: false,
@@ -208,9 +212,11 @@ impl Breaker {
             saves_done: Semaphore::new(0),
             begin: Time::now(),
         });
+
         incidents.push(incident.clone());
         self.has_incidents.store(true, Ordering::Relaxed);
         drop(incidents);
+
         task::spawn_on(
             runtime,
             Probe {
@@ -228,6 +234,8 @@ impl Breaker {
         self.has_incidents
             .store(!incidents.is_empty(), Ordering::Relaxed);
         drop(incidents);
+
+        // Closing the latch runs the waiters' wakers, which must not happen under the mutex.
         incident.end.close();
     }
 
@@ -240,6 +248,7 @@ impl Breaker {
         if !self.has_incidents.load(Ordering::Relaxed) {
             return None;
         }
+
         let shard = self.shard(key)?;
         self.incidents
             .lock()
@@ -280,6 +289,7 @@ impl Probe {
                 }
                 return;
             }
+
             if incident.begin.age() >= GRACE {
                 incident.health.lock().down = Some((error.clone(), latency));
                 // Wakes the requests that queue for a slot, so that they see the outage.
@@ -288,6 +298,7 @@ impl Probe {
                     .still_down(&error);
             }
         }
+
         if let Some(log) = log {
             breaker.end(incident);
             log.back();
@@ -301,12 +312,14 @@ impl Probe {
     async fn next_failure(&self) -> Option<(StoreError, Duration)> {
         let Probe { breaker, incident } = self;
         tokio::time::sleep(Duration::from_millis(fastrand::u64(PAUSE))).await;
+
         let key = incident.health.lock().key.clone();
         let sent = Time::now();
         // After a failover, another shard has the key.
         if incident.is_over() || breaker.shard(&key) != Some(incident.shard) {
             return None;
         }
+
         // The ping may have to connect first, and the connect timeout may be long.
         let time = 3 * breaker.timeout;
         let store = &breaker.store;
@@ -318,6 +331,8 @@ impl Probe {
         let answer = tokio::time::timeout(time, breaker.send_ping(&key))
             .await
             .unwrap_or_else(timed_out);
+
+        // The incident may have ended during the ping, and then its failure doesn't count.
         let error = answer.err().filter(|_| !incident.is_over())?;
         Some((error, sent.age()))
     }

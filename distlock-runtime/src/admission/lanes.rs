@@ -52,6 +52,7 @@ impl Lane {
         let bytes = u32::try_from(result.len())
             .unwrap_or(MAX_UPLOAD_BYTES)
             .min(MAX_UPLOAD_BYTES);
+
         if result.len() > SHORT_RESULT {
             Lane::Upload(bytes)
         } else {
@@ -137,6 +138,7 @@ impl Lanes {
                 .upgrade()
                 .is_some_and(|limiter| limiter.slots.available_permits() == 0)
         };
+
         matches!(lane, Lane::New | Lane::Backlog)
             && self.queued_cleanups.get() > 0
             && self.limiters.lock().iter().any(|(id, limiter)| {
@@ -159,6 +161,8 @@ impl Lanes {
         if let Some(slot) = self.try_enter(shard, lane) {
             return Some(slot);
         }
+
+        // The first request that has to queue starts the check for slots that nobody frees.
         let limiter = self.limiter(shard, lane);
         if let Some(runtime) = self.runtime.get()
             && !limiter.is_watched.swap(true, Ordering::Relaxed)
@@ -168,6 +172,7 @@ impl Lanes {
                 reset_if_stuck(Arc::downgrade(&limiter), self.timeout),
             );
         }
+
         let _queued = lane.frees_locks().then(|| self.queued_cleanups.count());
         limiter
             .slots
@@ -186,6 +191,7 @@ impl Lanes {
             .lock()
             .extract_if(.., |(id, _)| id.shard == shard)
             .collect();
+
         for limiter in removed.iter().filter_map(|(_, limiter)| limiter.upgrade()) {
             limiter.slots.close();
         }
@@ -205,6 +211,7 @@ impl Lanes {
             lane,
             runtime: Handle::try_current().ok().map(|runtime| runtime.id()),
         };
+
         let mut limiters = self.limiters.lock();
         if let Some((_, known)) = limiters.iter().find(|known| known.0 == id)
             && let Some(limiter) = known.upgrade()
@@ -212,6 +219,7 @@ impl Lanes {
         {
             return limiter;
         }
+
         let limiter = Arc::new(Limiter {
             slots: Semaphore::new(lane.limit(shard)),
             has_moved: false.into(),
@@ -232,11 +240,14 @@ async fn reset_if_stuck(limiter: Weak<Limiter>, timeout: Duration) {
         let Some(limiter) = limiter.upgrade() else {
             return;
         };
+
         quarters = if limiter.has_moved.swap(false, Ordering::Relaxed) {
             0
         } else {
             quarters + 1
         };
+
+        // Only five quarters without a freed slot are longer than `timeout`.
         if quarters > 4 {
             return limiter.slots.close();
         }

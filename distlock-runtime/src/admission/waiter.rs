@@ -29,10 +29,12 @@ impl Admission {
             task: AtomicWaker::new(),
         });
         let waker = Waker::from(signal.clone());
+
         let mut permit = None;
         let mut queued = None;
         poll_fn(|cx| {
             signal.task.register(cx.waker());
+
             if permit.is_none() && queued.is_none() {
                 permit = self.try_admit(&request.keys, Lane::Waiter);
                 // Queue only if the store's future was woken, or to wait out an outage. If every
@@ -49,6 +51,7 @@ impl Admission {
                     )));
                 }
             }
+
             if let Some(Poll::Ready(admitted)) =
                 queued.as_mut().map(|queued| queued.as_mut().poll(cx))
             {
@@ -58,11 +61,15 @@ impl Admission {
             if permit.is_none() {
                 return Poll::Pending;
             }
+
+            // The flag is cleared before the poll, so that a wake-up during the poll counts.
             signal.is_woken.swap(false, Ordering::AcqRel);
             let polled = waiting.as_mut().poll(&mut Context::from_waker(&waker));
+
             if !is_asking.load(Ordering::Relaxed) {
                 permit = None;
             }
+
             polled
         })
         .await

@@ -154,6 +154,7 @@ impl LocalQueues {
             Handle::try_current().ok().map(|runtime| runtime.id()),
             key.clone(),
         );
+
         let mut queues = self.by_id.lock();
         let known = queues.entry(id.clone()).or_default();
         let queue = known.upgrade().unwrap_or_else(|| {
@@ -161,12 +162,14 @@ impl LocalQueues {
             *known = Arc::downgrade(&queue);
             queue
         });
+
         // `abandon` unregisters a queue before it closes it. So this holds only under the mutex.
         debug_assert!(
             !queue.front.is_closed(),
             "no caller joins an abandoned queue"
         );
         drop(queues);
+
         queue.waiting.fetch_add(1, Ordering::Relaxed);
         LocalWaiter { queue }
     }
@@ -242,6 +245,7 @@ impl LocalQueue {
         if due < u64::MAX {
             return Time::now().as_nanos() > due;
         }
+
         // A holder has no due time. But an application may keep a guard whose lock is lost.
         let held = self.held.lock();
         held.as_ref()
@@ -258,6 +262,7 @@ impl LocalQueue {
             0,
             "a holder has all permits"
         );
+
         *self.held.lock() = Some(lease.downgrade());
         *self.last_reply.lock() = LastReply::Ours(lease.downgrade());
         self.due.store(u64::MAX, Ordering::Relaxed);
@@ -406,9 +411,11 @@ impl Front {
             self.is_alone(),
             "only a caller with all permits fills the slot"
         );
+
         let earlier = self.queue.hand_over.lock().replace(hand_over);
         // This caller emptied the slot when it reached the front, and has been alone there since.
         debug_assert!(earlier.is_none(), "no hand-over replaces another one");
+
         // Dropped outside of the mutex, because that locks the watchdog's schedule.
         drop(earlier);
     }
@@ -437,6 +444,7 @@ impl HandOvers {
         } else {
             MAX_HAND_OVERS
         };
+
         HandOvers {
             until: Time::after(MAX_HAND_OVER_TIME),
             left,

@@ -51,6 +51,7 @@ impl StoreWait {
             Arc::downgrade(queue),
             asked.clone(),
         ));
+
         StoreWait {
             waiting: Some(waiting),
             acquisition,
@@ -88,6 +89,7 @@ impl StoreWait {
     pub(crate) fn granted(self, request: Arc<Request>) -> (Acquisition, Time) {
         let asked = self.asked.load(Ordering::Acquire);
         debug_assert_ne!(asked, NOT_ADMITTED, "only an admitted wait gets a grant");
+
         let acquisition = self.acquisition.clone().taken_over(request);
         self.forget();
         (acquisition, Time::from_nanos(asked))
@@ -130,11 +132,13 @@ async fn wait(
     let request = &acquisition.request;
     let locks = acquisition.locks(request.settings.command_timeout);
     let is_asking = AtomicBool::new(false);
+
     let share_error = |error: &StoreError| {
         if let Some(queue) = queue.upgrade() {
             queue.failed(error);
         }
     };
+
     let report = |event: WaitEvent<'_>| {
         let was_asking = is_asking.swap(matches!(event, WaitEvent::Asking), Ordering::Relaxed);
         match event {
@@ -147,6 +151,7 @@ async fn wait(
                 if was_asking {
                     admission.breaker.record(&request.keys, None);
                 }
+
                 if let Some(queue) = queue.upgrade() {
                     queue.refused(refusal);
                 }
@@ -160,6 +165,7 @@ async fn wait(
         }
     };
     let on_outage = |outage: &Outage| share_error(&outage.error);
+
     let was_ours = queue.upgrade().is_some_and(|queue| queue.was_ours());
     let waiting = store.wait(
         Lock {
@@ -169,6 +175,7 @@ async fn wait(
         },
         &report,
     )?;
+
     // From its first poll on, the store may know of the caller.
     let waiting = pin!(async {
         asked.store(NOT_ADMITTED + 1, Ordering::Release);

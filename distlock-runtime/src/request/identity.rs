@@ -31,6 +31,7 @@ impl Identity {
                 format!("it must have 1 to {MAX_NAME_BYTES} bytes, and not be blank"),
             ));
         }
+
         Ok(Identity {
             name: Some(name),
             ..self
