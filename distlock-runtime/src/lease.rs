@@ -325,10 +325,12 @@ impl Lease {
         if now < deadline {
             return Ok(());
         }
+
         let reason = match self.settings().max_hold {
             Some(max_hold) if self.hold_age() >= max_hold => LostReason::HeldTooLong,
             _ => LostReason::Expired,
         };
+
         // The watchdog may have extended the lease since `deadline` was read, so the
         // compare-and-swap tests the current deadline again.
         let is_over = |phase| matches!(phase, Phase::Until(deadline) if deadline <= now);
@@ -362,6 +364,7 @@ impl Lease {
         if test(self.0.state.phase()) {
             self.0.lost_key.store(key, Ordering::Relaxed);
         }
+
         if self.0.state.change_if(test, Phase::Lost(reason)).is_ok() {
             self.announce(reason);
         }
@@ -373,10 +376,12 @@ impl Lease {
     ///
     /// The reason, if the lock was lost before.
     pub(crate) fn end(&self) -> Result<Duration, LostReason> {
+        // A lease whose deadline has passed is lost, even if nobody has noticed that yet.
         let now = Time::now();
         if let Phase::Until(deadline) = self.0.state.phase() {
             self.check_at(deadline, now)?;
         }
+
         match self
             .0
             .state
@@ -406,6 +411,7 @@ impl Lease {
     /// changed the phase calls this.
     fn announce(&self, reason: LostReason) {
         self.0.lost_at.get_or_init(Time::now);
+
         // Log first: the caller may exit the process as soon as it wakes. If the log panics, the
         // caller must still wake.
         let reporter = self.reporter();
@@ -415,9 +421,12 @@ impl Lease {
             }
             _ => reporter.lost(reason, self.held_for()),
         });
+
         self.0.body.wake();
         self.wake_nested();
         self.0.lost.notify_waiters();
+
+        // The body may run on without its lock, and its marks have to show that to successors.
         for mark in self.marks() {
             mark.outlive_lease();
         }
@@ -458,6 +467,7 @@ impl Lease {
             .request()
             .keys
             .at(lease.0.lost_key.load(Ordering::Relaxed));
+
         LockError::Lost {
             key: key.to_string(),
             reason,

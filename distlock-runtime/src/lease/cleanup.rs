@@ -152,6 +152,7 @@ impl Cleanup {
             self.is_reported = true;
             self.pending = None;
         }
+
         self.streak = match (answer, self.streak) {
             (Ok(Released { settled: true, .. }), _) => return Next::Done,
             (Ok(_), Streak::Unsettled(count)) => Streak::Unsettled(count.saturating_add(1)),
@@ -159,6 +160,7 @@ impl Cleanup {
             (Err(_), Streak::Unanswered(count)) => Streak::Unanswered(count.saturating_add(1)),
             (Err(_), Streak::Unsettled(_)) => Streak::Unanswered(0),
         };
+
         let at = now.saturating_add(self.streak.pause(self.acquisition.request.settings.ttl));
         let until = if self.is_urgent() {
             self.expires

@@ -51,6 +51,7 @@ impl CleanupTask {
         let Some(_permit) = self.admit().await else {
             return;
         };
+
         // Boxed, so that a task that only waits for its permit stays small.
         if Box::pin(self.save_result()).await.is_continue() {
             Box::pin(self.release_locks()).await;
@@ -65,11 +66,13 @@ impl CleanupTask {
         let lane = acquisition
             .result()
             .map_or(Lane::Cleanup, |result| Lane::of_result(&result.text));
+
         let admitted = self
             .shared
             .admission
             .admit_when_up(&acquisition.request, lane, |_| cleanup.note_outage());
         let permit = tokio::time::timeout(time, admitted).await.ok();
+
         let is_reported = cleanup.is_reported;
         if permit.is_none() && self.finish(Err(&StoreError::transient("the store is down"))) {
             match acquisition.result() {
@@ -86,11 +89,13 @@ impl CleanupTask {
         let Some(cleanup) = &mut self.cleanup else {
             return ControlFlow::Break(());
         };
+
         let store = &*self.shared.store;
         let acquisition = cleanup.acquisition.clone();
         let Some(result) = acquisition.result() else {
             return ControlFlow::Continue(());
         };
+
         let reporter = acquisition.reporter();
         let is_shutting_down = self.shared.lock().schedule.is_shutting_down;
         let is_saved = match save_or_postpone(store, &acquisition).await {
@@ -108,6 +113,7 @@ impl CleanupTask {
                 let is_refusal = renew_unsaved(store, &acquisition, &error).await;
                 let gives_up =
                     is_refusal && (is_shutting_down || cleanup.is_refused_for_a_ttl(Time::now()));
+
                 if !gives_up {
                     self.shared
                         .admission
@@ -119,6 +125,7 @@ impl CleanupTask {
                     }
                     return ControlFlow::Break(());
                 }
+
                 let has_tombstone = save_tombstone(store, &acquisition).await;
                 reporter.saving_refused(&error, has_tombstone);
                 result.close_mark(has_tombstone);
@@ -127,6 +134,7 @@ impl CleanupTask {
                 true
             }
         };
+
         // Set before the renewals stop. `LockGuard::is_result_safe` reads the two in the opposite
         // order, so it can't miss both.
         result.is_saved.store(is_saved, Ordering::Release);
@@ -134,13 +142,16 @@ impl CleanupTask {
         if let Some(lease) = cleanup.lease.take() {
             self.shared.lock().schedule.unwatch(&lease);
         }
+
         if !is_saved {
             reporter.result_lost("the lock was lost before, and another call has taken it");
         }
+
         let Some((retention, holder)) = cleanup.holder.take() else {
             cleanup.forget_result();
             return ControlFlow::Continue(());
         };
+
         drop(retention);
         // The call may have been dropped, or have stopped waiting.
         let _ = holder.send(is_saved);
@@ -156,6 +167,7 @@ impl CleanupTask {
         let Some(cleanup) = &self.cleanup else {
             return;
         };
+
         let acquisition = cleanup.acquisition.clone();
         debug_assert!(
             acquisition.result().is_none() && cleanup.holder.is_none(),
@@ -163,6 +175,7 @@ impl CleanupTask {
         );
         let is_reported = cleanup.is_reported;
         let reporter = acquisition.reporter();
+
         let timeout = acquisition.request.settings.command_timeout;
         let released = release(&*self.shared.store, &acquisition, timeout).await;
         let answer = released.map(|outcome| outcome.released);
@@ -170,6 +183,8 @@ impl CleanupTask {
             .admission
             .breaker
             .record_release(&acquisition.request.keys, answer.as_ref());
+
+        // `finish` may set `is_reported`, so the report uses the value from before the release.
         let is_given_up = self.finish(answer.as_ref().copied());
         match answer {
             _ if is_reported => {}
@@ -185,6 +200,7 @@ impl CleanupTask {
         let Some(mut cleanup) = self.cleanup.take() else {
             return false;
         };
+
         let next = cleanup.answered(answer, Time::now());
         if next == Next::LeftToExpire && answer.is_err() && !cleanup.is_overdue {
             task::spawn(release_after_outage(
@@ -192,6 +208,7 @@ impl CleanupTask {
                 cleanup.acquisition.saving(None),
             ));
         }
+
         let mut state = self.shared.lock();
         debug_assert!(state.releasing > 0, "each attempt was counted");
         state.releasing = state.releasing.saturating_sub(1);
@@ -200,11 +217,13 @@ impl CleanupTask {
             Next::LeftToExpire => Some(Box::new(cleanup)),
             Next::At(at) => state.schedule.add(cleanup, at).err(),
         };
+
         // A lease that is kept for its result would otherwise be renewed for ever.
         if let Some(lease) = left.as_ref().and_then(|left| left.lease.as_ref()) {
             state.schedule.unwatch(lease);
         }
         drop(state);
+
         self.shared.wake.notify_one();
         self.shared.cleanup_ended.notify_waiters();
         left.is_some()
@@ -226,6 +245,7 @@ async fn save_or_postpone(
     acquisition: &Acquisition,
 ) -> Result<Saving, StoreError> {
     let is_saved = save(store, acquisition, None).await?;
+
     let mark = acquisition.result().and_then(|result| result.mark.as_ref());
     if !is_saved
         && let Some(mark) = mark
@@ -233,6 +253,7 @@ async fn save_or_postpone(
     {
         return Ok(Saving::Postponed);
     }
+
     Ok(Saving::Over { is_saved })
 }
 

@@ -130,6 +130,8 @@ impl Lease {
         let marks = &mut self.attempts().lock().marks;
         marks.retain(|mark| mark.strong_count() > 0);
         marks.push(mark);
+
+        // Zero makes the next renewal check the horizons.
         self.0.next_horizon_check.store(0, Ordering::SeqCst);
     }
 
@@ -155,6 +157,7 @@ impl Lease {
         if now.as_nanos() < next_check.load(Ordering::SeqCst) {
             return;
         }
+
         // Reset the time before reading the marks, and only lower it afterwards. A nested call may
         // add a mark meanwhile, and its request for a check must not be overwritten.
         next_check.store(Time::FAR_FUTURE.as_nanos(), Ordering::SeqCst);

@@ -26,6 +26,7 @@ impl Lease {
         let Some(first) = outer.first() else {
             return Lease::none();
         };
+
         // A fencing token is valid only for the keys of its own lease.
         let has_all_keys = |lease: &&Lease| request.keys.iter().all(|key| lease.has_key(key));
         let token = outer
@@ -34,6 +35,7 @@ impl Lease {
             .filter(has_all_keys)
             .filter_map(Lease::any_fencing_token)
             .max();
+
         let acquired = first.0.acquired;
         let acquisition = first.0.acquisition.clone().taken_over(request);
         let lease = Lease::new(
@@ -43,11 +45,14 @@ impl Lease {
             acquired,
             Phase::Until(Time::FAR_FUTURE),
         );
+
+        // The outer leases wake this call's task when they end.
         for outer in &lease.0.outer {
             let mut nested = outer.0.nested.lock();
             nested.retain(|nested| nested.strong_count() > 0);
             nested.push(Arc::downgrade(&lease.0));
         }
+
         lease
     }
 
@@ -122,6 +127,7 @@ impl Lease {
             .0
             .nested_locks
             .get_or_init(|| keys.iter().map(create).collect());
+
         let lock = locks.get(keys.iter().position(|known| known == key)?)?;
         Some((lock, if mode == LockMode::Read { 1 } else { PERMITS }))
     }

@@ -41,6 +41,7 @@ impl PendingReleases {
         self.in_flight
             .lock()
             .extend(request.keys.iter().map(|key| (hash(key), number)));
+
         PendingRelease {
             releases: self.clone(),
             request,
@@ -75,6 +76,7 @@ impl Drop for PendingRelease {
             in_flight.remove(&(hash(key), self.number));
         }
         drop(in_flight);
+
         self.releases.ended.notify_waiters();
     }
 }

@@ -43,6 +43,7 @@ impl Preflight {
         let mut latest = self.attempt.lock();
         // `has_changed` fails once the sender is gone, so after the attempt has ended or panicked.
         latest.take_if(|attempt| attempt.has_changed().is_err());
+
         let mut attempt = latest
             .get_or_insert_with(|| {
                 let (sender, attempt) = watch::channel(None);
@@ -57,6 +58,7 @@ impl Preflight {
                 attempt
             })
             .clone();
+
         async move {
             let outcome = attempt.wait_for(Option::is_some).await;
             let outcome = outcome.ok().and_then(|outcome| outcome.clone());

@@ -55,6 +55,7 @@ pub(crate) async fn release(
             is_saved: false,
         }),
     });
+
     let answer = |key: usize, answer| {
         let saves = locks.get(key).is_some_and(|lock| lock.save.is_some());
         tally.lock().add(key, saves, answer);
@@ -70,10 +71,12 @@ pub(crate) async fn release(
 
     poll_fn(|cx| {
         let is_over = releasing.as_mut().poll(cx).is_ready();
+
         let mut tally = tally.lock();
         if !is_over && tally.open > 0 {
             return Poll::Pending;
         }
+
         if tally.open > 0 && tally.outcome.is_ok() {
             tally.outcome = Err(StoreError::unanswered("the store left out an answer"));
         }
@@ -90,6 +93,7 @@ async fn leave_for(
     locks: &[Lock<'_>],
     answer: Answer<'_, Released>,
 ) {
+    // A lock's ttl has a lower limit, so a very short rest is rounded up.
     let ttl = rest.max(Options::MIN_TTL);
     let locks: Vec<_> = locks.iter().map(|lock| Lock { ttl, ..*lock }).collect();
 

@@ -62,6 +62,7 @@ impl Renewals {
         let magnitude =
             |(lease, _): &(Lease, Time)| time_left(lease, now).as_millis().checked_ilog2();
         leases.sort_by_cached_key(magnitude);
+
         for batch in leases
             .chunk_by(|a, b| magnitude(a) == magnitude(b))
             .flat_map(|alike| alike.chunks(MAX_RENEWALS))
@@ -75,6 +76,7 @@ impl Renewals {
                     is_over: AtomicBool::new(false),
                 }
             };
+
             let batch = batch.iter().map(renewal).collect();
             task::spawn(
                 Renewals {
@@ -91,6 +93,7 @@ impl Renewals {
         let Some(first) = self.batch.first().map(|renewal| renewal.lease.request()) else {
             return;
         };
+
         let left = self
             .batch
             .iter()
@@ -106,6 +109,7 @@ impl Renewals {
             .shard(first.keys.first().as_str())
             .is_some();
         let timeout = if has_pings { left } else { left / 2 }.max(command_timeout);
+
         let mut locks = Vec::with_capacity(self.batch.len());
         // The renewal and the key index of each entry of `locks`.
         let mut origins = Vec::with_capacity(self.batch.len());
@@ -114,15 +118,18 @@ impl Renewals {
             origins.extend((0..ours.len()).map(|key| (renewal, key)));
             locks.extend_from_slice(&ours);
         }
+
         let answer = |index: usize, answer| {
             if let Some((renewal, key)) = origins.get(index) {
                 self.answered(renewal, *key, answer);
             }
         };
+
         let renewing = self.shared.store.renew(&locks, &answer);
         if !has_pings {
             return renewing.await;
         }
+
         let ping_timeout = (timeout / 4).min(command_timeout.max(COMMAND_TIMEOUT));
         let overtaken = pin!(async {
             // Go on as long as replies arrive: a store that works through a large batch is not
@@ -133,6 +140,7 @@ impl Renewals {
                 self.until_overtaken(ping_timeout, left / 2).await;
             }
         });
+
         if let Either::Right(_) = select(renewing, overtaken).await {
             let error = StoreError::unanswered(
                 "the store has answered a later request, but not the renewal",
@@ -150,6 +158,7 @@ impl Renewals {
     /// only be slow to write, so it gets at least `half_time` from when the renewal was sent.
     async fn until_overtaken(&self, timeout: Duration, half_time: Duration) {
         let mut earliest = self.sent.saturating_add(half_time);
+
         sleep(timeout).await;
         loop {
             // The keys may be on several shards. A random choice gives each shard its pings.
@@ -160,6 +169,7 @@ impl Renewals {
             let Some(key) = fastrand::choice(keys) else {
                 return pending().await;
             };
+
             let sent = Time::now();
             let lock = Lock {
                 is_of_holder: true,
@@ -170,7 +180,10 @@ impl Renewals {
                 let round_trip = sent.age().min(timeout);
                 return sleep(round_trip.max(earliest.remaining())).await;
             };
+
             self.shared.admission.breaker.record_key(key, Some(&error));
+
+            // After a failed ping, the renewal may be lost, so the store gets no extra time.
             earliest = self.sent;
             sleep(PING_PAUSE.min(timeout / 4)).await;
         }
@@ -188,22 +201,26 @@ impl Renewals {
             Err(error) if error.is_revoked() => (Ok(Renewed::Lost), LostReason::Revoked),
             answer => (answer, LostReason::Gone),
         };
+
         if let Some(key) = renewal.lease.request().keys.iter().nth(key) {
             self.shared
                 .admission
                 .breaker
                 .record_key(key, answer.as_ref().err());
         }
+
         let verdict = match answer {
             Ok(Renewed::Extended) if renewal.open.fetch_sub(1, Ordering::AcqRel) > 1 => return,
             Ok(Renewed::Extended) => Verdict::Extended,
             Ok(Renewed::Lost) => Verdict::Lost,
             Err(_) => Verdict::Unknown,
         };
+
         let now = Time::now();
         let first = self.end(renewal, verdict, now);
         let lease = &renewal.lease;
         let reporter = lease.reporter();
+
         match answer {
             // The call may have handed the lock over while this renewal was in flight. Then the
             // loss concerns its successor, which has the same token.

@@ -32,11 +32,13 @@ impl Lease {
             .iter()
             .map(Lease::retain)
             .collect::<Option<_>>()?;
+
         let Some(retained) = &mut *self.0.retention.lock() else {
             return None;
         };
         let own = retained.upgrade().unwrap_or_default();
         *retained = Arc::downgrade(&own);
+
         Some(Retention {
             _own: own,
             _outer: outer,
@@ -55,6 +57,7 @@ impl Lease {
         let Some(retained) = self.seal_unless_retained() else {
             return true;
         };
+
         *retained.0.lock() = Some(guard());
         false
     }

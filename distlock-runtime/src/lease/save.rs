@@ -36,6 +36,7 @@ pub(crate) async fn save(
     let Some((lock, save)) = locks.iter().find_map(|lock| Some((lock, lock.save?))) else {
         return Ok(true);
     };
+
     let save = Save {
         result: text.unwrap_or(save.result),
         late: true,
@@ -53,6 +54,8 @@ pub(crate) async fn save(
 pub(super) async fn save_tombstone(store: &dyn Store, acquisition: &Acquisition) -> bool {
     let mark = acquisition.result().and_then(|result| result.mark.as_ref());
     let with_identity = mark.map(|mark| mark.attempt.tombstone());
+
+    // The plain tombstone is shorter, so the store may accept it after refusing the other one.
     for text in with_identity.as_deref().into_iter().chain([TOMBSTONE]) {
         if let Ok(is_saved) = save(store, acquisition, Some(text)).await {
             return is_saved;

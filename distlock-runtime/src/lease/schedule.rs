@@ -85,9 +85,11 @@ impl Schedule {
         let Some(mut progress) = *lease.progress() else {
             return Time::FAR_FUTURE;
         };
+
         let due = progress.next();
         let end = progress.end();
         progress.answered(verdict, sent, now, fastrand::f64());
+
         let goes_on = match verdict {
             // A lease that has ended is still watched only while its result is unsaved.
             Verdict::Extended => {
@@ -96,11 +98,13 @@ impl Schedule {
             Verdict::Unknown => true,
             Verdict::Lost => false,
         };
+
         // The usual case: `Progress::sent` has already set this time, so the map key stays valid.
         if goes_on && progress.next() == due {
             *lease.progress() = Some(progress);
             return due;
         }
+
         self.unwatch(lease);
         if goes_on {
             self.watch(lease.clone(), progress)
@@ -123,6 +127,7 @@ impl Schedule {
         if self.cleanups.len() >= MAX_CLEANUPS {
             return Err(Box::new(cleanup));
         }
+
         self.last_cleanup += 1;
         let due = (at, self.last_cleanup);
         self.cleanups.insert(due, cleanup);
@@ -149,6 +154,7 @@ impl Schedule {
             now,
             ..Work::default()
         };
+
         while let Some(first) = self.leases.first_entry() {
             // Renewals that are almost due are sent early, up to four full batches. That saves
             // wake-ups, each of which starts with cold CPU caches. Eight batches save no more.
@@ -161,6 +167,7 @@ impl Schedule {
             let Some(action) = progress.action(now).filter(|_| is_next) else {
                 break;
             };
+
             let lease = first.remove();
             match action {
                 Action::GiveUp(reason) => {
@@ -177,11 +184,13 @@ impl Schedule {
             }
             self.watch(lease, progress);
         }
+
         let later = self
             .cleanups
             .split_off(&(now.saturating_add(Duration::from_nanos(1)), 0));
         work.cleanups
             .extend(std::mem::replace(&mut self.cleanups, later).into_values());
+
         work
     }
 

@@ -65,9 +65,11 @@ impl Shared {
         if state.ending && state.is_idle() && !state.schedule.has_cleanups() {
             return None;
         }
+
         let now = Time::now();
         let work = state.schedule.take_due(now);
         state.releasing += work.cleanups.len();
+
         // A short lock is often released before the wake-up that was planned for it. Keep that
         // wake-up: otherwise the next lock would have to wake the thread at once, to set a new
         // timer.
@@ -77,6 +79,7 @@ impl Shared {
             Time::FAR_FUTURE
         };
         state.wakes_at = state.schedule.next().min(earlier);
+
         Some((work, state.wakes_at))
     }
 
@@ -88,6 +91,7 @@ impl Shared {
         let early = at < state.wakes_at;
         state.wakes_at = state.wakes_at.min(at);
         drop(state);
+
         if early {
             self.wake.notify_one();
         }
@@ -101,6 +105,9 @@ impl Shared {
         let lease = state.schedule.with_token(token);
         let parked = state.schedule.take_parked(token);
         drop(state);
+
+        // Both steps run outside of the mutex: a loss calls the application's log and wakers, and
+        // a release locks the mutex again.
         if let Some(lease) = lease {
             lease.lose(reason, 0);
         }
@@ -116,6 +123,7 @@ impl Shared {
             if let Some(lease) = &cleanup.lease {
                 self.lock().schedule.unwatch(lease);
             }
+
             cleanup
                 .acquisition
                 .reporter()

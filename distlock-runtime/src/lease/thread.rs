@@ -16,14 +16,17 @@ pub(super) async fn work(shared: Arc<Shared>) {
         shared.store.clone(),
         Arc::downgrade(&shared),
     ));
+
     while let Some((work, wakes_at)) = shared.take_due() {
         for (lease, reason) in work.losses {
             // A waker or a subscriber of the application may panic. In a task, the panic doesn't
             // end this thread.
             task::spawn(async move { lease.lose(reason, 0) });
         }
+
         Renewals::send(&shared, work.renewals, work.now);
         CleanupTask::spawn(&shared, work.cleanups);
+
         // `wake` cuts this short. Tokio's timers can't count much longer than a day.
         let sleep = wakes_at.remaining().min(Duration::from_secs(24 * 60 * 60));
         let _ = tokio::time::timeout(sleep, shared.wake.notified()).await;

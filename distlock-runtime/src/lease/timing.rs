@@ -72,6 +72,7 @@ impl Progress {
         let first = sent
             .saturating_add(half)
             .saturating_add(half.mul_f64(jitter));
+
         Progress {
             ttl: settings.ttl,
             deadline: deadline(sent, settings.ttl),
@@ -137,6 +138,7 @@ impl Progress {
             };
             return Some(Action::GiveUp(reason));
         }
+
         let soon = now.saturating_add(head_start(self.ttl));
         let action = if self.is_sent {
             Action::Await

@@ -59,9 +59,11 @@ impl Watchdog {
             // POSIX names no other reason for which `pthread_atfork` fails.
             None => Err(io::ErrorKind::OutOfMemory.into()),
         };
+
         if let Ok(runtime) = &runtime {
             shared.admission.run_on(runtime);
         }
+
         Watchdog {
             preflight: Arc::default(),
             shared,
@@ -83,6 +85,7 @@ impl Watchdog {
         if !self.forks.clone().is_some_and(is_forked) {
             return Ok(());
         }
+
         Err(LockError::store(
             "renew locks after a fork",
             StoreError::permanent(
@@ -157,6 +160,7 @@ impl Watchdog {
             from,
             Phase::Until(progress.end()),
         );
+
         self.shared
             .add(|schedule| (schedule.watch(lease.clone(), progress), ()));
         lease
@@ -240,6 +244,7 @@ impl Watchdog {
             .shared
             .add(|schedule| (at, schedule.add(cleanup, at)))
             .ok()?;
+
         Some(Parked {
             shared: self.shared.clone(),
             due,
@@ -251,6 +256,7 @@ impl Watchdog {
     pub(crate) async fn released(&self, request: &Request, last: u64) {
         let time = MAX_PARKED_TIME.saturating_add(request.settings.command_timeout);
         if let Ok(ended) = self.timeout(time, self.pending.ended(&request.keys, last)) {
+            // After a timeout, the call asks the store anyway.
             let _ = ended.await;
         }
     }
@@ -268,7 +274,9 @@ impl Watchdog {
         saving: Acquisition,
         parked: Option<Parked>,
     ) {
+        // Until the store has the result, later calls of this process replay it from here.
         self.unsaved.add(&saving);
+
         match parked {
             // Dropping it makes the parked cleanup due now, unless it is already running.
             Some(parked) => drop(parked),
@@ -309,6 +317,7 @@ impl Watchdog {
     /// rejected it. If the future is dropped, the watchdog still saves the result.
     pub(crate) async fn save_while_held(&self, lease: &Lease, result: Arc<CallResult>) {
         let root = lease.root_of(&result.key);
+
         let (saved, answer) = oneshot::channel();
         let acquisition = root.acquisition().saving(Some(result));
         self.unsaved.add(&acquisition);
@@ -320,6 +329,7 @@ impl Watchdog {
             },
             Time::now(),
         );
+
         // The store rejects the result only if the lock is no longer ours.
         if answer.await == Ok(false) {
             root.lose(LostReason::Gone, 0);
