@@ -46,9 +46,11 @@ pub(super) fn acquire(
 ) -> impl Future<Output = Result<LockGuard, NoLock>> {
     async move {
         let search = Search::begin(acquisition.reporter());
+
         if frames::any() || acquisition.request.keys.len() > 1 {
             engine.order.record(&acquisition.request);
         }
+
         // The rare paths are boxed trait objects. That keeps the future small, and the compiler
         // needn't prove for each locked function that they are `Send`.
         let rare = match NestedCall::of(&engine, &acquisition.request) {
@@ -56,6 +58,7 @@ pub(super) fn acquire(
             None => (engine.kept_locks.find(&acquisition.request))
                 .map(|kept| find_unless_kept(engine.clone(), &acquisition, kept).boxed()),
         };
+
         // The block keeps `found` out of the future.
         let for_recovery = {
             let found = match rare {
@@ -63,14 +66,17 @@ pub(super) fn acquire(
                 None => find(engine, &acquisition).await,
             };
             end(search, &found);
+
             if let Err(NoLock::Failed(error @ LockError::ShuttingDown)) = &found {
                 events::not_run(acquisition.request.context.function, error);
             }
+
             match lock_for_recovery(&found, &acquisition) {
                 Some(locking) => locking,
                 None => return found,
             }
         };
+
         for_recovery.await
     }
 }
@@ -84,6 +90,7 @@ fn lock_for_recovery(
     let Err(NoLock::Done(saved)) = found else {
         return None;
     };
+
     let unreadable = UnreadableResult::of(saved, acquisition)?;
     Some(Box::pin(async move {
         let guard = acquire(unreadable.engine.clone(), unreadable.plain_lock()).await?;
@@ -102,11 +109,13 @@ pub(crate) async fn acquire_guard(
     // Only a guard from before the shutdown lets its task take further locks. Otherwise, a loop
     // that hands its guards to other tasks could start new work until the deadline.
     let makes_a_holder = !engine.is_closing();
+
     let found = match NestedCall::of(&engine, &acquisition.request) {
         Some(nested) => Err(nested.refusal_of_guard().into()),
         None => find(engine, &acquisition).await,
     };
     end(search, &found);
+
     match found {
         Ok(guard) => {
             min_hold::begin(&guard);
@@ -137,10 +146,12 @@ fn end(search: Search<'_>, found: &Result<LockGuard, NoLock>) {
 /// Reenters the locks that the calling task holds, and acquires the other ones.
 async fn reenter(engine: Arc<Engine>, mut call: NestedCall<'_>) -> Result<LockGuard, NoLock> {
     call.exclude_siblings(&engine).await?;
+
     let added = match call.missing() {
         Some(missing) => Some(find(engine.clone(), &missing).await?),
         None => None,
     };
+
     call.enter(engine, added).await
 }
 
@@ -155,6 +166,7 @@ async fn find_unless_kept(
         let error = own_transaction::deadlock(&*engine.store, &acquisition.request, kept).await;
         Err(error.into())
     };
+
     let found = find(engine.clone(), acquisition);
     select(pin!(found), pin!(deadlock)).await.factor_first().0
 }
@@ -163,18 +175,23 @@ async fn find_unless_kept(
 async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuard, NoLock> {
     let call = engine.enter()?;
     let request = &acquisition.request;
+
     if let Some(key) = request.result_key() {
         // An earlier call of this process has done the work, but the store doesn't have its result
         // yet.
         if let Some(result) = call.engine.watchdog.unsaved.find(key) {
             return Err(NoLock::Done(result));
         }
+
+        // A call with several keys looks for its result first. It could otherwise wait for another
+        // key, although its work is done.
         if request.keys.len() > 1 {
             look_for_result(&call.engine, request, call.lane)
                 .boxed()
                 .await?;
         }
     }
+
     let mut acquiring = Acquiring::new(call, acquisition, request.settings.wait);
     let wait = Wait {
         acquisition,
@@ -188,11 +205,13 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
         (acquiring.wait_for_several().boxed().await?, None)
     };
     drop(wait);
+
     let mut guard = LockGuard::new(acquiring.call, lease, front);
     // From here on, the guard clears a mark that the acquisition has created.
     if let Some(first) = acquiring.claim.first_write.take() {
         guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), Some(first));
     }
+
     Ok(guard.reported()?)
 }
 

@@ -100,6 +100,7 @@ impl Engine {
             defaults.command_timeout,
             failures.clone(),
         ));
+
         Engine {
             number: NUMBER.fetch_add(1, Ordering::Relaxed),
             watchdog: Arc::new(Watchdog::start(store.clone(), admission)),
@@ -140,6 +141,7 @@ impl Engine {
     pub(crate) async fn connect(&self) -> Result<(), LockError> {
         let connected = self.store.connect().await;
         connected.map_err(|source| LockError::store("connect", source))?;
+
         let connected = self.watchdog.connect()?.await;
         connected.map_err(|source| LockError::store("connect", source))
     }
@@ -158,6 +160,7 @@ impl Engine {
         identity: Identity,
     ) -> Result<Arc<Request>, LockError> {
         let settings = options.resolve(&self.defaults)?;
+
         let function = site.map(|site| site.function);
         let mut context = CallContext::of_call(
             function,
@@ -170,6 +173,7 @@ impl Engine {
         if options.is_bookkeeping() {
             context.untrace(options.job());
         }
+
         if settings.at_most_once {
             // The gate of such a call may use the rest of `wait` after the lock is acquired, so it
             // needs the start time.
@@ -189,12 +193,14 @@ impl Engine {
             context,
             left_until: OnceLock::new(),
         };
+
         for key in request.keys.iter() {
             let lock = request.lock(key, "", settings.command_timeout);
             self.store
                 .check(&lock)
                 .map_err(|why| invalid(why.option, why.reason))?;
         }
+
         #[cfg(feature = "idempotent")]
         self.conflicts.record(&request);
         Ok(Arc::new(request))
@@ -257,6 +263,7 @@ impl Engine {
     /// Registers a new call. Fails during a shutdown, and in a forked child.
     pub(crate) fn enter(self: Arc<Self>) -> Result<ActiveCall, LockError> {
         self.watchdog.ensure_not_forked()?;
+
         // Count first, then check: a shutdown that begins after the check waits for this call.
         let entered = self.enter_again();
         entered.engine.ensure_open()?;
@@ -282,6 +289,7 @@ impl Engine {
     /// Fails if a shutdown refuses the caller, or if the watchdog couldn't start.
     pub(crate) fn ensure_open(&self) -> Result<(), LockError> {
         self.watchdog.ensure_running()?;
+
         // A holder may need further locks to finish its work.
         let is_refused = self.is_closing()
             && (self.is_closed.load(Ordering::SeqCst) || !self.guards.is_holder(self.number));
@@ -349,6 +357,7 @@ impl Engine {
             })
             .await
         };
+
         let time = until.remaining();
         self.watchdog.timeout(time, first)?.await.ok().transpose()
     }
@@ -377,6 +386,7 @@ impl Engine {
         self.is_closing.store(true, Ordering::SeqCst);
         self.watchdog.begin_shutdown();
         self.changed.notify_waiters();
+
         let until = Time::after(deadline);
         self.wait_for(deadline, self.idle()).await;
 
@@ -385,6 +395,7 @@ impl Engine {
         self.is_closed.store(true, Ordering::SeqCst);
         let stopped = self.watchdog.lose_all(LostReason::Shutdown);
         self.changed.notify_waiters();
+
         // A stopped call releases its own locks when it is polled. Release those of calls that
         // nobody polls.
         if !self.wait_for(GRACE, self.idle()).await {
@@ -392,10 +403,13 @@ impl Engine {
                 self.watchdog.release(lease.acquisition().clone());
             }
         }
+
         // Saving results may use what is left of the deadline.
         self.wait_for(until.remaining().max(GRACE), self.watchdog.idle())
             .await;
         self.watchdog.unsaved.report();
+
+        // A forked child shares its connections with the parent, and must not close them.
         if self.watchdog.ensure_not_forked().is_ok() {
             self.wait_for(GRACE, self.store.disconnect()).await;
         }
@@ -452,6 +466,7 @@ impl ActiveCall {
                     max_waiters,
                 });
             }
+
             self.waiting = Some(counted);
         }
         Ok(())

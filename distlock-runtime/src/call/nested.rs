@@ -59,11 +59,13 @@ impl<'a> NestedCall<'a> {
         if held.is_empty() {
             return None;
         }
+
         let started = Time::now();
         let until = started.saturating_add(request.settings.nested_wait_budget());
         let covering = frames::find(engine.number, |lease| {
             request.keys.iter().all(|key| lease.has_key(key))
         });
+
         Some(NestedCall {
             request,
             held,
@@ -98,12 +100,15 @@ impl<'a> NestedCall<'a> {
     /// Waits as long as the call would for any other holder.
     pub(super) async fn exclude_siblings(&mut self, engine: &Engine) -> Result<(), NoLock> {
         self.check()?;
+
         let request = self.request;
         request.context.count_attempt();
+
         for (key, outer) in &self.held {
             let Some((lock, permits)) = outer.nested_lock(key, request.settings.mode) else {
                 continue;
             };
+
             let mut taken = lock.clone().try_acquire_many_owned(permits).ok();
             if taken.is_none() && Time::now() < self.until {
                 taken = engine
@@ -111,6 +116,7 @@ impl<'a> NestedCall<'a> {
                     .await?
                     .and_then(Result::ok);
             }
+
             let Some(taken) = taken else {
                 let index = request
                     .keys
@@ -124,8 +130,10 @@ impl<'a> NestedCall<'a> {
                 refused.report(&Acquisition::new(request.clone()), true);
                 return Err(refused.into_no_lock(request, self.started));
             };
+
             self.locks.push(taken);
         }
+
         Ok(())
     }
 
@@ -137,6 +145,7 @@ impl<'a> NestedCall<'a> {
             .iter()
             .filter(|key| self.held.iter().all(|(held, _)| held != key));
         let missing = Keys::new(missing.cloned().collect()).ok()?;
+
         let wait = settings.wait.map(|_| self.until.remaining());
         let settings = Settings {
             wait,
@@ -144,6 +153,7 @@ impl<'a> NestedCall<'a> {
             fencing_token: false,
             ..*settings
         };
+
         Some(Acquisition::new(Arc::new(
             self.request.part(missing, &settings),
         )))
@@ -161,10 +171,12 @@ impl<'a> NestedCall<'a> {
         let lease = Lease::nested(request.clone(), self.outer_leases(added.as_ref()));
         // While this call waited, an outer function may have ended or lost its lock.
         lease.ensure_held()?;
+
         self.look_for_result(&engine).await?;
         if request.settings.fencing_token && lease.any_fencing_token().is_none() {
             lease.raise_fencing_token(fencing::issue(&engine, &lease, self.until).await?);
         }
+
         lease.reporter().nested();
         Ok(LockGuard::nested(
             engine.enter_again(),
@@ -180,6 +192,7 @@ impl<'a> NestedCall<'a> {
             .map(|guard| guard.lease().clone())
             .into_iter()
             .collect();
+
         for (_, outer) in &self.held {
             if !leases.iter().any(|known| known.is(outer)) {
                 leases.push(outer.clone());
@@ -195,9 +208,12 @@ impl<'a> NestedCall<'a> {
         let Some(key) = request.result_key() else {
             return Ok(());
         };
+
+        // An earlier call of this process may have a result that the store doesn't have yet.
         if let Some(result) = engine.watchdog.unsaved.find(key) {
             return Err(NoLock::Done(result));
         }
+
         loop {
             let error = match engine
                 .store
@@ -208,6 +224,7 @@ impl<'a> NestedCall<'a> {
                 Ok(Some(result)) => return Err(NoLock::Done(result.into())),
                 Err(error) => error,
             };
+
             if !error.is_transient() || Time::now() >= self.until {
                 return Err(Refused::Failed(error).into_no_lock(request, self.started));
             }
@@ -230,15 +247,18 @@ fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), Lock
         }
         _ => false,
     };
+
     if !suits || !request.settings.reentrant {
         return Err(LockError::WouldDeadlock {
             key: key.to_string(),
         });
     }
+
     if request.settings.min_hold.is_some() {
         let reason = format!("the calling function holds `{key}`, and decides when it is released");
         return Err(invalid("min_hold", reason));
     }
+
     let saves_here = |request: &Request| request.result_key() == Some(key);
     if saves_here(request)
         && outer

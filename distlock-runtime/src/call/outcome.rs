@@ -94,6 +94,7 @@ impl<R> Saving<R> {
             // A transaction that was to save the result has probably been rolled back.
             lease.set_saved_in_transaction(false);
         }
+
         if lease.is_saved_in_transaction() || lease.settings().idempotent.is_none() {
             None
         } else {
@@ -111,6 +112,7 @@ pub fn by_outcome<R: Outcome>() -> Fallback<R, ()> {
             R::lock_failed(error)
         }
     };
+
     Fallback {
         given: (),
         failed: |(), error| R::lock_failed(error),

@@ -30,6 +30,7 @@ pub(super) fn report(
         &lease.request().keys,
         answer.as_ref().map(|outcome| &outcome.released),
     );
+
     let ReleaseOutcome {
         released, lost_key, ..
     } = answer.map_err(|error| {
@@ -37,12 +38,15 @@ pub(super) fn report(
         NotReleased::Failed(error)
     })?;
     lease.reporter().released(released);
+
     if !released.settled {
         engine.watchdog.release_again(lease.acquisition().clone());
     }
+
     if released.held {
         return Ok(());
     }
+
     lease.was_gone(lost_key);
     Err(NotReleased::Lost(LostReason::Gone))
 }
@@ -61,10 +65,12 @@ pub(super) async fn release_in_background(
     if let Some(released) = releasing.as_mut().now_or_never() {
         return released;
     }
+
     // Without a runtime, no task can be spawned.
     if Handle::try_current().is_err() {
         return releasing.await;
     }
+
     task::spawn(releasing.map(drop));
     Ok(())
 }
@@ -83,5 +89,6 @@ async fn finish(
         // mean that the lock was lost.
         return Ok(());
     }
+
     report(&call.engine, &lease, answer)
 }

@@ -109,6 +109,7 @@ fn output<T, G>(
 ) -> Option<T> {
     let fallback = fallback.take()?;
     fallback.note_replay(false);
+
     Some(match how {
         Ending::Returned {
             released: Ok(()),

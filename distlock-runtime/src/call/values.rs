@@ -111,6 +111,7 @@ impl Engine {
         purpose: Purpose,
     ) -> Result<Swap, StoreError> {
         let _permit = self.admit(request, purpose).await?;
+
         let mut acquisition = Acquisition::new(request.clone());
         acquisition.note_time();
         // The guard is armed before the request is sent, because this future may be dropped while
@@ -120,6 +121,7 @@ impl Engine {
             acquisition: &acquisition,
             is_needed: true,
         };
+
         let locks = acquisition.locks(request.settings.command_timeout);
         let lock = Lock {
             is_of_holder: matches!(purpose, Purpose::Progress | Purpose::Deletion),
@@ -127,6 +129,7 @@ impl Engine {
         };
         let found = self.store.replace_result(lock, old, new, keep).await;
         guard.is_needed = found.as_ref().is_err_and(StoreError::is_unsettled);
+
         let found = found?;
         if found.as_deref() == old {
             Ok(Swap::Done)
@@ -148,11 +151,13 @@ impl Engine {
             Retry::Foreground => (Duration::ZERO, MAX_FOREGROUND_PAUSE),
             Retry::Background => (MIN_PAUSE, MAX_BACKGROUND_PAUSE),
         };
+
         loop {
             let error = match send().await {
                 Err(error) if error.is_transient() => error,
                 answer => return answer,
             };
+
             // Most requests never fail, so the box keeps the timers out of their futures.
             if !Box::pin(self.back_off(request, retry, until, pause, &error)).await {
                 return Err(error);
@@ -210,10 +215,12 @@ impl Engine {
             Purpose::Deletion => Lane::Cleanup,
             Purpose::Operator => return Ok(Permit::default()),
         };
+
         let admission = self.admission();
         if let Some(permit) = admission.try_admit(&request.keys, lane) {
             return Ok(permit);
         }
+
         let admitted = Box::pin(admission.admit(&request.keys, lane));
         let until = Time::after(request.settings.command_timeout);
         match self.until(until, admitted).await {

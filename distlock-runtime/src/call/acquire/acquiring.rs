@@ -65,6 +65,7 @@ impl<'a> Acquiring<'a> {
             is_unsettled: false,
             first_write: None,
         };
+
         Acquiring {
             claim,
             call,
@@ -115,6 +116,7 @@ impl<'a> Acquiring<'a> {
     ) -> Result<Option<Result<Lease, Refused>>, LockError> {
         let admitted = self.admit(Some(until)).await?;
         let engine = &self.call.engine;
+
         // No permit and no outage: the time ran out in the lane's queue.
         if admitted.is_err()
             && engine
@@ -124,6 +126,7 @@ impl<'a> Acquiring<'a> {
         {
             return Ok(None);
         }
+
         self.announce_request();
         let timeout = self.request().settings.command_timeout;
         engine
@@ -151,17 +154,21 @@ impl<'a> Acquiring<'a> {
         let admission = engine.admission();
         let request = self.request();
         let begin = Time::now();
+
         // A first attempt may queue for a slot until this time, however short its `wait` is.
         // Otherwise a burst of calls would fail although their locks are free.
         let burst = begin.saturating_add(2 * engine.defaults.command_timeout);
+
         loop {
             if let Some(outage) = admission.outage(&request.keys, self.call.lane) {
                 if until.is_none() && request.settings.retry == 0 {
                     return Ok(Err(outage.error.into()));
                 }
+
                 self.call.begin_to_wait(request)?;
                 self.call.lane = Lane::Backlog;
                 self.share(&Refused::Failed(outage.error.clone()));
+
                 // With `retry`, an attempt waits for as long as its request would have taken to
                 // fail. So the circuit breaker doesn't use up the retries faster than the outage
                 // itself would.
@@ -180,11 +187,13 @@ impl<'a> Acquiring<'a> {
                         .into()));
                 }
             }
+
             self.call.begin_to_wait(request)?;
             let is_first = self.call.lane == Lane::New && request.context.attempts() == 0;
             let until = until
                 .filter(|until| !is_first || *until > burst)
                 .unwrap_or(burst);
+
             let why = match self
                 .wait_with_heartbeat(until, admission.admit(&request.keys, self.call.lane))
                 .await?
@@ -225,10 +234,12 @@ impl<'a> Acquiring<'a> {
                 queue.expect_within(interval + MAX_SILENCE);
                 wake_at = until.min(Time::after(interval));
             }
+
             let happened = engine.until_or_closed(wake_at, event.as_mut()).await?;
             if happened.is_some() || Time::now() >= until {
                 return Ok(happened);
             }
+
             self.acquisition
                 .reporter()
                 .still_waiting(self.started.age());

@@ -26,6 +26,7 @@ impl Acquiring<'_> {
         let request = self.request();
         let mut pauses = None;
         let mut asked = self.started;
+
         loop {
             let admitted = self.admit(None).await?;
             let refused = match self
@@ -40,10 +41,12 @@ impl Acquiring<'_> {
                 Ok(lease) => return Ok(lease),
                 Err(refused) => refused,
             };
+
             if request.context.attempts() > request.settings.retry || refused.is_permanent() {
                 return Err(self.give_up(refused));
             }
             refused.report(self.acquisition, false);
+
             let pause = pauses
                 .get_or_insert_with(|| request.settings.backoff.pauses())
                 .next(refused.remaining());
@@ -67,9 +70,11 @@ impl Acquiring<'_> {
             .settings
             .command_timeout
             .min(half_of_the_wait);
+
         let admitted = self.admit(Some(self.deadline)).await?;
         self.announce_request();
         let was_sent = admitted.is_ok();
+
         match self.claim.ask(admitted, timeout, WILL_QUEUE).await {
             Ok(lease) => Ok(Some(lease)),
             Err(refused) if refused.is_permanent() || !was_sent => Err(self.give_up(refused)),
@@ -91,12 +96,14 @@ impl Acquiring<'_> {
             self.call.begin_to_wait(self.request())?;
             self.share(&failure);
             failure.report(self.acquisition, false);
+
             let jittered = pause.mul_f64(0.5 + fastrand::f64() / 2.0);
             self.call
                 .engine
                 .pause(jittered.min(until.remaining()))
                 .await?;
             pause = (2 * pause).clamp(RETRY_PAUSE, MAX_PAUSE);
+
             match self.attempt(until, WILL_QUEUE).await? {
                 Some(Ok(lease)) => return Ok(Some(lease)),
                 Some(Err(refused @ (Refused::Failed(_) | Refused::Done(_)))) => {
@@ -108,6 +115,7 @@ impl Acquiring<'_> {
                 }
             }
         }
+
         Err(self.give_up(failure))
     }
 
@@ -124,13 +132,16 @@ impl Acquiring<'_> {
     pub(super) async fn poll_store(&mut self, queue: &LocalQueue) -> Result<Lease, NoLock> {
         let request = self.request();
         let mut pauses = request.settings.backoff.pauses();
+
         if queue.was_ours() || request.context.attempts() > 0 {
             // This process has just held or asked for the lock. Give other processes a chance to
             // ask.
             self.call.engine.pause(pauses.jitter()).await?;
         }
+
         // Use a new token: the watchdog may still be releasing the token of an earlier attempt.
         self.claim.replace(Acquisition::new(request.clone()));
+
         loop {
             let asked = Time::now();
             self.call.lane = Lane::Waiter;
@@ -139,12 +150,14 @@ impl Acquiring<'_> {
                 Some(Err(refused)) => refused,
                 None => self.last_refusal(queue),
             };
+
             let now = Time::now();
             self.share(&refused);
             if now >= self.deadline || refused.is_permanent() {
                 return Err(self.give_up(refused));
             }
             refused.report(self.acquisition, false);
+
             let pause = pauses
                 .next(refused.remaining())
                 .min(MAX_PAUSE + pauses.jitter())

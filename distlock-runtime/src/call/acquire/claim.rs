@@ -77,12 +77,14 @@ impl Claim {
         next_try: Option<Duration>,
     ) -> impl Future<Output = Result<Lease, Refused>> {
         self.acquisition.request.context.count_attempt();
+
         // An async function would store its arguments twice.
         async move {
             let _permit = admitted.map_err(|error| Refused::Failed(*error))?;
             if !self.engine.watchdog.preflight.has_passed() {
                 self.pass_preflight(timeout, next_try).boxed().await?;
             }
+
             // Checked before the request is sent: the release may end between the store's refusal
             // and the arrival of that reply.
             let mut pending = self
@@ -90,6 +92,7 @@ impl Claim {
                 .watchdog
                 .pending
                 .find(&self.acquisition.request.keys);
+
             // The request could arrive before the release, so wait first and save the refusal.
             if self.engine.store.may_overtake()
                 && let Some(last) = pending.take()
@@ -100,6 +103,7 @@ impl Claim {
                     .boxed()
                     .await;
             }
+
             match (self.ask_once(timeout, next_try).await, pending) {
                 // A call that goes on to the queue gets the lock there.
                 (Err(Refused::Held(_)), Some(last)) if next_try != WILL_QUEUE => {
@@ -127,6 +131,7 @@ impl Claim {
             WILL_QUEUE => Time::after(timeout),
             _ => Time::FAR_FUTURE,
         };
+
         let connect = async { engine.until(until, engine.watchdog.connect()?).await };
         let error = match connect.await {
             Ok(Some(Ok(()))) => return Ok(()),
@@ -140,6 +145,7 @@ impl Claim {
             }
             Err(error) => StoreError::permanent(error.to_string()),
         };
+
         let keys = &self.acquisition.request.keys;
         engine.admission().breaker.record(keys, Some(&error));
         Err(Refused::Failed(error))
@@ -156,18 +162,23 @@ impl Claim {
         if !was_unsettled {
             self.acquisition.note_time();
         }
+
         let mark = self.first_mark(was_unsettled);
+
+        // The store may set the lock at once, so the lease counts from before the request.
         let sent = Time::now();
         let mut locks = self.acquisition.locks(timeout);
         for lock in &mut *locks {
             lock.next_try = next_try;
             lock.mark = mark.as_ref();
         }
+
         let answer = self.engine.store.acquire(&locks).await;
         self.engine
             .admission()
             .breaker
             .record(&self.acquisition.request.keys, answer.as_ref().err());
+
         let refused = match granted(answer) {
             Ok(grant) => {
                 let lease = accept(&self.engine, self.acquisition.clone(), grant, sent);
@@ -177,6 +188,7 @@ impl Claim {
             }
             Err(refused) => refused,
         };
+
         let is_unsettled = match &refused {
             Refused::Held(refusal) => refusal.unsettled,
             Refused::Failed(error) => error.is_unanswered(),
@@ -184,6 +196,7 @@ impl Claim {
         };
         // This reply says nothing about an earlier request, which may still be in flight.
         self.is_unsettled = was_unsettled || is_unsettled;
+
         // A release of this token may still be in flight, and would hit the next attempt.
         if matches!(&refused, Refused::Failed(error) if error.is_unsettled()) {
             self.replace(Acquisition::new(self.acquisition.request.clone()));
@@ -198,6 +211,7 @@ impl Claim {
         if !(request.settings.marks_with_lock && is_first && self.engine.store.carries_marks()) {
             return None;
         }
+
         self.first_write = FirstWrite::of(&self.engine, &self.acquisition);
         self.first_write.as_ref().map(|first| first.change.clone())
     }
@@ -205,6 +219,7 @@ impl Claim {
     /// Has the watchdog release what a request may have left. The token must not be used again.
     pub(in crate::call) fn undo(&mut self) {
         let is_unsettled = std::mem::take(&mut self.is_unsettled);
+
         // A mark that stayed would put the key in doubt, although no body has started.
         if let Some(first) = self.first_write.take()
             && is_unsettled
@@ -212,6 +227,7 @@ impl Claim {
         {
             return first.undo(self.engine.clone(), self.acquisition.clone());
         }
+
         if is_unsettled {
             self.engine.watchdog.release(self.acquisition.clone());
         }
@@ -252,11 +268,13 @@ pub(in crate::call) fn accept(
     if Time::now() >= deadline(sent, settings.ttl) {
         return Err(Refused::Late);
     }
+
     if settings.fencing_token && grant.fencing_token.is_none() {
         return Err(Refused::Failed(StoreError::permanent(
             "the store has no fencing tokens",
         )));
     }
+
     Ok(engine
         .watchdog
         .watch(acquisition, grant.fencing_token, sent))
@@ -304,6 +322,7 @@ impl Refused {
         let key = |index| request.keys.at(index).to_string();
         // A caller that has only waited in the local queue has sent no request itself.
         let attempts = request.context.attempts().max(1);
+
         let source = match self {
             Refused::Held(Refusal {
                 index,
@@ -336,6 +355,7 @@ impl Refused {
                 StoreError::unanswered("the lock was granted only after its lease had ended")
             }
         };
+
         LockError::Store {
             operation: format!("acquire lock `{}`", key(source.index())),
             attempts,

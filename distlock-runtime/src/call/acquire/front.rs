@@ -24,13 +24,16 @@ impl Acquiring<'_> {
     pub(super) async fn reach_front(&mut self, mut waiter: LocalWaiter) -> Result<Front, NoLock> {
         let request = self.request();
         self.call.begin_to_wait(request)?;
+
         let engine = &self.call.engine;
         let grace = GRACE.min(self.deadline.saturating_since(self.started) / 2);
+
         loop {
             let queue = waiter.queue.clone();
             let mut waiting = pin!(front_or_result(engine, request, waiter));
             let mut was_stuck = false;
             let interval = stretched(MAX_SILENCE, queue.waiting());
+
             loop {
                 let is_stuck = queue.is_stuck();
                 // Stuck at two checks that are `grace` apart.
@@ -38,6 +41,7 @@ impl Acquiring<'_> {
                     queue.abandon();
                 }
                 was_stuck = is_stuck;
+
                 let wake_at =
                     self.deadline
                         .min(Time::after(if is_stuck { grace } else { interval }));
@@ -52,6 +56,7 @@ impl Acquiring<'_> {
                     None => {}
                 }
             }
+
             waiter = engine.queues.join(request.keys.first());
         }
     }

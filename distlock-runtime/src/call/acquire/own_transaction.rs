@@ -50,8 +50,10 @@ impl KeptLocks {
         let Some(caller) = caller(&acquisition.request) else {
             return;
         };
+
         let locks = acquisition.locks(Duration::ZERO);
         let kept = locks.iter().map(|it| (it.key.into(), it.token.into()));
+
         let mut calls = self.0.lock();
         if calls.len() == MAX_CALLS {
             calls.pop_front();
@@ -87,6 +89,7 @@ pub(in crate::call) async fn deadlock(
         timeout: request.settings.command_timeout,
         ..Lock::new(&key, "", Duration::ZERO)
     };
+
     match store.status(lock).await {
         Ok(status) if status.holders.iter().any(is_ours) => LockError::WouldDeadlock { key },
         // The acquisition reports a failure of the store.

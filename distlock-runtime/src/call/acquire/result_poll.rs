@@ -34,6 +34,7 @@ pub(super) async fn result_for_queue(
     if request.result_key().is_none() {
         return pending().await;
     }
+
     let published = pin!(async { NoLock::Done(queue.next_result().await) });
     let polled = pin!(async {
         let _alone = queue.result_poller.lock().await;
@@ -43,6 +44,7 @@ pub(super) async fn result_for_queue(
         }
         found
     });
+
     select(published, polled).await.factor_first().0
 }
 
@@ -54,9 +56,12 @@ pub(super) async fn poll_for_result(engine: &Engine, request: &Request) -> NoLoc
         if let Err(error) = engine.pause(pause).await {
             return error.into();
         }
+
         if let Err(no_lock) = look_for_result(engine, request, Lane::Backlog).await {
             return no_lock;
         }
+
+        // The pause grows with the number of pollers, so that their total load stays bounded.
         let pollers = u32::try_from(engine.result_pollers.get()).unwrap_or(u32::MAX);
         pause = POLL_INTERVAL.max((SPACING * pollers).mul_f64(0.5 + fastrand::f64()));
     }
@@ -71,6 +76,7 @@ pub(super) async fn look_for_result(
     let Some(key) = request.result_key() else {
         return Ok(());
     };
+
     let timeout = request.settings.command_timeout;
     let until = Time::after(
         request
@@ -78,6 +84,7 @@ pub(super) async fn look_for_result(
             .wait
             .map_or(timeout, |wait| wait.min(timeout)),
     );
+
     let lookup = Box::pin(async {
         let _permit = engine
             .admission()
@@ -90,6 +97,7 @@ pub(super) async fn look_for_result(
             .await
             .ok()?
     });
+
     // A failed lookup can be ignored: the store also replies with the result when the call asks for
     // the lock.
     engine

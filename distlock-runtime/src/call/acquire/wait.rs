@@ -46,6 +46,7 @@ impl Acquiring<'_> {
     ) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
         let request = self.request();
         let engine = &self.call.engine;
+
         if engine.has_max_waiters()
             && engine
                 .admission()
@@ -56,6 +57,7 @@ impl Acquiring<'_> {
             // refusals slows down the other calls.
             self.call.begin_to_wait(request)?;
         }
+
         let front = match self
             .call
             .engine
@@ -67,16 +69,21 @@ impl Acquiring<'_> {
             // Box the slow paths to keep the future small.
             Err(waiter) => self.reach_front(waiter).boxed().await?,
         };
+
         let queue = self.front.insert(front.queue.clone()).clone();
         let mut at_front = AtFront {
             front: Some(front),
             waiting: None,
         };
+
         let found = self.wait_at_front(&queue, &mut at_front).await;
+
+        // The local waiters get the saved result without a request of their own.
         if let Err(NoLock::Done(result)) = &found {
             queue.publish(result.clone());
         }
         let (lease, hand_overs) = found?;
+
         // The holder of a shared lock leaves the front, so that the next caller can acquire its own
         // share at once.
         let front = at_front
@@ -86,6 +93,7 @@ impl Acquiring<'_> {
         if front.is_some() {
             queue.held_by(&lease);
         }
+
         Ok((lease, front.zip(Some(hand_overs))))
     }
 
@@ -112,7 +120,10 @@ impl Acquiring<'_> {
             }
             None => {}
         }
+
+        // Even a very short `wait` has to leave time for one reply of the store.
         self.deadline = self.deadline.max(self.started.saturating_add(MIN_WAIT));
+
         // In a new queue, nothing is known about the lock, and it is usually free. The plain
         // attempt is also the one that waits for the preflight.
         let is_connected = self.call.engine.watchdog.preflight.has_passed();
@@ -124,6 +135,7 @@ impl Acquiring<'_> {
             // its deadline.
             self.deadline = self.deadline_for_an_answer();
         }
+
         self.call.begin_to_wait(request)?;
         let (lease, is_contended) = self
             .wait_in_store(queue, &mut at_front.waiting)
@@ -151,12 +163,14 @@ impl Acquiring<'_> {
                     queue,
                 ))
             });
+
             let Some(answer) = self
                 .wait_with_heartbeat(self.deadline, waiting.answer())
                 .await?
             else {
                 return Err(self.give_up(self.last_refusal(queue)));
             };
+
             // Take the place out, so that the next caller doesn't inherit a completed future.
             let Some(ended) = place.take() else { continue };
             let grant = match answer.map(granted) {
@@ -183,11 +197,13 @@ impl Acquiring<'_> {
                     return Ok((Box::pin(self.poll_store(queue)).await?, true));
                 }
             };
+
             let (acquisition, asked) = ended.granted(request.clone());
             let refused = match accept(engine, acquisition.clone(), grant, asked) {
                 Ok(lease) => return Ok((lease, grant.contended)),
                 Err(refused) => refused,
             };
+
             // The store has granted the lock, but this call can't use it.
             engine.watchdog.release(acquisition.clone());
             if refused.is_permanent() {
@@ -228,6 +244,7 @@ fn take_over(
         fencing_token,
         hand_overs,
     } = passed;
+
     let settings = &request.settings;
     let remaining = progress.end().remaining();
     let is_alike = mode == settings.mode
@@ -238,6 +255,7 @@ fn take_over(
     if !is_alike || settings.idempotent.is_some() || !settings.watchdog || remaining < ttl / 2 {
         return None;
     }
+
     let acquisition = parked.take()?.taken_over(request.clone());
     Some((
         engine

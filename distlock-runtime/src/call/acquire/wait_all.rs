@@ -33,6 +33,7 @@ impl Acquiring<'_> {
         if request.result_key().is_none() {
             return waiting.await;
         }
+
         // Run both concurrently, so that a slow reply to one doesn't delay the other.
         select(
             waiting,
@@ -48,10 +49,12 @@ impl Acquiring<'_> {
         if let Some(lease) = self.try_first().await? {
             return Ok(lease);
         }
+
         let request = self.request();
         self.call.lane = Lane::Waiter;
         // Each part counts against `max_waiters` by itself.
         self.call.waiting = None;
+
         loop {
             let mut parts = Vec::with_capacity(request.keys.len());
             for key in request.keys.iter() {
@@ -61,8 +64,10 @@ impl Acquiring<'_> {
                 let mut part =
                     Acquiring::new(self.call.engine.clone().enter()?, &acquisition, Some(left));
                 let (lease, _front) = Box::pin(part.wait_for_one()).await?;
+
                 // The guard doesn't get the front, so this lock is never handed over.
                 let part = LockGuard::new(part.call, lease, None);
+
                 // If nobody polls this call any more, its locks expire one ttl after its deadline.
                 self.call
                     .engine
@@ -70,6 +75,7 @@ impl Acquiring<'_> {
                     .renew_until(part.lease(), self.deadline);
                 parts.push(part);
             }
+
             let together = self.acquire_together(&parts).await;
             self.claim.undo();
             if let Some(lease) = together? {
@@ -92,19 +98,23 @@ impl Acquiring<'_> {
             parts.iter().map(|part| part.lease().acquisition()),
         );
         self.claim.replace(all);
+
         loop {
             let refused = match self.attempt(self.deadline_for_an_answer(), None).await? {
                 Some(Ok(lease)) => return Ok(Some(lease)),
                 Some(Err(refused)) => refused,
                 None => Refused::out_of_time(),
             };
+
             if refused.is_permanent() || Time::now() >= self.deadline {
                 return Err(self.give_up(refused));
             }
+
             refused.report(self.acquisition, false);
             if let Refused::Held(_) = refused {
                 return Ok(None);
             }
+
             self.call.engine.pause(RETRY_PAUSE).await?;
         }
     }

@@ -112,6 +112,7 @@ impl MarkedAttempt {
         let key = request
             .result_key()
             .filter(|_| request.settings.at_most_once)?;
+
         let root = lease.root_of(key);
         let (mark, state) = if let Some(first) = first.filter(|first| first.change.is_sent()) {
             let state = State::after(&first, request.context.attempts());
@@ -126,6 +127,7 @@ impl MarkedAttempt {
                 State::default(),
             )
         };
+
         let attempt = Arc::new(MarkedAttempt {
             lease: lease.clone(),
             slot: MarkSlot::of(engine.clone(), request.clone()),
@@ -133,6 +135,7 @@ impl MarkedAttempt {
             state: Mutex::new(state),
             closed: Notify::new(),
         });
+
         root.add_mark(Arc::downgrade(&attempt) as Weak<dyn Mark>);
         Some(attempt)
     }
@@ -167,12 +170,14 @@ impl MarkedAttempt {
             // Most keys have no mark, so a guess saves a read. The swap corrects a wrong guess.
             None => None,
         };
+
         for _ in 0..MAX_SWAPS {
             // A mark that has vanished proves nothing about its attempt, so the doubt has to stay.
             if let (None, Some(earlier)) = (&stored, &earlier) {
                 let restored = self.restore(earlier).await?;
                 return Ok(Some(self.note_earlier(restored)));
             }
+
             // A mark of this attempt is no doubt: it comes from a write whose reply was lost.
             let other = stored
                 .clone()
@@ -180,11 +185,13 @@ impl MarkedAttempt {
             if let Some(other) = other.and_then(StoredMark::parse) {
                 return Ok(Some(self.note_earlier(other)));
             }
+
             match self.write_first(stored.as_deref()).await? {
                 Swap::Done => return Ok(None),
                 Swap::Found(found) => stored = found,
             }
         }
+
         Err(key_is_busy())
     }
 
@@ -201,9 +208,11 @@ impl MarkedAttempt {
             ),
         };
         let write = self.mark.running(horizon.length);
+
         // The phase changes first, because the write may arrive even if this future is dropped.
         self.state.lock().phase = AttemptPhase::NoEffect;
         let swap = self.slot.swap(old, &write, Purpose::Start).await;
+
         let mut state = self.state.lock();
         match &swap {
             Ok(Swap::Done) => {
@@ -226,6 +235,7 @@ impl MarkedAttempt {
             "left",
             "the store has lost the key's mark, so it is written again",
         );
+
         // If a mark is kept for longer than its text says, it only seems younger. That is safe.
         let write = Write {
             text: earlier.text.clone(),
@@ -235,6 +245,7 @@ impl MarkedAttempt {
             Swap::Done => None,
             Swap::Found(found) => found.and_then(StoredMark::parse),
         };
+
         Ok(newer.unwrap_or_else(|| earlier.clone()))
     }
 
@@ -251,6 +262,7 @@ impl MarkedAttempt {
     async fn rewrite(&self, length: Duration) -> Result<bool, StoreError> {
         let from = Time::now();
         let stored = self.state.lock().stored.clone();
+
         // The phase is read before each compare-and-swap, so this never overwrites the end.
         let next = || {
             self.state
@@ -261,6 +273,7 @@ impl MarkedAttempt {
         let Some(text) = self.slot.replace_own(&self.mark, stored, next).await? else {
             return Ok(false);
         };
+
         let mut state = self.state.lock();
         if state.may_run() {
             state.stored = Some(text);
@@ -276,6 +289,7 @@ impl MarkedAttempt {
             // The mark may still be written, so the next renewal has to look again.
             return Some(now);
         };
+
         let next_move = horizon.from.saturating_add(horizon.length / 3);
         if now >= next_move && !state.is_rewriting {
             state.is_rewriting = true;
@@ -283,6 +297,7 @@ impl MarkedAttempt {
             self.clone()
                 .spawn(|attempt| async move { attempt.move_horizon(horizon).await });
         }
+
         let last_renewal = deadline(horizon.from, horizon.length).saturating_sub(ttl);
         // After `postgres::save`, the work is done, and the open transaction may lock the mark.
         let may_renew = now <= last_renewal || self.lease.is_saved_in_transaction();
@@ -296,6 +311,7 @@ impl MarkedAttempt {
         let lease = self.root().settings().ttl;
         // Most bodies are cancelled within this pause, and then nothing is sent.
         tokio::time::sleep(Duration::from_millis(10)).await;
+
         while self.phase() == AttemptPhase::Running
             && !matches!(self.rewrite(lease).await, Ok(false))
         {
@@ -307,6 +323,7 @@ impl MarkedAttempt {
     async fn move_horizon(&self, last: Horizon) {
         let length = (2 * last.length).min(Options::MAX_TTL).max(last.length);
         let until = last.from.saturating_add(last.length);
+
         let moved = self.slot.retry_until(until, || self.rewrite(length)).await;
         match moved {
             // The function's transaction has deleted the mark, or keeps it locked.
@@ -318,6 +335,7 @@ impl MarkedAttempt {
             Ok(_) => {}
             Err(error) => self.lease.reporter().failed(&error),
         }
+
         self.state.lock().is_rewriting = false;
     }
 
@@ -345,6 +363,7 @@ impl State {
     fn after(first: &FirstWrite, attempts: u32) -> State {
         // If a later request has got the lock, another holder may have changed the mark since.
         let is_confirmed = first.change.is_confirmed() && attempts == 1;
+
         let horizon = Horizon {
             from: first.sent,
             length: first.horizon,

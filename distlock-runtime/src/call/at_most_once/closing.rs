@@ -30,12 +30,15 @@ impl MarkedAttempt {
     /// mark.
     pub(crate) fn returned_result(self: &Arc<Self>) -> ResultMark {
         self.begin_saving();
+
         let is_carried = self.slot.engine.store.carries_marks();
         let keep = self.lease.settings().idempotent.unwrap_or_default();
         let deletion = self.known_deletion().filter(|_| is_carried).map(Arc::new);
+
         let mut state = self.state.lock();
         state.result_end = Some(Time::after(keep));
         state.deletion.clone_from(&deletion);
+
         ResultMark {
             attempt: self.clone(),
             deletion,
@@ -47,6 +50,7 @@ impl MarkedAttempt {
         let state = self.state.lock();
         // A write without a reply could create the mark again, so that needs a tombstone.
         let text = state.known_text().filter(|_| !state.has_unanswered_write)?;
+
         let key = mark_key(self.slot.key());
         Some(MarkChange::new(key, text, Duration::ZERO))
     }
@@ -58,17 +62,20 @@ impl MarkedAttempt {
     /// for which `postgres/unmark.sql` does nothing.
     pub(crate) fn returned_in_transaction(self: Arc<Self>) {
         self.begin_saving();
+
         let mut expected = Some(self.slot.engine.watchdog.expect_release());
         self.spawn(|attempt| async move {
             let until = Time::after(MAX_COMMIT_TIME);
             let keep = attempt.lease.settings().idempotent.unwrap_or_default();
             let mut pause = Duration::from_millis(10);
+
             while Time::now() < until {
                 let is_open = attempt.slot.retry_until(until, || attempt.is_committing());
                 if is_open.await.is_ok_and(|is_open| !is_open) {
                     // This deletes the mark after a commit, and records the end after a rollback.
                     return attempt.saved(false);
                 }
+
                 // A shutdown waits for the first look, but not for the application's transaction.
                 drop(expected.take());
                 tokio::time::sleep(pause).await;
@@ -102,6 +109,7 @@ impl MarkedAttempt {
         let mut state = self.state.lock();
         state.has_returned = true;
         state.phase = AttemptPhase::Saving;
+
         if std::mem::take(&mut state.is_recovering) {
             drop(state);
             self.report(
@@ -118,6 +126,7 @@ impl MarkedAttempt {
         if state.phase != AttemptPhase::Saving {
             return;
         }
+
         let is_deleted = state
             .deletion
             .as_ref()
@@ -127,6 +136,7 @@ impl MarkedAttempt {
             (true, false) => AttemptPhase::Saved,
             (false, _) => AttemptPhase::Ended,
         };
+
         if state.phase != AttemptPhase::Closed {
             drop(state);
             let time = self.root().settings().ttl;
@@ -150,11 +160,13 @@ impl MarkedAttempt {
             .check()
             .err()
             .filter(|reason| *reason != LostReason::Released);
+
         let mut state = self.state.lock();
         let has_returned = std::mem::replace(&mut state.has_returned, true);
         if state.phase != AttemptPhase::Running {
             return;
         }
+
         state.phase = AttemptPhase::Ended;
         if !has_returned {
             state.error = Some(match lost {
@@ -163,6 +175,7 @@ impl MarkedAttempt {
             });
         }
         drop(state);
+
         self.report(
             "left",
             "the function has ended without a result, so the key is in doubt, \
@@ -184,6 +197,7 @@ impl MarkedAttempt {
             AttemptPhase::Ended | AttemptPhase::Saved => self.delete().await?,
             phase => debug_assert_eq!(phase, AttemptPhase::Closed, "the body must have ended"),
         }
+
         self.state.lock().phase = AttemptPhase::Closed;
         self.closed.notify_waiters();
         Ok(())
@@ -195,6 +209,7 @@ impl MarkedAttempt {
             let state = self.state.lock();
             (state.stored.clone(), state.error.clone())
         };
+
         // Without a mark of this attempt, the result came from `recover`.
         if stored.is_some() {
             let ended = || Some(self.mark.ended(error.as_deref()));
@@ -212,6 +227,7 @@ impl MarkedAttempt {
                 .filter(|_| state.phase == AttemptPhase::Saved);
             (state.known_text(), state.has_unanswered_write, result_end)
         };
+
         let needless = match known {
             None if !needs_tombstone => self.unseen_mark().await?,
             known => known,
@@ -219,10 +235,12 @@ impl MarkedAttempt {
         if needless.is_none() && !needs_tombstone {
             return Ok(());
         }
+
         // A late request of another process may have shortened the earlier mark.
         let earlier = self.state.lock().earlier.clone();
         let is_earlier = |text: &str| earlier.as_ref().is_some_and(|it| it.is_rewritten_as(text));
         let mut stored = needless;
+
         for _ in 0..MAX_SWAPS {
             let expiring = match &stored {
                 Some(text) => self.slot.expiring_with_result(text, result_end).await?,
@@ -233,6 +251,7 @@ impl MarkedAttempt {
                 None if needs_tombstone => Write::cleared(),
                 None => Write::deleted(),
             };
+
             let swap = self.slot.swap(stored.as_deref(), &write, Purpose::Deletion);
             match swap.await? {
                 Swap::Found(Some(text)) if self.mark.is(&text) || is_earlier(&text) => {
@@ -242,6 +261,7 @@ impl MarkedAttempt {
                 Swap::Found(_) | Swap::Done => return Ok(()),
             }
         }
+
         Err(key_is_busy())
     }
 
@@ -251,6 +271,7 @@ impl MarkedAttempt {
         let Some(text) = self.slot.read().await? else {
             return Ok(None);
         };
+
         // Without the result, the mark may be that of a later attempt.
         Ok(self.slot.result().await?.map(|_| text))
     }
@@ -265,6 +286,7 @@ impl MarkedAttempt {
             .into_iter()
             .filter_map(Lease::retain)
             .collect();
+
         let time = self.lease.remaining();
         self.close_within(time, (guard, outer));
     }
@@ -275,6 +297,7 @@ impl MarkedAttempt {
         let locks = (locks, self.slot.engine.watchdog.expect_release());
         self.spawn(|attempt| async move {
             let start = Time::now();
+
             let close_for = |time| {
                 attempt
                     .slot
@@ -282,6 +305,7 @@ impl MarkedAttempt {
             };
             let mut closed = close_for(time).await;
             drop(locks);
+
             // A mark that stays "running" only delays a recovery. But one that should be gone puts
             // the key in doubt for no reason, so keep trying without the lock.
             if closed.as_ref().is_err_and(StoreError::is_transient)
@@ -289,6 +313,7 @@ impl MarkedAttempt {
             {
                 closed = close_for(attempt.mark.keep).await;
             }
+
             if closed.is_err_and(|error| !error.is_transient()) {
                 attempt.report(
                     "left",
@@ -334,9 +359,11 @@ impl Mark for MarkedAttempt {
         if is_closed().is_some() {
             return None;
         }
+
         Some(Box::pin(async move {
             let until = Time::after(self.slot.timeout());
             let closed = when(&self.closed, is_closed);
+            // After a timeout, the caller returns, and the mark is closed in the background.
             let _ = self.slot.engine.until(until, closed).await;
         }))
     }

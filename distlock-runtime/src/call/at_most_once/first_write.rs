@@ -39,12 +39,14 @@ impl FirstWrite {
         if request.keys.len() > 1 {
             return None;
         }
+
         let key = request.keys.first().as_str();
         let mark_key = mark_key(key);
         let lease = request.settings.ttl;
         let horizon = first_horizon(engine, key, &mark_key, lease);
         let mark = OwnMark::new(request, acquisition.token(), lease);
         let Write { text, keep } = mark.running(horizon);
+
         Some(Box::new(FirstWrite {
             mark,
             change: Arc::new(MarkChange::new(mark_key, text, keep)),
@@ -59,6 +61,7 @@ impl FirstWrite {
         let Ok(runtime) = engine.watchdog.ensure_running().cloned() else {
             return;
         };
+
         let expected = engine.watchdog.expect_release();
         let slot = MarkSlot::of(engine, acquisition.request.clone());
         task::spawn_on(&runtime, async move {
@@ -69,10 +72,13 @@ impl FirstWrite {
                     .await
                     .map(drop)
             };
+
             let lease = acquisition.request.settings.ttl;
             let cleared = slot.retry_until(start.saturating_add(lease), clear).await;
             slot.engine.watchdog.release(acquisition);
             drop(expected);
+
+            // The lock is released by now, but a mark that stays would put the key in doubt.
             if cleared.is_err_and(|error| error.is_transient()) {
                 let _ = slot
                     .retry_until(start.saturating_add(self.change.keep), clear)

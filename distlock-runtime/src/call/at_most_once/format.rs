@@ -93,6 +93,7 @@ impl Write {
                 keep,
             };
         };
+
         let mut text = head.as_bytes().to_vec();
         member(&mut text, "ttl", Some(0));
         member(&mut text, "keep", Some(keep.as_millis()));
@@ -129,8 +130,10 @@ impl OwnMark {
         // Nested calls share the token of their outer call, so the token alone doesn't identify an
         // attempt.
         static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
+
         let key = request.keys.given_first().as_str();
         let millis = |time: Option<Duration>| time.map(|time| time.as_millis());
+
         let mut head = Vec::with_capacity(512);
         member(&mut head, "mark", Some(1));
         member(&mut head, "token", Some(token));
@@ -150,6 +153,7 @@ impl OwnMark {
         member(&mut head, "settle", millis(request.settings.settle));
         member(&mut head, "idempotent", millis(request.settings.idempotent));
         identity_members(&mut head, request, token);
+
         OwnMark {
             head,
             keep: keep(request, lease),
@@ -208,6 +212,7 @@ fn keep(request: &Request, lease: Duration) -> Duration {
         .keep_doubt
         .or(settings.idempotent)
         .unwrap_or_default();
+
     let margin = lease + settings.settle.unwrap_or_default();
     if keep >= 10 * margin {
         keep
@@ -250,12 +255,14 @@ impl StoredMark {
         if text == CLEARED_MARK {
             return None;
         }
+
         let record = Record::parse(&text).ok();
         let record = record.as_ref();
         let millis = |name| get(record, name).map(Duration::from_millis);
         let time = |name| get(record, name).and_then(from_unix_millis);
         let has_ended = get::<String>(record, "state").is_some_and(|state| state == "ended");
         let keep = millis("keep").unwrap_or_default();
+
         Some(StoredMark {
             token: get(record, "token").unwrap_or_default(),
             key: get(record, "key"),
@@ -304,6 +311,7 @@ impl StoredMark {
             .keep
             .saturating_sub(self.horizon.checked_sub(lease)?)
             .clamp(Options::MIN_KEEP, Options::MAX_KEEP);
+
         let mut text = head.as_bytes().to_vec();
         member(&mut text, "ttl", Some(lease.as_millis()));
         member(&mut text, "keep", Some(keep.as_millis()));
@@ -334,6 +342,7 @@ impl StoredMark {
                 written.checked_add(self.horizon).filter(|end| *end <= now)
             }
         };
+
         Doubt {
             key: key.to_owned(),
             owner: self.owner.clone(),

@@ -142,6 +142,7 @@ impl Gate {
         let answered = self.asked.take();
         let attempt = self.attempt()?;
         attempt.state.lock().is_recovering = false;
+
         let deciding = async {
             // After a final `None`, a call without a caller still goes on to clear the mark. An
             // earlier `None` has proved nothing, so there is nothing to finish.
@@ -149,6 +150,7 @@ impl Gate {
                 self.set_recovering(false);
                 self.ensure_awaited(attempt)?;
             }
+
             let asked = decide(attempt, answered).await?;
             if asked.is_some() {
                 self.ensure_awaited(attempt)?;
@@ -157,6 +159,7 @@ impl Gate {
             }
             Ok(asked)
         };
+
         let decided = if self.is_blocking {
             Box::pin(attempt.slot.engine.with_io(deciding))
                 .await
@@ -164,6 +167,8 @@ impl Gate {
         } else {
             deciding.await
         };
+
+        // A refused call saves no result, whatever its future returns.
         let asked = decided.inspect_err(|_| attempt.lease.set_outcome(None))?;
         attempt.state.lock().is_recovering = asked.is_some();
         self.asked = asked;
@@ -180,6 +185,7 @@ impl Gate {
     pub fn open(&self) -> Result<(), LockError> {
         let attempt = self.attempt()?;
         debug_assert!(attempt.is_marked(), "no body starts without its mark");
+
         // Set before the check: a loss after that must find a running attempt, whose mark then
         // outlives the lease.
         let is_rerun = {
@@ -187,6 +193,7 @@ impl Gate {
             state.phase = AttemptPhase::Running;
             state.earlier.is_some()
         };
+
         let mut may_start = self.ensure_awaited(attempt);
         if is_rerun {
             may_start = may_start.and_then(|()| make_time_for_rerun(attempt));
@@ -196,9 +203,11 @@ impl Gate {
             attempt.lease.set_outcome(None);
             return Err(error);
         }
+
         if is_rerun {
             attempt.report("reran", "the key was in doubt, and `recover` has found nothing after `settle`; the function runs");
         }
+
         self.tell_finishers();
         Ok(())
     }
@@ -278,12 +287,14 @@ fn make_time_for_rerun(attempt: &MarkedAttempt) -> Result<(), LockError> {
     if !lease.is_nested() && lease.settings().watchdog {
         attempt.slot.engine.watchdog.restart_hold(lease);
     }
+
     let in_call = lease.request().context.asked.age();
     let is_used_up = |root: &Lease| {
         let held = root.hold_age();
         hold_limit(root.settings()).is_some_and(|it| it.saturating_sub(held) < in_call.min(held))
     };
     let leases = frames::leases();
+
     if leases.iter().flat_map(Lease::roots).any(is_used_up) {
         attempt.report(
             "refused",
@@ -317,10 +328,12 @@ async fn decide(
         }
         None => None,
     };
+
     // `recover` may have taken long. With `on_lost = finish`, nothing else checks the lease.
     attempt.lease.ensure_held()?;
     let earlier = with_retries(attempt, || attempt.write_mark(replaceable.as_deref())).await?;
     attempt.lease.ensure_held()?;
+
     match earlier {
         Some(mark) => Box::pin(question(attempt, mark)).await.map(Some),
         None => Ok(None),
@@ -334,6 +347,7 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Quest
     let earlier = with_retries(attempt, || attempt.slot.date(mark.clone(), Purpose::Start)).await?;
     let at = Time::now();
     attempt.note_earlier(earlier.mark.clone());
+
     let difference =
         Record::parse(&earlier.mark.text).and_then(|record| record.difference(request));
     if let Ok(Some(reason)) = difference {
@@ -343,6 +357,7 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Quest
             reason: format!("{IN_DOUBT}{reason}"),
         });
     }
+
     let (Some(settle), Ok(None)) = (request.settings.settle, difference) else {
         attempt.report(
             "refused",
@@ -350,6 +365,7 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Quest
         );
         return Err(earlier.in_doubt(attempt.lease.key(), None));
     };
+
     attempt.lease.ensure_held()?;
     attempt
         .lease
@@ -370,6 +386,7 @@ async fn pause(
     let now = Time::now();
     let settled = at.saturating_add(*left);
     let deadline = deadline(attempt);
+
     if now < settled && now >= deadline {
         attempt.report(
             "settling",
@@ -377,6 +394,7 @@ async fn pause(
         );
         return Err(earlier.in_doubt(attempt.lease.key(), Some(settled.saturating_since(now))));
     }
+
     let engine = &attempt.slot.engine;
     let until = settled
         .min(deadline)
@@ -388,6 +406,7 @@ async fn pause(
         )
         .await?
         .is_some();
+
     attempt.lease.ensure_held()?;
     if is_stopped {
         Err(LockError::ShuttingDown)
@@ -406,6 +425,7 @@ fn deadline(attempt: &MarkedAttempt) -> Time {
             .wait
             .map_or(Duration::ZERO, |wait| settings.wait_budget(wait)),
     );
+
     let spare = hold_limit(settings).map_or(Duration::MAX, |limit| {
         (limit / 2).saturating_sub(attempt.lease.held_for())
     });
@@ -425,6 +445,7 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
     } else {
         settings.retry
     };
+
     let mut backoff = settings.backoff.pauses();
     let mut pauses = (0..retries).map(|_| backoff.next(None));
 

@@ -56,11 +56,13 @@ impl Engine {
             .list_marks(cut(prefix), timeout)
             .map_ok(|page| stream::iter(page).map(Ok))
             .try_flatten();
+
         let found = marks.map_ok(|mark: String| async move { self.doubt_at(&mark, timeout).await });
         let found = found
             .try_buffer_unordered(CONCURRENCY)
             .try_filter_map(|doubt| std::future::ready(Ok(doubt)));
         let mut doubts: Vec<Doubt> = found.try_collect().await?;
+
         // The store was asked for a prefix that may have been truncated.
         doubts.retain(|doubt| doubt.key.starts_with(prefix));
         doubts.sort_by(|a, b| (a.since, &a.key).cmp(&(b.since, &b.key)));
@@ -86,6 +88,7 @@ impl Engine {
         let Some(mark) = self.mark_at(mark_key, timeout).await? else {
             return Ok(None);
         };
+
         let key = mark
             .key
             .as_deref()
@@ -96,12 +99,14 @@ impl Engine {
         if status.result.is_some() || is_running(&mark, &status) {
             return Ok(None);
         }
+
         let expires = self
             .store
             .status(key_only(mark_key, timeout))
             .await?
             .result
             .and_then(|result| result.expires);
+
         // The attempt may have cleared its mark and released its lock since the first read.
         let mark = self
             .mark_at(mark_key, timeout)
@@ -140,6 +145,7 @@ impl Engine {
         lease: Option<&Lease>,
     ) -> Result<bool, LockError> {
         let failed = |source| LockError::store(format!("forget `{key}`"), source);
+
         let request = self.request(
             key.clone().into(),
             &Options::new(),
@@ -147,11 +153,13 @@ impl Engine {
             Identity::default(),
         )?;
         let slot = MarkSlot::of(self.clone(), request);
+
         let result = slot.result().await.map_err(failed)?;
         let has_result = result.is_some();
         if has_result && matches!(what, Forget::Doubt(_)) {
             return Ok(false);
         }
+
         // The write of the mark that this call has been watching.
         let mut watched = None;
         let mut is_cleared = false;
@@ -167,6 +175,7 @@ impl Engine {
             if matches!(what, Forget::Doubt(doubt) if !mark.is_of(doubt)) {
                 return Ok(false);
             }
+
             // An attempt whose result is saved is over. No wait would tell more about an unreadable
             // mark, so the key's lock has to be enough.
             let is_over = has_result || mark.is_unreadable() && lease.is_some();
@@ -178,9 +187,11 @@ impl Engine {
                         mark.lease.unwrap_or(mark.horizon),
                     ));
                 }
+
                 let dated = slot.date(mark, Purpose::Operator).await.map_err(failed)?;
                 let left = time_to_wait(key, &dated, what, watched.as_deref())?;
                 mark = dated.mark;
+
                 if !left.is_zero() {
                     watched = Some(mark.text);
                     self.until_or_closed(Time::after(left.min(FORGET_PAUSE)), pending::<()>())
@@ -188,6 +199,7 @@ impl Engine {
                     continue;
                 }
             }
+
             lease.map_or(Ok(()), Lease::ensure_held)?;
             // Clear the mark first. A mark without a result would put the key in doubt.
             let old = Some(mark.text.as_str());
@@ -199,10 +211,12 @@ impl Engine {
             is_cleared = swap.map_err(failed)? == Swap::Done;
             watched = Some(mark.text);
         }
+
         if let Some(result) = &result {
             lease.map_or(Ok(()), Lease::ensure_held)?;
             slot.delete_result(result).await.map_err(failed)?;
         }
+
         Ok(has_result || is_cleared)
     }
 
@@ -217,6 +231,7 @@ impl Engine {
         let key = request.keys.given_first();
         let result =
             to_json(result, request.max_result_bytes).map_err(|why| invalid("result", why))?;
+
         let slot = MarkSlot::of(self.clone(), request.clone());
         let resolving = async {
             let Some(mark) = mark_to_resolve(&slot).await? else {
@@ -225,6 +240,7 @@ impl Engine {
             save_resolved(&slot, lease, &mark, &result).await?;
             Ok(true)
         };
+
         resolving
             .await
             .map_err(|source| LockError::store(format!("resolve `{key}`"), source))
@@ -272,6 +288,7 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
 /// Ends `mark` with the key's result, which the store keeps until `result_end`.
 async fn end_mark(slot: &MarkSlot, mark: &StoredMark, result_end: Time) -> Result<(), StoreError> {
     let mut stored = mark.text.clone();
+
     for _ in 0..MAX_SWAPS {
         let expiring = slot.expiring_with_result(&stored, Some(result_end));
         let write = expiring.await?.unwrap_or_else(Write::deleted);
@@ -281,6 +298,7 @@ async fn end_mark(slot: &MarkSlot, mark: &StoredMark, result_end: Time) -> Resul
             Swap::Found(_) | Swap::Done => return Ok(()),
         }
     }
+
     Err(key_is_busy())
 }
 
@@ -299,6 +317,7 @@ fn time_to_wait(
     let mark = &dated.mark;
     let mut left = dated.until_over_for(Duration::ZERO);
     let mut max_wait = MAX_FORGET_WAIT;
+
     let settle = mark.settle.unwrap_or_default();
     let until_settled = dated.until_over_for(settle);
     if matches!(what, Forget::Doubt(_)) && !settle.is_zero() && !until_settled.is_zero() {
@@ -312,6 +331,7 @@ fn time_to_wait(
         }
         (left, max_wait) = (until_settled, MAX_SETTLE_WAIT);
     }
+
     // An attempt that has ended only now may have had an effect that the operator doesn't know of.
     if left > max_wait || watched.is_some_and(|watched| watched != mark.text) {
         return Err(may_still_run(key.as_str(), mark, left));
@@ -336,6 +356,7 @@ pub(super) fn may_still_run(key: &str, mark: &StoredMark, remaining: Duration) -
 async fn mark_to_resolve(slot: &MarkSlot) -> Result<Option<StoredMark>, StoreError> {
     let stored = slot.read().await?;
     let mut mark = stored.clone().and_then(StoredMark::parse);
+
     let Some(result) = slot.result().await? else {
         return Ok(mark);
     };
@@ -345,6 +366,7 @@ async fn mark_to_resolve(slot: &MarkSlot) -> Result<Option<StoredMark>, StoreErr
     else {
         return Ok(None);
     };
+
     // Without a mark, a crash after the deletion would let the work run again.
     if mark.is_none() {
         let keep = saved
@@ -359,6 +381,7 @@ async fn mark_to_resolve(slot: &MarkSlot) -> Result<Option<StoredMark>, StoreErr
         }
         mark = StoredMark::parse(write.text);
     }
+
     slot.delete_result(&result).await?;
     Ok(mark)
 }

@@ -139,10 +139,12 @@ impl MarkSlot {
         {
             return Ok(None);
         }
+
         let left = match result_end {
             Some(end) => Some(end.remaining()),
             None => self.key_status().await?.and_then(|it| it.result?.remaining),
         };
+
         // The write takes time to arrive, and the clocks of two shards may differ in speed.
         let keep = left.map(|left| left.saturating_sub(self.timeout() + left / 1_000));
         Ok(keep
@@ -166,10 +168,12 @@ impl MarkSlot {
             .engine
             .replace_value(self.request(), replacement, purpose);
         let swap = replacing.await?;
+
         if let Some(old) = old.filter(|old| *old != new.text) {
             // Whoever has replaced it, that text is gone for good.
             self.engine.seen_marks.lock().remove(old);
         }
+
         Ok(swap)
     }
 
@@ -192,6 +196,7 @@ impl MarkSlot {
             if !is_own {
                 return Ok(None);
             }
+
             let Some(write) = next() else {
                 return Ok(None);
             };
@@ -203,6 +208,7 @@ impl MarkSlot {
                 Swap::Found(found) => stored = found,
             }
         }
+
         Err(key_is_busy())
     }
 
@@ -227,6 +233,7 @@ impl MarkSlot {
         purpose: Purpose,
     ) -> Result<DatedMark, StoreError> {
         let dated = self.read_age(mark).await?;
+
         let is_far = dated
             .mark
             .lease
@@ -234,15 +241,19 @@ impl MarkSlot {
         let Some(write) = dated.mark.shortened().filter(|_| is_far) else {
             return Ok(dated);
         };
+
+        // An author that holds the lock may run for its whole horizon.
         if self.is_held_by(&dated.mark).await? {
             return Ok(dated);
         }
+
         let old = Some(dated.mark.text.as_str());
         let text = match self.swap(old, &write, purpose).await? {
             Swap::Done => Some(write.text),
             // The author or another caller has written first, and the newer horizon counts.
             Swap::Found(found) => found,
         };
+
         match text.and_then(StoredMark::parse) {
             Some(mark) => self.read_age(mark).await,
             None => Ok(dated),
@@ -266,6 +277,7 @@ impl MarkSlot {
             .engine
             .value_status(self.request(), self.read_purpose());
         let saved = status.await?.and_then(|status| status.result);
+
         let remaining = saved.as_ref().and_then(|saved| saved.remaining);
         let age = mark.keep.saturating_sub(remaining.unwrap_or(Duration::MAX));
         Ok(DatedMark {
@@ -294,6 +306,7 @@ impl MarkSlot {
             // Forgetting only makes marks seem younger, which is safe.
             seen.clear();
         }
+
         now.saturating_since(*seen.entry(mark.text.clone()).or_insert(now))
     }
 }

@@ -31,6 +31,7 @@ impl UnreadableResult {
         request.settings.settle?;
         let reason = why_unreadable(saved, request)?;
         acquisition.reporter().recovering_unreadable();
+
         let token = Record::parse(saved).and_then(|record| record.get("token"));
         Some(UnreadableResult {
             engine: Engine::of(request)?,
@@ -55,14 +56,17 @@ impl UnreadableResult {
     /// Tells the lease of the plain lock what `recover` has to look for.
     pub(crate) async fn describe_to(self, lease: &Lease) {
         let (settings, identity) = (&self.request.settings, &self.request.identity);
+
         let lock = key_only(lease.key(), settings.command_timeout);
         let status = self.engine.store.status(lock).await;
         let expires = status.ok().and_then(|status| status.result?.expires);
+
         let keep = settings.idempotent.unwrap_or_default();
         let saved = expires.unwrap_or_else(wall_time).checked_sub(keep);
         // A record doesn't say when its call began. The work of an earlier period under the same key
         // had ended at least `keep` before this save, so half of that lies between the two.
         let since = saved.and_then(|saved| saved.checked_sub(keep / 2));
+
         lease.set_doubt(Doubt {
             key: lease.key().to_owned(),
             owner: "an unknown process".to_owned(),

@@ -33,21 +33,25 @@ impl Conflicts {
         let (Some(path), Some(site)) = (request.identity.function, request.site) else {
             return;
         };
+
         let id = (path.as_ptr().addr(), std::ptr::from_ref(site).addr());
         if self.0.read().contains_key(&id) {
             return;
         }
+
         let new = Function {
             path,
             name: request.identity.name.clone(),
             class: site.class(&request.keys, request.keys.given_first()),
             has_marks: request.settings.at_most_once,
         };
+
         let mut functions = self.0.write();
         functions.insert(id, new.clone());
         let others: Vec<_> = functions.values().cloned().collect();
         // The application's log must not run under the lock.
         drop(functions);
+
         for other in others
             .iter()
             .filter(|other| !is_same_source(other.path, path))
@@ -64,6 +68,7 @@ impl Function {
         {
             events::shared_name(name, [self.path, other.path]);
         }
+
         if self.class == other.class {
             match (self.has_marks, other.has_marks) {
                 (true, false) => events::ignored_marks(self.class, self.path, other.path),

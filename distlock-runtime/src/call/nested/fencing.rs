@@ -31,11 +31,13 @@ pub(super) async fn issue(
             issued.push((held.next_token(engine, until).await?, held));
         }
     }
+
     let highest = issued
         .iter()
         .map(|(token, _)| *token)
         .max()
         .unwrap_or(FencingToken::MIN);
+
     for (token, held) in issued {
         if token < highest && held.next_token(engine, until).await? < highest {
             let text = "its tokens lag behind those of another key of the call; \
@@ -43,6 +45,7 @@ pub(super) async fn issue(
             return Err(held.error(1, StoreError::permanent(text)));
         }
     }
+
     Ok(highest)
 }
 

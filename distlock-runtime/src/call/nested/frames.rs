@@ -90,8 +90,10 @@ impl HeldLocks {
     ) -> impl Future<Output = F::Output> {
         // One value, so that the work is dropped before the locks are released.
         let mut lent = (work, self.retain());
+
         // A lost lease stays, so that a call for its key fails, and doesn't take the lock again.
         self.0.retain(|lease| !lease.has_ended());
+
         poll_fn(move |cx| {
             let (work, _retentions) = &mut lent;
             self.in_scope(|| work.as_mut().poll(cx))

@@ -52,6 +52,7 @@ impl LockOrder {
         let Some(site) = request.site.filter(|_| request.settings.wait.is_some()) else {
             return;
         };
+
         let mut held = frames::leases();
         held.retain(|lease| lease.request().engine == request.engine);
         let is_new = |key: &&Key| !held.iter().any(|lease| lease.has_key(key));
@@ -62,9 +63,11 @@ impl LockOrder {
             .map(|key| site.class(&request.keys, key))
             .collect();
         wanted.dedup();
+
         for (from, to) in wanted.iter().zip(wanted.iter().skip(1)) {
             self.add((from, to), Edge::Sorted(site.function));
         }
+
         for Request {
             keys, site: outer, ..
         } in held.iter().map(|lease| &**lease.request())
@@ -75,6 +78,7 @@ impl LockOrder {
                 inner: site.function,
                 is_reported: false,
             };
+
             for from in keys.iter().map(|key| outer.class(keys, key)) {
                 for to in &wanted {
                     self.add((from, to), edge);
@@ -88,6 +92,7 @@ impl LockOrder {
         if self.0.read().has(pair, edge) {
             return;
         }
+
         // The application's log must not run under the lock.
         let warnings = self.0.write().add(pair, edge);
         for warning in &warnings {
@@ -116,6 +121,7 @@ impl Graph {
         if !self.has(pair, edge) {
             self.edges.insert(pair, edge);
         }
+
         let known = self.warnings.len();
         while let Some(cycle) = self.unreported_cycle() {
             let steps: Vec<_> = cycle
@@ -128,6 +134,7 @@ impl Graph {
                 steps.join(", and ")
             ));
         }
+
         self.warnings.iter().skip(known).cloned().collect()
     }
 
@@ -142,6 +149,7 @@ impl Graph {
                 }
             )
         });
+
         unreported.find_map(|(&(from, to), _)| {
             let mut cycle = vec![(from, to)];
             self.extend_path(&mut cycle, to, from, &mut BTreeSet::new())
@@ -161,6 +169,7 @@ impl Graph {
         if from == goal || !seen.insert(from) {
             return from == goal;
         }
+
         for &pair in self.edges.keys().filter(|(start, _)| *start == from) {
             path.push(pair);
             if self.extend_path(path, pair.1, goal, seen) {
@@ -168,6 +177,7 @@ impl Graph {
             }
             path.pop();
         }
+
         false
     }
 

@@ -41,10 +41,12 @@ pub async fn track_replay<F: Future>(future: F) -> (F::Output, bool) {
             (future.await, REPLAYED.with(Cell::get))
         })
         .await;
+
     // A middleware around the caller may track the same call.
     if let Some(replayed) = replayed {
         note(replayed);
     }
+
     (output, replayed == Some(true))
 }
 

@@ -158,6 +158,7 @@ impl LockGuard {
             // result takes the attempt along.
             return Some(self.attempt.take()?.returned_result());
         }
+
         if self.lease.is_saved_in_transaction() {
             self.attempt.take()?.returned_in_transaction();
         } else {
@@ -219,10 +220,12 @@ impl LockGuard {
         if self.attempt.is_some() && !self.close_mark().boxed().await {
             return self.lease.check().map_err(NotReleased::Lost);
         }
+
         let is_late = self.result.is_some() && !self.lease.is_held();
         if is_late || self.lease.is_nested() || !self.lease.seal() {
             return self.leave(how).boxed().await;
         }
+
         match self
             .result
             .as_ref()
@@ -240,10 +243,12 @@ impl LockGuard {
         let Some(attempt) = self.attempt.as_ref().filter(|attempt| attempt.is_open()) else {
             return true;
         };
+
         // Work that retains the lease may still have effects.
         if !self.lease.seal() {
             return false;
         }
+
         attempt.body_ended();
         attempt.close().await.is_ok()
     }
@@ -256,6 +261,7 @@ impl LockGuard {
         let request = self.lease.request().clone();
         let mut admitted = pin!(engine.admission().admit(&request.keys, lane));
         let mut _permit = None;
+
         while let Some(spare) = self.lease.remaining().checked_sub(request.settings.ttl / 3) {
             let until = Time::after(spare + Duration::from_millis(1));
             if let Some(admitted) = engine
@@ -267,6 +273,7 @@ impl LockGuard {
                 break;
             }
         }
+
         self.save_and_release().await
     }
 
@@ -275,6 +282,7 @@ impl LockGuard {
     async fn leave(&mut self, how: Release) -> Result<(), NotReleased> {
         self.save_while_held().await;
         self.lease.check().map_err(NotReleased::Lost)?;
+
         match &mut self.added {
             Some(added) if added.lease.seal() => added.release_in_store(how).await,
             _ => Ok(()),
@@ -287,6 +295,7 @@ impl LockGuard {
         let Some(result) = self.result.take() else {
             return;
         };
+
         let engine = &self.call.engine;
         let saving = pin!(engine.watchdog.save_while_held(&self.lease, result.clone()));
         // A nested call waits for the save for as long as the outer lock is held.
@@ -294,11 +303,13 @@ impl LockGuard {
             select(saving, pin!(self.lease.lost())).await;
             return result.mark_closed().await;
         }
+
         // As with a release, the caller doesn't wait out an outage. The watchdog goes on saving.
         let _ = engine
             .until(Time::after(self.lease.settings().command_timeout), saving)
             .await;
         result.mark_closed().await;
+
         if let Some((front, _)) = &self.front
             && self.lease.is_held()
         {
@@ -310,9 +321,11 @@ impl LockGuard {
     async fn release_in_store(&mut self, how: Release) -> Result<(), NotReleased> {
         let progress = self.call.engine.watchdog.unwatch(&self.lease);
         let remaining = self.lease.end().map_err(NotReleased::Lost)?;
+
         if self.pass_on(progress, remaining) {
             return Ok(());
         }
+
         let timeout = self.release_timeout(remaining);
         if how == Release::Background
             && let Some(parked) = self
@@ -325,6 +338,7 @@ impl LockGuard {
             let call = self.call.engine.clone().enter_again();
             return release_in_background(call, self.lease.clone(), parked, timeout).await;
         }
+
         let answer = self.send_release(timeout).await;
         report(&self.call.engine, &self.lease, answer)
     }
@@ -338,16 +352,19 @@ impl LockGuard {
         let remaining = self.lease.end().map_err(NotReleased::Lost)?;
         let lease_end = Time::after(remaining);
         let timeout = self.release_timeout(remaining);
+
         self.backup = self.call.engine.watchdog.park_result(
             &self.lease,
             self.acquisition(),
             timeout.min(remaining / 2),
         );
+
         let answer = self.send_release(timeout).await;
         let is_saved = answer.as_ref().is_ok_and(|outcome| outcome.is_saved);
         if let Some(result) = self.result.as_ref().filter(|_| is_saved) {
             result.close_mark(true);
         }
+
         if answer.is_ok() {
             self.call.engine.watchdog.unwatch(&self.lease);
             let was_taken_over = self
@@ -362,6 +379,7 @@ impl LockGuard {
                 return Ok(());
             }
         }
+
         match report(&self.call.engine, &self.lease, answer) {
             Err(NotReleased::Lost(reason)) => {
                 if !is_saved {
@@ -412,6 +430,7 @@ impl LockGuard {
         if let Some((front, _)) = &self.front {
             front.queue.expect_within(MAX_SILENCE);
         }
+
         // After an error, the watchdog retries the release when this guard is dropped.
         let answer = release(&*self.call.engine.store, &self.acquisition(), timeout).await;
         self.is_released = answer.is_ok();
@@ -434,6 +453,7 @@ impl LockGuard {
         let (Some((front, hand_overs)), Some(progress)) = (&self.front, progress) else {
             return false;
         };
+
         // After an idempotent call, the next one has to ask the store, which may have a result. And
         // a PostgreSQL transaction that has called `hold` may still be open: it blocks the lock's
         // row, which a hand-over would bypass.
@@ -445,9 +465,11 @@ impl LockGuard {
         else {
             return false;
         };
+
         let Some(parked) = self.call.engine.watchdog.park(self.lease.acquisition()) else {
             return false;
         };
+
         let fencing_token = self.lease.any_fencing_token().and_then(FencingToken::next);
         let passed = PassedLock {
             parked,
@@ -460,6 +482,7 @@ impl LockGuard {
         if let Some((front, _)) = self.front.take() {
             front.leave(HandOver::Lock(passed));
         }
+
         self.is_released = true;
         self.lease.reporter().passed_on();
         true
@@ -496,12 +519,15 @@ impl Drop for LockGuard {
             }
             return;
         }
+
         // The mark has to be closed before the next caller can get the lock.
         if let Some(attempt) = self.attempt.take().filter(|attempt| attempt.is_open()) {
             attempt.body_ended();
             return attempt.close_in_background(self.take());
         }
+
         if self.is_released {
+            // `end` fails only for a lost lease, which has reported its loss itself.
             let _ = self.lease.end();
         } else if self.result.is_some() {
             let _ = self.lease.end();
@@ -522,6 +548,7 @@ impl Drop for LockGuard {
                 self.call.engine.watchdog.release(self.acquisition());
             }
         }
+
         if self.is_reported {
             self.lease.reporter().ended(self.lease.held_for());
         }

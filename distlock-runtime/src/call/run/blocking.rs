@@ -56,6 +56,7 @@ fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body
         let mut lifecycle = pin!(with_steps(|| prepared, acquire_with_io, free_with_io));
         park_on(poll_fn(|cx| lifecycle.as_mut().poll(body.as_mut(), cx)))
     };
+
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
         if let Some(engine) = engine {
             // The panic may end the process before the watchdog has released the lock.
@@ -106,15 +107,18 @@ impl Engine {
     /// Returns the runtime of the I/O thread, and starts the thread on first use.
     fn blocking_runtime(&self) -> Result<&Handle, LockError> {
         self.watchdog.ensure_not_forked()?;
+
         // In the destructor of a thread-local, `enter` would panic.
         if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
             let reason = "a call can't begin in the destructor of a thread-local value; \
                           make it before the thread ends";
             return Err(invalid("blocking", reason));
         }
+
         if let Some(thread) = self.blocking_thread.get() {
             return Ok(&thread.runtime);
         }
+
         let thread = IoThread::start("distlock-io")
             .map_err(|error| LockError::no_thread("blocking calls", &error))?;
         // If another caller has started a thread meanwhile, this one is dropped, and ends.
@@ -127,6 +131,7 @@ fn park_on<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
     let parker = Arc::new(Parker::default());
     let waker = Waker::from(parker.clone());
+
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(output) => return output,

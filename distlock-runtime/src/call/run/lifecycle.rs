@@ -151,8 +151,10 @@ pub(in crate::call) async fn free(mut guard: LockGuard) -> Result<(), LockError>
             .kept_locks
             .record(guard.lease().acquisition());
     }
+
     let release = guard.lease().settings().release;
     let released = guard.free(release).await;
+
     let lease = guard.lease();
     match released {
         Err(NotReleased::Lost(reason)) if lease.settings().on_lost == OnLost::Cancel => {
@@ -198,10 +200,12 @@ where
 {
     let mut this = state.project();
     let (acquire, free) = &*this.steps;
+
     if let PhaseProjection::Preparing { prepare } = this.phase.as_mut().project() {
         let Some(prepare) = prepare.take() else {
             return Poll::Pending;
         };
+
         match prepare() {
             Ok(Prepared {
                 engine,
@@ -250,6 +254,7 @@ where
                 match ready!(poll_holding(guard, body.as_mut(), checked, cx)) {
                     Ok(mut guard) => {
                         this.spans.end_phase();
+
                         let outcome = guard.lease().take_outcome();
                         // A gate that refuses the call sets an outcome.
                         let replaces_a_result =
@@ -259,6 +264,7 @@ where
                             None => body.as_mut().result_to_save(guard.lease()),
                         };
                         guard.save(result);
+
                         this.phase.set(CallPhase::Releasing {
                             releasing: free(guard),
                             replaces_a_result,
@@ -284,6 +290,7 @@ where
             }
         }
     };
+
     if !matches!(how, Ending::Returned { .. }) {
         body.stop();
     }
@@ -304,6 +311,7 @@ impl Drop for Running {
         if let Some(outcome) = guard.lease().take_outcome() {
             return guard.save(outcome.result);
         }
+
         let lease = guard.lease();
         if lease.settings().idempotent.is_some()
             && !lease.settings().at_most_once
@@ -326,6 +334,7 @@ fn begin_to_hold(
         if guard.attempt.is_none() {
             guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), None);
         }
+
         let held = Held {
             lease: guard.lease().clone(),
             attempt: guard.attempt.clone(),
@@ -333,6 +342,7 @@ fn begin_to_hold(
         let is_first = cell.set(held).is_ok();
         debug_assert!(is_first, "a call gets its lock only once");
     }
+
     spans.begin_hold();
     guard.lease().ensure_held()?;
     min_hold::begin(&guard);
@@ -351,9 +361,11 @@ fn poll_holding(
     let Some(guard) = place.take() else {
         return Poll::Pending;
     };
+
     let mut stopping = StopsBody(body);
     let polled = poll_body(&guard, stopping.0.as_mut(), checked, cx)?;
     std::mem::forget(stopping);
+
     if polled.is_ready() {
         return Poll::Ready(Ok(guard));
     }
@@ -379,6 +391,7 @@ fn poll_body(
 ) -> Poll<Result<(), LockError>> {
     let lease = guard.lease();
     let cancels = lease.settings().on_lost == OnLost::Cancel;
+
     // After the function has ended, only the releases of lower attributes are left. Stopping those
     // would lose its result.
     let check = || match lease.ensure_held() {
@@ -388,11 +401,13 @@ fn poll_body(
     if !checked {
         check()?;
     }
+
     let polling = Polling::begin(lease);
     if body.as_mut().poll(cx).is_ready() {
         return Poll::Ready(Ok(()));
     }
     drop(polling);
+
     if cancels {
         lease.watch_body(cx.waker());
         // A loss between the check above and the registration of the waker has woken nobody.

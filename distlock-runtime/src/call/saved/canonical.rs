@@ -60,6 +60,7 @@ impl Encoder {
     fn value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
         let start = self.out.len();
         value.serialize(&mut *self)?;
+
         if self.form == Form::Parameter
             && type_name::<T>().ends_with("Decimal")
             && let Some(length) = self.out.get(start..).and_then(without_trailing_zeros)
@@ -169,6 +170,7 @@ impl Entries<'_> {
 
     fn key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<()> {
         key.serialize(&mut *self.encoder)?;
+
         // JSON puts numbers in quotes when they are keys.
         if self.encoder.out.get(self.entry) != Some(&b'"') {
             self.encoder.out.insert(self.entry, b'"');
@@ -182,6 +184,7 @@ impl Entries<'_> {
     fn member(&mut self, write_value: impl FnOnce(&mut Encoder) -> Result<()>) -> Result<()> {
         let value = self.encoder.out.len();
         write_value(self.encoder)?;
+
         if self.encoder.form != Form::Exact && self.encoder.out.get(value..) == Some(b"null") {
             self.encoder.out.truncate(self.entry);
         } else {
@@ -212,6 +215,7 @@ impl Entries<'_> {
                 out.extend_from_slice(entry);
             }
         }
+
         out.pop_if(|last| *last == b',');
         self.encoder.push(self.close);
     }

@@ -19,10 +19,12 @@ pub(super) fn member(
     if saved == replayed {
         return None;
     }
+
     let parse = |json: &str| serde_json::from_str::<Value>(json).ok();
     let (saved, replayed) = (parse(saved)?, parse(replayed)?);
     let mut candidates = Vec::new();
     missing(&saved, &replayed, "", &mut candidates);
+
     candidates.into_iter().find_map(|(parent, name)| {
         let mut without = saved.clone();
         without.pointer_mut(&parent)?.as_object_mut()?.remove(name);

@@ -21,6 +21,7 @@ impl Identity {
     ) -> Result<Identity, LockError> {
         let canonical = encode(of, Form::Fingerprint)
             .map_err(|error| invalid("fingerprint", format!("it can't be serialized: {error}")))?;
+
         let fingerprint = Fingerprint::new(&canonical, serde_json::to_string(of).ok());
         Ok(Identity {
             fingerprint: Some(Box::new(fingerprint)),

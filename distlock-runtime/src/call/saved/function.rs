@@ -16,6 +16,7 @@ pub(super) fn is_same_function(
         (Some(one), Some(other)) => is_same_path(one, other),
         _ => one == other,
     };
+
     match (call.name.as_deref(), name) {
         (Some(ours), Some(theirs)) => ours == theirs,
         _ if is_same(call.function, function) => true,
@@ -42,10 +43,12 @@ fn without_ownership(path: &str) -> String {
         }
         depth == 0
     };
+
     let (function, arguments) = match path.rfind(is_opening) {
         Some(start) if path.ends_with('>') => path.split_at(start),
         _ => (path, ""),
     };
+
     let arguments = arguments
         .replace("&mut ", "")
         .replace('&', "")
@@ -86,6 +89,7 @@ fn normalize(path: &str) -> String {
         .replace(" + '_", "")
         .replace("<'_>", "")
         .replace("<>", "");
+
     let ends_path =
         |character: char| !character.is_alphanumeric() && !matches!(character, '_' | ':');
     let public = |part: &str| match part.split("::").collect::<Vec<_>>().as_slice() {

@@ -90,12 +90,14 @@ impl Argument {
             } else {
                 Sha256::digest(&canonical)
             };
+
             Ok(Encoded {
                 canonical,
                 digest: digest.into(),
                 json: serde_json::to_string(value).ok(),
             })
         });
+
         Argument {
             value: Some(encoded),
             ..self
@@ -112,6 +114,7 @@ impl Identity {
     ) -> Result<Identity, LockError> {
         let mut each = Vec::with_capacity(arguments.len());
         let mut tuple = Vec::with_capacity(arguments.len());
+
         for argument in arguments {
             let Argument { name, role, .. } = *argument;
             let value = match argument.value.take().transpose() {
@@ -121,6 +124,7 @@ impl Identity {
                 }
                 value => value.ok().flatten(),
             };
+
             each.push(Parameter {
                 name,
                 role,
@@ -130,11 +134,13 @@ impl Identity {
             });
             tuple.extend(value.filter(|_| role == Role::Compared));
         }
+
         each.sort_unstable_by_key(|parameter| parameter.name);
         let parameters = Parameters {
             each,
             earlier: earlier_fingerprints(&tuple),
         };
+
         Ok(Identity {
             fingerprint: fingerprint(&tuple, is_tuple).map(Box::new),
             parameters: Some(Box::new(parameters)),
@@ -192,6 +198,7 @@ impl Parameters {
     pub(super) fn write(&self, record: &mut Vec<u8>, token: &str, has_fingerprint: bool) {
         let start = record.len();
         record.extend_from_slice(br#","parameters":{"#);
+
         let mut secrets = Vec::new();
         for parameter in &self.each {
             match parameter.role {
@@ -205,10 +212,12 @@ impl Parameters {
                 }
             }
         }
+
         if !secrets.is_empty() {
             let names: Vec<_> = secrets.iter().map(|(name, _)| *name).collect();
             write_hash(record, &names.join("+"), salted(token, secrets));
         }
+
         if record.pop_if(|last| *last == b',').is_some() || has_fingerprint {
             record.push(b'}');
         } else {
@@ -225,12 +234,14 @@ impl Parameters {
             if ours.iter().flatten().all(|one| one.is_ignored()) && ours.is_some() {
                 continue;
             }
+
             match ours.and_then(|ours| salted(token, ours.into_iter().map(Parameter::named))) {
                 Some(ours) if hex(&ours) == *hash => {}
                 Some(_) => return ByName::Differs(names.clone()),
                 None => unmatched.push((names.as_str(), hash)),
             }
         }
+
         let is_stored = |name| {
             stored
                 .keys()
@@ -238,6 +249,7 @@ impl Parameters {
                 .any(|it| it == name)
         };
         let mut added = self.each.iter().filter(|one| !is_stored(one.name));
+
         // The tuples leave out a parameter that is in the key, so look for its earlier name here.
         let has_other_value = |one: &&Parameter| {
             let was_called = |(name, hash): &(&str, &String)| {
@@ -249,6 +261,7 @@ impl Parameters {
         if let Some(renamed) = added.clone().find(has_other_value) {
             return ByName::Differs(renamed.name.to_owned());
         }
+
         let added = added.find(|one| one.role == Role::Compared && !one.is_null);
         match (added.map(|added| added.name), unmatched.first()) {
             (None, None) => ByName::Same,

@@ -29,6 +29,7 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     let request = lease.request();
     let token = lease.token();
     let identity = &request.identity;
+
     let (error, result) = match to_json(value, request.max_result_bytes) {
         // A result that fails the check stays in the record, for the operator.
         Ok(json) => (
@@ -39,10 +40,12 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
         ),
         Err(why) => (Some(why), None),
     };
+
     let error = error.map(|why| OneLine(&why).to_string());
     if let Some(why) = &error {
         lease.reporter().result_unusable(why);
     }
+
     let mut record = Vec::with_capacity(384 + result.as_ref().map_or(0, |json| json.get().len()));
     member(&mut record, "error", error);
     identity_members(&mut record, request, token);
@@ -50,6 +53,7 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     // The token makes the text unique, so a retried release recognizes its own record. It comes
     // last, because a deletion names a record by its end.
     member(&mut record, "token", Some(token));
+
     record.push(b'}');
     String::from_utf8(record).unwrap_or_default()
 }
@@ -107,6 +111,7 @@ pub(crate) fn to_json<T: Serialize>(value: &T, max_bytes: usize) -> Result<Box<R
 #[inline]
 pub(crate) fn member(object: &mut Vec<u8>, name: &str, value: Option<impl Serialize>) {
     let Some(value) = value else { return };
+
     object.extend_from_slice(if object.is_empty() { b"{\"" } else { b",\"" });
     object.extend_from_slice(name.as_bytes());
     object.extend_from_slice(b"\":");
@@ -128,6 +133,7 @@ pub(super) fn read<T: Serialize + DeserializeOwned>(
 ) -> Result<T, LockError> {
     let key = || request.keys.given_first().to_string();
     let unreadable = |reason: String| LockError::UnreadableResult { key: key(), reason };
+
     let record = Record::parse(saved).map_err(unreadable)?;
     // This tombstone has no identity to compare.
     if saved != TOMBSTONE
@@ -135,6 +141,7 @@ pub(super) fn read<T: Serialize + DeserializeOwned>(
     {
         return Err(LockError::DifferentRequest { key: key(), reason });
     }
+
     let value = record.result().map_err(unreadable)?;
     record.warn_of_other_function(request);
     if let Some(replayed) = json_of(&value) {
@@ -149,6 +156,7 @@ pub(crate) fn why_unreadable(saved: &str, request: &Request) -> Option<String> {
     if saved == TOMBSTONE || record.difference(request) != Ok(None) {
         return None;
     }
+
     let read_back = request.identity.result_type?.read_back;
     let json = record.result::<Box<RawValue>>();
     json.and_then(|json| read_back(json.get())).err()
@@ -207,6 +215,7 @@ impl Record<'_> {
                 "it has format {format}, which needs a newer version of distlock"
             ));
         }
+
         let name = self.get::<String>("name")?;
         let function = self.get::<String>("function")?;
         Ok(
@@ -233,6 +242,7 @@ impl Record<'_> {
     fn other_fingerprint(&self, request: &Request, format: u32) -> Result<Option<String>, String> {
         let identity = &request.identity;
         let parameters = identity.parameters.as_deref();
+
         let mut unmatched = None;
         if let Some(parameters) = parameters
             && let Some(stored) = self.get::<StoredParameters>("parameters")?
@@ -244,6 +254,7 @@ impl Record<'_> {
                 ByName::Unmatched(name) => unmatched = Some(name),
             }
         }
+
         let earlier = parameters.into_iter().flat_map(|all| &all.earlier);
         let ours = [identity.fingerprint.as_deref()];
         for ours in ours.into_iter().chain(earlier.map(Option::as_ref)) {
@@ -251,6 +262,7 @@ impl Record<'_> {
                 return Ok(None);
             }
         }
+
         Ok(Some(match (unmatched, request.site) {
             (Some(name), _) => other_parameter(&name),
             (None, None) => "it has another fingerprint".to_owned(),

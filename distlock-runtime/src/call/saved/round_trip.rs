@@ -26,11 +26,13 @@ impl ResultType {
     pub(super) fn check<T: Serialize>(self, value: &T, json: &str) -> Result<(), String> {
         let replayed = (self.read_back)(json)
             .map_err(|why| format!("it can't be read back from JSON: {why}"))?;
+
         // A transaction may save another type than the function returns, such as a `&str` for a
         // `String`.
         if (self.name)() != type_name::<T>() || replayed == exact_form(value)? {
             return Ok(());
         }
+
         // A `Serialize` with a nonce or the current time differs each time, so a difference proves
         // nothing.
         let is_deterministic = (self.read_back)(json)? == replayed;
@@ -55,6 +57,7 @@ fn exact_form<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
     let form = catch_unwind(AssertUnwindSafe(|| encode(value, Form::Exact)))
         .map_err(|_| "its `Serialize` panicked")?;
     let mut form = form.map_err(|error| error.to_string())?;
+
     // Add the discriminant, because `Serialize` doesn't show the variant of an untagged enum. Not
     // for a `Cow`, whose variant isn't part of its value.
     if !type_name::<T>()

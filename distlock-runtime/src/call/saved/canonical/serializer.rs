@@ -90,6 +90,7 @@ impl<'a> Serializer for &'a mut Encoder {
         let is_set = |path: &str| path.ends_with("::HashSet") || path.ends_with("::BTreeSet");
         let is_sorted =
             self.form == Form::Exact || type_name::<I>().split('<').next().is_some_and(is_set);
+
         let mut entries = self.begin("[", "]", is_sorted);
         for value in values {
             entries.element(&value)?;
@@ -160,6 +161,7 @@ impl Entries<'_> {
                 .encoder
                 .raw(serde_json::to_value(value)?.as_str().unwrap_or_default(), 0);
         }
+
         self.key(name)?;
         self.value(value)
     }
