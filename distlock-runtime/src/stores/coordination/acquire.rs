@@ -22,6 +22,7 @@ impl<S: Service> CoordinatedStore<S> {
     /// the caller then has to release.
     pub(super) async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
         let mut acquired = self.acquire_or_undo(locks).await;
+
         // The connection may have died while it was idle. A node that the first request has left
         // has our token, so the second one recognizes it.
         if acquired.as_ref().is_err_and(StoreError::is_interrupted) {
@@ -32,6 +33,7 @@ impl<S: Service> CoordinatedStore<S> {
             let again: Vec<_> = locks.iter().map(again).collect();
             acquired = Box::pin(self.acquire_or_undo(&again)).await;
         }
+
         // A reservation needs no release: the background task removes it when it expires.
         let needs_release = |caller: CallerState| {
             caller.unanswered_since.is_some()
@@ -43,6 +45,7 @@ impl<S: Service> CoordinatedStore<S> {
                 .filter_map(|lock| self.registry.get(lock))
                 .any(needs_release)
         };
+
         match acquired {
             Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal {
                 unsettled: is_unsettled(),
@@ -62,6 +65,7 @@ impl<S: Service> CoordinatedStore<S> {
                 .map(async |lock| self.attempt(lock, &on_refusal(lock)).await),
         )
         .await;
+
         let mut granted = Vec::new();
         let mut contended = false;
         let mut others = Vec::new();
@@ -78,6 +82,7 @@ impl<S: Service> CoordinatedStore<S> {
                 Err(error) => others.push(Err(error.at(index))),
             }
         }
+
         let answer = match others.into_iter().next() {
             Some(answer) => answer,
             None => match self.granted(locks.first(), contended).await {
@@ -87,6 +92,7 @@ impl<S: Service> CoordinatedStore<S> {
                 answer => return answer,
             },
         };
+
         // A call that gets a saved result sends no release. So release every key here, also those
         // that were refused or have failed.
         let undone = if matches!(answer, Ok(Acquired::Done(_))) {
@@ -102,6 +108,7 @@ impl<S: Service> CoordinatedStore<S> {
             .await
         };
         let undone = join_all(undone.into_iter().map(undo)).await;
+
         match (answer, undone.into_iter().find_map(Result::err)) {
             // A node may be left, and only an error makes the caller release it.
             (Ok(Acquired::Done(_)), Some(error)) => Err(error),
@@ -124,6 +131,7 @@ impl<S: Service> CoordinatedStore<S> {
             let gone = || StoreError::transient("the lock ended before it had a fencing token");
             grant.fencing_token = Some(Box::pin(self.mint(lock)).await?.ok_or_else(gone)?);
         }
+
         Ok(Acquired::Granted(grant))
     }
 }

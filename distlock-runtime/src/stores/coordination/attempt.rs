@@ -76,10 +76,12 @@ impl<S: Service> CoordinatedStore<S> {
             save: None,
             ..*lock
         };
+
         let (attempt, known) = self.registry.begin(lock);
         let is_new = known.node.is_none()
             && known.unanswered_since.is_none()
             && !matches!(on_refusal, OnRefusal::Wait(_));
+
         let decision = self.decide(lock, on_refusal, is_new).await;
         self.registry.end(attempt);
         decision
@@ -105,6 +107,7 @@ impl<S: Service> CoordinatedStore<S> {
         } else {
             self.service.read(lock).await?
         };
+
         let mut is_fresh = false;
         for _ in 0..MAX_ROUNDS {
             // Box the slow path to keep the future of an uncontended lock small.
@@ -113,6 +116,7 @@ impl<S: Service> CoordinatedStore<S> {
                 Step::Again(view, is_fresh) => (view, is_fresh),
             };
         }
+
         Err(lost_races())
     }
 
@@ -134,11 +138,13 @@ impl<S: Service> CoordinatedStore<S> {
         let position = own.map_or(view.nodes.len(), |(position, _)| position);
         let own = own.map(|(_, node)| node);
         self.registry.change(lock, |caller| caller.found(own));
+
         if let Some(result) = view.result.take() {
             return self
                 .leave(lock, own, (Acquired::Done(result), Duration::ZERO))
                 .await;
         }
+
         let ahead = view.nodes.get(..position).unwrap_or_default();
         let remaining = self.observations.remaining(lock.key, ahead, Time::now());
         let entries: Vec<_> = ahead
@@ -146,12 +152,14 @@ impl<S: Service> CoordinatedStore<S> {
             .map(|node| &node.entry)
             .zip(remaining)
             .collect();
+
         let Some(refusal) = rules::refusal(&entries, lock.mode) else {
             // A delayed earlier request may have created a second node with this token. Then `own`
             // may be that older node, whose ttl has begun earlier, so it has to be written again.
             let is_fresh = is_fresh && view.nodes.iter().filter(is_ours).count() == 1;
             return self.take(lock, own, &view, is_fresh).await;
         };
+
         let obstacles: Vec<_> = entries
             .iter()
             .copied()
@@ -159,6 +167,7 @@ impl<S: Service> CoordinatedStore<S> {
             .collect();
         // Evict reservations only if they alone keep the caller out.
         let passes = rules::refusal(&obstacles, lock.mode).is_none();
+
         // A node with our token that stands ahead of `own` is left from an ended session.
         let evicted = ahead.iter().zip(&entries).filter(|(node, (entry, left))| {
             left.is_zero() || is_ours(node) || passes && rules::may_pass(entry, lock.mode)
@@ -169,6 +178,7 @@ impl<S: Service> CoordinatedStore<S> {
         {
             return self.read_again(lock).await;
         }
+
         // A node's ttl counts from when we first see its version. With three reads per ttl, we see
         // a holder's last renewal at most a third of its ttl late.
         let recheck = |(entry, left): &(&Entry, Duration)| {
@@ -182,6 +192,7 @@ impl<S: Service> CoordinatedStore<S> {
             Acquired::Refused(refusal),
             entries.iter().map(recheck).min().unwrap_or_default(),
         );
+
         match on_refusal {
             OnRefusal::Wait(entry) => self.enqueue(lock, own, entry, &view, refused).await,
             OnRefusal::Reserve(entry) if rules::is_shared_by_others(&entries, lock.mode) => {
@@ -235,6 +246,7 @@ impl<S: Service> CoordinatedStore<S> {
             .nodes
             .iter()
             .any(|node| !node.entry.is_of(lock) && node.entry.state != EntryState::Holds);
+
         let node = match own {
             None => return self.append(lock, &Entry::holding(lock), view).await,
             Some(node) if is_fresh => Some(node.clone()),
@@ -244,6 +256,7 @@ impl<S: Service> CoordinatedStore<S> {
                     .await?
             }
         };
+
         match node {
             Some(node) => Ok(Step::End(self.grant(lock, node, contended))),
             None => self.read_again(lock).await,
@@ -262,6 +275,7 @@ impl<S: Service> CoordinatedStore<S> {
         let Some(node) = own else {
             return self.append(lock, entry, view).await;
         };
+
         // Each watch event causes an attempt, so write only once a quarter of the ttl has passed.
         if node.entry != *entry || self.age(lock).is_none_or(|age| age > node.entry.ttl / 4) {
             let Some(node) = self.service.update(lock, node, entry).await? else {
@@ -269,6 +283,7 @@ impl<S: Service> CoordinatedStore<S> {
             };
             self.registry.change(lock, |caller| caller.wrote(node));
         }
+
         Ok(Step::End(end))
     }
 
@@ -280,6 +295,7 @@ impl<S: Service> CoordinatedStore<S> {
             }
             self.registry.change(lock, CallerState::clear_node);
         }
+
         Ok(Step::End(end))
     }
 
@@ -292,6 +308,7 @@ impl<S: Service> CoordinatedStore<S> {
             self.registry
                 .change(lock, |caller| caller.wrote(node.clone()));
         }
+
         Ok(Step::Again(view, is_created && !entry.waits()))
     }
 
@@ -310,11 +327,13 @@ impl<S: Service> CoordinatedStore<S> {
             .registry
             .begin_create(lock, |used| self.service.charge(lock.key, used))?;
         let answer = request.await;
+
         // The reply answers only this request. An earlier one stays unanswered.
         if !answer.as_ref().is_err_and(StoreError::is_unanswered) {
             self.registry
                 .change(lock, |caller| caller.unanswered_since = earlier);
         }
+
         answer
     }
 
@@ -324,6 +343,7 @@ impl<S: Service> CoordinatedStore<S> {
             caller.wrote(node);
             caller.is_granted = true;
         });
+
         (
             Acquired::Granted(Grant {
                 fencing_token: None,

@@ -123,6 +123,7 @@ impl Entry {
             EntryState::Waits { patience } => Some(millis(patience)),
             _ => None,
         };
+
         json!({
             "distlock": 1, "token": self.stored_token(), "owner": self.owner, "mode": mode,
             "ttl": millis(self.ttl), "waits": waits, "since": self.since, "written": self.written,
@@ -141,6 +142,7 @@ impl Entry {
         let text = |name| json.get(name)?.as_str();
         let number = |name| json.get(name)?.as_u64();
         let time = |name| number(name).map(Duration::from_millis);
+
         let mode = match text("mode") {
             Some("exclusive") => LockMode::Exclusive,
             Some("read") => LockMode::Read,
@@ -148,6 +150,7 @@ impl Entry {
         };
         let state =
             time("waits").map_or(EntryState::Holds, |patience| EntryState::Waits { patience });
+
         let token = text("token")?;
         let entry = Entry {
             token: token.trim_end_matches(REVOKED).to_owned(),
@@ -159,6 +162,7 @@ impl Entry {
             written: number("written").unwrap_or(0),
             is_revoked: token.ends_with(REVOKED),
         };
+
         (json.get("distlock")? == 1).then_some(entry)
     }
 }

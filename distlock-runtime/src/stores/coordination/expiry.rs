@@ -65,6 +65,7 @@ impl Observations {
         let Some(max_ttl) = nodes.iter().map(|node| node.entry.ttl).max() else {
             return Vec::new();
         };
+
         let admitted = rules::admitted(nodes.iter().map(|node| node.entry.mode));
         let mut observed = Observed {
             nodes: HashMap::new(),
@@ -80,9 +81,11 @@ impl Observations {
             if position < admitted {
                 observation.turn.get_or_insert(now);
             }
+
             remaining.push(observation.remaining(node, now));
             observed.nodes.insert(id, observation);
         }
+
         if by_key.len() < MAX_KEYS {
             by_key.insert(key.to_owned(), observed);
         }

@@ -60,6 +60,7 @@ impl StoredBase {
             )
         };
         let number = |text: &str| text.trim().parse().map_err(|_| damaged());
+
         let base = Base {
             value: number(&String::from_utf8_lossy(value))?,
             last: last.map(number).transpose()?,
@@ -82,10 +83,12 @@ impl<S: Service> CoordinatedStore<S> {
         else {
             return Ok(None);
         };
+
         let base = self.next_base(revision, lock).await?;
         let Some(node) = self.rewrite(lock, true).await? else {
             return Ok(None);
         };
+
         let token = base
             .last
             .map(i128::from)
@@ -103,10 +106,12 @@ impl<S: Service> CoordinatedStore<S> {
         // Read the clock only once. On a slow store, the base that another caller has just written
         // would otherwise be too low again in every round.
         let now = unix_micros().into();
+
         for _ in 0..MAX_ROUNDS {
             let stored = self.service.base(lock.timeout).await?;
             let old = stored.as_ref().map(|stored| stored.base);
             let new = next(old, revision, now, S::HAS_COUNTER).ok_or_else(used_up)?;
+
             if old == Some(new)
                 || self
                     .service
@@ -115,12 +120,14 @@ impl<S: Service> CoordinatedStore<S> {
             {
                 return Ok(new);
             }
+
             if new.last.is_some() && turn.is_none() {
                 // Each token needs a write of the counter, so after a lost race the callers of this
                 // store queue for it. Go on after the timeout: the mutex's holder may be stalled.
                 turn = timeout(lock.timeout, self.counter.lock()).await.ok();
             }
         }
+
         Err(lost_races())
     }
 }
@@ -135,9 +142,11 @@ fn next(old: Option<Base>, revision: Option<i64>, now: i128, has_counter: bool) 
             last: Some((after + STEP).max(now).try_into().ok()?),
         })
     };
+
     if let Some(last) = last {
         return counted(last.into());
     }
+
     // The base and the token, after a raise if the token would be below the clock.
     let raised = by_revision.map(|token| match old {
         Some(_) if token >= now => (value.into(), token),

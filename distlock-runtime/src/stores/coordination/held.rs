@@ -22,10 +22,12 @@ impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn renew_one(&self, lock: &Lock<'_>) -> Result<Renewed> {
         let is_late = lock.save.is_some_and(|save| save.late);
         self.keep_for_result(lock);
+
         let renewed = self.rewrite(lock, lock.save.is_some()).await?;
         if lock.save.is_none() && renewed.as_ref().is_some_and(|node| node.entry.is_revoked) {
             return Err(StoreError::revoked());
         }
+
         // Without its node, the renewal still succeeds if its result is saved: by an earlier
         // request whose reply was lost, or now as a late result.
         let is_extended = renewed.is_some()
@@ -50,6 +52,7 @@ impl<S: Service> CoordinatedStore<S> {
         else {
             return Ok(None);
         };
+
         let renewed = self.rewrite_node(lock, granted.clone(), must_write).await?;
         self.registry
             .change(lock, |caller| caller.renewed(&granted, renewed.clone()));
@@ -71,6 +74,7 @@ impl<S: Service> CoordinatedStore<S> {
             if node.entry.is_revoked && !must_write {
                 return Ok(Some(node));
             }
+
             // The server may apply the write long before the reply arrives. Meanwhile, the
             // background task must not remove the node as expired.
             self.registry.change(lock, |caller| {
@@ -83,6 +87,7 @@ impl<S: Service> CoordinatedStore<S> {
             {
                 return Ok(Some(node));
             }
+
             // The version has changed, or the node is gone. An operator may have revoked the lock,
             // or an earlier write of ours may have lost its reply.
             known = self
@@ -91,6 +96,7 @@ impl<S: Service> CoordinatedStore<S> {
                 .into_iter()
                 .find(|found| found.is_same(&node));
         }
+
         Err(lost_races())
     }
 
@@ -110,6 +116,7 @@ impl<S: Service> CoordinatedStore<S> {
             // nodes.
             _ => Box::pin(self.remove_all(lock, &caller)).await?,
         };
+
         let settled = caller
             .unanswered_since
             .is_none_or(|since| self.service.is_settled(since));
@@ -120,6 +127,7 @@ impl<S: Service> CoordinatedStore<S> {
             caller.keep_until = caller.keep_until.min(Time::after(lock.ttl));
             settled
         });
+
         Ok(Released {
             held: held || self.is_saved(lock).await?,
             settled,
@@ -137,10 +145,12 @@ impl<S: Service> CoordinatedStore<S> {
                 held |= is_removed && self.holds_by(&node, caller);
                 is_complete &= is_removed;
             }
+
             if is_complete {
                 return Ok(held);
             }
         }
+
         Err(lost_races())
     }
 
@@ -203,6 +213,7 @@ impl<S: Service> CoordinatedStore<S> {
             save: None,
             ..*lock
         };
+
         let view = self.service.read(plain).await?;
         if view.result.is_some()
             || !view
@@ -212,12 +223,15 @@ impl<S: Service> CoordinatedStore<S> {
         {
             return Ok(false);
         }
+
+        // A removal may lose its compare-and-swap. The attempt below then finds that node.
         try_join_all(
             view.nodes
                 .iter()
                 .map(|node| self.service.remove(plain, node)),
         )
         .await?;
+
         let saving = &Lock {
             save: lock.save,
             ..*plain

@@ -32,9 +32,11 @@ impl<S: Service> CoordinatedStore<S> {
             if let Some((view, result)) = view {
                 return Ok(status(&key, &view, result));
             }
+
             let lock = bare_lock(&key, "", timeout);
             repeat_if_interrupted(|| self.status_of(&lock)).await
         };
+
         // The state is the listed keys that are still unread, and the service's next cursor. A page
         // of the service can be much longer than one of ours.
         paged(
@@ -47,12 +49,14 @@ impl<S: Service> CoordinatedStore<S> {
                     (keys, cursor) = repeat_if_interrupted(list).await?;
                     keys.retain(|listed| listed.key.starts_with(prefix));
                 }
+
                 let page = keys.split_off(keys.len().saturating_sub(MAX_PAGE_LEN));
                 let locks = stream::iter(page)
                     .map(describe)
                     .buffer_unordered(MAX_CONCURRENT)
                     .try_collect()
                     .await?;
+
                 Ok((
                     locks,
                     (!keys.is_empty() || cursor.is_some()).then_some((keys, cursor)),
@@ -68,6 +72,7 @@ impl<S: Service> CoordinatedStore<S> {
             .filter(|(_, holds)| *holds)
             .map(|(node, _)| node.clone())
             .collect();
+
         let mut holders = Vec::new();
         for chunk in nodes.chunks(MAX_CONCURRENT) {
             holders.extend(
@@ -79,6 +84,7 @@ impl<S: Service> CoordinatedStore<S> {
                 .await?,
             );
         }
+
         Ok(holders.into_iter().flatten().collect())
     }
 
@@ -91,6 +97,7 @@ impl<S: Service> CoordinatedStore<S> {
             if node.entry.is_revoked || node.entry.token.is_empty() {
                 return Ok(Some(holder(&node.entry)));
             }
+
             let entry = Entry {
                 is_revoked: true,
                 written: unix_millis(),
@@ -99,6 +106,7 @@ impl<S: Service> CoordinatedStore<S> {
             if self.service.overwrite(lock, &node, &entry).await? {
                 return Ok(Some(holder(&entry)));
             }
+
             // The holder has renewed or released the lock since the read.
             let nodes = self.service.read(lock).await?.nodes;
             let Some(changed) = nodes
@@ -109,6 +117,7 @@ impl<S: Service> CoordinatedStore<S> {
             };
             node = changed;
         }
+
         Err(lost_races())
     }
 }
@@ -129,6 +138,7 @@ fn status(key: &str, view: &View, result: Option<SavedResult>) -> LockStatus {
             status.waiters.push(Waiter::new(&entry.owner, entry.mode));
         }
     }
+
     status
 }
 

@@ -148,6 +148,7 @@ impl Registry {
         caller.timeout = lock.timeout;
         caller.ttl = lock.ttl;
         caller.attempts += 1;
+
         (
             AttemptGuard {
                 registry: self,
@@ -161,6 +162,7 @@ impl Registry {
     pub(super) fn end(&self, attempt: AttemptGuard<'_>) {
         let lock = attempt.lock;
         drop(attempt);
+
         self.remove_if(lock, |caller| {
             // No creation is outstanding, so from here on only the node's own ttl counts.
             if caller.unanswered_since.is_none() {
@@ -183,9 +185,11 @@ impl Registry {
         let Callers { callers, used } = &mut *self.0.lock();
         let now = Time::now();
         let caller = callers.entry(id(lock)).or_default();
+
         if caller.charge.is_none() {
             *used += *caller.charge.insert(charge(*used)?);
         }
+
         caller.keep_until = now.saturating_add(lock.ttl);
         caller.timeout = lock.timeout;
         let before = caller.unanswered_since;

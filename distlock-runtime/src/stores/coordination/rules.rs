@@ -40,6 +40,7 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
     if fits(ahead) {
         return None;
     }
+
     let front = admitted(ahead.iter().map(|(entry, _)| entry.mode));
     let holders: Vec<_> = ahead
         .iter()
@@ -47,6 +48,7 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
         .take(front)
         .filter(|(entry, _)| !entry.waits())
         .collect();
+
     if fits(&holders) {
         let (waiter, remaining) = ahead
             .iter()
@@ -63,6 +65,7 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
             *remaining,
         ));
     }
+
     // A caller of the holders' mode needs only the first permit that expires. A caller of another
     // mode needs all holders to leave.
     let by_end = |holder: &&(&Entry, Duration)| holder.1;

@@ -64,6 +64,7 @@ impl<S: Service> CoordinatedStore<S> {
     async fn report_lost_and_clean(&self, lost: Lost) {
         loop {
             sleep(TICK).await;
+
             let is_lost = |caller: &CallerState| {
                 caller
                     .granted()
@@ -75,6 +76,7 @@ impl<S: Service> CoordinatedStore<S> {
                     .change(&lock.get(), |caller| caller.is_granted &= !is_lost(caller));
                 lost(lock.get().token);
             }
+
             let now = Time::now();
             self.observations.forget_old(now);
             if !self.clean(now).await {
@@ -88,6 +90,7 @@ impl<S: Service> CoordinatedStore<S> {
         let mut expired = self.registry.select(|caller| caller.is_expired(now));
         // In a fixed order, a caller that always fails could keep all others from their turn.
         fastrand::shuffle(&mut expired);
+
         let mut is_clean = true;
         // Clean one caller first, so that an outage costs one request and not a whole chunk.
         let (first, rest) = expired.split_at(expired.len().min(1));
@@ -101,6 +104,7 @@ impl<S: Service> CoordinatedStore<S> {
                 }
             }
         }
+
         is_clean
     }
 
@@ -109,6 +113,7 @@ impl<S: Service> CoordinatedStore<S> {
     async fn remove_expired(&self, lock: Lock<'_>) -> Result<()> {
         let lock = &lock;
         let nodes = self.nodes_of(lock).await?;
+
         // Check again after the read, because the caller may have begun a new attempt. An attempt
         // that begins after this check writes the node before it relies on it, and then the removal
         // fails its compare-and-swap.
@@ -127,6 +132,7 @@ impl<S: Service> CoordinatedStore<S> {
                 is_clean
             });
         }
+
         Ok(())
     }
 
@@ -167,8 +173,10 @@ impl<S: Service> Store for CoordinatedStore<S> {
                 .is_some_and(|node| node.entry.reserves())
         };
         let remove = async |lock: OwnedLock| self.release_one(&lock.get()).await;
+
         Box::pin(async move {
             let _ = try_join_all(self.registry.select(reserves).into_iter().map(remove)).await;
+
             let is_idle = || self.registry.select(|_| true).is_empty();
             self.service.disconnect(is_idle).await;
         })

@@ -52,9 +52,11 @@ impl<S: Service> CoordinatedStore<S> {
         };
         let wakeup = Arc::new(Notify::new());
         let _counted = self.waiters.count();
+
         if !S::HAS_QUEUE && lock.was_ours {
             sleep(Duration::from_millis(fastrand::u64(YIELD_MILLIS))).await;
         }
+
         let watching = async {
             loop {
                 self.service.watch(lock, &wakeup).await;
@@ -63,6 +65,7 @@ impl<S: Service> CoordinatedStore<S> {
                 wakeup.notify_one();
             }
         };
+
         let pause = |refusal: Refusal, recheck: Duration| {
             let pause = if S::HAS_QUEUE {
                 recheck.min(self.until_heartbeat(lock))
@@ -71,6 +74,7 @@ impl<S: Service> CoordinatedStore<S> {
             };
             timeout(pause.min(MAX_PAUSE), wakeup.notified()).map(drop)
         };
+
         let asking = ask_until_granted(report, || self.ask_in_queue(lock), pause, pending);
         select(pin!(asking), pin!(watching)).await.factor_first().0
     }
@@ -84,6 +88,7 @@ impl<S: Service> CoordinatedStore<S> {
         } else {
             OnRefusal::Leave
         };
+
         let (mut acquired, recheck) = self.attempt(lock, &on_refusal).await?;
         if let Acquired::Granted(grant) = acquired {
             // Without a queue, nobody can tell whether others wait.
@@ -91,6 +96,7 @@ impl<S: Service> CoordinatedStore<S> {
                 .granted(Some(lock), grant.contended || !S::HAS_QUEUE)
                 .await?;
         }
+
         Ok((acquired, recheck))
     }
 
