@@ -83,10 +83,12 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         &[Prefix, ConnectTimeout, Tls, Credentials],
         &[PoolSize],
     )?;
+
     let target = Arc::new(read(config)?);
     let layout = Layout {
         prefix: config.prefix().unwrap_or(PREFIX).to_owned(),
     };
+
     let thread = IoThread::start("distlock-etcd")
         .map_err(|error| LockError::no_thread("the store", &error))?;
     let runtime = thread.runtime.clone();
@@ -101,6 +103,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         own_leases: Mutex::default(),
         last_unanswered: Mutex::default(),
     });
+
     let start_sender = || {
         let (requests, queue) = mpsc::unbounded_channel();
         client.runtime.spawn(client.clone().send_queued(queue));
@@ -116,6 +119,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         sweeping: Sweeping::default(),
         _thread: thread,
     };
+
     Ok(Arc::new(CoordinatedStore::new(
         etcd.client.target.to_string(),
         etcd,
@@ -126,6 +130,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
 fn read(config: &StoreConfig) -> Result<Target, LockError> {
     let url = config.url();
     let parsed = Parsed::new(url, &[])?;
+
     // Accept a pasted `ETCDCTL_ENDPOINTS`, which has a scheme before each host.
     let is_tls = url.to_ascii_lowercase().starts_with("etcds:")
         || parsed.location.to_ascii_lowercase().contains("https://");
@@ -142,6 +147,7 @@ fn read(config: &StoreConfig) -> Result<Target, LockError> {
             "etcd takes no path; to choose where the keys are, write `?prefix=`",
         ));
     }
+
     Target::new(
         "etcd",
         Host::list(hosts, PORT)?,

@@ -118,6 +118,7 @@ impl BusyScopes {
         let is_whole_key_taken = self.scopes.contains(&(key, None));
         let is_new_key = self.keys.insert(key);
         let is_new_scope = self.scopes.insert((key, node));
+
         if node.is_none() {
             is_new_key
         } else {
@@ -148,6 +149,7 @@ impl<T> Queue<T> {
         for scope in in_flight {
             taken.take(scope);
         }
+
         let mut batch = Vec::new();
         let mut operations = 0;
         let mut bytes = 0;
@@ -167,6 +169,7 @@ impl<T> Queue<T> {
                     skipped.push(next);
                 }
             }
+
             while let Some(request) = skipped.pop() {
                 queue.push_front(request);
             }
@@ -174,6 +177,7 @@ impl<T> Queue<T> {
                 break;
             }
         }
+
         batch
     }
 }

@@ -80,13 +80,16 @@ impl Client {
         loop {
             let member = self.link.get_within(time).await?;
             let mut answer = member.within(time, member.call(path, body.clone())).await?;
+
             if answer.as_ref().is_err_and(Failure::needs_login) {
+                // etcd has rejected the request, so nothing is applied if the login fails.
                 let logged_in = member.within(time, member.log_in(&self.target)).await;
                 logged_in
                     .and_then(|logged_in| logged_in)
                     .map_err(StoreError::nothing_done)?;
                 answer = member.within(time, member.call(path, body.clone())).await?;
             }
+
             let is_unprocessed =
                 matches!(&answer, Err(Failure::Broken(broken)) if broken.is_unprocessed);
             let answer = answer.map_err(|failure| failure.explain(&member.name));
@@ -94,6 +97,7 @@ impl Client {
                 // The member may have lost its quorum.
                 member.retire();
             }
+
             if !is_unprocessed || retries.next().is_none() {
                 return answer;
             }
@@ -106,6 +110,7 @@ impl Client {
         let member = self.link.get().await.ok()?;
         let body = watches.iter().flat_map(frame).collect();
         let _counted = member.http.admit_watch()?;
+
         let (response, _open) = member
             .http
             .send(member.request("/etcdserverpb.Watch/Watch"), body, false)
@@ -113,6 +118,7 @@ impl Client {
             .ok()?;
         let mut stream = response.await.ok()?.into_body();
         let mut buffer = Vec::new();
+
         while read_into(&mut stream, &mut buffer).await.ok()? {
             while let Some(message) = unframe(&buffer) {
                 if Watched::decode(message).ok()?.canceled {
@@ -164,11 +170,13 @@ impl Member {
             name,
             token: Mutex::default(),
         };
+
         member.log_in(target).await?;
         member
             .call::<TxnAnswer>(TXN, frame(first))
             .await
             .map_err(|failure| failure.explain_greeting(&member.name))?;
+
         Ok((member, driver))
     }
 
@@ -177,6 +185,7 @@ impl Member {
         let Some((user, password)) = target.login().await? else {
             return Ok(());
         };
+
         // Send no token: etcd 3.4 refuses a login that comes with an expired one.
         let request = grpc(&self.http, "/etcdserverpb.Auth/Authenticate");
         let token = match self
@@ -191,6 +200,7 @@ impl Member {
             }
             Err(failure) => return Err(failure.explain_greeting(&self.name)),
         };
+
         *self.token.lock() = token;
         Ok(())
     }
@@ -218,6 +228,7 @@ impl Member {
             .call(request, body)
             .await
             .map_err(Failure::Broken)?;
+
         let header = |name| Some(response.headers().get(name)?.as_bytes());
         let code = header("grpc-status").and_then(|code| str::from_utf8(code).ok()?.parse().ok());
         match code.filter(|_| response.status() == StatusCode::OK) {
@@ -290,6 +301,7 @@ impl Failure {
             Failure::Broken(broken) => return broken.explain(name),
             Failure::Status { code, message } => (code, message),
         };
+
         let text = format!("{name} answered: {message}");
         let fixes = [
             (
@@ -310,6 +322,7 @@ impl Failure {
                 "distlock needs the default of `--max-txn-ops`, 128",
             ),
         ];
+
         // etcd has no distinct status codes for these errors.
         let causes = [
             (NO_LEASE, Cause::LeaseNotFound),
@@ -317,6 +330,7 @@ impl Failure {
             ("permission denied", Cause::Forbidden),
             ("space exceeded", Cause::Full),
         ];
+
         let error = match (code, fixes.iter().find(|(sign, _)| message.contains(sign))) {
             (_, Some((_, fix))) => StoreError::permanent(format!("{text}; {fix}")),
             _ if TRANSIENT.iter().any(|sign| message.contains(sign)) => StoreError::transient(text),

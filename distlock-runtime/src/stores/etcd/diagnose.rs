@@ -15,6 +15,7 @@ pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {
         .call("/etcdserverpb.Maintenance/Status", &(), time)
         .await
         .map(version);
+
     let members = client
         .call("/etcdserverpb.Cluster/MemberList", &(), time)
         .await;
@@ -22,6 +23,7 @@ pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {
         let voters = members.iter().filter(|one| !one.is_learner).count();
         Finding::of_quorum(voters, members.len(), client.target.hosts.len())
     });
+
     let checked = [
         ("version", version),
         ("replicas", members),
@@ -47,6 +49,7 @@ fn version(Status { version }: Status) -> Finding {
             "upgrade to 3.5.3 or later",
         );
     }
+
     Finding::of_version("etcd", &version, "3.4.20")
 }
 
@@ -54,6 +57,7 @@ fn version(Status { version }: Status) -> Finding {
 /// tries to read the first revision, which fails after a compaction.
 async fn compaction(client: &Client, time: Duration) -> Result<Finding> {
     let fix = "run etcd with `--auto-compaction-retention=1h`";
+
     // Ignore an error: in later versions only root may list alarms. An alarm also shows in the
     // error of an acquisition.
     let alarms: Alarms = client
@@ -70,6 +74,7 @@ async fn compaction(client: &Client, time: Duration) -> Result<Finding> {
             fix,
         ));
     }
+
     let first = Txn::of(vec![
         Range {
             revision: 1,
@@ -83,6 +88,7 @@ async fn compaction(client: &Client, time: Duration) -> Result<Finding> {
         }
         answer => answer?.revision(),
     };
+
     Ok(if revision < LONG_HISTORY {
         Finding::ok("compaction", format!("only {revision} revisions so far"))
     } else {

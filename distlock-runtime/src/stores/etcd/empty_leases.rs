@@ -58,18 +58,21 @@ impl Client {
     /// Revokes a lease of this process once it is empty.
     pub(super) async fn revoke_when_empty(self: Arc<Self>, id: i64) {
         self.own_leases.lock().insert(id);
+
         for seconds in OWN_TRIES_SECS {
             sleep(Duration::from_secs(seconds)).await;
             if let Ok(true) = self.revoke_if_empty(id, Duration::ZERO).await {
                 break;
             }
         }
+
         self.own_leases.lock().remove(&id);
     }
 
     /// Revokes the empty leases of this process, however young they are.
     pub(super) async fn revoke_own(&self) {
         let own: Vec<i64> = self.own_leases.lock().iter().copied().collect();
+        // The cached leases are about to be closed, so later puts need new ones.
         self.leases.lock().retain(|class, _| !class.is_revocable);
         self.revoke_each(own, Duration::ZERO).await;
     }
@@ -80,6 +83,7 @@ impl Client {
         while let Some(range) = rest {
             let mut states;
             (states, rest) = self.page(range).await?;
+
             // Older leases have survived a pass, and a short-lived process gets through only a few.
             states.sort_unstable_by_key(|state| Reverse(state.mod_revision));
             let ids = states.iter().map(|state| state.lease).collect();
@@ -102,12 +106,14 @@ impl Client {
     async fn revoke_if_empty(&self, id: i64, min_age: Duration) -> Result<bool> {
         let closed = self.layout.closed_lease(id).key;
         let is_closed = |found: &TimeToLive| found.keys.iter().any(|key| key == closed.as_bytes());
+
         let Some(mut found) = self.look_up(id).await? else {
             return Ok(true);
         };
         if found.age() < min_age || !self.is_empty(&found) {
             return Ok(false);
         }
+
         if !is_closed(&found) {
             let close = vec![
                 self.layout.open_lease(id).delete(),
@@ -119,6 +125,7 @@ impl Client {
             };
             found = self.look_up(id).await?.unwrap_or_default();
         }
+
         if !is_closed(&found) || !self.is_empty(&found) {
             return Ok(false);
         }
@@ -165,6 +172,7 @@ impl Client {
         };
         let mut answer = self.txn(&Txn::of(vec![first.get()]), TIMEOUT).await?;
         let page = answer.take_range(0);
+
         let rest = page
             .last()
             .filter(|_| i64::try_from(page.len()) == Ok(MAX_PAGE_LEN))

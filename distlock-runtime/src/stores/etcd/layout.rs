@@ -36,6 +36,7 @@ impl Layout {
             (first.as_str(), own.min(end.clone())),
             (after_own.as_str().max(&first), end),
         ];
+
         // etcd rejects an empty key, so start at `\0`.
         let parts =
             parts.map(|(first, end)| Range::between(first.max(from).max("\0").to_owned(), end));

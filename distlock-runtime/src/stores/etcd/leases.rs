@@ -144,6 +144,7 @@ impl Client {
             // ttl. Without a revocation, empty leases would pile up in etcd.
             is_revocable: fit == LeaseFit::Exact && lease > MAX_UNREVOKED_SECS,
         };
+
         let length = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
         let max_keys = if self.target.has_identity {
             MAX_CHECKED_KEYS
@@ -160,6 +161,7 @@ impl Client {
                 .map_or(age < SLOW_GRANT, Result::is_ok);
             works && shared.keys < max_keys && age + ttl <= length(lease)
         };
+
         let mut latest = self.leases.lock();
         if let Some(shared) = latest.get_mut(&class)
             && is_usable(shared)
@@ -167,7 +169,10 @@ impl Client {
             shared.keys += 1;
             return shared.grant.clone();
         }
+
+        // Other callers share a pending grant for up to `SLOW_GRANT`, so it gets that long.
         let grant = self.ask_for_lease(class, time.max(SLOW_GRANT));
+
         // Forget the classes whose newest lease has expired.
         latest.retain(|class, shared| now.saturating_since(shared.asked) < length(class.seconds));
         // The keys that describe the lease are attached to it, too.
@@ -195,6 +200,7 @@ impl Client {
                 (Ok(Granted { id }), hour) => (id, hour),
                 (Err(error), _) => return drop(sender.send_replace(Some(Err(error)))),
             };
+
             let terms = match hour {
                 Some(Ok(hour)) => client.list(id, class, &hour, time).await,
                 Some(Err(error)) => Err(error),
@@ -202,6 +208,7 @@ impl Client {
             };
             let is_usable = terms.is_ok();
             sender.send_replace(Some(terms.map(|terms| Lease { id, terms })));
+
             if !is_usable {
                 // No caller has got this lease, and no listing may ever lead to it.
                 let _ = client.revoke(id, time).await;
@@ -209,6 +216,7 @@ impl Client {
                 client.revoke_when_empty(id).await;
             }
         });
+
         LeaseGrant(receiver)
     }
 
@@ -220,6 +228,7 @@ impl Client {
         if !class.is_revocable {
             return Ok(Terms::Listed { last_hour });
         }
+
         let open = Txn::of(vec![
             Op::put(self.layout.long_lease(last_hour, id), LISTED.to_owned(), id),
             Op::put(self.layout.open_lease(id).key, String::new(), id),
@@ -236,6 +245,7 @@ impl Client {
     async fn read_hour(&self, time: Duration) -> Result<Hour> {
         let read = Txn::of(vec![self.layout.hours().get(), self.layout.timer().get()]);
         let mut answer = self.txn(&read, time).await?;
+
         let number = answer
             .take_range(0)
             .first()
@@ -261,6 +271,7 @@ impl Client {
         time: Duration,
     ) -> Result<()> {
         let found = self.read_hour(time).await?;
+
         if let Some(old) = seen
             && (old.revision != found.revision || old.number != found.number)
         {
@@ -271,6 +282,7 @@ impl Client {
             revision,
             first_seen,
         } = *seen.get_or_insert(found);
+
         if revision == 0 || first_seen.age().as_secs() >= HOUR.unsigned_abs() {
             let lease = self.grant(HOUR, time).await?.id;
             let success = vec![
@@ -281,6 +293,7 @@ impl Client {
             // The comparison fails if another process has begun the hour first.
             hour += i64::from(self.txn(&next, time).await?.succeeded);
         }
+
         for listed in self.get(self.layout.long_leases_until(hour), time).await? {
             self.revoke(listed.lease, time).await?;
         }
@@ -310,6 +323,7 @@ fn seconds(ttl: Duration, fit: LeaseFit) -> i64 {
         .min(MAX_EXACT_SHARING)
         .max(floor)
         .max(Duration::from_millis(500));
+
     let step: u128 = 1 << (shared.as_secs() / 2).max(1).ilog2();
     i64::try_from(ttl.saturating_add(shared).as_millis().div_ceil(1_000) / step * step)
         .unwrap_or(i64::MAX)

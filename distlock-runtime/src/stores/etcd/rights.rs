@@ -31,6 +31,7 @@ impl Etcd {
                 layout.timer().get(),
             ]
         };
+
         // The empty key stands for the prefix of all results. A role that covers only some results
         // is checked in each call.
         match self.probe(save(""), lock.timeout).await {

@@ -115,6 +115,7 @@ impl Etcd {
                 self.client.target
             ))
         };
+
         // Reserve all leases before awaiting one, so that their grants run concurrently.
         let mut reserved = Vec::new();
         for put in operations
@@ -125,6 +126,7 @@ impl Etcd {
             let ttl = Duration::from_millis(put.lease.unsigned_abs());
             reserved.push((self.client.reserve_lease(ttl, fit, &put.key, time), put));
         }
+
         let mut leases = Vec::new();
         for (grant, put) in reserved {
             let lease = timeout(time, grant.lease())
@@ -135,6 +137,7 @@ impl Etcd {
                 leases.push(lease);
             }
         }
+
         let (answer, answered) = oneshot::channel();
         let operation_count = operations.len() + leases.len();
         let bytes = operations.iter().map(Message::encoded_len).sum();
@@ -144,6 +147,7 @@ impl Etcd {
             timeout: time,
             answer,
         };
+
         let queue = if scope.kind == RequestKind::Renewal {
             &self.renewals
         } else {
@@ -156,6 +160,7 @@ impl Etcd {
             bytes,
             request,
         });
+
         let answer = timeout(time, answered).await.map_err(|_| late())?;
         answer.unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
     }
@@ -174,10 +179,12 @@ impl Client {
         // The scopes of the requests in flight, each with the number of its transaction.
         let mut scopes = Vec::<(u64, Scope)>::new();
         let mut overdue = Instant::now();
+
         for number in 0.. {
             while let Ok(request) = requests.try_recv() {
                 queue.push(request);
             }
+
             // Renewals may overtake each other, so a renewal in flight blocks nothing.
             let busy = scopes
                 .iter()
@@ -198,6 +205,7 @@ impl Client {
                 ));
                 continue;
             }
+
             // Nothing can be sent now. Wait for a new request, for a transaction to finish, or for
             // the head start to end.
             let finished = async {
@@ -220,6 +228,7 @@ impl Client {
         if batch.iter().all(|request| request.answer.is_closed()) {
             return number;
         }
+
         let connected = self.link.get().await.map(drop);
         // Callers may have given up during the connect.
         batch.retain(|request| !request.answer.is_closed());
@@ -228,6 +237,8 @@ impl Client {
             Ok(()) => self.send(&batch).await,
             Err(error) => Err(error.nothing_done()),
         };
+
+        // A send to a caller fails only if that caller has given up, so its error is ignored.
         match answer {
             // One faulty request makes etcd reject the whole transaction. Nothing was applied, so
             // send each request alone.
@@ -262,6 +273,7 @@ impl Client {
                 }
             }
         }
+
         number
     }
 
@@ -276,11 +288,13 @@ impl Client {
             .iter()
             .map(|request| request.timeout)
             .fold(MIN_TIMEOUT, Duration::max);
+
         let leases: BTreeMap<_, _> = batch
             .iter()
             .flat_map(|request| &request.leases)
             .map(|lease| (lease.id, lease.terms))
             .collect();
+
         let mut txn = Txn::of(
             batch
                 .iter()
@@ -300,10 +314,12 @@ impl Client {
                 }
             }
         }
+
         let answer = self.txn(&txn, time).await;
         if answer.as_ref().is_err_and(StoreError::is_unanswered) {
             *self.last_unanswered.lock() = Time::now();
         }
+
         match answer {
             Ok(answer) if !answer.succeeded && !txn.compare.is_empty() => {
                 let text = format!("a lease on {} was closed for further keys", self.target);

@@ -59,6 +59,7 @@ impl Etcd {
     async fn view(&self, lock: &Lock<'_>, mut answer: TxnAnswer, first: usize) -> Result<View> {
         let mut nodes: Vec<_> = answer.take_range(first).iter().map(node).collect();
         nodes.sort_by_key(|node| node.created);
+
         let mut found = answer.take_nested(first + 1);
         let result = match found.take_range(0).pop() {
             // The flag of a long result exists, so the reply has only the result's name.
@@ -66,6 +67,7 @@ impl Etcd {
             short => short,
         };
         let result = result.map(|result| String::from_utf8_lossy(&result.value).into_owned());
+
         Ok(View {
             nodes,
             result,
@@ -107,12 +109,14 @@ impl Etcd {
             None => (Scope::node(lock.key, &node.name), Vec::new()),
         };
         scope.kind = kind;
+
         let unchanged = Range::of(node.name.clone()).has_revision(revision(&node.version));
         let txn = Op::when(
             vec![unchanged],
             [change].into_iter().chain(saves).collect(),
             Vec::new(),
         );
+
         let mut answer = self.send(scope, vec![txn], lock.timeout).await?;
         Ok(answer.take_nested(0).succeeded.then(|| answer.revision()))
     }
@@ -144,6 +148,7 @@ impl Service for Etcd {
             .send(Scope::read(lock.key), self.reads(lock), lock.timeout)
             .await?;
         let view = self.view(lock, answer, 0).await?;
+
         // Without a result, the caller may go on to run its function.
         if view.result.is_none() && self.must_check_rights(lock) {
             Box::pin(self.check_rights(lock)).await?;
@@ -156,6 +161,7 @@ impl Service for Etcd {
             // Take the slow path, whose read checks the rights before a node is created.
             return self.read(lock).await.map(First::Found);
         }
+
         let name = self.layout.node(lock.key, 0);
         let mut is_free = vec![self.layout.nodes(lock.key).has_revision(0)];
         if lock.idempotent {
@@ -166,6 +172,7 @@ impl Service for Etcd {
             vec![put(name.clone(), entry.encode(), entry.ttl)],
             self.reads(lock),
         );
+
         let sent = self.send(Scope::new_node(lock.key), vec![txn], lock.timeout);
         let mut answer = match sent.await {
             // A full etcd grants no lease, and a replay needs none.
@@ -176,6 +183,7 @@ impl Service for Etcd {
             }
             answer => answer?,
         };
+
         let found = answer.take_nested(0);
         let revision = answer.revision();
         Ok(if found.succeeded {
@@ -190,15 +198,18 @@ impl Service for Etcd {
         let name = self
             .layout
             .node(lock.key, fastrand::usize(..64 + 4 * seen.nodes.len()));
+
         let create = Op::when(
             vec![Range::of(name.clone()).has_revision(0)],
             vec![put(name, entry.encode(), entry.ttl)],
             Vec::new(),
         );
         let operations = [create].into_iter().chain(self.reads(lock)).collect();
+
         let mut answer = self
             .send(Scope::new_node(lock.key), operations, lock.timeout)
             .await?;
+
         let is_created = answer.take_nested(0).succeeded;
         Ok((
             is_created,
@@ -215,6 +226,7 @@ impl Service for Etcd {
         } else {
             RequestKind::Other
         };
+
         let revision = self
             .change(
                 kind,
@@ -254,9 +266,11 @@ impl Service for Etcd {
     async fn set_base(&self, old: Option<&StoredBase>, new: Base, time: Duration) -> Result<bool> {
         let base = self.layout.base();
         let scope = Scope::key(&base.key);
+
         let write = Op::put(base.key.clone(), new.value.to_string(), 0);
         let unchanged = base.has_revision(old.map_or(0, |old| revision(&old.version)));
         let txn = Op::when(vec![unchanged], vec![write], Vec::new());
+
         Ok(self
             .send(scope, vec![txn], time)
             .await?
@@ -294,11 +308,13 @@ impl Service for Etcd {
             None => result.has_revision(0),
         };
         let is_free = self.layout.nodes(lock.key).has_revision(0);
+
         let lock = &Lock {
             idempotent: true,
             ..*lock
         };
         let txn = Op::when(vec![is_free, is_expected], writes, self.reads(lock));
+
         // This may write a mark, whose age the callers compute from its remaining time. A loose
         // lease would make the mark look younger than it is.
         let answer = self
@@ -313,6 +329,7 @@ impl Service for Etcd {
         if answer.succeeded {
             return Ok(Replaced::Done);
         }
+
         let found = self.view(lock, answer, 0).await?.result;
         Ok(if found.as_deref() == replacement.old {
             Replaced::Contended
@@ -335,10 +352,12 @@ impl Service for Etcd {
         {
             return Ok(None);
         }
+
         // From 3.7 on, etcd returns the lease of a key only together with its value.
         let Some(KeyValue { lease, .. }) = self.download(lock).await? else {
             return Ok(None);
         };
+
         let left: TimeToLive = self
             .client
             .call("/etcdserverpb.Lease/LeaseTimeToLive", &lease, lock.timeout)
@@ -356,12 +375,14 @@ impl Service for Etcd {
         let Some(range) = ranges.next() else {
             return Ok((Vec::new(), None));
         };
+
         let found = self.client.get(page(range), time).await?;
         let mut keys: Vec<_> = found
             .iter()
             .filter_map(|node| self.layout.key_of(str::from_utf8(&node.key).ok()?))
             .collect();
         keys.dedup();
+
         let next = match found.last() {
             Some(last) if i64::try_from(found.len()) == Ok(MAX_PAGE_LEN) => {
                 Some(self.layout.after(&String::from_utf8_lossy(&last.key)))
@@ -384,6 +405,7 @@ impl Service for Etcd {
             format!("{first}{}", char::MAX),
         );
         let found = self.client.get(page(range), time).await?;
+
         let names: Vec<_> = found
             .iter()
             .map(|result| String::from_utf8_lossy(&result.key))
@@ -392,6 +414,7 @@ impl Service for Etcd {
             .last()
             .filter(|_| i64::try_from(names.len()) == Ok(MAX_PAGE_LEN))
             .map(|last| format!("{last}\0"));
+
         let folder = self.layout.result("").key;
         Ok((
             names
@@ -415,6 +438,7 @@ impl Service for Etcd {
         if lock.idempotent {
             watches.push(self.layout.result(lock.key).watch(Vec::new()));
         }
+
         self.client.watch(&watches, wakeup).await;
     }
 
@@ -436,6 +460,7 @@ impl Service for Etcd {
             if let Err(error) = overdue.and(empty) {
                 debug!(target: "distlock", %error, "overdue or empty leases were not revoked");
             }
+
             sleep(MAINTENANCE).await;
         }
     }
