@@ -42,6 +42,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         &[ConnectTimeout, Tls, Credentials],
         &[PoolSize],
     )?;
+
     let ensemble = read(config)?;
     Ok(Arc::new(CoordinatedStore::new(
         ensemble.target.to_string(),
@@ -53,6 +54,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
 fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
     let url = config.url();
     let parsed = Parsed::new(url, &["session_timeout", "auth"])?;
+
     let is_tls = url.to_ascii_lowercase().starts_with("zookeepers:");
     if is_tls && !cfg!(feature = "zookeeper-tls") {
         return Err(invalid(
@@ -60,6 +62,7 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
             "`zookeepers://` needs the feature `zookeeper-tls` of distlock",
         ));
     }
+
     let (hosts, root) = parsed
         .location
         .split_once('/')
@@ -70,6 +73,7 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
             "write the path once, behind the last server: `h1,h2,h3/path`",
         ));
     }
+
     super::paste::check_path(root)?;
     let layout = match config.url_prefix.as_deref() {
         None => Layout::new(&decoded(root)?)?,
@@ -81,18 +85,22 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
             ));
         }
     };
+
+    // An unreadable value becomes 0, and is refused below.
     let seconds = parsed
         .parameters
         .get("session_timeout")
         .map_or(SESSION_TIMEOUT, |text| {
             text.trim_end_matches('s').parse().unwrap_or(0)
         });
+    // A session must outlast each ttl by `liveness::MARGIN`, so 5 s would fit no lock.
     if !(6..=100_000).contains(&seconds) {
         return Err(invalid(
             "url",
             "`session_timeout` must be from 6 to 100000 seconds",
         ));
     }
+
     let uses_sasl = match parsed.parameters.get("auth").map(String::as_str) {
         None | Some("digest") => false,
         Some("sasl") if parsed.login.is_some() || config.credentials.0.is_some() => true,
@@ -104,6 +112,7 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
         }
         Some(_) => return Err(invalid("url", "`auth` must be `digest` or `sasl`")),
     };
+
     let target = Target::new(
         "ZooKeeper",
         Host::list(hosts, PORT)?,
@@ -118,6 +127,7 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
              `root_certificates`",
         ));
     }
+
     Ok(Ensemble::new(
         target,
         layout,

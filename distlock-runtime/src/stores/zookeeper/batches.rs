@@ -154,6 +154,7 @@ impl Batches {
                 caller: sender,
             });
         });
+
         let Ok(written) = (&mut caller.answer).await else {
             // The `send` task has ended with the connection's runtime.
             return pending().await;
@@ -176,6 +177,7 @@ impl Batches {
                 return Ok(None);
             }
         }
+
         self.client.check_stat(path).await
     }
 
@@ -185,6 +187,7 @@ impl Batches {
         let is_first = unsent.writes.is_empty() && unsent.lookups.is_empty();
         add(&mut unsent);
         drop(unsent);
+
         if is_first {
             self.runtime.spawn(self.clone().send());
         }
@@ -198,6 +201,7 @@ impl Batches {
             mut writes,
             lookups,
         } = std::mem::take(&mut *self.unsent.lock());
+
         // Send the lookups first, because a server answers a read only after the session's earlier
         // writes.
         let lookups = self.send_lookups(lookups);
@@ -208,6 +212,7 @@ impl Batches {
                 if writes.len() > 1 && Time::now() < *self.precheck_until.lock() {
                     writes = self.refuse_existing(writes).await;
                 }
+
                 let sent = {
                     // Keep callers from cancelling between the check and the send. See
                     // `ReplyGuard`.
@@ -217,6 +222,7 @@ impl Batches {
                 writes = sent.await.into_iter().flatten().collect();
             }
         };
+
         join(lookups, writing).await;
     }
 
@@ -231,6 +237,7 @@ impl Batches {
                 _ => others.push(member),
             }
         }
+
         let exists = self.exists(creators.iter().map(|(path, _)| path)).await;
         for ((_, member), exists) in creators.into_iter().zip(exists) {
             if exists == Some(true) {
@@ -248,6 +255,7 @@ impl Batches {
         if index == 0 && source == Error::NodeExists {
             *self.precheck_until.lock() = Time::after(PRECHECK_TIME);
         }
+
         // The caller may have gone.
         let _ = member
             .caller
@@ -281,6 +289,7 @@ impl Batches {
                 .iter()
                 .try_for_each(|path| reader.add_get_children(path))
                 .map(|()| reader.commit());
+
             async move {
                 let answers = async { sent?.await }.await.unwrap_or_default();
                 let exists = |index| match answers.get(index)? {
@@ -290,6 +299,7 @@ impl Batches {
                 (0..count).map(exists).collect::<Vec<_>>()
             }
         };
+
         join_all(chunks(paths, MAX_BATCH_LEN).map(ask))
             .map(|answers| answers.concat())
             .boxed()
@@ -305,6 +315,7 @@ impl Batches {
         let wanted = members
             .into_iter()
             .filter(|member| !member.caller.is_closed());
+
         join_all(chunks(wanted, size).map(|batch| {
             let operations = batch.iter().flat_map(|member| &member.operations);
             // The client queues a request when `commit` is called, not when its future is polled.
@@ -336,11 +347,13 @@ impl Batches {
             }
             return batch;
         }
+
         let mut written = written.map(Vec::into_iter);
         for Member { operations, caller } in batch {
             let own = written
                 .as_mut()
                 .map(|answers| answers.take(operations.len()).collect());
+            // The caller may have gone.
             let _ = caller.send(own.map_err(|error| error.clone()));
         }
         Vec::new()

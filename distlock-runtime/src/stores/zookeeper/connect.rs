@@ -83,6 +83,7 @@ impl Ensemble {
         if is_idle() {
             return Some(taken.0);
         }
+
         self.session.lock().get_or_insert(taken);
         None
     }
@@ -91,6 +92,7 @@ impl Ensemble {
     /// that only when it drops a client that isn't detached, so this resumes the session with one.
     pub(super) async fn end_session(&self, session: SessionInfo) -> Option<()> {
         let login = self.target.login().await.ok()?;
+
         // The last connection went to this host. Another one would leave that connection open.
         let hosts = &self.target.hosts;
         let last = self
@@ -100,6 +102,7 @@ impl Ensemble {
             .wrapping_sub(1);
         let address = self.url_of(hosts.get(last % hosts.len())?);
         let connector = self.connector(login.as_ref()).ok()?.with_session(session);
+
         let mut state = connector.connect(&address).await.ok()?.state_watcher();
         while !state.state().is_terminated() {
             state.changed().await;
@@ -125,6 +128,7 @@ impl Ensemble {
             Ok(connected) => connected,
             Err(error) => return attempt.fail(self.target.explain_refusal(error)),
         };
+
         let mut state = connection.client.state_watcher();
         let disconnected = pin!(async {
             while state.state() == SessionState::SyncConnected {
@@ -136,12 +140,14 @@ impl Ensemble {
             self.target.connect_timeout
         ));
         let replaced = pin!(self.until_replaced(&connection, &peer));
+
         attempt
             .serve(
                 connection.clone(),
                 select(disconnected, select(heartbeats, replaced)),
             )
             .await;
+
         if let Some((_, connected)) = &mut *self.session.lock() {
             *connected = Time::now();
         }
@@ -154,6 +160,8 @@ impl Ensemble {
         if let Either::Right(_) = select(pin!(connection.retired()), pin!(peer.moved())).await {
             let _handover = self.handover.lock().await;
             connection.retire();
+
+            // New requests wait until this connection ends, so the drain has a short limit.
             let drained = connection.drained(DRAIN_CHECK);
             let _ = timeout(self.target.connect_timeout / 3, drained).await;
         }
@@ -162,12 +170,15 @@ impl Ensemble {
     /// Tries the servers one after the other. Two concurrent connections would take the session
     /// from each other.
     async fn connect(self: &Arc<Self>) -> Result<(Arc<Connection<Session>>, NameWatch)> {
+        // Resuming the session would abort the requests that the old connection is finishing.
         drop(self.handover.lock().await);
         self.forget_old_session();
+
         let login = self.target.login().await?;
         let time = self.target.connect_timeout;
         // A detached client keeps its session open when it is dropped.
         let connector = self.connector(login.as_ref())?.with_detached();
+
         let hosts = &self.target.hosts;
         let mut errors = Vec::new();
         for _ in hosts {
@@ -175,10 +186,12 @@ impl Ensemble {
             let Some(host) = hosts.get(turn % hosts.len()) else {
                 break;
             };
+
             let name = format!("ZooKeeper at {host}");
             let late = || {
                 StoreError::transient(format!("{name} could not be connected to within {time:?}"))
             };
+
             for address in self.addresses(host, turn / hosts.len()).await {
                 let sent = Time::now();
                 match handshake(time, self.connect_to(&address, &name, connector.clone()))
@@ -204,6 +217,7 @@ impl Ensemble {
                 }
             }
         }
+
         Err(self.target.unreachable(errors))
     }
 
@@ -215,6 +229,7 @@ impl Ensemble {
         let trial: Trial = Arc::new(move |address| {
             Box::pin(ensemble.clone().try_address(own_host.clone(), address))
         });
+
         match address.name.parse::<IpAddr>() {
             Ok(ip) => names.watch(&host.name, (ip, host.port).into(), trial),
             Err(_) => names.watch_all(&host.name, host.port, trial).await,
@@ -229,8 +244,10 @@ impl Ensemble {
         if self.target.tls.is_none() {
             host.name = address.ip().to_string();
         }
+
         let login = self.target.login().await?;
         let connector = self.connector(login.as_ref())?;
+
         let opened = async {
             let sent = Time::now();
             let client = connector.connect(&self.url_of(&host)).await?;
@@ -260,6 +277,7 @@ impl Ensemble {
                 })
                 .collect();
         }
+
         vec![host.clone()]
     }
 
@@ -270,11 +288,13 @@ impl Ensemble {
         if let Some((session, _)) = &*self.session.lock() {
             resuming = resuming.with_session(session.clone());
         }
+
         let mut connected = resuming.connect(&address).await;
         if matches!(connected, Err(Error::SessionExpired)) {
             *self.session.lock() = None;
             connected = connector.connect(&address).await;
         }
+
         match connected {
             Err(Error::NoHosts) => Err(diagnose(host, name).await),
             Err(error) => Err(explain(error, name)),
@@ -308,6 +328,7 @@ impl Ensemble {
             }
             None => connector,
         };
+
         #[cfg(feature = "zookeeper-tls")]
         if let Some(tls) = &self.target.tls {
             crate::stores::net::tls::install_provider()
@@ -316,6 +337,7 @@ impl Ensemble {
                 |error| StoreError::permanent(format!("the certificates can't be used: {error}"));
             return Ok(connector.with_tls(tls_options(&tls.certificates()).map_err(unusable)?));
         }
+
         Ok(connector)
     }
 
@@ -341,6 +363,7 @@ impl Ensemble {
                  `maxSessionTimeout`, or lower `?session_timeout=`"
             );
         }
+
         *self.session.lock() = Some((client.session().clone(), Time::now()));
     }
 }

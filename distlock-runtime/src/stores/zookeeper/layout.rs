@@ -32,6 +32,7 @@ impl Layout {
             "" => "distlock",
             path => path,
         };
+
         let is_name = |name: &str| {
             !["", ".", ".."].contains(&name) && name.bytes().all(|byte| byte.is_ascii_graphic())
         };
@@ -42,6 +43,7 @@ impl Layout {
                  bytes",
             ));
         }
+
         Ok(Layout {
             root: format!("/{path}"),
         })

@@ -53,6 +53,7 @@ impl Liveness {
             self.known = earlier;
             self.pending.pop_front();
         }
+
         self.pending.push_back((sent, now));
     }
 

@@ -36,6 +36,7 @@ impl Session {
         has_written: bool,
     ) -> Result<(View, Option<usize>), Error> {
         let parent = self.layout.parent(lock.key);
+
         // The client sends a request when it is made, so these two are pipelined.
         let synced = (!has_written).then(|| self.client.sync("/"));
         let listed = self.client.get_children(&parent);
@@ -46,6 +47,7 @@ impl Session {
             Err(Error::NoNode) => (Vec::new(), None),
             listed => listed.map(|(children, stat)| (children, Some(stat)))?,
         };
+
         let mut paths: Vec<_> = children
             .iter()
             .map(|child| format!("{parent}/{child}"))
@@ -58,15 +60,18 @@ impl Session {
         if may_be_ours {
             paths.push(parent);
         }
+
         let mut found = self.get_all(&paths).await?;
         let owns_container =
             may_be_ours && found.pop().flatten().is_some_and(|(data, _)| data == mark);
+
         // Read the result after the nodes. A holder whose node was gone has then already saved it.
         let result = if lock.idempotent {
             self.result_length(lock.key).await?
         } else {
             None
         };
+
         let node = |(path, found): (String, Option<(Vec<u8>, Stat)>)| {
             let (data, stat) = found?;
             let foreign = || {
@@ -81,9 +86,11 @@ impl Session {
                 ..node(path, Entry::decode(&data).unwrap_or_else(foreign), &stat)
             })
         };
+
         let mut nodes: Vec<_> = paths.into_iter().zip(found).filter_map(node).collect();
         // Sort by `czxid`. That is the order of the sequence numbers, too, until these overflow.
         nodes.sort_by_key(|node| node.created);
+
         Ok((
             View {
                 nodes,
@@ -102,6 +109,7 @@ impl Session {
             for path in chunk {
                 reader.add_get_data(path)?;
             }
+
             for answer in reader.commit().await? {
                 found.push(match answer {
                     MultiReadResult::Data { data, stat } => Some((data, stat)),
@@ -111,6 +119,7 @@ impl Session {
                 });
             }
         }
+
         if found.len() == paths.len() {
             Ok(found)
         } else {
@@ -136,6 +145,7 @@ impl Session {
                 self.options(CreateMode::EphemeralSequential),
             ),
         ];
+
         match self.batches.write_in_batch(operations).await.as_deref() {
             // ZooKeeper 3.8.0 returns a stat only for the parent, which has the same zxid.
             Ok(
@@ -172,6 +182,7 @@ impl Session {
     ) -> Result<(), Error> {
         let data = entry.encode();
         let options = self.options(CreateMode::EphemeralSequential);
+
         for _ in 0..MAX_ATTEMPTS {
             if has_parent {
                 match self
@@ -188,8 +199,10 @@ impl Session {
             } else if self.create_first(key, entry).await?.is_some() {
                 return Ok(());
             }
+
             has_parent = !has_parent;
         }
+
         Err(Error::NodeExists)
     }
 
@@ -208,6 +221,7 @@ impl Session {
         let leaves_container = node.owns_container && entry.is_none();
         let mut has_result = false;
         let mut deletes_parent = leaves_container && node.is_alone;
+
         for _ in 0..MAX_ATTEMPTS {
             let (index, error) = match self
                 .commit_change(lock, node, entry, has_result, deletes_parent)
@@ -222,6 +236,7 @@ impl Session {
                 Err(OperationFailed { index, source }) => (index, source),
                 Err(error) => return Err(error.into()),
             };
+
             match error {
                 // The first operation is the compare-and-swap on the node.
                 Error::NoNode | Error::BadVersion if index == 0 => return Ok(None),
@@ -243,6 +258,7 @@ impl Session {
                 _ => return Err(error),
             }
         }
+
         Err(Error::BadVersion)
     }
 
@@ -252,6 +268,7 @@ impl Session {
         let client = self.client.clone();
         let parent = self.layout.parent(key);
         let mark = parent_data(key).to_vec();
+
         self.runtime.spawn(async move {
             let (data, stat) = client.get_data(&parent).await?;
             if data == mark && stat.num_children == 0 {
@@ -277,6 +294,7 @@ impl Session {
             Some(entry) => SetData(node.name.clone(), entry.encode().into(), version),
             None => Delete(node.name.clone(), version),
         }];
+
         if let Some(save) = &lock.save {
             let path = self.layout.result(key);
             let data = results::encode(save);
@@ -286,6 +304,7 @@ impl Session {
             } else {
                 Create(path, data, persistent())
             });
+
             if entry.is_some() {
                 // The node stays, but waiters wake only on a deletion. So create and delete a
                 // child, which nobody can see outside the multi.
@@ -296,9 +315,11 @@ impl Session {
                 ]);
             }
         }
+
         if deletes_parent {
             operations.push(Delete(self.layout.parent(key), Some(0)));
         }
+
         // Batch only deletions with at most a short result. The zxid of an update may become a
         // fencing token, and a long result could exceed the size limit of a shared multi.
         if entry.is_none()
@@ -322,6 +343,7 @@ impl Session {
         let (Some(entry), Some(MultiWriteResult::SetData { stat })) = (entry, answer) else {
             return old.clone();
         };
+
         self.wrote(stat);
         Node {
             owns_container: old.owns_container,

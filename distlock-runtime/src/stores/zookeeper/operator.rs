@@ -18,6 +18,7 @@ use crate::stores::net::url::Host;
 /// Lists all keys that have a parent znode. ZooKeeper has no paging for the children of a znode.
 pub(super) async fn keys(Session { client, layout, .. }: &Session) -> Result<Vec<Listed>, Error> {
     client.sync("/").await?;
+
     let mut keys = Vec::new();
     for name in client.list_children(&layout.root).await? {
         let path = format!("{}/{name}", layout.root);
@@ -29,6 +30,7 @@ pub(super) async fn keys(Session { client, layout, .. }: &Session) -> Result<Vec
                 found => String::from_utf8_lossy(&found?.0).into_owned(),
             },
         };
+
         // Skip distlock's own znodes, whose names no key maps to.
         if layout.parent(&key) == path {
             keys.push(Listed { key, view: None });
@@ -46,6 +48,7 @@ pub(super) async fn results(
     let synced = client.sync("/");
     let listed = client.list_children(&folder);
     synced.await?;
+
     match listed.await {
         Err(Error::NoNode) => Ok(Vec::new()),
         names => Ok(names?.iter().filter_map(|name| key_of(name)).collect()),
@@ -80,6 +83,7 @@ pub(super) async fn diagnose(
             "look them up in `zoo.cfg`",
         ),
     };
+
     let asked = ensemble.session_timeout;
     let granted = session.client.session_timeout();
     let session = if granted < asked {
@@ -92,6 +96,7 @@ pub(super) async fn diagnose(
     } else {
         Finding::ok("session", format!("it lasts for {granted:?}"))
     };
+
     vec![
         version(&ensemble.target, time).await,
         replicas,
@@ -106,6 +111,7 @@ async fn version(target: &Target, time: Duration) -> Finding {
             return Finding::of_version("ZooKeeper", &version, "3.6");
         }
     }
+
     Finding::unknown(
         "version",
         "no server answers `srvr` without TLS",
@@ -119,9 +125,11 @@ async fn ask_for_version(host: &Host) -> Option<String> {
     let mut stream = TcpStream::connect((host.name.as_str(), host.port))
         .await
         .ok()?;
+
     let mut answer = String::new();
     stream.write_all(b"srvr").await.ok()?;
     stream.take(4_096).read_to_string(&mut answer).await.ok()?;
+
     Some(
         answer
             .strip_prefix("Zookeeper version: ")?

@@ -47,6 +47,7 @@ impl Session {
         let Some((keep, result)) = split(&text) else {
             return Some((text.into_owned(), SavedResult::lasting(None)));
         };
+
         let left = keep.checked_sub(self.age(stat))?;
         Some((result.to_owned(), SavedResult::lasting(Some(left))))
     }
@@ -75,9 +76,12 @@ impl Session {
     /// znode could have the version that the sweep has read.
     pub(super) async fn forget(&self, lock: &Lock<'_>) -> Result<bool, Error> {
         let path = &self.layout.result(lock.key);
+
+        // A follower may lag behind the leader, so a `sync` is pipelined before the read.
         let synced = self.client.sync("/");
         let found = self.client.get_data(path);
         synced.await?;
+
         let deleted = match found.await {
             Ok((data, stat)) => match self.decode(&data, &stat) {
                 Some((result, _)) if lock.may_forget(&result) => {
@@ -87,6 +91,7 @@ impl Session {
             },
             Err(error) => Err(error),
         };
+
         if matches!(deleted, Err(Error::NoNode | Error::BadVersion)) {
             Ok(false)
         } else {
@@ -108,9 +113,12 @@ impl Session {
         if self.lacks_delete_on_root.load(Ordering::Relaxed) {
             return Ok(Replaced::Contended);
         }
+
         if replacement.old.is_none() && self.write_result(key, replacement, None).await? {
             return Ok(Replaced::Done);
         }
+
+        // A follower may lag behind the leader, so a `sync` is pipelined before the read.
         let synced = self.client.sync("/");
         let stored = self.client.get_data(&self.layout.result(key));
         synced.await?;
@@ -119,10 +127,12 @@ impl Session {
             Err(Error::NoNode) => (None, None),
             Err(error) => return Err(error),
         };
+
         let found = found.map(|(text, _)| text);
         if found.as_deref() != replacement.old {
             return Ok(Replaced::Found(found));
         }
+
         if Time::now() < deadline && self.write_result(key, replacement, version).await? {
             Ok(Replaced::Done)
         } else {
@@ -152,12 +162,14 @@ impl Session {
                 // An expired result is left to the sweep.
                 (None, _) => replacement.old.map(|_| Delete(path, version)),
             });
+
             if replacement.new.len() <= SHORT_RESULT {
                 self.batches.write_in_batch(operations).await
             } else {
                 self.batches.write_alone(&operations).await
             }
         };
+
         let mut written = send().await;
         // The folders of results are created on first use.
         if version.is_none()
@@ -174,6 +186,7 @@ impl Session {
                 .await?;
             written = send().await;
         }
+
         match written {
             Ok(_) => Ok(true),
             Err(OperationFailed {
@@ -196,6 +209,7 @@ impl Session {
     pub(super) async fn sweep(&self, numbers: &[u8]) -> Result<(), Error> {
         let folders: Vec<_> = numbers.iter().map(|&it| self.layout.folder(it)).collect();
         let stats = join_all(folders.iter().map(|it| self.client.check_stat(it))).await;
+
         for (folder, stat) in folders.iter().zip(stats) {
             if let Some(stat) = stat?.filter(|stat| self.is_due(stat)) {
                 return self.sweep_folder(folder, stat.version).await;
@@ -220,11 +234,14 @@ impl Session {
             // Claim the sweep by a compare-and-swap on the folder, which also records its time.
             let claim = client.set_data(folder, UNFINISHED, Some(version)).await?;
             self.wrote(&claim);
+
             let mut names = client.list_children(folder).await?;
             // In a fixed order, short-lived processes would all read the same live results.
             fastrand::shuffle(&mut names);
+
             let download = &Mutex::new(());
             let sweep = |name: String| async move {
+                // A result that is gone or unreadable must not end the sweep of its folder.
                 match self
                     .sweep_result(folder, &name, claim.version, download)
                     .await
@@ -237,8 +254,10 @@ impl Session {
             names
                 .try_for_each_concurrent(SWEEP_CONCURRENCY, sweep)
                 .await?;
+
             client.set_data(folder, &[], Some(claim.version)).await
         };
+
         match swept.await {
             // After `BadVersion`, another process has the claim.
             Ok(_) | Err(Error::BadVersion) => Ok(()),
@@ -257,21 +276,25 @@ impl Session {
     ) -> Result<(), Error> {
         let path = format!("{folder}/{name}");
         let stat = self.client.check_stat(&path).await?.ok_or(Error::NoNode)?;
+
         // Long results are read one at a time, because renewals wait behind them.
         let _turn = if stat.data_length.unsigned_abs() as usize > SHORT_RESULT {
             Some(download.lock().await)
         } else {
             None
         };
+
         let (data, stat) = self.client.get_data(&path).await?;
         if self.decode(&data, &stat).is_some() {
             return Ok(());
         }
+
         // Delete only while our claim is the latest. If this process stalls, a later sweep may
         // delete the result, and a new result may then have the same version.
         let mut writer = self.client.new_multi_writer();
         writer.add_check_version(folder, claim)?;
         writer.add_delete(&path, Some(stat.version))?;
+        // If only the deletion fails, that concerns this result alone, and the sweep goes on.
         match writer.commit().await {
             Err(
                 MultiWriteError::RequestFailed { source } | OperationFailed { index: 0, source },

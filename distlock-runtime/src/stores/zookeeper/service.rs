@@ -88,6 +88,7 @@ impl ZooKeeper {
         if let Some(save) = lock.save {
             check_length(save.result)?;
         }
+
         let call = self.call(lock.timeout).await?;
         // Pin the connection during a renewal. Otherwise, a request with a shorter timeout could
         // retire it as silent, which would abort the renewal.
@@ -123,6 +124,7 @@ impl ZooKeeper {
                 }
             };
             self.sweeping.run(sweep).await;
+
             numbers.next();
             count = 1;
             sleep(SWEEP_PAUSE).await;
@@ -150,14 +152,17 @@ impl Service for ZooKeeper {
         let Some(session) = self.ensemble.give_up_session(is_idle) else {
             return;
         };
+
         // The server would close this connection once the session is resumed below. Its client would
         // then reconnect by itself, and could take the session back before `closeSession` arrives.
         if let Some(Ok(connection)) = self.link.get().now_or_never() {
             connection.close();
         }
+
         // The caller may have no runtime.
         let (ended, has_ended) = oneshot::channel::<()>();
         let ensemble = self.ensemble.clone();
+        // If there is no thread or no reply, the server ends the session after its timeout.
         let _ = task::start("distlock-zookeeper", async move {
             let _ = timeout(CLOSE_TIMEOUT, ensemble.end_session(session)).await;
             drop(ended);
@@ -170,6 +175,7 @@ impl Service for ZooKeeper {
         if lock.ttl + MARGIN <= session {
             return Ok(());
         }
+
         let reason = format!(
             "a lock ends with its ZooKeeper session of {session:?}, so it can be at most {:?}; \
              raise `?session_timeout=` in the URL, and the server's `maxSessionTimeout`",
@@ -189,12 +195,14 @@ impl Service for ZooKeeper {
     async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         let call = self.call(lock.timeout).await?;
         let connection = &call.connection;
+
         let check = async {
             let mut writer = connection.client.new_multi_writer();
             writer.add_check_version(&connection.layout.results(), -1)?;
             Ok(writer.commit().await.map(drop)?)
         };
         let answer = call.send(check).await;
+
         // A ping on behalf of a holder retires a silent connection even if it is pinned.
         if answer.is_err() && lock.is_of_holder && connection.is_silent_for(lock.timeout) {
             connection.retire();
@@ -215,6 +223,7 @@ impl Service for ZooKeeper {
                 Ok(None)
             }
         };
+
         // A multi can't test that the result is missing, so look it up before and after the
         // creation. The first lookup spares a repeated call the writes. The second finds a result
         // that a holder has saved in between.
@@ -225,12 +234,14 @@ impl Service for ZooKeeper {
             bytes = result_length(&call).await;
         }
         let bytes = bytes.map_err(StoreError::nothing_done)?;
+
         if let Some((result, _)) = call.download(lock.key, bytes).await? {
             return Ok(First::Found(View {
                 result: Some(result),
                 ..View::default()
             }));
         }
+
         let classify = match call
             .write(Some(entry), call.connection.create_first(lock.key, entry))
             .await?
@@ -258,6 +269,7 @@ impl Service for ZooKeeper {
                 .append(lock.key, entry, seen.container.is_some()),
         )
         .await?;
+
         let view = call.view(lock, true).await;
         Ok((true, view.map_err(StoreError::after_unanswered)?))
     }
@@ -287,12 +299,15 @@ impl Service for ZooKeeper {
     async fn base(&self, time: Duration) -> Result<Option<StoredBase>> {
         let call = self.call(time).await?;
         let Session { client, layout, .. } = &**call.connection;
+
         let read = async {
+            // A follower may lag behind the leader, so a `sync` goes before the read.
             match join(client.sync("/"), client.get_data(&layout.base())).await {
                 (Ok(()), Err(Error::NoNode)) => Ok(None),
                 (synced, found) => synced.and(found).map(Some),
             }
         };
+
         call.send(read)
             .await?
             .map(|(data, stat)| StoredBase::parse(&data, None, stat.version.to_string()))
@@ -304,6 +319,7 @@ impl Service for ZooKeeper {
         let session = &call.connection;
         let path = session.layout.base();
         let data = new.value.to_string().into_bytes();
+
         let write = async {
             let written = match old.and_then(|old| old.version.parse().ok()) {
                 Some(version) => session
@@ -322,6 +338,7 @@ impl Service for ZooKeeper {
                 _ => written.map(|()| true),
             }
         };
+
         call.send(write).await
     }
 
@@ -336,6 +353,7 @@ impl Service for ZooKeeper {
         replacement: Replacement<'_>,
     ) -> Result<Replaced> {
         check_length(replacement.new)?;
+
         let call = self.call(lock.timeout).await?;
         let deadline = Time::after(lock.timeout);
         call.send(
@@ -382,6 +400,7 @@ impl Service for ZooKeeper {
         let Ok(connection) = self.link.get_within(lock.timeout).await else {
             return;
         };
+
         let watching = connection.runtime.spawn(watch(
             connection.client.clone(),
             connection.layout.parent(lock.key),
@@ -463,15 +482,18 @@ impl Call<'_> {
         let ttl = entry
             .filter(|entry| entry.state == EntryState::Holds)
             .map(|entry| entry.ttl);
+
         if let Some(ttl) = ttl {
             session.check(ttl)?;
         }
+
         let written = self.send(request).await?;
         // Another lock manager on this store may be ending the session.
         let is_current = || self.ensemble.session_id() == session.client.session_id().0;
         if ttl.is_none_or(|ttl| session.outlasts(sent, ttl) && is_current()) {
             return Ok(written);
         }
+
         // Force a reconnect, which renews the session directly at the leader.
         session.close();
         Err(StoreError::interrupted(format!(
@@ -506,6 +528,7 @@ async fn watch(client: Client, parent: String, wakeup: Arc<Notify>) -> Result<()
         .watch(&parent, AddWatchMode::PersistentRecursive)
         .await?;
     wakeup.notify_one();
+
     loop {
         let event = watcher.changed().await;
         match event.event_type {

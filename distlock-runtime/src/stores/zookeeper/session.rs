@@ -64,6 +64,7 @@ impl Session {
             liveness,
             clock: Mutex::default(),
         };
+
         let client = &session.client;
         let results = session.layout.results();
         let write = || {
@@ -80,6 +81,7 @@ impl Session {
             answers => answers,
         };
         session.wrote(&written?);
+
         match tried {
             // A follower reports this for a local session that can't be upgraded. Our session is
             // too young to have really expired.
@@ -97,6 +99,7 @@ impl Session {
         let mut writer = self.client.new_multi_writer();
         writer.add_create(&path, &[], &self.options(CreateMode::Ephemeral))?;
         writer.add_delete(&path, None)?;
+
         writer.commit().await?;
         Ok(())
     }
@@ -112,10 +115,12 @@ impl Session {
             Ok(_) | Err(Error::NodeExists) => Ok(()),
             Err(error) => Err(error),
         };
+
         match create(&layout.results()).await {
             Err(Error::NoNode) => {}
             created => return created,
         }
+
         if create(&layout.root).await == Err(Error::NoNode)
             && let Some((above, _)) = layout.root.rsplit_once('/')
         {
@@ -124,6 +129,7 @@ impl Session {
                 .mkdir(above, &CreateMode::Persistent.with_acls(Acls::anyone_all()))
                 .await?;
         }
+
         self.client.mkdir(&layout.results(), &options).await
     }
 
@@ -148,6 +154,7 @@ impl Session {
             }
             Ok(())
         };
+
         let beats = stream::repeat(HEARTBEAT).then(sleep).map(Ok);
         let _: Result<(), Error> = beats
             .try_for_each_concurrent(MAX_HEARTBEATS, heartbeat)
@@ -160,6 +167,7 @@ impl Session {
         if ttl + MARGIN <= granted {
             return Ok(());
         }
+
         Err(StoreError::permanent(format!(
             "ZooKeeper grants sessions of {granted:?}, and a ttl of {ttl:?} needs {MARGIN:?} more; \
              raise its `maxSessionTimeout`, or lower the ttl"
