@@ -50,6 +50,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         &[ConnectTimeout, Tls, Credentials],
         &[PoolSize],
     )?;
+
     let cluster = read(config.clone(), Path::new(SERVICE_ACCOUNT), |name| {
         std::env::var(name).ok()
     })?;
@@ -76,12 +77,14 @@ fn read(
             "Kubernetes takes no password; write `?token_file=`, or use the `credentials` callback",
         ));
     }
+
     let mut namespace = parsed.location.trim_end_matches('/').to_owned();
     let mut token_file = parsed.parameters.get("token_file").map(PathBuf::from);
     let (hosts, base_path, is_tls) = if let Some(server) = parsed.parameters.get("server") {
         explicit_server(server, &config)?
     } else {
         let host = pod_server(variable)?;
+
         let mounted = |name| {
             let file = account.join(name);
             if file.exists() {
@@ -95,6 +98,7 @@ fn read(
                 ),
             ))
         };
+
         if token_file.is_none() && config.credentials.0.is_none() {
             token_file = Some(mounted("token")?);
         }
@@ -102,13 +106,16 @@ fn read(
             config.certificates.roots = Some(Pem::file("url", "cacert", mounted("ca.crt")?));
         }
         if namespace.is_empty() {
+            // An unreadable file leaves the namespace empty, which is refused below.
             std::fs::read_to_string(mounted("namespace")?)
                 .unwrap_or_default()
                 .trim()
                 .clone_into(&mut namespace);
         }
+
         (vec![host], String::new(), true)
     };
+
     if namespace.len() > 63 || namespace.contains('.') || !lease::is_name(&namespace) {
         return Err(invalid(
             "url",
@@ -116,6 +123,7 @@ fn read(
              goes into `?server=`",
         ));
     }
+
     let target = Target::new(
         "Kubernetes",
         hosts,
@@ -141,6 +149,7 @@ fn explicit_server(
     let location = server.replace(if is_tls { "https://" } else { "http://" }, "");
     let (hosts, path) = location.split_at(location.find('/').unwrap_or(location.len()));
     let hosts = Host::list(hosts, if is_tls { 443 } else { 80 })?;
+
     if !path
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "/-._~:%".contains(c))
@@ -151,6 +160,7 @@ fn explicit_server(
             "write the path of `server` once, behind the last host, and without a query",
         ));
     }
+
     let is_local = |host: &Host| {
         host.name == "localhost" || host.name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     };
@@ -162,6 +172,7 @@ fn explicit_server(
             format!("the `server` must use `https://`; {exception}"),
         ));
     }
+
     Ok((hosts, path.trim_end_matches('/').to_owned(), is_tls))
 }
 

@@ -129,11 +129,13 @@ impl Kubernetes {
     pub(super) fn new(cluster: Cluster) -> Result<Kubernetes, LockError> {
         let thread = IoThread::start("distlock-kubernetes")
             .map_err(|error| LockError::no_thread("the store", &error))?;
+
         let cluster = Arc::new(cluster);
         let (runtime, shared) = (thread.runtime.clone(), cluster.clone());
         let link = Link::new(cluster.target.to_string(), move |attempt| {
             runtime.spawn(shared.clone().serve(attempt));
         });
+
         Ok(Kubernetes {
             cluster,
             rights: Mutex::default(),
@@ -179,6 +181,7 @@ impl Kubernetes {
     ) -> Option<StatusCode> {
         sleep(self.throttle.pause()).await;
         let connection = self.link.get().await.ok()?;
+
         // With version 0, the server's cache starts the watch before it replies. So no change after
         // the reply is missed.
         let path = self.cluster.path(&format!(
@@ -188,6 +191,7 @@ impl Kubernetes {
         let request = self
             .cluster
             .request(&connection, &Method::GET, &path, token);
+
         let (status, headers) = connection.watch(request, || wakeup.notify_one()).await?;
         self.throttle.record(status, &headers);
         Some(status)
@@ -201,6 +205,7 @@ impl Kubernetes {
             *self.token.lock() = None;
             response = self.send(path, &call).await?;
         }
+
         let found = parse(&self.cluster.target, &response)?;
         // A date near the year 9999 would give an expiry that RFC 3339 can't express.
         let date = found.as_ref().and_then(|found| found.date);
@@ -217,12 +222,14 @@ impl Kubernetes {
         let mut time = call.time;
         loop {
             time -= self.await_retry_after(call.is_of_holder, time).await?;
+
             let connection = self.link.get_within(time).await?;
             let token = self.token(time).await?;
             let request = self.cluster.request(&connection, &call.method, path, token);
             let response = connection
                 .within(time, connection.call(request, call.body.clone()))
                 .await?;
+
             // The server closes a connection after a 401. After a 5xx, another server may do
             // better.
             let is_usable = |status: StatusCode| {
@@ -234,6 +241,7 @@ impl Kubernetes {
             {
                 connection.retire();
             }
+
             let may_retry = match &response {
                 Ok(response) => {
                     self.throttle.record(response.status(), response.headers());
@@ -262,6 +270,7 @@ impl Kubernetes {
             );
             return Err(StoreError::transient(text));
         }
+
         let pause = asked.min(time / 2);
         if !pause.is_zero() {
             sleep(pause).await;
@@ -288,6 +297,7 @@ impl Kubernetes {
             }
             None => self.cluster.read_token().await?,
         };
+
         *self.token.lock() = new.clone().map(|token| (token, now));
         Ok(new)
     }
@@ -302,6 +312,7 @@ pub(super) fn parse(server: &Target, response: &Response) -> Result<Option<Found
     let found = serde_json::from_slice(response.body())
         .ok()
         .map(|object| Found { object, date });
+
     let detail = |path| found.as_ref()?.text(path);
     match response.status().as_u16() {
         // A missing namespace is an error, and so is a reply that names no kind of object.

@@ -54,6 +54,7 @@ impl Client {
             let (http, driver) = Http2::open(stream).await?;
             return Ok((Client::Http2(http), driver));
         }
+
         let peer = stream.peer.clone();
         let idle = Mutex::new(vec![sender(stream).await?]);
         let http = Http1 {
@@ -63,6 +64,7 @@ impl Client {
             watches: Gauge::default(),
             runtime: Handle::current(),
         };
+
         // The pool outlives each of its connections, so its driver never ends by itself.
         Ok((Client::Http1(http), tokio::spawn(pending())))
     }
@@ -84,6 +86,7 @@ impl Client {
             Client::Http2(http) => return http.call(request, body).await,
             Client::Http1(http) => http,
         };
+
         let (response, sender) = http.send(request, body).await?;
         let (head, body) = response.into_parts();
         let body = Limited::new(body, MAX_BODY_BYTES)
@@ -92,6 +95,7 @@ impl Client {
             .map_err(broken)?
             .to_bytes()
             .into();
+
         let mut idle = http.idle.lock();
         if idle.len() < MAX_CONNECTIONS {
             idle.push(sender);
@@ -112,6 +116,7 @@ impl Client {
                 let _counted = http.admit_watch()?;
                 let (response, _open) = http.send(request, Bytes::new(), true).await.ok()?;
                 let (head, mut events) = response.await.ok()?.into_parts();
+
                 let mut is_open = head.status.is_success();
                 while is_open {
                     on_event();
@@ -123,9 +128,11 @@ impl Client {
                 if http.watches.get() >= MAX_CONNECTIONS {
                     return None;
                 }
+
                 let _counted = http.watches.count();
                 let (response, _open) = http.send(request, Bytes::new()).await.ok()?;
                 let (head, mut events) = response.into_parts();
+
                 let mut is_open = head.status.is_success();
                 while is_open {
                     on_event();
@@ -149,6 +156,7 @@ impl Http1 {
         let request = request
             .body(Full::new(body))
             .map_err(|_| broken(BAD_TOKEN))?;
+
         let idle = {
             let mut idle = self.idle.lock();
             idle.retain(|sender| !sender.is_closed());
@@ -159,6 +167,7 @@ impl Http1 {
         } else {
             self.connect().await?
         };
+
         sender.ready().await.map_err(unprocessed)?;
         match sender.try_send_request(request).await {
             Ok(response) => Ok((response, sender)),
@@ -179,6 +188,7 @@ impl Http1 {
                 .await
                 .map_err(unprocessed)
         });
+
         let _task = Task::of(&connecting);
         connecting.await.map_err(unprocessed)?
     }

@@ -34,10 +34,12 @@ impl Cluster {
     async fn try_address(self: Arc<Self>, host: Host, address: SocketAddr) -> Result<()> {
         let stream = self.target.open(&host, address).await?;
         let (client, _driver) = Client::open(stream, &self.target).await?;
+
         let token = self.read_token().await?;
         let request = self.request(&client, &Method::POST, &self.path("?dryRun=All"), token);
         let response = client.call(request, ping().to_string().into()).await;
         let response = response.map_err(|broken| broken.explain(&address.to_string()))?;
+
         unless_full(parse(&self.target, &response))
     }
 
@@ -62,6 +64,7 @@ impl Cluster {
         } else {
             "application/json"
         };
+
         let request = http
             .request(method.clone(), &format!("{}{path}", self.base_path))
             .header("content-type", kind);
@@ -78,6 +81,7 @@ impl Cluster {
                 "the file of `token_file`, or the pod's token, can't be read: {error}"
             ))
         };
+
         let target = &self.target;
         let token = match (
             target.credentials.fetch(target.connect_timeout).await?,
@@ -87,6 +91,7 @@ impl Cluster {
             (None, Some(file)) => std::fs::read_to_string(file).map_err(unreadable)?,
             (None, None) => return Ok(None),
         };
+
         Ok(Some(
             token
                 .trim_start_matches('\u{feff}')

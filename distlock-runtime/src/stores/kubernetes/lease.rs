@@ -31,6 +31,7 @@ pub(super) fn name(key: &str) -> String {
     if is_name(key) && !key.starts_with("distlock-") {
         return key.to_owned();
     }
+
     let mut name = "distlock-".to_owned();
     for byte in Sha256::digest(key) {
         let _ = write!(name, "{byte:02x}");
@@ -116,6 +117,7 @@ fn spec(entry: &Entry, transitions: Option<u64>) -> Value {
     let mut spec = json!({
         "holderIdentity": identity(entry), "leaseDurationSeconds": seconds, "renewTime": now
     });
+
     if let Some(transitions) = transitions
         && let Value::Object(spec) = &mut spec
     {
@@ -150,12 +152,14 @@ impl Found {
     pub(super) fn view(&self) -> Result<View> {
         let text = |path| self.text(path).unwrap_or_default();
         let number = |path| self.object.pointer(path).and_then(Value::as_u64);
+
         let version = self.version()?;
         let transitions = number("/spec/leaseTransitions").unwrap_or(0);
         let container = Some(Container {
             version: version.clone(),
             transitions,
         });
+
         let holder = text("/spec/holderIdentity");
         if holder.is_empty() {
             return Ok(View {
@@ -163,6 +167,7 @@ impl Found {
                 ..View::default()
             });
         }
+
         // Another client that takes the Lease over leaves our annotation in place. So the
         // annotation counts only if it matches the holder.
         let ours = Entry::decode(self.annotation("entry").unwrap_or_default().as_bytes())
@@ -179,6 +184,7 @@ impl Found {
                 ..Entry::foreign(holder)
             }
         });
+
         let mut uid = DefaultHasher::new();
         text("/metadata/uid").hash(&mut uid);
         let node = Node {
@@ -194,6 +200,7 @@ impl Found {
                 0,
             )
         };
+
         Ok(View {
             nodes: vec![node],
             result: None,
@@ -240,6 +247,7 @@ impl Found {
     /// have replaced.
     fn age(&self) -> Option<Duration> {
         let now = self.date?.min(SystemTime::now());
+
         let writes = self
             .object
             .pointer("/metadata/managedFields")?
@@ -252,6 +260,7 @@ impl Found {
         let times: Option<Vec<_>> = times
             .map(|time| humantime::parse_rfc3339(time?.as_str()?).ok())
             .collect();
+
         now.duration_since(times?.into_iter().max()?)
             .ok()?
             .checked_sub(CLOCK_MARGIN)

@@ -42,6 +42,7 @@ impl Kubernetes {
                 {
                     return Err(error);
                 }
+
                 *self.rights.lock() = rules.map_or(Rights::Tried(BTreeSet::new()), Rights::Rules);
                 Ok(())
             }
@@ -64,9 +65,11 @@ impl Kubernetes {
             None => Rights::Tried(BTreeSet::new()),
         };
         *self.rights.lock() = rights;
+
         let Some(verb) = self.missing_right(name) else {
             return Ok(());
         };
+
         let what = name.map_or("Leases".to_owned(), |name| format!("the Lease `{name}`"));
         Err(StoreError::permanent(format!(
             "our user cannot {verb} {what} in `{}`; {ROLE}",
@@ -80,6 +83,7 @@ impl Kubernetes {
         let review = json!({ "spec": { "namespace": self.cluster.namespace } });
         let review = Call::with_body(Method::POST, &review, self.cluster.target.connect_timeout);
         let found = self.call_path(REVIEWS, review).await.ok()??;
+
         let status = found.object.get("status")?;
         if status.get("incomplete")? != false {
             return None;
@@ -120,15 +124,18 @@ impl Kubernetes {
         if self.missing_right(Some(name)).is_some() {
             Box::pin(self.read_rights(Some(name))).await?;
         }
+
         if matches!(&*self.rights.lock(), Rights::Tried(names) if !names.contains(name)) {
             Box::pin(self.try_verbs(name)).await?;
             if let Rights::Tried(names) = &mut *self.rights.lock() {
+                // Forgetting a name is harmless: its dry runs are only repeated.
                 if names.len() >= MAX_TRIED {
                     names.clear();
                 }
                 names.insert(name.to_owned());
             }
         }
+
         Ok(())
     }
 
@@ -143,6 +150,7 @@ impl Kubernetes {
                 .zip(name)
                 .is_none_or(|(names, name)| names.iter().any(|known| known == name))
         };
+
         let Rights::Rules(rules) = &*self.rights.lock() else {
             return None;
         };

@@ -110,6 +110,7 @@ impl Kubernetes {
     async fn sweep_page(&self, mut leases: Vec<Found>, time: Duration) -> Result<()> {
         // In a fixed order, all processes would try the same Leases first.
         fastrand::shuffle(&mut leases);
+
         let delete = |found| async move {
             match self.delete_if_expired(&found, time).await {
                 Err(error) if !error.is_transient() => {
@@ -150,6 +151,7 @@ impl Kubernetes {
         let Some(list) = self.call(&query, Call::get(time)).await? else {
             return Ok((Vec::new(), None));
         };
+
         let items = list
             .object
             .get("items")
@@ -159,6 +161,7 @@ impl Kubernetes {
         let next = list
             .text("/metadata/continue")
             .filter(|next| !next.is_empty());
+
         Ok((
             items
                 .map(|item| Found {
@@ -185,6 +188,7 @@ impl Service for Kubernetes {
             LockMode::Read => "mode",
             LockMode::Permits(_) => "permits",
         };
+
         let reason = "a Kubernetes Lease has one holder; use Redis, PostgreSQL, etcd or ZooKeeper"
             .to_owned();
         Err(Unsupported { option, reason })
@@ -209,6 +213,7 @@ impl Service for Kubernetes {
         let Some(found) = self.get(lock).await? else {
             return Ok(View::default());
         };
+
         let result = found
             .result()
             .filter(|_| lock.idempotent)
@@ -223,6 +228,7 @@ impl Service for Kubernetes {
     /// Lease is probably still held.
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Result<First> {
         self.check_rights(&lease::name(&self.key(lock))).await?;
+
         if !lock.asked_before
             && let Some(mut view) = self
                 .create(&lease::created(&self.key(lock), entry), lock.timeout)
@@ -231,6 +237,7 @@ impl Service for Kubernetes {
         {
             return Ok(First::Created(node));
         }
+
         self.read(lock)
             .await
             .map(First::Found)
@@ -253,6 +260,7 @@ impl Service for Kubernetes {
                     .await?
             }
         };
+
         match written {
             Some(view) => Ok((true, view)),
             None => Ok((false, self.read(lock).await?)),
@@ -265,6 +273,7 @@ impl Service for Kubernetes {
             lock.save,
             self.latest_time(),
         );
+
         let call = change(Method::PATCH, &patch, lock, node);
         Ok(self
             .view(&format!("/{}", node.name), call)
@@ -283,6 +292,7 @@ impl Service for Kubernetes {
                 node,
             )
         };
+
         Ok(self.call(&format!("/{}", node.name), call).await?.is_some())
     }
 
@@ -294,6 +304,7 @@ impl Service for Kubernetes {
         else {
             return Ok(false);
         };
+
         let version = found.version()?;
         // An empty Lease would still count against the namespace's quota.
         let call = if found.may_be_deleted() && found.view()?.nodes.is_empty() {
@@ -305,6 +316,7 @@ impl Service for Kubernetes {
                 lock.timeout,
             )
         };
+
         let changed = || StoreError::transient("the Lease has changed meanwhile");
         self.call(&format!("/{}", lease::name(&self.key(lock))), call)
             .await?
@@ -327,17 +339,20 @@ impl Service for Kubernetes {
                 return Ok(Replaced::Done);
             }
         }
+
         let stored = self.get(lock).await?;
         let found = stored.as_ref().and_then(Found::result);
         if found != replacement.old {
             return Ok(Replaced::Found(found.map(str::to_owned)));
         }
+
         let Some(stored) = stored else {
             return Ok(Replaced::Contended);
         };
         if !stored.view()?.nodes.is_empty() {
             return Ok(Replaced::Contended);
         }
+
         let version = stored.version()?;
         let (method, body) = match save {
             Some(_) => (
@@ -347,6 +362,7 @@ impl Service for Kubernetes {
             None if stored.may_be_deleted() => (Method::DELETE, lease::unchanged(&version)),
             None => (Method::PATCH, lease::without_result(&version)),
         };
+
         let call = Call::with_body(method, &body, lock.timeout);
         Ok(
             match self.call(&format!("/{}", lease::name(&key)), call).await? {
@@ -364,6 +380,7 @@ impl Service for Kubernetes {
         let Some(found) = self.call(&format!("/{TOKENS}"), Call::get(time)).await? else {
             return Ok(None);
         };
+
         let value = found.annotation("base").unwrap_or_default();
         StoredBase::parse(value.as_bytes(), found.annotation("last"), found.version()?).map(Some)
     }
@@ -374,10 +391,12 @@ impl Service for Kubernetes {
         if let Some(last) = new.last {
             annotations.insert("distlock/last".into(), last.to_string().into());
         }
+
         let version = old.map(|old| &old.version);
         let lease = json!({
             "metadata": { "name": TOKENS, "resourceVersion": version, "annotations": annotations }
         });
+
         let written = if old.is_some() {
             self.patch(TOKENS, &lease, time).await
         } else {
@@ -388,6 +407,7 @@ impl Service for Kubernetes {
 
     async fn keys(&self, _: &str, cursor: &str, time: Duration) -> Result<Page<Listed>> {
         let (leases, next) = self.page("", cursor, time).await?;
+
         let listed = leases.iter().filter_map(|found| {
             let key = found.key()?.strip_prefix(&self.cluster.prefix)?.to_owned();
             Some(found.view().map(|view| Listed {
@@ -414,6 +434,7 @@ impl Service for Kubernetes {
                 "look it up with `kubectl version`",
             ),
         };
+
         let mut findings = vec![version, self.cluster.target.transport()];
         findings.extend(self.unchecked_rights());
         findings
@@ -425,12 +446,14 @@ impl Service for Kubernetes {
         let status = self
             .watch_lease(&lease::name(&self.key(lock)), wakeup, lock.timeout)
             .await;
+
         if status == Some(StatusCode::FORBIDDEN) {
             for _ in 0..POLLS_WITHOUT_RIGHT {
                 sleep(POLL).await;
                 wakeup.notify_one();
             }
         }
+
         // Keep a watch that fails at once from causing a tight loop of requests.
         sleep(POLL.saturating_sub(begin.age())).await;
     }
@@ -446,6 +469,7 @@ impl Service for Kubernetes {
             if let Err(error) = self.sweeping.run(sweep).await {
                 debug!(target: "distlock", %error, "expired Leases were not deleted");
             }
+
             sleep(MAINTENANCE).await;
         }
     }

@@ -30,6 +30,7 @@ impl Throttle {
             .and_then(|header| header.to_str().ok());
         let is_throttled = status == StatusCode::TOO_MANY_REQUESTS
             || status == StatusCode::SERVICE_UNAVAILABLE && header.is_some();
+
         if is_throttled {
             // The jitter keeps processes from returning all at once.
             let pause = retry_after(header.unwrap_or_default(), SystemTime::now())
