@@ -74,6 +74,7 @@ impl Pem {
                 }
             }
         }
+
         // Each file of a concatenated bundle may have a byte order mark.
         if let Ok(text) = str::from_utf8(&self.text) {
             self.text = text.replace('\u{feff}', "").into();
@@ -100,6 +101,7 @@ impl Pem {
         let Some((name, path)) = &self.file else {
             return invalid(self.option, reason);
         };
+
         let name = if *name == self.option {
             String::new()
         } else {
@@ -140,6 +142,7 @@ impl Certificates {
             certificate.read()?;
             key.read()?;
         }
+
         #[cfg(feature = "tls-no-provider")]
         read.check()?;
         Ok(read)

@@ -73,11 +73,13 @@ impl CredentialsProvider {
         let Some(callback) = self.0.clone() else {
             return Ok(None);
         };
+
         // A separate task catches a panic. It also lets a slow callback finish, and fill its cache
         // for the next connect.
         let task = tokio::spawn(timeout(connect_timeout + OVERTIME, async move {
             callback().await
         }));
+
         // Time out before the caller does, whose error wouldn't name the callback.
         let problem = match timeout(connect_timeout * 3 / 4, task).await {
             Ok(Ok(Ok(Ok(credentials)))) => return Ok(Some(credentials)),

@@ -101,12 +101,14 @@ pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
         if let Some(next) = candidates.next() {
             pending.push(attempt(next));
         }
+
         let has_more = candidates.len() > 0;
         let limit = if has_more || errors.iter().any(&is_final) {
             HEAD_START.min(time / 4)
         } else {
             Duration::MAX
         };
+
         match timeout(limit, pending.next()).await {
             Ok(Some(Ok(connected))) => return Ok(connected),
             Ok(Some(Err(error))) => errors.push(error),
@@ -125,13 +127,16 @@ pub(crate) async fn handshake<F: Future>(time: Duration, steps: F) -> Option<F::
     let end = Instant::now() + time * MAX_ROUND_TRIPS;
     let mut steps = pin!(steps);
     let mut silence = pin!(sleep(time));
+
     poll_fn(|cx| {
         if let Poll::Ready(output) = steps.as_mut().poll(cx) {
             return Poll::Ready(Some(output));
         }
+
         if silence.as_mut().poll(cx).is_ready() {
             return Poll::Ready(None);
         }
+
         silence.as_mut().reset(end.min(Instant::now() + time));
         Poll::Pending
     })

@@ -108,6 +108,7 @@ impl Target {
         let time = self.connect_timeout;
         let mut hosts: Vec<_> = self.hosts.iter().cloned().enumerate().collect();
         hosts.rotate_left(self.next_host.fetch_add(1, Ordering::Relaxed) % self.hosts.len());
+
         let open = |(index, host): (usize, Host)| async move {
             let host = &host;
             let failed = |error| self.not_connected(host, &error);
@@ -123,6 +124,7 @@ impl Target {
                     .await
                     .map_err(StoreError::of_all)
             };
+
             // A silent server fails with `None`. `unreachable` adds one message for all of those.
             let ((client, driver), peer) = handshake(time, dialed).await.ok_or(None)??;
             self.next_host.store(index + 1, Ordering::Relaxed);
@@ -132,6 +134,7 @@ impl Target {
                 peer,
             ))
         };
+
         match first_of(hosts, time, |_| false, open).await {
             Ok((connection, driver, peer)) => {
                 let _task = Task::of(&driver);
@@ -162,6 +165,7 @@ impl Target {
             name: format!("{} at {host}", self.store),
             scheme,
         };
+
         let Some(tls) = &self.tls else {
             return Ok(Stream {
                 socket: Box::pin(tcp),
@@ -169,6 +173,7 @@ impl Target {
                 is_http2: false,
             });
         };
+
         let connector = TlsConnector::from(
             tls.config()
                 .map_err(|error| StoreError::permanent(error.to_string()))?,
@@ -176,6 +181,7 @@ impl Target {
         let name = ServerName::try_from(host.name.clone())
             .map_err(io::Error::other)
             .map_err(failed)?;
+
         let socket = connector.connect(name, tcp).await.map_err(failed)?;
         let is_http2 = socket.get_ref().1.alpn_protocol() == Some(b"h2");
         Ok(Stream {
@@ -194,6 +200,7 @@ impl Target {
             _ if why.contains("UnknownIssuer") => "; name the server's authority with `?cacert=`",
             _ => hint(&why),
         };
+
         let text = format!(
             "{} at {host} could not be connected to ({why}){fix}",
             self.store
@@ -218,11 +225,13 @@ impl Http2 {
             .max_concurrent_reset_streams(4_096)
             .max_local_error_reset_streams(None)
             .enable_push(false);
+
         let failed = |error| {
             StoreError::transient(format!("{} could not be connected to ({error})", peer.name))
         };
         let (sender, connection) = builder.handshake(socket).await.map_err(failed)?;
         let driver = tokio::spawn(async { drop(connection.await) });
+
         let origin = format!("{}://{}", peer.scheme, peer.host);
         Ok((
             Http2 {
@@ -253,10 +262,12 @@ impl Http2 {
     pub(crate) async fn call(&self, request: Builder, body: Bytes) -> Result<Response, Broken> {
         let (response, _stream) = self.send(request, body, true).await?;
         let (mut head, mut stream) = response.await.map_err(classify)?.into_parts();
+
         let mut body = Vec::new();
         while read_into(&mut stream, &mut body).await? {}
         head.headers
             .extend(stream.trailers().await.map_err(broken)?.unwrap_or_default());
+
         Ok(Response::from_parts(head, body))
     }
 
@@ -270,9 +281,11 @@ impl Http2 {
     ) -> Result<(ResponseFuture, SendStream<Bytes>), Broken> {
         let request = request.body(()).map_err(|_| broken(BAD_TOKEN))?;
         let mut sender = self.sender.clone().ready().await.map_err(unprocessed)?;
+
         let (response, mut stream) = sender
             .send_request(request, body.is_empty() && is_whole)
             .map_err(classify)?;
+
         if !body.is_empty() {
             // Ignore an error: a server may reply and close the stream before it has read the body.
             let _ = stream.send_data(body, is_whole);
@@ -287,10 +300,12 @@ pub(crate) async fn read_into(stream: &mut RecvStream, body: &mut Vec<u8>) -> Re
     let Some(chunk) = stream.data().await.transpose().map_err(broken)? else {
         return Ok(false);
     };
+
     stream
         .flow_control()
         .release_capacity(chunk.len())
         .map_err(broken)?;
+
     body.extend_from_slice(&chunk);
     if body.len() > MAX_BODY_BYTES {
         Err(broken("the answer is too long"))

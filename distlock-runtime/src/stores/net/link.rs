@@ -118,6 +118,7 @@ impl<C> Link<C> {
         if let Some(sender) = sender {
             (self.begin)(ConnectAttempt(sender));
         }
+
         match attempt.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(connection))) => Ok(connection.clone()),
             Ok(Some(Err(error))) => Err(error.clone()),
@@ -149,6 +150,7 @@ impl<C> ConnectAttempt<C> {
     /// breaks. Returns when the connection is closed.
     pub(crate) async fn serve(self, connection: Arc<Connection<C>>, driver: impl Future) {
         self.0.send_replace(Some(Ok(connection.clone())));
+
         // The channel closes when the link is dropped, or has moved on to another attempt.
         let unused = async {
             select(pin!(self.0.closed()), pin!(connection.retired())).await;
@@ -159,6 +161,7 @@ impl<C> ConnectAttempt<C> {
             pin!(unused),
         )
         .await;
+
         connection.close();
     }
 }
@@ -201,6 +204,7 @@ impl<C> Connection<C> {
         let _counted = self.requests.count();
         self.silent_since
             .fetch_min(Time::now().as_nanos(), Ordering::Relaxed);
+
         match timeout(time, select(pin!(request), pin!(self.closed()))).await {
             Ok(Either::Left((answer, _))) => {
                 self.silent_since.store(u64::MAX, Ordering::Relaxed);
@@ -248,6 +252,7 @@ impl<C> Connection<C> {
 
     /// Waits until the connection is retired or closed.
     pub(crate) async fn retired(&self) {
+        // The wait can't fail, because `self` owns the sender.
         let _ = self
             .phase
             .subscribe()
@@ -257,6 +262,7 @@ impl<C> Connection<C> {
 
     /// Waits until the connection is closed.
     pub(crate) async fn closed(&self) {
+        // The wait can't fail, because `self` owns the sender.
         let _ = self
             .phase
             .subscribe()

@@ -96,18 +96,22 @@ impl Names {
         let Some(&old) = in_use.first() else {
             return answer;
         };
+
+        // A failed lookup moves nothing: the addresses that are in use remain.
         let mut answer = answer.unwrap_or_default();
         if answer.iter().any(|address| in_use.contains(address)) {
             // The other addresses have passed no trial, and may be those of replicas.
             answer.sort_by_key(|address| !in_use.contains(address));
             return Ok(answer);
         }
+
         // The server in use may have just died, so a silent address must leave time for the others.
         if let Some(trial) = trial
             && let Ok(Ok(new)) = timeout(time / 3, better_address(&trial, old, &answer)).await
         {
             return Ok(vec![new]);
         }
+
         Ok([in_use, answer].concat())
     }
 
@@ -147,6 +151,7 @@ impl Names {
         if !may_move(host) {
             return NameWatch::default();
         }
+
         match timeout(PERIOD, resolve((host, port))).await {
             Ok(Ok(addresses)) => self.watch_any(host, &addresses, trial),
             _ => NameWatch::default(),
@@ -158,12 +163,14 @@ impl Names {
         if !may_move(host) {
             return NameWatch::default();
         }
+
         self.start_thread();
         let moved = Arc::new(Moved {
             is_set: Arc::default(),
             notify: Notify::new(),
             trial,
         });
+
         let mut peers = self.peers.lock();
         for address in addresses {
             let peer = peers.entry((host.to_owned(), *address)).or_default();
@@ -180,6 +187,7 @@ impl Names {
         if running.as_ref().is_some_and(|alive| !alive.is_closed()) {
             return;
         }
+
         let (alive, mut dropped) = oneshot::channel();
         let peers = self.peers.clone();
         let rounds = async move {
@@ -191,6 +199,7 @@ impl Names {
             Ok(runtime) => runtime.block_on(rounds),
             Err(error) => debug!(target: "distlock", %error, "host names aren't watched"),
         };
+
         let builder = thread::Builder::new().name("distlock-names".to_owned());
         match builder.spawn(watch) {
             Ok(_) => *running = Some(alive),
@@ -242,6 +251,7 @@ async fn check_all(peers: &Peers) {
         watched.extend(peer.trial().map(|trial| (key.clone(), trial)));
         peer.is_in_use()
     });
+
     for (key, trial) in watched {
         check(peers, &key, &trial).await;
     }
@@ -256,6 +266,7 @@ async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial) {
         }
         return;
     };
+
     let found = handshake(PERIOD, better_address(trial, from, &answer)).await;
     let to = match found.unwrap_or_else(|| Err(StoreError::transient("it doesn't answer"))) {
         Ok(to) => to,
@@ -274,12 +285,15 @@ async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial) {
             return;
         }
     };
+
     info!(target: "distlock", host, %from, %to, "the store's name has moved; following it");
+    // Record the destination before waking the connections, so that their successors go there.
     let left = {
         let mut peers = peers.lock();
         peers.entry((host.clone(), to)).or_default().is_destination = true;
         peers.remove(key).unwrap_or_default()
     };
+
     for moved in left.connections.iter().filter_map(Weak::upgrade) {
         moved.is_set.store(true, Ordering::Relaxed);
         moved.notify.notify_waiters();
@@ -312,6 +326,7 @@ async fn better_address(
         },
         tried => tried.map(|()| new),
     };
+
     let found = first_of(answer.to_vec(), PERIOD, |_| false, attempt).await;
     found.map_err(StoreError::of_all)
 }

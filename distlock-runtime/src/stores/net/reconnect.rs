@@ -73,6 +73,7 @@ impl<C: Usable> Reconnect<C> {
         if let Some(attempt) = self.current() {
             return (attempt, None);
         }
+
         let (sender, attempt) = watch::channel(None);
         self.0 = Some(attempt.clone());
         (attempt, Some(sender))

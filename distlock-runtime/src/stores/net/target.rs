@@ -50,12 +50,14 @@ impl Parsed {
     /// password.
     pub(crate) fn new(url: &str, known: &[&str]) -> Result<Parsed, LockError> {
         let url = Url::split(url);
+
         if url.location.contains('@') || url.query.contains('@') {
             return Err(invalid(
                 "url",
                 format!("it has an `@` behind its hosts; {ENCODE}"),
             ));
         }
+
         let mut parameters = HashMap::new();
         for parameter in url.parameters() {
             if !known.contains(&parameter.name) {
@@ -63,11 +65,13 @@ impl Parsed {
             }
             parameters.insert(parameter.name.to_owned(), decoded(parameter.value)?);
         }
+
         let mut login = None;
         if let Some(text) = url.credentials {
             let (user, password) = text.split_once(':').unwrap_or((text, ""));
             login = Some((decoded(user)?, decoded(password)?));
         }
+
         Ok(Parsed {
             location: url.location.to_owned(),
             login,
@@ -93,6 +97,7 @@ impl Target {
                 store.to_ascii_lowercase()
             ))?;
         }
+
         let tls = tls
             .map(|protocols| Tls::new(Trust::AuthorityAndName, certificates, protocols))
             .transpose()?;
@@ -142,6 +147,7 @@ impl Target {
         if let Some(permanent) = errors.iter().position(|error| !error.is_transient()) {
             return self.explain_refusal(errors.swap_remove(permanent));
         }
+
         let mut reasons: Vec<_> = errors.iter().take(3).map(StoreError::to_string).collect();
         // A silent server has left no error.
         if errors.len() < self.hosts.len() {
@@ -150,6 +156,7 @@ impl Target {
                 self.connect_timeout
             ));
         }
+
         reasons.sort();
         StoreError::transient(reasons.join("; "))
     }
@@ -159,6 +166,7 @@ impl Target {
         if error.is_transient() || !self.has_line_break.load(Ordering::Relaxed) {
             return error;
         }
+
         StoreError::permanent(format!(
             "{error}; the password ends in a line break, so remove that where it is set"
         ))
@@ -167,6 +175,7 @@ impl Target {
     /// Returns the user and the password, from the `credentials` callback or else from the URL.
     pub(crate) async fn login(&self) -> Result<Option<(String, String)>> {
         let login = self.fetch_login().await?;
+
         let has_line_break = login
             .as_ref()
             .is_some_and(|(_, password)| password.ends_with(['\r', '\n']));
@@ -178,6 +187,7 @@ impl Target {
         let Some(credentials) = self.credentials.fetch(self.connect_timeout).await? else {
             return Ok(self.login.clone());
         };
+
         let user = credentials
             .user
             .or_else(|| self.login.clone().map(|(user, _)| user));

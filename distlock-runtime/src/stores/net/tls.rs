@@ -107,6 +107,7 @@ impl Tls {
                 );
             }
         }
+
         loaded.certificates.clone()
     }
 
@@ -130,6 +131,7 @@ impl Tls {
         if let Some(config) = &loaded.config {
             return Ok(config.clone());
         }
+
         let mut config = config::config(self.trust, &loaded.certificates, install_provider()?)?;
         config.alpn_protocols = self
             .protocols

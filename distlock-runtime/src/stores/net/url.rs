@@ -43,6 +43,7 @@ impl<'a> Url<'a> {
     pub(crate) fn split(url: &'a str) -> Url<'a> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
         let (credentials, rest) = rest.split_at(length_of_credentials(rest));
+
         // A path of Windows may begin with `\\?\`, which is no query.
         let is_verbatim = [r"\\?\", "//?/"]
             .iter()
@@ -52,6 +53,7 @@ impl<'a> Url<'a> {
             None => (rest, ""),
         };
         let query = query.strip_prefix('?').unwrap_or(query);
+
         Url {
             scheme,
             credentials: credentials.strip_suffix('@'),
@@ -82,6 +84,7 @@ impl<'a> Url<'a> {
                     value,
                     may_be_secret: may_be_secret || !is_plain,
                 };
+
                 // After `password=`, an unencoded `&` in the password looks like the next
                 // parameter.
                 may_be_secret |= text.contains("pass");
@@ -102,6 +105,7 @@ impl Parameter<'_> {
                 format!("it has an unknown parameter; remove it, or {ENCODE}"),
             );
         }
+
         // Name the replacement for parameters of other clients. Dropping one of these would put the
         // locks elsewhere, or turn TLS off.
         let fix = match self.name {
@@ -126,12 +130,14 @@ pub(crate) fn take_parameters<const N: usize>(
 ) -> Result<(String, [Option<String>; N]), LockError> {
     let Url { scheme, query, .. } = Url::split(url);
     let before = url.strip_suffix(query).unwrap_or(url);
+
     // Only in a Sentinel URL does `#` have a meaning: the service name follows. Elsewhere it may be
     // part of a password.
     let end = query
         .find('#')
         .filter(|_| scheme.to_ascii_lowercase().ends_with("-sentinel"));
     let (query, service) = query.split_at(end.unwrap_or(query.len()));
+
     let mut values = [const { None }; N];
     let mut others = Vec::new();
     for text in query.split('&') {
@@ -144,6 +150,7 @@ pub(crate) fn take_parameters<const N: usize>(
             others.push(text);
             continue;
         };
+
         // Refuse a wrong separator. It would become part of the value, and a wrong prefix puts the
         // locks elsewhere.
         let has_parameter = value
@@ -155,6 +162,7 @@ pub(crate) fn take_parameters<const N: usize>(
             return Err(invalid("url", format!("its `{name}` is ambiguous; {fix}")));
         }
     }
+
     let before = if others.is_empty() {
         before.strip_suffix('?').unwrap_or(before)
     } else {
@@ -189,6 +197,7 @@ impl Host {
                     format!("its server no. {number} {why}: {form}"),
                 ))
             };
+
             let (name, port) = host_and_port(text.trim());
             match port.map_or(Ok(default_port), str::parse) {
                 _ if name.is_empty() => wrong("has no name"),
@@ -229,6 +238,7 @@ fn length_of_credentials(text: &str) -> usize {
     else {
         return 0;
     };
+
     let authority = after.split(['/', '?']).next().unwrap_or_default();
     before.len() + 1 + authority.rfind('@').map_or(0, |at| at + 1)
 }
@@ -239,6 +249,7 @@ fn has_query(text: &str) -> bool {
     let Some((location, query)) = text.split_once('?') else {
         return false;
     };
+
     let mut hosts = location.split('/').next().unwrap_or_default().split(',');
     query.contains("password=")
         || query.contains('=')

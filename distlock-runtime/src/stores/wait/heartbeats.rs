@@ -135,6 +135,7 @@ impl Heartbeats {
             .lock()
             .push((Time::after(pause), Arc::downgrade(&idle)));
         self.added.notify_one();
+
         let mut woken = pin!(wakeup.woken());
         // A heartbeat doesn't wake the waiter. Its refusal is reported at the next poll.
         poll_fn(|cx| {
@@ -153,22 +154,26 @@ impl Heartbeats {
         let mut rounds = FuturesUnordered::new();
         let mut busy = HashSet::new();
         let mut by_node = HashMap::<u64, Vec<_>>::new();
+
         loop {
             if rounds.is_empty() && self.due.lock().is_empty() {
                 self.added.notified().await;
             }
+
             let tick = Instant::now() + TICK;
             while let Ok(Some(node)) = timeout_at(tick, rounds.next()).await {
                 busy.remove(&node);
             }
             // The loop above ends before the tick if no round is left.
             sleep_until(tick).await;
+
             for idle in self.take_due() {
                 by_node
                     .entry(store.node(idle.lock.get().key))
                     .or_default()
                     .push(idle);
             }
+
             // The waiters of a server with a round in flight stay in `by_node` for a later tick.
             for (node, due) in by_node.extract_if(|node, _| busy.insert(*node)) {
                 rounds.push(self.round(store, due, wakeups).map(move |()| node));
@@ -196,6 +201,7 @@ impl Heartbeats {
                 None
             };
             works = refusals.is_some();
+
             let mut refusals = refusals.into_iter().flatten();
             for idle in batch {
                 self.reschedule(idle, refusals.next().flatten(), extra, wakeups);
@@ -229,6 +235,7 @@ impl Heartbeats {
         let Some(refusal) = obstacle.filter(|_| stays) else {
             return wakeups.wake(idle.lock.get().token);
         };
+
         // Stretch the interval to `extra`, but to at most half the time since the queue has moved.
         let pause = pace
             .pause(wakeups.may_come(), now)
@@ -238,6 +245,7 @@ impl Heartbeats {
         } else {
             pace.before_expiry(pause, refusal.remaining)
         };
+
         idle.mailbox.lock().refusal = Some((refusal, now));
         self.due
             .lock()
@@ -270,6 +278,7 @@ async fn send(
             ..idle.lock.get()
         })
         .collect();
+
     match store.send(&locks, extra).await {
         Ok(refusals) => Some(refusals),
         Err(_) => store.send(&locks, extra).await.ok(),
@@ -283,6 +292,7 @@ impl IdleWaiter {
         let now = Time::now();
         let mut mailbox = self.mailbox.lock();
         mailbox.polled = now;
+
         let (refusal, at) = mailbox.refusal.take()?;
         Some(Refusal {
             remaining: refusal.remaining.saturating_sub(now.saturating_since(at)),

@@ -47,6 +47,7 @@ impl Pace {
         if is_notified {
             return MAX_PAUSE;
         }
+
         let of_first = (now.saturating_since(self.moved) / 8).clamp(MIN_PAUSE, MAX_FIRST_PAUSE);
         (of_first * self.ahead.saturating_mul(2).saturating_add(1)).min(MAX_PAUSE)
     }

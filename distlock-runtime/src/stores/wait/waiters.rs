@@ -65,6 +65,7 @@ impl Waiters {
         // Register before the first request, so that a notification that overtakes its reply is
         // kept.
         let wakeup = &self.wakeups.register(lock.token);
+
         let mut seen = None;
         let mut moved = Time::now();
         let ask = || {
@@ -76,18 +77,22 @@ impl Waiters {
                 reply => (reply.into(), DEFAULT_AHEAD),
             })
         };
+
         let pause = |refusal: Refusal, ahead| {
             self.wakeups.need();
+
             // The queue has moved if the position or the holder differs from the last refusal's.
             if seen.replace((ahead, refusal.holder)) != seen {
                 moved = Time::now();
             }
+
             let pace = Pace { ahead, moved };
             // The jitter only shortens the pause, so that a heartbeat is never late.
             let pause = pace
                 .pause(self.wakeups.may_come(), Time::now())
                 .mul_f64(1.0 - fastrand::f64() / 10.0);
             let pause = pace.before_expiry(pause, refusal.remaining);
+
             async move {
                 // A batch is sent only every 25 ms. A limited number of waiters with a shorter
                 // pause go on polling by themselves.
@@ -106,6 +111,7 @@ impl Waiters {
                 }
             }
         };
+
         ask_until_granted(report, ask, pause, || wakeup.woken()).await
     }
 

@@ -75,12 +75,15 @@ impl Wakeups {
             while !self.needed.load(Ordering::Relaxed) {
                 self.begin.notified().await;
             }
+
             // Another lock manager that shares the store may wait there, too, and may outlive ours.
             self.begin.notify_one();
+
             let error = subscribe().await;
             if !self.needed.load(Ordering::Relaxed) {
                 continue;
             }
+
             if self.failed.swap(true, Ordering::Relaxed) {
                 debug!(target: "distlock", %error, "still can't subscribe to notifications");
             } else {
@@ -90,6 +93,7 @@ impl Wakeups {
                      safe"
                 );
             }
+
             tokio::time::sleep(if error.is_transient() {
                 PAUSE
             } else {

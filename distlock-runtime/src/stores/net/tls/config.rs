@@ -26,6 +26,7 @@ pub(super) fn config(
     provider: Arc<CryptoProvider>,
 ) -> Result<ClientConfig, LockError> {
     let unusable = |error: Error| invalid("url", format!("TLS can't be set up: {error}"));
+
     let authorities = if matches!(trust, Trust::Unchecked | Trust::Anybody) {
         None
     } else {
@@ -43,12 +44,14 @@ pub(super) fn config(
             )
         })?)
     };
+
     let algorithms = provider.signature_verification_algorithms;
     let verifier = Verifier {
         authorities,
         trust,
         algorithms,
     };
+
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(unusable)?
@@ -69,14 +72,17 @@ impl Certificates {
         if let Some(pem) = &self.roots {
             roots(pem)?;
         }
+
         let Some((certificate, key)) = &self.client else {
             return Ok(());
         };
         let (chain, private_key) = (chain(certificate)?, private_key(key)?);
+
         // Without a provider, the first connection fails, and says so.
         let Some(provider) = available() else {
             return Ok(());
         };
+
         let pair = CertifiedKey::from_der(chain, private_key, &provider);
         pair.map(drop).map_err(|error| {
             key.wrong(&format!(
@@ -110,6 +116,7 @@ fn chain(pem: &Pem) -> Result<Vec<CertificateDer<'static>>, LockError> {
         .filter(|line| !line.trim_start().starts_with('#'))
         .flat_map(|line| line.matches("-----BEGIN CERTIFICATE-----"))
         .count();
+
     match CertificateDer::pem_slice_iter(&pem.text).collect::<Result<Vec<_>, _>>() {
         Ok(found) if found.len() >= begun.max(1) => Ok(found),
         Ok(_) if begun == 0 => Err(pem.wrong(&format!(
@@ -125,6 +132,7 @@ fn private_key(pem: &Pem) -> Result<PrivateKeyDer<'static>, LockError> {
     if text.contains("ENCRYPTED") {
         return Err(pem.wrong("the key is encrypted; remove its password with `openssl pkey`"));
     }
+
     PrivateKeyDer::from_pem_slice(&pem.text).map_err(|_| {
         pem.wrong(&format!(
             "the key is no private key in PEM form; {}",
@@ -167,6 +175,7 @@ impl ServerCertVerifier for Verifier {
         let Some(authorities) = &self.authorities else {
             return Ok(ServerCertVerified::assertion());
         };
+
         match authorities.verify_server_cert(certificate, intermediates, name, ocsp, now) {
             // rustls checks the name last, so this error means that the chain is valid.
             Err(Error::InvalidCertificate(

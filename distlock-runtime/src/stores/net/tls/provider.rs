@@ -35,6 +35,7 @@ pub(crate) fn install_provider() -> Result<Arc<CryptoProvider>, LockError> {
              `install_default()` on yours, such as `rustls::crypto::aws_lc_rs::default_provider()`",
         )
     })?;
+
     // This fails if a provider is installed already, which then stays.
     let _ = CryptoProvider::clone(&provider).install_default();
     Ok(provider)
