@@ -174,12 +174,14 @@ impl LockRequest {
             let work = job(run);
             async { work.await.map_err(|error| format!("{error:#}")) }
         };
+
         // The request may have been made before a test tool began to watch.
         let request = LockRequest {
             engine: scope::intercepted(self.engine),
             options: self.options.bookkeeping(),
             ..self
         };
+
         match Box::pin(Job::new(request, schedule, traced_as)?.run(work)).await {
             Err(LockError::ShuttingDown) => Ok(()),
             ended => ended,
@@ -228,6 +230,7 @@ impl Job {
         traced_as: &'static str,
     ) -> Result<Job, LockError> {
         schedule.check()?;
+
         let LockRequest {
             engine,
             keys,
@@ -236,12 +239,15 @@ impl Job {
         let (options, max_hold) = options.of_job()?;
         let locks = LockManager { engine };
         let name = keys.first().cloned().unwrap_or_default();
+
+        // An attempt's key is longer than the job's key, so the longest one is checked, too.
         let longest_key = format!("{name}@{}/{:02}", u32::MAX, schedule.attempts);
         for keys in [keys.clone(), vec![longest_key]] {
             let request = locks.lock_all(keys).with(|_| options);
             let checked = request.idempotent(Options::MIN_KEEP).check();
             checked.map_err(blame_schedule)?;
         }
+
         let settings = options.resolve(&locks.engine.defaults)?;
         let job = Job {
             state: StateRecord::new(&locks, &name, REPLICA_PATIENCE)?,
@@ -261,7 +267,9 @@ impl Job {
             schedule,
             future_run: Mutex::default(),
         };
+
         job.own_lock().prepare(Identity::default())?;
+
         Ok(job)
     }
 
@@ -294,17 +302,21 @@ impl Job {
         if purpose == Purpose::Start {
             self.gate.observe(begin.age());
         }
+
         // The replica that has finished a run reports it, also if it can't record it.
         for run in changed.added.iter().filter(|run| !run.has_finished()) {
             self.report(run);
         }
+
         self.set_gauges(Wait::None);
+
         if changed.was_restored {
             self.log.state_was_restored();
             if let Err(error) = Box::pin(self.list()).await {
                 self.log.state_not_saved(&error);
             }
         }
+
         Ok(changed.output)
     }
 
@@ -323,6 +335,7 @@ impl Job {
         self.state.with_latest(|state| {
             let health = state.health(Some(&self.schedule), wait, Millis::now());
             let success = state.success.as_ref().and_then(|run| run.ended);
+
             let [success, failure, overdue] = [success, health.failure(), health.overdue_time()]
                 .map(|time| time.map(|time| time.0));
             self.log.health(success, failure, overdue);
@@ -382,6 +395,7 @@ fn per_manager<T>(
 ) -> Arc<T> {
     let mut all = all.lock();
     all.retain(|_, value| value.strong_count() > 0);
+
     let known = all.entry(locks.engine.number).or_default();
     known.upgrade().unwrap_or_else(|| {
         let new = Arc::new(make());

@@ -130,6 +130,7 @@ impl Attempt<'_> {
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Ended, NoOutcome> {
         let Attempt { job, id, .. } = self;
+
         // Set if this replica has decided the outcome. The value delays a shutdown until the state
         // is written.
         let mut decided = None;
@@ -139,6 +140,7 @@ impl Attempt<'_> {
             decided = Some(job.locks.delay_shutdown());
             Ok::<_, NoOutcome>(self.prepare_to_save(outcome).await)
         };
+
         let keep = job.schedule.keep(id.time().seconds());
         let request = self.outer_lock().idempotent(keep).name(RESULT_NAME);
         let run = match request.run(decide).await {
@@ -150,14 +152,18 @@ impl Attempt<'_> {
             }
             Err(other) => return Err(other),
         };
+
+        // The result comes from another replica's call, and that replica records it.
         if decided.is_none() {
             let source = Source::Result;
             return Ok(Ended { run, source });
         }
+
         if let Err(error) = job.record_outcome(&run).await {
             // The next run makes up for it.
             job.log.state_not_saved(&error);
         }
+
         let source = if self.has_started() {
             Source::OwnRun
         } else {
@@ -168,6 +174,7 @@ impl Attempt<'_> {
 
     fn outer_lock(&self) -> LockRequest {
         let Attempt { job, id, .. } = *self;
+
         // `run_locked` stops the job if the outer lock is lost, so that it can tell why.
         let request = job
             .lock([id.key(&job.name)])
@@ -193,21 +200,25 @@ impl Attempt<'_> {
         if time_to_start.is_zero() {
             return self.skip_without_lock(SkipReason::TooLate).await;
         }
+
         let outer = current_lease()?;
         let run = async {
             *self.stage.lock() = Stage::Locked;
             self.start(&outer, &current_lease()?, work).await
         };
+
         let wait = self.deadline.remaining().min(time_to_start);
         // The outcome is saved without waiting for this release.
         let request = job.own_lock().release(Release::Background);
         let call = request
             .wait(wait.clamp(MIN_WAIT, Options::MAX_WAIT))
             .run(run);
+
         let ended = match select(pin!(self.stopped(&outer)), pin!(call)).await {
             Either::Left(_) => Err(interruption(&outer).into()),
             Either::Right((ended, _)) => ended,
         };
+
         let Err(NoOutcome::Error(error)) = &ended else {
             return ended;
         };
@@ -244,6 +255,7 @@ impl Attempt<'_> {
         if self.is_waiting() {
             return;
         }
+
         // A run that has begun may go on until the deadline of the shutdown.
         if self.job.on_lost == OnLost::Finish {
             pending::<()>().await;
@@ -268,6 +280,7 @@ impl Attempt<'_> {
                 job.triggers.wake.notified().await;
             }
         }
+
         pending::<()>().await;
     }
 
@@ -287,6 +300,7 @@ impl Attempt<'_> {
             overrun: Some(overrun),
             ..Run::new(self.id, JobOutcome::Running)
         };
+
         let decide = |state: &mut _| {
             // `OnLost::Finish` doesn't cancel this, and another replica may have taken over.
             lease.ensure_held()?;
@@ -297,12 +311,16 @@ impl Attempt<'_> {
             Decision::Ended(outcome) => return Ok(outcome),
             Decision::After(earlier) => return Err(NoOutcome::After(Box::new(earlier))),
         }
+
         // The requests may have outlasted the lease.
         lease.ensure_held()?;
+
+        // A permit covers only the requests of a step, so the function runs without one.
         self.replace_permit(Permit::default());
         let _running = job.log.started(&job.describe(self.id), overrun.0);
         let started = Time::now();
         *self.stage.lock() = Stage::Started(Box::new(run), started);
+
         let limits = async {
             let warning = self.warn_at(overrun, started);
             select(pin!(warning), pin!(held_too_long(lease))).await;
@@ -332,6 +350,7 @@ impl Attempt<'_> {
         };
         // Call `work` inside the future, so that `contained` also catches a panic of that call.
         let mut work = pin!(async { work(run).await });
+
         // A job has no caller who could leave, so a function that borrows finishes in it.
         let finisher = Started::default();
         let mut poll = |cx: &mut Context<'_>| {
@@ -359,6 +378,7 @@ impl Attempt<'_> {
                 pending::<()>().await;
             }
         }
+
         let run = self.job.describe(self.id);
         self.job.log.overrun(&run, started.age());
         pending::<()>().await;
@@ -373,6 +393,7 @@ impl Attempt<'_> {
             Ok(()) => JobOutcome::Succeeded,
             Err(_) => JobOutcome::Failed,
         };
+
         Some(Run {
             ended: Some(Seconds::now()),
             took: Some(start.age()),
@@ -389,6 +410,7 @@ impl Attempt<'_> {
             let delay = MAX_END_DELAY.min(self.deadline.remaining() / 4);
             self.replace_permit(job.gate.enter_soon(Priority::End, delay).await);
         }
+
         // The log has the whole error.
         let error = outcome.error.as_ref();
         let error = error.map(|error| error.chars().take(MAX_ERROR_CHARS).collect());

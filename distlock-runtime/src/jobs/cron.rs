@@ -26,6 +26,7 @@ impl Cron {
     pub(super) fn new(expression: &str, tz: &str) -> Result<Cron, LockError> {
         let parsed = distlock_duration::cron::parse(expression)
             .map_err(|problem| invalid("cron", format!("it {}", OneLine(&problem))))?;
+
         // Use the bundled time zone database. The machines' own may differ, and then the replicas
         // would disagree on due times.
         let zone = TimeZoneDatabase::bundled()
@@ -41,6 +42,7 @@ impl Cron {
                     ),
                 )
             })?;
+
         Ok(Cron {
             pattern: parsed.pattern,
             text: format!("{} in {}", parsed.text, zone.iana_name().unwrap_or("UTC")),
@@ -65,6 +67,7 @@ impl Cron {
     fn end_of_missed_gap(&self, start: Timestamp, due: Timestamp) -> Option<Timestamp> {
         let mut offset = self.zone.to_offset(start);
         let is_fixed = self.pattern.determine_job_type() == JobType::FixedTime;
+
         for change in self
             .zone
             .following(start)
@@ -72,6 +75,7 @@ impl Cron {
         {
             let time = change.timestamp().as_second();
             let gap = i64::from(change.offset().seconds() - offset.seconds());
+
             // Find the next match as if the offset hadn't changed. If it is within `gap` seconds of
             // the change, its local time doesn't exist.
             let without_change = self.find_after(
@@ -81,6 +85,7 @@ impl Cron {
             if without_change.as_second() < time + gap {
                 return Some(change.timestamp());
             }
+
             offset = change.offset();
         }
         None

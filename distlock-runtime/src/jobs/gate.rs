@@ -121,6 +121,7 @@ impl Gate {
         per_manager(&ALL, locks, || {
             let shard = locks.engine.store.shard(key);
             let max_steps = shard.map_or(DEFAULT_MAX_STEPS, |shard| shard.max_in_flight / 4 * 3);
+
             let steps = Steps {
                 next: 0,
                 waiting: BTreeMap::new(),
@@ -152,10 +153,12 @@ impl Gate {
             if steps.waiting.is_empty() && steps.has_room() {
                 return Ok(Some(self.permit(&mut steps)));
             }
+
             let place = (priority, steps.number());
             steps.waiting.insert(place, sender);
             Waiter(self, place)
         };
+
         self.start_expiry_task()?;
         match select(permit, pin!(self.locks.sleep(time))).await {
             Either::Left((permit, _)) => Ok(permit.ok()),
@@ -189,6 +192,8 @@ impl Gate {
             .is_none_or(|time| time.age() >= WARNING_INTERVAL)
         {
             steps.last_warning = Some(Time::now());
+
+            // The application's log subscriber must not run under the mutex.
             drop(steps);
             events::jobs_overloaded();
         }
@@ -205,11 +210,13 @@ impl Gate {
         let mut granted = Vec::new();
         let mut steps = self.steps.lock();
         change(&mut steps);
+
         while steps.has_room()
             && let Some((_, waiter)) = steps.waiting.pop_first()
         {
             granted.push((waiter, self.permit(&mut steps)));
         }
+
         // A permit whose waiter has just left is dropped, which takes the mutex again.
         drop(steps);
         for (waiter, permit) in granted {
@@ -232,6 +239,7 @@ impl Gate {
         while is_needed {
             let max_age = self.steps.lock().limit.max_step_time();
             tokio::time::sleep(max_age / 2).await;
+
             self.change(|steps| {
                 steps.in_progress.retain(|_, since| since.age() < max_age);
                 is_needed = !steps.waiting.is_empty();
@@ -273,6 +281,7 @@ impl Limit {
         let min = MIN_STEPS.min(self.max_steps) * FRACTIONS;
         let fastest = self.fastest.map_or(write_time, |time| time.min(write_time));
         self.fastest = Some(fastest);
+
         if write_time <= 2 * fastest + TOLERANCE {
             let growth = if self.has_been_slow { 1 } else { FRACTIONS };
             self.current = (self.current + growth).min(self.max_steps * FRACTIONS);

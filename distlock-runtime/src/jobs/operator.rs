@@ -102,6 +102,7 @@ impl LockManager {
         let due = due.duration_since(UNIX_EPOCH).unwrap_or_default();
         let check = |state: &mut State| check_due_time(state, due);
         let due = self.change_job(&key, check).await??;
+
         // Each redo of a period needs a key of its own, or it would replay the outcome of the last.
         let id = loop {
             let at = Millis(due.millis().0 + fastrand::u64(1..1_000));
@@ -112,12 +113,14 @@ impl LockManager {
                 break id;
             }
         };
+
         self.trigger(key, id).await
     }
 
     async fn trigger(&self, key: String, own: RunId) -> Result<TriggeredRun, LockError> {
         let add = |state: &mut State| state.add_trigger(&self.engine.owner, own);
         let Run { id, owner, .. } = self.change_job(&key, add).await?;
+
         // Triggers share a run only if they ask for the same period.
         if id.redone() != own.redone() {
             let owner = owner.unwrap_or_default();
@@ -130,14 +133,17 @@ impl LockManager {
                 held: Box::default(),
             });
         }
+
         if let Err(error) = Announcements::of(self).announce(&key, PATIENCE).await {
             // An earlier trigger that this one has joined stays.
             let withdraw = |state: &mut State| {
                 state.withdraw_trigger(own, SkipReason::NotAnnounced, Seconds::now());
             };
+            // If the withdrawal fails, too, the trigger starts or expires by itself.
             let _ = self.change_job(&key, withdraw).await;
             return Err(error);
         }
+
         Ok(TriggeredRun {
             status: self.follow(&key, id, false).await?,
             locks: self.clone(),
@@ -172,6 +178,7 @@ impl LockManager {
             let reason = format!("{time:?}; a pause must be above zero, and at most 365 days");
             return Err(invalid("time", reason));
         }
+
         let pause = |state: &mut State| {
             let now = Millis::now();
             state.begin_pause(&self.engine.owner, now, time.map(|time| now + time));
@@ -229,10 +236,12 @@ impl LockManager {
         change: impl Fn(&mut State) -> T,
     ) -> Result<T, LockError> {
         self.engine.ensure_open()?;
+
         let unknown = || LockError::UnknownJob {
             key: key.to_owned(),
         };
         let record = StateRecord::new(self, key, PATIENCE).map_err(|_| unknown())?;
+
         let change = |state: &mut State| {
             if state.is_job() {
                 Ok(change(state))
@@ -240,6 +249,7 @@ impl LockManager {
                 Err(unknown())
             }
         };
+
         // Replicas confirm the write, so that a failover doesn't undo a pause.
         Ok(record.change(Purpose::Start, change).await?.output)
     }
@@ -258,6 +268,7 @@ impl LockManager {
             let silence = last_sign_of_life.age();
             let mut state = record.read().await?;
             self.check_running(key, &mut state).await?;
+
             let poll = state.trigger_poll.unwrap_or(TRIGGER_POLL);
             let is_timed_out = silence >= REPLICA_TIMEOUT + poll.saturating_sub(TRIGGER_POLL);
             let Some(run) = state.find(id) else {
@@ -265,6 +276,7 @@ impl LockManager {
                 let action = format!("follow the run of `{key}`");
                 return Err(LockError::store(action, source));
             };
+
             let is_waiting = is_timed_out && self.replica_waits(key, run).await?;
             let needs_replica = state.running.is_none() && !is_waiting;
             match run.outcome {
@@ -287,6 +299,7 @@ impl LockManager {
                 }
                 _ => return Ok(JobRunStatus::new(run)),
             }
+
             let pause = (poll / 20).clamp(POLL_INTERVAL, REPLICA_TIMEOUT / 2);
             self.sleep(pause).await?;
         }
@@ -306,6 +319,7 @@ fn check_due_time(state: &State, time: Duration) -> Result<Seconds, LockError> {
     if due > now.seconds() {
         return Err(invalid("due", "it is in the future"));
     }
+
     // The history may have a due time of an earlier schedule.
     let is_in_history = state
         .history
@@ -314,6 +328,7 @@ fn check_due_time(state: &State, time: Duration) -> Result<Seconds, LockError> {
     if time.subsec_nanos() == 0 && (is_in_history || state.may_be_due_at(due)) {
         return Ok(due);
     }
+
     let health = state.health(None, Wait::None, now);
     let next = health
         .schedule()
@@ -353,6 +368,7 @@ pub(crate) async fn note_revocation(locks: &LockManager, key: &str, holders: &[H
             .all(|byte| byte.is_ascii_digit() || byte == b'/')
     };
     let of_outer_lock = key.rsplit_once('@').filter(|(_, due)| is_due(due));
+
     let mark = |state: &mut State| {
         let is_holder = |run: &&mut Run| {
             holders
@@ -363,6 +379,7 @@ pub(crate) async fn note_revocation(locks: &LockManager, key: &str, holders: &[H
             run.is_revoked = true;
         }
     };
+
     for job in [Some(key), of_outer_lock.map(|(job, _)| job)]
         .into_iter()
         .flatten()

@@ -51,6 +51,7 @@ impl Job {
             } else {
                 return Ok(None);
             };
+
             match Box::pin(attempt.outcome(work)).await {
                 Ok(ended) => return Ok(Some(ended)),
                 Err(NoOutcome::After(earlier)) => {
@@ -63,6 +64,7 @@ impl Job {
                         let source = Source::State;
                         return Ok(Some(Ended { run, source }));
                     }
+
                     is_elsewhere = true;
                     self.set_gauges(Wait::ForLock);
                 }
@@ -73,6 +75,7 @@ impl Job {
                     self.back_off(error).await?;
                 }
             }
+
             if time_left().is_zero() {
                 return Ok(None);
             }
@@ -84,6 +87,7 @@ impl Job {
         let Some(due) = id.due_time() else {
             return self.gate.enter(Priority::Urgent, time).await;
         };
+
         let deadline = Time::after(time);
         let is_own = |state: &State| {
             let owner = state.last.as_ref().and_then(|run| run.owner.as_ref());
@@ -94,6 +98,7 @@ impl Job {
             is_foreign: self.state.with_latest(is_own) != Some(true),
             draw: fastrand::u32(..),
         };
+
         let in_time = self.last_start(id, false).remaining().min(time);
         let mut permit = None;
         if !in_time.is_zero() {
@@ -102,10 +107,12 @@ impl Job {
                 self.gate.warn_of_overload();
             }
         }
+
         if permit.is_some() {
             *self.last_turn.lock() = due;
             return Ok(permit);
         }
+
         // Only a skip is left. If it can't be recorded before the next due time, that one does it.
         self.enter_when_idle(self.look_patience(), deadline).await
     }
@@ -120,8 +127,10 @@ impl Job {
         let (deadline, wake) = (Time::after(time), &self.triggers.wake);
         match select(pin!(self.gate.enter(priority, time)), pin!(wake.notified())).await {
             Either::Left((entered, _)) => return entered,
+            // The wait has consumed the wake-up, which the job's loop still has to see.
             Either::Right(_) => wake.notify_one(),
         }
+
         self.gate.enter(Priority::Woken, deadline.remaining()).await
     }
 
@@ -159,14 +168,17 @@ impl Job {
         let sleep = self.locks.sleep(self.look_delay(id).min(time / 2));
         match select(pin!(sleep), pin!(wake.notified())).await {
             Either::Left((slept, _)) => slept?,
+            // The wait has consumed the wake-up, which the job's loop still has to see.
             Either::Right(_) => wake.notify_one(),
         }
+
         // A takeover needs time to start.
         let patience =
             (self.last_start(id, true).remaining() / 2).clamp(MAX_LOOK_DELAY, self.look_patience());
         let Some(_permit) = self.enter_when_idle(patience, deadline).await? else {
             return Ok(None);
         };
+
         let outcome = |state: &State| {
             // `take_triggers` may have consumed the wake-up of a trigger that still waits.
             if state.trigger.is_some() {
@@ -174,6 +186,7 @@ impl Job {
             }
             state.find(id).filter(|run| run.is_over()).cloned()
         };
+
         // After an error, the call that waits for the run's lock finds the outcome.
         Ok(Box::pin(self.look(outcome)).await.ok().flatten())
     }
@@ -187,6 +200,7 @@ impl Job {
     /// Returns how long the run of another replica probably takes, until its end is recorded.
     fn look_delay(&self, id: RunId) -> Duration {
         let mut delay = self.last_run_time().min(MAX_LOOK_DELAY) * 5 / 4 + MAX_END_DELAY * 3 / 2;
+
         // After a failure, this replica has to try before the one that has failed.
         if let Some(due) = id
             .due_time()
@@ -194,6 +208,7 @@ impl Job {
         {
             delay = delay.min(self.schedule.pause_after(due, id.attempt(), false));
         }
+
         // A takeover must neither come later than after a crash, nor too late.
         let time_to_start = self.last_start(id, true).remaining();
         delay
@@ -221,6 +236,7 @@ impl Job {
                 Err(NoOutcome::Error(error)) => break Err(error),
             }
         };
+
         match recorded {
             Ok(()) => Ok(()),
             Err(error) => self.back_off(error).await,
@@ -231,9 +247,11 @@ impl Job {
     /// run blocks its thread, so it can't be stopped, and no other replica can take it over.
     async fn abandon_if_blocked(&self, run: &Run) -> Result<(), LockError> {
         let holders = self.locks.status(run.id.key(&self.name)).await?.holders;
+        // Only the token shows that the run's own process holds the lock, and not a successor.
         if run.token.is_none() || !holders.iter().any(|holder| holder.token == run.token) {
             return Ok(());
         }
+
         let skip = |state: &mut State| {
             let running = state.running.as_ref();
             if running.is_some_and(|running| running.token == run.token) {
@@ -255,6 +273,7 @@ impl Job {
             state.end(&self.schedule, run, Seconds::now());
             Ok(state.next_in_line().is_some())
         };
+
         // A skip doesn't wait for the run that is next in line, so this replica looks after that.
         if self.change(Purpose::Progress, end).await? {
             self.triggers.wake.notify_one();

@@ -72,11 +72,13 @@ impl Job {
                     if !has_failed && error.is_transient() && !self.locks.engine.is_closing() {
                         self.log.state_not_saved(&error);
                     }
+
                     has_failed = true;
                     self.back_off(error).await?;
                 }
             }
         };
+
         Ok(missed.map_or(start, Seconds::before))
     }
 
@@ -97,6 +99,7 @@ impl Job {
             self.gate.observe(begin.age());
             Ok::<_, LockError>(())
         };
+
         let (changed, listed) = join(self.change(Purpose::Progress, add_schedule), list).await;
         let (missed, started, has_work) = changed?;
         listed?;
@@ -134,12 +137,14 @@ impl Job {
         let schedule = &self.schedule;
         let pause = |state: &State| state.pause_at(Millis::now()).cloned();
         let pause = self.state.with_latest(pause).flatten();
+
         let first = match &pause {
             Some(pause) => pause.until.and_then(|until| schedule.next(until.seconds())),
             None => schedule.next(after),
         };
         let first = first.map(|next| schedule.date(schedule.latest(next, Seconds::now())));
         self.log.scheduled(&schedule.to_string(), first.as_deref());
+
         if let Some(pause) = pause {
             self.log.starts_paused(&pause.owner);
         }
@@ -164,6 +169,7 @@ impl Job {
                 after = now;
                 next = self.next_due(after);
             }
+
             if now >= next {
                 return Ok(self.schedule.latest(next, now));
             }
@@ -193,7 +199,9 @@ impl Job {
         if let Either::Left((slept, _)) = select(pin!(sleep), pin!(wake.notified())).await {
             return slept;
         }
+
         if let Err(error) = Box::pin(self.serve_next_in_line(deadline, work)).await {
+            // The run may still be in line, so the next sleep has to end at once.
             wake.notify_one();
             self.back_off(error).await?;
         }
@@ -207,17 +215,22 @@ impl Job {
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<(), LockError> {
         let next_in_line = |state: &State| state.next_in_line().map(|run| run.id);
+
+        // The permit covers only the read. The run waits for a permit of its own.
         let permit = self.gate.enter(Priority::Woken, Duration::MAX).await?;
         let next = self.look(next_in_line).await?;
         drop(permit);
+
         let Some(id) = next else {
             return Ok(());
         };
+
         let ended = self.outcome(id, || deadline.remaining(), work).await?;
         // The replica that has decided the outcome may have crashed before it recorded it.
         if let Some(ended) = ended.filter(|ended| ended.source == Source::Result) {
             return self.record_outcome(&ended.run).await;
         }
+
         // A further trigger may wait, or this one still does.
         if self.state.with_latest(next_in_line).flatten().is_some() {
             self.triggers.wake.notify_one();
@@ -238,6 +251,7 @@ impl Job {
             let Some(Ended { run, source }) = self.outcome(id, time_left, work).await? else {
                 break;
             };
+
             if source == Source::OwnRun {
                 self.keep_listed().await;
             }
@@ -248,6 +262,7 @@ impl Job {
                 }
                 break;
             }
+
             let pause = self
                 .schedule
                 .pause_after(due, attempt, source == Source::OwnRun);
@@ -258,6 +273,7 @@ impl Job {
             while Time::now() < end {
                 self.idle(end.remaining(), work).await?;
             }
+
             if time_left().is_zero() {
                 break;
             }
@@ -297,6 +313,7 @@ impl Job {
         } else {
             return Err(error);
         };
+
         self.locks.sleep(pause).await
     }
 }

@@ -270,10 +270,12 @@ impl Run {
                 attempt: attempt.unwrap_or(1).max(1),
             },
         };
+
         let result = saved.get("result").and_then(Value::as_str);
         let outcome = JobOutcome::ALL
             .into_iter()
             .find(|outcome| Some(outcome.as_str()) == result);
+
         Run {
             id,
             outcome: outcome.unwrap_or(JobOutcome::Skipped),
@@ -323,9 +325,11 @@ impl Serialize for Saved<'_> {
             RunId::Trigger { at, asked } => (Some(at), asked),
             RunId::Due { .. } => (None, None),
         };
+
         let mut object = serializer.serialize_map(None)?;
         object.serialize_entry("due", &due.0)?;
         object.serialize_entry("result", run.outcome.as_str())?;
+
         for (name, text) in [
             ("owner", run.owner.as_deref()),
             ("token", run.token.as_deref()),
@@ -333,6 +337,7 @@ impl Serialize for Saved<'_> {
         ] {
             text.map_or(Ok(()), |text| object.serialize_entry(name, text))?;
         }
+
         for (name, number) in [
             (
                 "attempt",
@@ -348,11 +353,13 @@ impl Serialize for Saved<'_> {
         ] {
             number.map_or(Ok(()), |number| object.serialize_entry(name, &number))?;
         }
+
         for (name, is_set) in [("taken", run.is_taken), ("revoked", run.is_revoked)] {
             if is_set {
                 object.serialize_entry(name, &true)?;
             }
         }
+
         object.end()
     }
 }

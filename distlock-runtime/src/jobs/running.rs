@@ -26,6 +26,7 @@ impl RunningGuard {
             .entry(id.clone())
             .and_modify(|count| *count += 1)
             .or_insert(1);
+
         if count > 1 {
             job.log.advise(
                 "another job of this process has the same key, so only one of them runs at a due \
@@ -34,6 +35,7 @@ impl RunningGuard {
                  `lock_all([own, shared])`",
             );
         }
+
         if Lease::current().is_some() {
             job.log.advise(
                 "a job was started inside a locked function or another job, which can't end before \
@@ -41,10 +43,12 @@ impl RunningGuard {
                 "spawn the job as a task of its own, unless the function is a leader",
             );
         }
+
         if let Some(advice) = job.schedule.warning() {
             job.log
                 .advise("the cron expression may not mean what it seems to", advice);
         }
+
         RunningGuard(id)
     }
 }

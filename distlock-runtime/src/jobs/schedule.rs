@@ -123,6 +123,7 @@ impl Schedule {
         if let Some((expression, tz)) = text.split_once(" in ") {
             return Schedule::cron(expression, tz).ok();
         }
+
         let seconds = text
             .strip_prefix("every ")?
             .strip_suffix('s')?
@@ -228,6 +229,7 @@ impl Schedule {
     pub(super) fn count(&self, after: Seconds, until: Seconds) -> Option<(u64, Seconds)> {
         let first = self.next(after).filter(|first| *first <= until)?;
         let last = self.latest(first, until);
+
         let (mut count, mut reached) = (0, first);
         for due in self
             .after(first)
@@ -236,6 +238,7 @@ impl Schedule {
         {
             (count, reached) = (count + 1, due);
         }
+
         // For a fixed period, this is exact.
         let all = u128::from(last.0 - first.0) * count / u128::from(reached.0 - first.0).max(1);
         Some((u64::try_from(all + 1).unwrap_or(u64::MAX), last))
@@ -260,6 +263,7 @@ impl Schedule {
         let period = self.next(due).unwrap_or(Seconds::NEVER).since(due);
         let max_pause = period.min(self.start_within.unwrap_or(period)) / (2 * self.attempts);
         let pause = max_pause_after(attempt).min(max_pause);
+
         if has_failed {
             pause
         } else {

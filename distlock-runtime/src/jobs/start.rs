@@ -40,12 +40,14 @@ impl Job {
         if state.running.as_ref() == Some(run) {
             return Decision::Start;
         }
+
         if let Some(outcome) = self.outcome_without_start(state, run.id, SkipReason::TooLate, now) {
             return Decision::Ended(outcome);
         }
         if let Some(earlier) = self.run_before(state, run.id, now) {
             return Decision::After(earlier);
         }
+
         state.start(&self.schedule, run.clone(), now.seconds());
         Decision::Start
     }
@@ -97,10 +99,12 @@ impl Job {
         if let Some(running) = &state.running {
             return (running.id != id).then(|| running.clone());
         }
+
         if !id.is_trigger() {
             let trigger = state.trigger.as_ref();
             return trigger.filter(|run| run.id.time() <= id.time()).cloned();
         }
+
         // The clock of the trigger's author may be ahead, and no due time starts early.
         let due = state.unreached_due_time(&self.schedule, id.time().min(now).seconds())?;
         let earlier = RunId::Due { due, attempt: 1 };
@@ -119,6 +123,7 @@ impl Job {
         let Some(due) = id.due_time() else {
             return id.time().seconds() + TRIGGER_WINDOW;
         };
+
         let limit = self.schedule.start_within.map(|time| due + time);
         let next_due = self.next_due(due);
         if is_repeat {

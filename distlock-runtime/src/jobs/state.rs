@@ -170,6 +170,7 @@ impl State {
         if let Some(known) = self.find(id) {
             return known.clone();
         }
+
         let queued = self.trigger.get_or_insert_with(|| Run {
             owner: Some(owner.clone()),
             ..Run::new(id, JobOutcome::Queued)
@@ -182,11 +183,13 @@ impl State {
         let Some(Run { id, is_taken, .. }) = self.trigger else {
             return;
         };
+
         let free_since = if is_taken || self.running.is_some() {
             Some(now)
         } else {
             self.history.last().and_then(|run| run.ended)
         };
+
         let asked = id.time().seconds();
         let patience = TRIGGER_PATIENCE.saturating_add(self.trigger_poll.unwrap_or_default());
         let patience = free_since.unwrap_or_default().max(asked) + patience;
@@ -208,12 +211,14 @@ impl State {
             self.running.as_ref().is_none_or(|own| own.id == run.id),
             "no run starts before an unfinished one"
         );
+
         self.interrupt();
         self.trigger.take_if(|trigger| trigger.id == run.id);
         if let Some(due) = run.id.due_time() {
             self.reach(schedule, due, now, now);
             self.started = due;
         }
+
         self.running = Some(run);
     }
 
@@ -226,6 +231,7 @@ impl State {
         } else {
             now + MAX_SKEW
         };
+
         let is_in_history = self.has_counted_as_missed(run, credible_until);
         self.advance_cursors(schedule, run, now, credible_until);
         if !is_in_history {
@@ -239,6 +245,7 @@ impl State {
         let RunId::Due { due, attempt: 1 } = run.id else {
             return false;
         };
+
         let is_running = self.running.as_ref().is_some_and(|own| own.id == run.id);
         let is_reached = (due..=credible_until).contains(&self.reached);
         !run.has_finished() && !is_running && self.schedules.len() == 1 && is_reached
@@ -255,6 +262,7 @@ impl State {
         let RunId::Due { due, attempt } = run.id else {
             return;
         };
+
         self.reach(schedule, due, now, credible_until);
         if run.outcome != JobOutcome::Failed || attempt >= schedule.attempts {
             advance(&mut self.done, due, credible_until);
@@ -271,10 +279,12 @@ impl State {
             self.interrupt();
         }
         self.trigger.take_if(|queued| queued.id == run.id);
+
         let is_known = |known: &Run| known.id == run.id && known.outcome == run.outcome;
         if self.history.iter().any(is_known) {
             return;
         }
+
         self.add_to_history(run.clone());
         if run.id.is_trigger() && !self.ends_alarm(run) {
             return;
@@ -340,6 +350,7 @@ impl State {
         let in_pause = pause
             .and_then(|pause| pause.until)
             .map_or(until, last_second_before);
+
         for (end, reason) in [
             (before_pause, SkipReason::Missed),
             (in_pause, SkipReason::Paused),
@@ -358,6 +369,7 @@ impl State {
         run.error = run
             .error
             .map(|error| error.chars().take(HISTORY_ERROR_CHARS).collect());
+
         // Skips for the same reason share an entry. Otherwise a pause would empty the history.
         let is_plain_skip = |run: &Run| run.outcome == JobOutcome::Skipped && !run.id.is_trigger();
         let earlier = self.history.pop_if(|earlier| {
@@ -366,6 +378,7 @@ impl State {
         run.count = run
             .count
             .saturating_add(earlier.map_or(0, |earlier| earlier.count));
+
         self.history.push(run);
         self.history
             .drain(..self.history.len().saturating_sub(HISTORY));

@@ -120,6 +120,7 @@ impl LockManager {
         let Ok(record) = StateRecord::new(self, &key, PATIENCE) else {
             return Ok(None);
         };
+
         let mut state = record.read().await?;
         if !state.is_job() {
             return Ok(None);
@@ -181,10 +182,12 @@ impl LockManager {
             .try_concat()
             .await
             .map_err(|source| LockError::store("list the jobs", source))?;
+
         for key in &mut keys {
             key.truncate(key.trim_end_matches(LISTED).len());
         }
         keys.sort_unstable();
+
         let jobs: Vec<_> = stream::iter(keys)
             .map(|key| self.job_status(key))
             .buffered(CONCURRENT_READS)
@@ -202,6 +205,7 @@ impl JobStatus {
         let problem = health.problem();
         let (text, schedule) = health.schedule().unzip();
         let next_due = schedule.and_then(|schedule| schedule.next(now.seconds()));
+
         let pause = state.pause_at(now).map(|pause| JobPause {
             owner: pause.owner.clone(),
             since: pause
@@ -210,6 +214,7 @@ impl JobStatus {
                 .unwrap_or(SystemTime::UNIX_EPOCH),
             until: pause.until.and_then(Millis::to_system_time),
         });
+
         let is_hanging = problem == Some(JobProblem::Hanging);
         let last = state.last.as_ref();
         JobStatus {

@@ -81,10 +81,13 @@ impl Announcements {
         self.unwritten.lock().insert(number, entry);
         // If this call fails or is dropped, nobody else needs its entry.
         let _entry = Unwritten(self, number);
+
+        // The previous writer may have written this entry in its batch.
         let _writer = self.writer.lock().await;
         if !self.unwritten.lock().contains_key(&number) {
             return Ok(());
         }
+
         let batch = self.unwritten.lock().clone();
         let max_bytes = self.locks.engine.store.longest_result();
         let append = |list: &mut List| {
@@ -93,6 +96,7 @@ impl Announcements {
         };
         let record = SharedValue::new(&self.locks, KEY.to_owned(), patience)?;
         record.change(Purpose::Progress, append).await?;
+
         let mut unwritten = self.unwritten.lock();
         unwritten.retain(|number, _| !batch.contains_key(number));
         ANNOUNCED.with(|announced| announced.notify_waiters());
@@ -114,6 +118,7 @@ impl Announcements {
     /// Wakes the jobs whose entries are in `list`, and not in the `earlier` one.
     fn wake(&self, earlier: Option<&List>, list: &List) {
         let (new, has_gap) = list.since(earlier);
+
         let jobs = self.jobs.lock();
         for &Entry { job, .. } in new {
             for (_, wake) in jobs.range((job, 0)..=(job, u64::MAX)) {
@@ -133,8 +138,10 @@ impl Subscription {
         let Some(interval) = locks.engine.defaults.trigger_poll else {
             return Ok(());
         };
+
         let runtime = locks.engine.watchdog.ensure_running()?;
         let record = SharedValue::new(locks, KEY.to_owned(), Duration::ZERO)?;
+
         // On the watchdog's runtime, the task doesn't depend on the runtime of any one job.
         self.announcements.watcher.get_or_init(|| {
             let announcements = Arc::downgrade(&self.announcements);
@@ -174,6 +181,7 @@ async fn watch(
         let mut earlier = None;
         let mut is_refused = false;
         while announcements.strong_count() > 0 {
+            // `notified` is called before the read, so an announcement during the read counts.
             let (sent, is_announced) = (Time::now(), announced.notified());
             match (read_and_tidy(&record).await, announcements.upgrade()) {
                 (Ok(list), Some(announcements)) => {
@@ -186,6 +194,7 @@ async fn watch(
                 }
                 _ => {}
             }
+
             let interval = if clock::is_virtual() {
                 VIRTUAL_INTERVAL
             } else if is_refused {
@@ -203,6 +212,7 @@ async fn watch(
 /// Reads the list. Creates it if it is missing, and shortens it after a burst of announcements.
 async fn read_and_tidy(record: &SharedValue<List>) -> Result<List, LockError> {
     let list = record.read().await?.value.clone();
+
     let tidy = |list: &mut List| {
         list.tidy(Seconds::now());
         Ok(list.clone())
@@ -210,6 +220,7 @@ async fn read_and_tidy(record: &SharedValue<List>) -> Result<List, LockError> {
     if !list.needs_tidying(Seconds::now()) {
         return Ok(list);
     }
+
     match record.change(Purpose::Progress, tidy).await {
         // A list that is too long still works.
         Err(_) if list.exists() => Ok(list),

@@ -121,6 +121,7 @@ impl<T: Format> SharedValue<T> {
         {
             return Ok(seen);
         }
+
         let mut value = parse(self.key(), text.as_deref())?;
         if let (None, Some(backup)) = (&text, &self.backup) {
             value = parse(
@@ -133,6 +134,7 @@ impl<T: Format> SharedValue<T> {
                 value = parse(self.key(), text.as_deref())?;
             }
         }
+
         Ok(self.keep(text, T::parse(value)))
     }
 
@@ -151,11 +153,13 @@ impl<T: Format> SharedValue<T> {
     ) -> Result<O, LockError> {
         let begin = Time::now();
         let mut pause = Duration::ZERO;
+
         // Whether the store has returned `old` during this call.
         let (mut old, mut is_confirmed) = match self.seen() {
             Some(seen) => (seen, false),
             None => (self.read().await?, true),
         };
+
         loop {
             let mut new = old.value.clone();
             let output = change(&mut new);
@@ -172,13 +176,16 @@ impl<T: Format> SharedValue<T> {
                 (old, is_confirmed) = (latest, true);
                 continue;
             }
+
             let Some(found) = self.replace(&old, new, purpose).await? else {
                 return output;
             };
             (old, is_confirmed) = (found, true);
+
             if self.patience.is_zero() || begin.age() >= CONFLICT_PATIENCE {
                 return Err(self.failed("save", key_is_busy()));
             }
+
             // The first conflict is common: another replica has written since the last request.
             if !pause.is_zero() {
                 let jittered = pause.mul_f64(fastrand::f64());
@@ -202,6 +209,7 @@ impl<T: Format> SharedValue<T> {
             new: &new,
             keep: Options::MAX_KEEP,
         };
+
         let engine = &self.locks.engine;
         let replace = || engine.replace_value(&self.request, replacement, purpose);
         let swap = match self.retry(replace).await {
@@ -210,6 +218,7 @@ impl<T: Format> SharedValue<T> {
             }
             swap => swap.map_err(|source| self.failed("save", source))?,
         };
+
         // If a reply was lost, the retry finds its own text. That is no conflict, and the change
         // must not be applied twice.
         if let Swap::Found(found) = swap
@@ -217,6 +226,7 @@ impl<T: Format> SharedValue<T> {
         {
             return self.adopt(found).await.map(Some);
         }
+
         self.keep(Some(new), value);
         Ok(None)
     }
@@ -232,16 +242,19 @@ impl<T: Format> SharedValue<T> {
             let request = self.locks.lock(self.key()).release(Release::Confirmed);
             request.with(Options::bookkeeping)
         };
+
         let replace = async {
             let found = self.read().await?;
             if found.text != old.text {
                 return Ok(Some(found));
             }
+
             self.locks.engine.forget(self.request.keys.first()).await?;
             let save = lock().idempotent(Options::MAX_KEEP).name(RESULT_NAME);
             save.run(async { parse(self.key(), Some(new)) }).await?;
             self.read().await.map(|_| None)
         };
+
         lock().wait(self.patience).run(replace).await
     }
 
@@ -278,6 +291,7 @@ fn record_of(value: &impl Format, old_length: usize) -> String {
     member(&mut json, "name", Some(RESULT_NAME));
     json.extend_from_slice(b",\"result\":");
     value.write(&mut json);
+
     // The token makes the text unique, so a repeated request recognizes its own write.
     member(&mut json, "token", Some(task::uuid().to_string()));
     json.push(b'}');
@@ -289,6 +303,7 @@ fn parse(key: &str, stored: Option<&str>) -> Result<Value, LockError> {
     let mut record: Value = stored
         .and_then(|text| serde_json::from_str(text).ok())
         .unwrap_or_default();
+
     let is_ours = record.get("name").is_some_and(|name| name == RESULT_NAME);
     match record.get_mut("result") {
         Some(value) if is_ours => Ok(value.take()),

@@ -21,20 +21,25 @@ impl Format for State {
             Value::Object(members) => members,
             _ => serde_json::Map::new(),
         };
+
         // What is left in `members` afterwards is unknown to this version.
         let mut take = |name: &str| members.remove(name).unwrap_or_default();
         let time = |saved: Value| Seconds(saved.as_u64().unwrap_or(0));
+
         let schedule = take("schedule").as_str().unwrap_or_default().to_owned();
         // The oldest versions write only the current schedule.
         let since = take("since").as_u64().filter(|_| !schedule.is_empty());
         let current = since.map(|since| (schedule.clone(), Seconds(since)));
+
         let (known, history) = (take("schedules"), take("history"));
         let known = known.as_object().into_iter().flatten();
         let known =
             known.filter_map(|(text, since)| Some((text.clone(), Seconds(since.as_u64()?))));
         let history = history.as_array().into_iter().flatten();
+
         let trigger_poll = take("trigger_poll").as_u64().map(Duration::from_secs);
         let trigger_poll = trigger_poll.map(|time| time.min(TRIGGER_WINDOW));
+
         let mut state = State {
             schedules: current.into_iter().chain(known).collect(),
             deployed: take("deployed").as_str().unwrap_or_default().to_owned(),
@@ -55,19 +60,24 @@ impl Format for State {
             added: Vec::new(),
             unknown: members,
         };
+
         state.adopt_older_run();
+        // An adopted run is no outcome of this change, so it must not be reported.
         state.added.clear();
         state
     }
 
     fn write(&self, json: &mut Vec<u8>) {
+        // `member` opens the object only in an empty buffer, and `json` has the record's start.
         let object = &mut Vec::with_capacity(json.capacity());
+
         let since = self.schedules.get(&self.schedule);
         member(object, "schedule", Some(&self.schedule));
         member(object, "since", since.map(|since| since.0));
         member(object, "schedules", Some(Schedules(self)));
         let deployed = Some(&self.deployed).filter(|text| !text.is_empty());
         member(object, "deployed", deployed);
+
         member(
             object,
             "start_within",
@@ -76,14 +86,17 @@ impl Format for State {
         let trigger_poll = self.trigger_poll.unwrap_or_default();
         let trigger_poll = (trigger_poll != TRIGGER_POLL).then_some(trigger_poll.as_secs());
         member(object, "trigger_poll", trigger_poll);
+
         member(object, "era", Some(self.era));
         member(object, "writes", Some(self.writes));
         member(object, "reached", Some(self.reached.0));
         member(object, "started", Some(self.started.0));
         member(object, "done", Some(self.done.0));
+
         member(object, "running", self.running.as_ref());
         member(object, "trigger", self.trigger.as_ref());
         member(object, "pause", self.pause.as_ref());
+
         // An older version skips each due time before `last.due`, and a trigger moves no due time.
         let last = self.last.as_ref();
         member(
@@ -93,6 +106,7 @@ impl Format for State {
         );
         member(object, "success", self.success.as_ref());
         member(object, "history", Some(&self.history));
+
         for (name, value) in &self.unknown {
             // The name may need escapes, which `member` doesn't write.
             object.push(b',');
@@ -100,6 +114,7 @@ impl Format for State {
             object.push(b':');
             value.write(object);
         }
+
         object.push(b'}');
         json.append(object);
     }
@@ -115,13 +130,16 @@ impl State {
         let Some(last) = self.last.as_ref().filter(|last| last.start.is_none()) else {
             return;
         };
+
         let (last, due) = (last.clone(), last.id.time().seconds());
         self.started = self.started.max(due);
+
         let is_recorded =
             |run: &Run| run.ended > last.ended || run.id == last.id && run.has_finished();
         if self.history.iter().any(is_recorded) {
             return;
         }
+
         let is_overtaken = |run: &Run| run.id.due_time().is_some_and(|own| own <= due);
         if self.running.as_ref().is_some_and(is_overtaken) {
             self.interrupt();
@@ -144,12 +162,14 @@ impl Serialize for Pause {
         let mut object = serializer.serialize_map(None)?;
         object.serialize_entry("owner", &self.owner)?;
         object.serialize_entry("since", &self.since.0)?;
+
         if let Some(until) = self.until {
             object.serialize_entry("until", &until.0)?;
         }
         if self.changed != self.since {
             object.serialize_entry("changed", &self.changed.0)?;
         }
+
         object.end()
     }
 }

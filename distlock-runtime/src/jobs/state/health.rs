@@ -219,6 +219,7 @@ impl Health<'_> {
                 _ => {}
             }
         }
+
         let Some(pause) = &self.state.pause else {
             return after;
         };
@@ -285,6 +286,7 @@ impl Health<'_> {
         if state.running.is_some() || self.wait == Wait::ForLock {
             return Standing::Blocked;
         }
+
         let since = self.ready_since(due);
         Standing::Ready { since }
     }

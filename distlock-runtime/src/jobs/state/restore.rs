@@ -19,6 +19,7 @@ impl State {
     /// Adds what `later` has, and keeps what others have written since the loss.
     pub(super) fn restore(&mut self, later: &State) {
         let stored = std::mem::replace(self, later.clone());
+
         let is_open = |run: &Run| !later.is_past(run) && !stored.is_past(run);
         let mut running = stored.running.iter().chain(&later.running);
         let running = running.find(|run| is_open(run)).cloned();
@@ -26,18 +27,22 @@ impl State {
             |run: &Run| is_open(run) && running.as_ref().is_none_or(|it| it.id != run.id);
         self.trigger = stored.trigger.clone().filter(is_queued);
         self.running = running;
+
         let known_until = later.history.iter().filter_map(|run| run.ended).max();
         for run in stored.history.iter().filter(|run| run.ended > known_until) {
             self.record(run);
         }
         // Those who have written these runs have reported them.
         self.added.clear();
+
         // An older version resumes a job without setting `changed`.
         let pauses = stored.pause.into_iter().chain(self.pause.take());
         self.pause = pauses.max_by_key(|pause| (pause.changed, pause.until.is_some()));
+
         for (schedule, since) in stored.schedules {
             self.schedules.entry(schedule).or_insert(since);
         }
+
         self.reached = self.reached.max(stored.reached);
         self.started = self.started.max(stored.started);
         self.done = self.done.max(stored.done);
@@ -55,6 +60,7 @@ impl State {
             let is_older = oldest.is_some_and(|end| run.id.time().seconds() <= end);
             known.is_none() && self.history.len() >= HISTORY && is_older
         };
+
         is_overtaken || known.is_some_and(Run::is_over)
     }
 }

@@ -55,6 +55,7 @@ impl State {
     fn adopt(&mut self, schedule: &Schedule, start: Seconds, now: Seconds) {
         self.schedule = schedule.to_string();
         self.start_within = schedule.start_within;
+
         let since = self.schedules.remove(&self.schedule).unwrap_or(start);
         while self.schedules.len() > MAX_SCHEDULES {
             self.schedules.pop_last();
@@ -69,6 +70,7 @@ impl State {
         let Some(&deployed) = deployed.filter(|since| **since > self.reached) else {
             return;
         };
+
         let earlier = self
             .schedules
             .iter()
@@ -129,6 +131,7 @@ impl State {
             .next(settled.min(start))
             .filter(|first| *first <= start)?;
         let latest = schedule.latest(first, start);
+
         let was_due = |(schedule, since): (&String, &Seconds)| {
             next_due(schedule, latest.before().max(*since)) == Some(latest)
         };

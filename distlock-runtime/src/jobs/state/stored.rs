@@ -78,6 +78,7 @@ impl StateRecord {
             if let Some(later) = later {
                 state.restore(&later.value);
             }
+
             state.apply_time(Seconds::now());
             Ok(Changed {
                 output: change(state)?,
@@ -85,6 +86,7 @@ impl StateRecord {
                 was_restored: later.is_some(),
             })
         };
+
         let changed = self.state.change(purpose, change).await?;
         *self.latest.lock() = self.state.seen();
         Ok(changed)

@@ -75,6 +75,7 @@ impl List {
     ) {
         self.tidy(now);
         self.entries.extend(new);
+
         let max = (max_bytes / ENTRY_BYTES).clamp(MIN_ENTRIES, MAX_ENTRIES);
         self.entries.drain(..self.entries.len().saturating_sub(max));
     }
@@ -90,6 +91,7 @@ impl List {
             // No job has the empty key. With this entry, each reader has a last one.
             self.entries.insert(0, Entry::new("", now));
         }
+
         self.entries.drain(..self.expired(now));
     }
 
@@ -107,6 +109,7 @@ impl List {
         let Some(earlier) = earlier else {
             return (&self.entries, false);
         };
+
         let is_new_epoch = earlier.epoch != self.epoch;
         let Some(last) = earlier.entries.last() else {
             return (
@@ -114,6 +117,7 @@ impl List {
                 is_new_epoch || self.entries.len() >= MIN_ENTRIES,
             );
         };
+
         match self.entries.iter().rposition(|entry| entry == last) {
             Some(index) => (self.entries.split_at(index + 1).1, is_new_epoch),
             None => (&self.entries, true),
