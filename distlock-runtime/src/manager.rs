@@ -127,12 +127,14 @@ impl LockManager {
             .ok()
             .filter(|url| !url.trim().is_empty());
         Config::default().warn_of_misspellings(url.as_deref());
+
         let config_of = |url: &String| {
             let mut config = StoreConfig::default();
             let url = config.take_keys(unquoted(url)).ok()?;
             config.with_url(&url).ok()
         };
         let of_url = url.as_ref().and_then(config_of).unwrap_or_default();
+
         // With bare keys, an empty variable probably asks for no prefix.
         let is_ignored = |prefix: String| {
             let is_unset = unquoted(&prefix).is_empty() && of_url.keys != Some(KeyLayout::Bare);
@@ -141,6 +143,7 @@ impl LockManager {
         if std::env::var("DISTLOCK_STORE_PREFIX").is_ok_and(is_ignored) {
             events::prefix_ignored();
         }
+
         let url = url.ok_or_else(|| {
             crate::error::invalid(
                 "url",

@@ -196,6 +196,7 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
             if let Some(started) = &self.started {
                 gate = gate.finishing(started);
             }
+
             while gate.needs_recovery().await? {
                 if let Some(recover) = &mut self.recover
                     && let Some(found) = recover().await.map_err(Failed::Work)?
@@ -203,8 +204,10 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
                     return Ok(found);
                 }
             }
+
             gate.open()?;
             let returned = future.await;
+
             if let Err(error) = &returned {
                 if self.definite.is_some_and(|is_definite| is_definite(error)) {
                     gate.had_no_effect();
@@ -214,6 +217,7 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
             }
             returned.map_err(Failed::Work)
         };
+
         self.request.run_with(Some(cell), gated).await
     }
 }

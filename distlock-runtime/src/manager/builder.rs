@@ -382,6 +382,7 @@ impl LockManagerBuilder {
             *self.given.clone()
         };
         let config = given.or(*self.file.clone());
+
         config.warn_of_doubtful_names(&self.given, &self.file);
         if self.reads_env {
             config.warn_of_misspellings(match &self.source {
@@ -390,6 +391,7 @@ impl LockManagerBuilder {
                 None => config.url.as_deref(),
             });
         }
+
         let defaults = config.defaults(self.defaults)?;
 
         let source = self
@@ -402,9 +404,11 @@ impl LockManagerBuilder {
                      DISTLOCK_URL",
                 )
             })?;
+
         let owner = config.owner.clone().unwrap_or_else(default_owner);
         let store = source.open(config.store(self.store)?)?;
         check_owner(&owner)?;
+
         #[cfg(feature = "metrics")]
         crate::events::meters::describe();
         let listener = self
@@ -417,6 +421,7 @@ impl LockManagerBuilder {
                     StoreError::permanent(error.to_string()),
                 )
             })?;
+
         let engine =
             Arc::new(Engine::new(store, &owner, defaults).observed(listener, self.shown_keys));
         Ok(LockManager { engine })
@@ -426,7 +431,6 @@ impl LockManagerBuilder {
 impl fmt::Debug for LockManagerBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The source and the store's settings are left out, because they may contain secrets.
-
         f.debug_struct("LockManagerBuilder")
             .field("given", &self.given)
             .field("shown_keys", &self.shown_keys)
@@ -443,12 +447,15 @@ impl Config {
                 "it must be at least 1; for no limit, use `usize::MAX`",
             ));
         }
+
         check_ttl(self.ttl)?;
         check_wait("wait", self.wait)?;
         check_timeout("command_timeout", self.command_timeout)?;
+
         let trigger_poll = self.trigger_poll.or(others.trigger_poll);
         let trigger_poll = trigger_poll.filter(|interval| *interval != NEVER);
         check_trigger_poll(trigger_poll)?;
+
         Ok(Defaults {
             trigger_poll,
             ttl: self.ttl.unwrap_or(others.ttl),
@@ -469,10 +476,12 @@ impl Config {
                 "a certificate and its key belong together, and one of them is missing",
             ));
         }
+
         store.certificates = Certificates {
             roots: self.cacert,
             client: self.cert.zip(self.cert_key),
         };
+
         store.prefix = self.prefix;
         store.keys = self.keys;
         store.empty_prefix = self.empty_prefix;

@@ -112,11 +112,13 @@ impl Config {
         for (variable, name) in VARIABLES {
             let given = std::env::var_os(variable);
             let value = given.clone().and_then(cleaned);
+
             // Older versions of the command don't clean the prefix, so they would use other keys.
             if name == "prefix" && self.prefix.is_none() && value != given {
                 crate::events::prefix_cleaned();
                 self.empty_prefix = value.is_none().then_some(EmptyPrefix::InVariable);
             }
+
             if let Some(value) = value {
                 self.fill(name, variable, &value)
                     .map_err(|why| invalid(name, format!("invalid value in {variable}: {why}")))?;
@@ -153,6 +155,7 @@ impl Config {
             let mut settings = VARIABLES.iter().filter(|(variable, _)| variable == meant);
             std::env::var_os(meant).is_none() && !settings.any(|(_, name)| is_given(name))
         };
+
         for (given, _) in std::env::vars_os() {
             let given = given.to_string_lossy();
             let meant = misspelling::closest(&given, VARIABLES.map(|(variable, _)| variable));
@@ -255,11 +258,13 @@ impl<'de> serde::Deserialize<'de> for Config {
                 "the settings of distlock must be a table, with names such as `url`",
             ));
         };
+
         for (given, value) in settings {
             let name = Config::NAMES
                 .iter()
                 .find(|name| **name == given)
                 .ok_or_else(|| Error::unknown_field(&given, Config::NAMES))?;
+
             let wrong = |why: &str| Error::custom(format!("invalid value of `{name}`: {why}"));
             let text = match value {
                 Value::Null => continue,
@@ -267,6 +272,7 @@ impl<'de> serde::Deserialize<'de> for Config {
                 Value::Number(number) => number.to_string(),
                 _ => return Err(wrong("write a text or a number")),
             };
+
             // A template leaves a setting empty if its variable isn't set.
             match cleaned(text.into()) {
                 Some(value) => config.fill(name, name, &value).map_err(|why| wrong(&why))?,

@@ -45,6 +45,7 @@ impl LockManager {
     pub async fn diagnose(&self) -> Vec<Finding> {
         let store = &*self.engine.store;
         let timeout = self.operator_timeout();
+
         // These are the checks by which `build` would refuse the store.
         let checked = match self.engine.watchdog.connect() {
             Ok(checked) => store.connect().await.and(checked.await),
@@ -55,11 +56,13 @@ impl LockManager {
         {
             return Finding::of_connection(error);
         }
+
         let mut findings = store.diagnose(timeout).await;
         if let Err(error) = &checked {
             findings.push(refused(Severity::Error, "locks", error));
             return findings;
         }
+
         let key = format!("distlock-doctor:{}", task::uuid());
         let token = Token::new(false);
         let lock = Lock {
@@ -68,6 +71,7 @@ impl LockManager {
             asked_at: unix_millis(),
             ..Lock::new(&key, token.as_str(), PROBE_TTL)
         };
+
         match probe(store, lock, ok(())).await {
             Ok(_) => {
                 findings.extend(features(store, lock).await);
@@ -81,6 +85,7 @@ impl LockManager {
                 }) => {}
             Err(error) => findings.push(refused(Severity::Error, "locks", &error)),
         }
+
         findings
     }
 }
@@ -89,6 +94,7 @@ impl LockManager {
 async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut results = Vec::new();
+
     let key = format!("{}:fenced", lock.key);
     let fenced = Lock {
         key: &key,
@@ -99,8 +105,10 @@ async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
         Ok(finding) => findings.extend(finding),
         Err(error) => results.push(("fencing tokens and `distlock run`", Err(error))),
     }
+
     results.extend(lock_features(store, lock).await);
     let saved = saved::features(store, lock).await;
+
     let mut problems = Vec::from_iter(saved.unsafe_finding);
     for (feature, result) in results.into_iter().chain(saved.results) {
         if let Err(error) = result
@@ -109,6 +117,7 @@ async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
             problems.push(refused(Severity::Warning, feature, &error));
         }
     }
+
     if problems.is_empty() {
         findings.push(Finding::ok(
             "permissions",
@@ -123,6 +132,7 @@ async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
 async fn lock_features(store: &dyn Store, lock: Lock<'_>) -> Vec<Probed> {
     let keys = ["shared", "revoked", "queue"].map(|feature| format!("{}:{feature}", lock.key));
     let [shared, revoked, queue] = keys.each_ref().map(|key| Lock { key, ..lock });
+
     let mut results = Vec::new();
     let shared = Lock {
         mode: LockMode::Permits(2),
@@ -132,6 +142,7 @@ async fn lock_features(store: &dyn Store, lock: Lock<'_>) -> Vec<Probed> {
         let probed = probe(store, shared, ok(())).await;
         results.push(("readers and permits", probed.map(drop)));
     }
+
     let inspect = async {
         store
             .status(revoked)
@@ -141,8 +152,10 @@ async fn lock_features(store: &dyn Store, lock: Lock<'_>) -> Vec<Probed> {
     };
     let inspected = probe(store, revoked, inspect).await;
     results.push(("`status` and `revoke`", inspected.map(drop)));
+
     let listed = store.list(lock.key, lock.timeout).try_next().await;
     results.push(("lists", listed.map(drop)));
+
     let queue = Lock {
         waits: true,
         ..queue
@@ -157,6 +170,7 @@ async fn fencing(store: &dyn Store, lock: Lock<'_>) -> Result<Option<Finding>, S
     if store.check(&lock).is_err() {
         return Ok(None);
     }
+
     let token = Token::new(false);
     let first = probe(store, lock, ok(())).await?;
     let second = probe(
@@ -168,6 +182,7 @@ async fn fencing(store: &dyn Store, lock: Lock<'_>) -> Result<Option<Finding>, S
         ok(()),
     )
     .await?;
+
     let found = match first.zip(second) {
         Some((first, second)) if second > first => {
             return Ok(Some(Finding::ok("fencing", "fencing tokens rise")));
@@ -204,6 +219,7 @@ async fn probe(
         Ok(fencing_token)
     }
     .await;
+
     // Clean up after a failure, too: a request without a reply may have set the lock.
     let released = release(store, lock).await;
     let fencing_token = worked?;
@@ -261,12 +277,14 @@ async fn latency(store: &dyn Store, lock: Lock<'_>, command_timeout: Duration) -
         }
         times.push(begin.age());
     }
+
     times.sort_unstable();
     let median = times.get(PINGS / 2).copied().unwrap_or_default();
     let found = format!("a request takes {median:.1?}");
     if median <= command_timeout / 4 {
         return Finding::ok("latency", found);
     }
+
     let fix = format!(
         "move the store closer, or raise `command_timeout` from {command_timeout:?}, and `ttl` \
          with it"

@@ -131,6 +131,7 @@ impl LockManager {
                 None => recovery.found_nothing().await?,
             })
         };
+
         self.lock(doubt.key.as_str()).run(locked).await
     }
 
@@ -221,11 +222,13 @@ impl LockManager {
             let lease = Lease::current().unwrap_or_else(Lease::none);
             Ok(engine.clone().forget_marked(key, what, Some(&lease)).await)
         };
+
         let request = match what {
             // A call that waited would delete the result of the very call that it has waited for.
             Forget::All => self.lock(key.clone()).retry(0),
             Forget::Doubt(_) => self.lock(key.clone()),
         };
+
         match request.run(locked).await {
             // A full store grants no lock, but still deletes. Without the lock, only the key's
             // status shows whether the mark's call is running.

@@ -141,6 +141,7 @@ impl Caller {
             started: started.clone(),
             subscriber: self.subscriber.clone(),
         };
+
         let call = poll_fn(move |cx| finishers::poll_in(&started, || call.as_mut().poll(cx)));
         self.spawn(Box::pin(call.map(move |_| interruption.disarm())));
     }
@@ -155,6 +156,7 @@ impl Caller {
             }
         };
         let call = call.instrument(self.span).with_subscriber(self.subscriber);
+
         if let Some(runtime) = self.runtime {
             task::spawn_on(&runtime, call);
         } else {
@@ -182,6 +184,7 @@ impl Drop for Interruption {
         let Some(body) = self.started.running().filter(|_| !std::thread::panicking()) else {
             return;
         };
+
         // The body is a closure within the function.
         let function = body.replace("::{{closure}}", "");
         with_default(&self.subscriber, || events::runtime_ended(&function));

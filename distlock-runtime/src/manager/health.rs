@@ -44,6 +44,7 @@ impl LockManager {
         if self.engine.is_closing() {
             return Err(LockError::ShuttingDown);
         }
+
         // Ping one key for each shard. The first success is enough.
         let mut by_shard = BTreeMap::new();
         for number in 0..SAMPLES {
@@ -53,6 +54,7 @@ impl LockManager {
                 key,
             );
         }
+
         let pings: Vec<_> = by_shard
             .values()
             .map(|key| Box::pin(self.engine.admission().breaker.ping(key)))
@@ -75,6 +77,7 @@ impl LockManager {
             watchdog.preflight.clone(),
             watchdog.ensure_running()?.clone(),
         );
+
         let connected = watchdog.connect()?;
         task::spawn_on(&runtime.clone(), async move {
             let Err(error) = connected.await else {
@@ -82,9 +85,11 @@ impl LockManager {
             };
             breaker.record_key(&key, Some(&error));
             events::not_connected(&error);
+
             // Connect explicitly, because `connect` is where a store checks its server and starts
             // its maintenance.
             if breaker.recovery(&key.into()).await && !preflight.has_passed() {
+                // The error needs no handling, because the next call runs the check again.
                 let _ = preflight.run(&store, &runtime).await;
             }
         });

@@ -142,6 +142,7 @@ impl IdempotentRequest {
                 ..identity
             })
         });
+
         run(
             of_prepared(prepared.map(|prepared| Prepared { lease, ..prepared })),
             future,

@@ -71,6 +71,7 @@ impl LockRequest {
         let engine = self.engine;
         let options = self.options.leading()?;
         engine.watchdog.ensure_not_forked()?;
+
         while !engine.is_closing() {
             let request = LockRequest {
                 engine: engine.clone(),
@@ -78,6 +79,7 @@ impl LockRequest {
                 options,
             };
             let mut prepared = request.prepare(Identity::default())?;
+
             let cell = LeaseCell::default();
             prepared.lease = Some(cell.clone());
             let lease = || {
@@ -102,9 +104,11 @@ impl LockRequest {
                 Err(error) if error.is_transient() => {}
                 Err(error) => return Err(error),
             }
+
             let next = Time::after(PAUSE.mul_f64(1.0 + fastrand::f64() / 2.0));
             engine.until(next, engine.closing()).await?;
         }
+
         Ok(None)
     }
 }

@@ -91,6 +91,7 @@ impl<R> DetachableRequest<R> {
         let Some(started) = self.started else {
             return Either::Left(run(self.request, Either::Left(future)));
         };
+
         let tracked = Either::Right(started.clone().mark(future));
         Either::Right(finish_on_drop(started, run(self.request, tracked)))
     }

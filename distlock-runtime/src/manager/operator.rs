@@ -101,10 +101,12 @@ impl LockManager {
             .revoke(self.lock_for(&key))
             .await
             .map_err(|error| failed("revoke", &key, error))?;
+
         let (revoked, others): (Vec<_>, Vec<_>) = holders
             .into_iter()
             .partition(|holder| holder.is_revoked && !holder.is_kept_by_transaction);
         events::revoked(self.engine.shown_keys, &key, &revoked);
+
         let text = match others.first() {
             None => return Ok(revoked),
             Some(Holder {

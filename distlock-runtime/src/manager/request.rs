@@ -217,6 +217,7 @@ impl LockRequest {
             acquisition,
             ..
         } = self.prepare(Identity::default())?;
+
         let spans = acquisition.request.spans();
         let mut acquiring = pin!(acquire_guard(engine, acquisition));
         poll_fn(|cx| spans.in_scope(|| acquiring.as_mut().poll(cx))).await

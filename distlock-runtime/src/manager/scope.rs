@@ -51,10 +51,12 @@ pub(crate) fn install(manager: &LockManager) -> Result<(), LockError> {
         }
         Some(_) => return Err(LockError::AlreadyInstalled),
     };
+
     let installed = Installed {
         manager: manager.clone(),
         of_child: OnceLock::new(),
     };
+
     // Another thread may have installed a lock manager since `latest`.
     slot.set(Box::new(installed))
         .map_err(|_| LockError::AlreadyInstalled)

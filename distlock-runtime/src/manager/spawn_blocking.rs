@@ -64,10 +64,12 @@ impl Lease {
         let span = Span::current();
         let (sender, receiver) = oneshot::channel();
         let mut locks = HeldLocks::of_this_task();
+
         // Retain the locks before spawning, so that a call that ends first doesn't release them.
         let own = self.retain();
         let outer = locks.retain();
         locks.add(self);
+
         let manager = scope::manager();
         let locked = move || {
             // The lock may have been lost while the closure waited for a thread.
@@ -78,9 +80,12 @@ impl Lease {
             );
             Ok(locks.in_scope(|| scope::sync_scope(manager, || span.in_scope(work))))
         };
+
         let job = move || {
+            // The send fails only if the caller has dropped the future.
             let _ = sender.send(catch_unwind(AssertUnwindSafe(locked)));
         };
+
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn_blocking(job);
         } else {
@@ -90,6 +95,7 @@ impl Lease {
                 let _ = tokio::task::spawn_blocking(job).await;
             });
         }
+
         async {
             receiver
                 .await

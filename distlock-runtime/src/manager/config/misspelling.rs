@@ -11,11 +11,13 @@ pub(super) fn closest<const N: usize>(
     if known.contains(&given) || OUTPUTS.contains(&given) {
         return None;
     }
+
     let given = match stem(given)? {
         // The prefix names PostgreSQL's schema, too.
         other if ["SCHEMA", "NAMESPACE"].contains(&other.as_str()) => "PREFIX".to_owned(),
         given => given,
     };
+
     let distance = |known: &str| {
         let known = stem(known)?;
         // As in `PREFIX` for `STORE_PREFIX`, and `CERT_FILE` for `CERT`.
@@ -24,6 +26,7 @@ pub(super) fn closest<const N: usize>(
         let limit = if known.len() > 4 { 2 } else { 1 };
         (edits <= limit || is_part).then_some(edits)
     };
+
     let found = known
         .into_iter()
         .filter_map(|known| Some((distance(known)?, known)));

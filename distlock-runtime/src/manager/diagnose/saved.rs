@@ -31,10 +31,12 @@ pub(super) async fn features(store: &dyn Store, lock: Lock<'_>) -> Saved {
         }),
         ..result
     };
+
     let mut saved = Saved::default();
     if store.check(&result).is_err() {
         return saved;
     }
+
     let was_granted = AtomicBool::new(false);
     match save(store, result, &was_granted).await {
         Err(error) if was_granted.into_inner() && !error.is_transient() => {
@@ -43,6 +45,7 @@ pub(super) async fn features(store: &dyn Store, lock: Lock<'_>) -> Saved {
         }
         probed => saved.results.push(("idempotent calls", probed)),
     }
+
     // A user who may not delete a result can still save one, so that is only a warning.
     let forgotten = store.forget(result).await;
     if matches!(saved.results[..], [(_, Ok(()))]) {
@@ -50,6 +53,7 @@ pub(super) async fn features(store: &dyn Store, lock: Lock<'_>) -> Saved {
             .results
             .push(("calls of `forget`", forgotten.map(drop)));
     }
+
     for (feature, lock, texts) in [
         // A concurrent `status` would report any other mark as a doubt.
         ("at-most-once calls", mark, [CLEARED_MARK; 2]),
@@ -59,6 +63,7 @@ pub(super) async fn features(store: &dyn Store, lock: Lock<'_>) -> Saved {
             .results
             .push((feature, replace(store, lock, texts).await));
     }
+
     saved
 }
 
@@ -78,6 +83,7 @@ async fn save(
         let _ = release(store, Lock { save: None, ..lock }).await;
     }
     probed?;
+
     match store.result(lock).await {
         Err(error) if error.is(Cause::NotImplemented) => Ok(()),
         found => expect(found?.as_deref(), Some(RESULT)),
@@ -102,6 +108,7 @@ async fn replace(
         Ok(())
     }
     .await;
+
     // A failed replacement may leave its lock, and a deletion may leave a placeholder.
     if replaced.is_err() {
         let _ = release(store, lock).await;
