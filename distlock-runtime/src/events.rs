@@ -142,6 +142,7 @@ impl Reporter<'_> {
             }
             return self.gave_up(error, waited);
         }
+
         event!(
             debug,
             self,
@@ -172,6 +173,7 @@ impl Reporter<'_> {
     /// this logs at debug level.
     fn not_replayed(self, reason: Option<&str>, text: &str) {
         let reason = reason.map(|reason| field::display(OneLine(reason)));
+
         let budget = &self.context.failures.refused_replays;
         if budget.take(MAX_WARNINGS) {
             let suppressed = Some(budget.take_suppressed()).filter(|lines| *lines > 0);
@@ -187,6 +189,7 @@ impl Reporter<'_> {
         if self.context.is_quiet && error.is_busy() {
             return;
         }
+
         self.emit(|| LockEventKind::GaveUp {
             error: error.to_string(),
             reason: error.label(),
@@ -266,6 +269,7 @@ impl Reporter<'_> {
         let Refusal {
             holder, remaining, ..
         } = refusal;
+
         // A caller that has only waited in the local queue has made no attempt to report.
         if self.context.attempts() > 0 {
             self.emit(|| LockEventKind::Refused {
@@ -273,6 +277,7 @@ impl Reporter<'_> {
                 remaining: *remaining,
             });
         }
+
         // A refusal on the result's key is a duplicate of a running call, which is no warning.
         if last
             && self.result_key.is_some()
@@ -449,9 +454,11 @@ impl Reporter<'_> {
         if !self.context.listens() {
             return;
         }
+
         let kind = make();
         #[cfg(feature = "metrics")]
         meters::count(self, &kind);
+
         if let Some(listener) = &self.context.listener {
             for key in self.keys.iter() {
                 listener.send(self.event(key, kind.clone()));
@@ -465,6 +472,7 @@ impl Reporter<'_> {
             LockMode::Read => Some(Mode::Read),
             LockMode::Permits(_) => None,
         };
+
         LockEvent {
             key: key.to_string(),
             function: self.context.function,

@@ -214,10 +214,12 @@ fn advise(
         let left = brief(left);
         return write!(f, "its effect may still appear, so try again in {left}");
     }
+
     f.write_str("find out whether the work was done, and then call `resolve` or `forget_doubt`")?;
     let Some(expires) = expires else {
         return Ok(());
     };
+
     let left = coarse(expires.duration_since(wall_time()).unwrap_or_default());
     write!(
         f,

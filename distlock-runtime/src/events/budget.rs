@@ -26,6 +26,7 @@ impl Budget {
             *end = now.saturating_add(PERIOD);
             *lines = 0;
         }
+
         *lines = lines.saturating_add(1);
         *lines <= limit
     }

@@ -68,6 +68,7 @@ impl ShownKeys {
         if self.in_events {
             return Cow::Borrowed(key);
         }
+
         let mut hasher = DefaultHasher::new();
         key.hash(&mut hasher);
         Cow::Owned(format!("#{:016x}", hasher.finish()))
@@ -138,6 +139,7 @@ impl CallContext {
         } else {
             Time::default()
         };
+
         CallContext {
             caller: Mutex::new(caller),
             function,

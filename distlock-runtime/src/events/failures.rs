@@ -42,6 +42,7 @@ impl FailureLog {
             self.warnings.suppress();
             return false;
         }
+
         let failures = self.warnings.take_suppressed();
         if failures > 0 {
             warn!(

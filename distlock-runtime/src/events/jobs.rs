@@ -58,6 +58,7 @@ impl JobLog {
             key: OneLine(&shown.in_event(key)).to_string(),
             shown,
         };
+
         // Register the counters at zero. An alert sees an increase only if the series existed
         // before.
         for result in ["succeeded", "failed", "skipped"] {

@@ -208,6 +208,7 @@ fn listen(callback: &Callback, receiver: &Receiver<LockEvent>) {
                 "the listener panicked; it gets the next event all the same"
             );
         }
+
         next = receiver.try_recv().or_else(|_| {
             thread::sleep(BATCH_DELAY);
             receiver.recv()

@@ -92,12 +92,14 @@ pub(crate) fn describe() {
 pub(super) fn count(reporter: Reporter<'_>, event: &LockEventKind) {
     let result = |value| with(reporter, "result", value);
     let count_call = |name, labels: Vec<Label>| counter!(name, labels).increment(1);
+
     // A call with several keys counts once for each key.
     let locks = u32::try_from(reporter.keys.len()).unwrap_or(u32::MAX);
     let count_locks = |name, labels: Vec<Label>| counter!(name, labels).increment(locks.into());
     let time_locks = |name, time: Duration| {
         histogram!(name, labels(reporter)).record_many(time, reporter.keys.len());
     };
+
     record(|| match *event {
         // These are about a call, and are counted once.
         LockEventKind::GaveUp { reason, waited, .. } => search_ended(reporter, reason, waited),

@@ -61,6 +61,7 @@ pub(crate) fn nothing_would_finish(function: &'static str) {
     if !LOGGED.lock().insert(function) {
         return;
     }
+
     warn!(
         target: "distlock",
         function,
@@ -90,6 +91,7 @@ pub(crate) fn key_is_escaped(function: &'static str, key: &str, shown: ShownKeys
     if !LOGGED.lock().insert(function) {
         return;
     }
+
     warn!(
         target: "distlock",
         function,

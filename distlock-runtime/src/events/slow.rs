@@ -66,11 +66,13 @@ impl Reporter<'_> {
         if context.is_quiet {
             return;
         }
+
         let budgets = &context.failures;
         let (budget, waited, held_for) = match slow {
             Slow::Wait(time) => (&budgets.long_waits, Some(field::debug(time)), None),
             Slow::Hold(time) => (&budgets.long_holds, None, Some(field::debug(time))),
         };
+
         // The caller may be unwinding, and a second panic would abort the process.
         let _ = super::contained(|| {
             if !budget.take(MAX_LINES) {
@@ -78,6 +80,7 @@ impl Reporter<'_> {
                 event!(debug, self, "slow", { waited, held_for, }, "{text}");
                 return;
             }
+
             let suppressed = Some(budget.take_suppressed()).filter(|lines| *lines > 0);
             event!(info, self, "slow", { waited, held_for, suppressed, }, "{text}");
         });
