@@ -65,6 +65,7 @@ impl Backoff {
     #[must_use]
     pub const fn from_millis(first: u64, longest: u64) -> Backoff {
         const MAX: u64 = 24 * 60 * 60 * 1_000;
+
         let first = if first < 1 {
             1
         } else if first > MAX {
@@ -79,6 +80,7 @@ impl Backoff {
         } else {
             longest
         };
+
         Backoff {
             first: Duration::from_millis(first),
             longest: Duration::from_millis(longest),

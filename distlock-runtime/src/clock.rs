@@ -36,6 +36,7 @@ impl Time {
             // The offset keeps times clear of the small numbers that `lease::phase` reserves.
             return Time(1_000_000_000).saturating_add(now);
         }
+
         Time::of_this_machine()
     }
 
@@ -103,6 +104,7 @@ pub(crate) fn unix_micros() -> u64 {
     if let Some(now) = paused::now() {
         return nanos(now) / 1_000;
     }
+
     let time = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();

@@ -110,7 +110,7 @@ impl From<FencingToken> for u64 {
 
 impl From<FencingToken> for i64 {
     fn from(token: FencingToken) -> i64 {
-        // A token is far below the highest number.
+        // A token is at most 2⁵³, so the cast keeps its value.
         token.0.cast_signed()
     }
 }

@@ -186,6 +186,7 @@ impl KeyBuilder {
             blank: true,
             is_escaped: &mut self.is_escaped,
         };
+
         // Writing to a String can't fail. A `Display` that fails by itself has rendered nothing
         // that could be trusted.
         if encoder.write_fmt(value).is_err() || encoder.blank {
@@ -235,6 +236,7 @@ impl fmt::Write for Encoder<'_> {
             self.text.push_str(part);
             return Ok(());
         }
+
         for character in part.chars() {
             self.blank &= character.is_whitespace();
             if character == '%' || character.is_control() || Some(character) == self.next {
@@ -265,6 +267,7 @@ pub(crate) fn encode_hash_tag(key: &str) -> Cow<'_, str> {
         tag.push_str(if special == "%" { "%25" } else { "%7D" });
         rest = after;
     }
+
     if tag.is_empty() {
         return Cow::Borrowed(key);
     }
@@ -315,6 +318,7 @@ impl Keys {
         } else {
             Vec::new()
         };
+
         // All callers lock in the same order, which prevents deadlocks.
         keys.sort_unstable();
         keys.dedup();
@@ -324,8 +328,8 @@ impl Keys {
                 format!("one call can lock at most {} keys", Keys::MAX),
             ));
         }
-        let mut keys = keys.into_iter();
 
+        let mut keys = keys.into_iter();
         Ok(Keys {
             first: keys
                 .next()

@@ -374,6 +374,7 @@ impl Options {
                 return Err(invalid(option, reason));
             }
         }
+
         // A job may have a `max_hold` below its ttl, and a lock may not.
         let max_hold = self.max_hold.map(|max_hold| max_hold.max(Options::MIN_TTL));
         let ttl = self.ttl.map(|ttl| ttl.min(max_hold.unwrap_or(ttl)));
@@ -436,6 +437,7 @@ impl Options {
             (Some(Mode::Read), None) => LockMode::Read,
             (Some(Mode::Write | Mode::Exclusive) | None, None) => LockMode::Exclusive,
         };
+
         if self.fencing_token && mode.is_shared() {
             return Err(invalid(
                 "fencing_token",
@@ -450,6 +452,7 @@ impl Options {
                  work",
             ));
         }
+
         Ok(mode)
     }
 
@@ -461,6 +464,7 @@ impl Options {
             Options::MIN_TTL..,
             "it must be at least 100 ms",
         )?;
+
         // Without a ttl of its own, a lock adapts the default: at least twice `min_hold`, and at
         // most `max_hold`.
         let min_ttl = self
@@ -475,6 +479,7 @@ impl Options {
                 .min(self.max_hold.unwrap_or(Duration::MAX)),
         );
         check_ttl(Some(ttl))?;
+
         self.check_min_hold(ttl)?;
         check_range(
             "max_hold",
@@ -482,13 +487,16 @@ impl Options {
             ttl..,
             format_args!("it must not be below the ttl, which is {ttl:?}"),
         )?;
+
         check_wait("wait", self.wait)?;
         check_wait("settle", self.settle)?;
+
         // After a crash, a retry waits for the lock, for the attempt's last lease, and for
         // `settle`. The third ttl is a margin.
         let recovery = self
             .waits_out_a_crash
             .then(|| Options::MAX_WAIT.min(3 * ttl + self.settle.unwrap_or_default()));
+
         // The default `wait` doesn't apply to a call that sets its own `retry`.
         let wait = self
             .wait
@@ -507,6 +515,7 @@ impl Options {
             Options::MIN_KEEP..=Options::MAX_KEEP,
             "a doubt is kept for 1 s to 365 days",
         )?;
+
         Ok(Settings {
             mode: self.lock_mode()?,
             ttl,

@@ -65,6 +65,7 @@ async fn run(transaction: &Transaction<'_>, statement: Statement) -> Result<(), 
     else {
         return Ok(());
     };
+
     // `distlock_hold` in `schema.sql` raises this SQLSTATE if the transaction doesn't see the lock.
     if error.code().is_some_and(|code| code.code() == "DL001") {
         return Err(statement.explain(error));

@@ -58,8 +58,10 @@ pub(crate) fn start_with(
         spawn(work);
         return Ok(Handle::current());
     }
+
     let runtime = builder.enable_io().enable_time().build()?;
     let handle = runtime.handle().clone();
+
     // A failed spawn drops the closure here, and dropping a runtime in an async context panics.
     let runtime = ManuallyDrop::new(runtime);
     thread::Builder::new()

@@ -19,6 +19,7 @@ impl fmt::Display for OneLine<'_> {
                 f.write_char(character)?;
             }
         }
+
         if rest.next().is_some() {
             f.write_str("..")
         } else {

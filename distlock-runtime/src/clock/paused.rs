@@ -25,6 +25,7 @@ pub(crate) fn follow(start: Duration) {
         .lock()
         .push((registration.0, Instant::now(), start));
     IS_USED.store(true, Ordering::Relaxed);
+
     // The task never ends, so the registration is dropped when the runtime shuts down.
     runtime.spawn(async move {
         let _registration = registration;
@@ -37,6 +38,7 @@ pub(crate) fn now() -> Option<Duration> {
     if !IS_USED.load(Ordering::Relaxed) {
         return None;
     }
+
     let id = Handle::try_current().ok()?.id();
     let (_, begin, start) = *RUNTIMES.lock().iter().find(|(known, ..)| *known == id)?;
     Some(start + begin.elapsed())

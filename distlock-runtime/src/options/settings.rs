@@ -111,6 +111,7 @@ impl Settings {
         let Some(retry) = self.wait_retry else {
             return wait;
         };
+
         let mut pauses = self.backoff.pauses();
         // After 1,000 pauses the backoff has reached its maximum, so multiply for the rest.
         let single = retry.min(1_000);

@@ -66,10 +66,12 @@ pub fn save_statement<T: serde::Serialize>(
         None => Function::Save,
     };
     let sql = sql(function, lease)?;
+
     let mut call = saving_call(lease, result)?;
     if let (Some(mark), Some(call)) = (mark, call.as_object_mut()) {
         call.insert("mark".to_owned(), json!([mark.key, mark.text]));
     }
+
     Ok(Statement {
         sql,
         parameter: call.to_string(),
@@ -93,6 +95,7 @@ impl Statement {
     /// [`LockError::Store`], also if the transaction's snapshot is older than the lock.
     pub fn explain(&self, error: impl Into<Box<dyn Error + Send + Sync>>) -> LockError {
         let error = error.into();
+
         // Match on the message, because Diesel drops an SQLSTATE that it doesn't know. No server
         // translates the messages of distlock's own SQL functions.
         let causes = successors(Some(&*error as &(dyn Error + 'static)), |error| {
@@ -100,10 +103,12 @@ impl Statement {
         });
         let texts: Vec<String> = causes.map(ToString::to_string).collect();
         let says = |message: &str| texts.iter().any(|text| text.contains(message));
+
         let mut keys = self.lease.roots().into_iter().flat_map(Lease::keys);
         if keys.any(|key| says(&format!("the lock `{key}` is not held any more"))) {
             return self.lost();
         }
+
         let is_hidden = |level: &&str| says(&format!("the lock `invisible under {level}`"));
         if let Some(level) = ["REPEATABLE READ", "SERIALIZABLE"]
             .into_iter()
@@ -116,6 +121,7 @@ impl Statement {
             );
             return self.failed(StoreError::permanent(text));
         }
+
         let text = format!(
             "the database of this transaction failed: {}",
             OneLine(&error.to_string())
@@ -184,12 +190,15 @@ fn sql(function: Function, lease: &Lease) -> Result<&'static str, LockError> {
              `postgres://` URL",
         )
     })?;
+
+    // A snapshot that shows the newest lock also shows the others, so the SQL looks up only that.
     let newest = newest_first(lease).into_iter().next().unwrap_or(lease);
     let table = if newest.settings().mode.is_shared() {
         "callers"
     } else {
         "locks"
     };
+
     let mut texts = TEXTS.lock();
     let text =
         texts
@@ -237,9 +246,11 @@ fn saving_call<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<Value, 
             "this call saves no result, because it doesn't have this option",
         ));
     };
+
     let result = saved_text(result, lease);
     // The transaction saves the result, so the release must not.
     lease.set_saved_in_transaction(true);
+
     let keep = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
     Ok(json!({ "locks": locks(lease), "key": key.as_str(), "result": result, "keep": keep }))
 }
@@ -256,6 +267,7 @@ fn locks(lease: &Lease) -> Value {
                 .locks(root.request().settings.command_timeout),
         );
     }
+
     // If the lease has ended, the lock may have been passed to another call of this process, with
     // the same token. An empty token makes the statement fail.
     let is_held = lease.check().is_ok();

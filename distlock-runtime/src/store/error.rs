@@ -166,6 +166,7 @@ impl StoreError {
         if let [only] = &errors[..] {
             return only.clone();
         }
+
         let kind = if errors.iter().all(StoreError::is_transient) {
             Kind::Transient
         } else {

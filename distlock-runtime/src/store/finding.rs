@@ -108,6 +108,7 @@ impl Finding {
                 .map_while(|number| number.parse().ok())
                 .collect()
         };
+
         let found = format!("{server} {version}");
         match numbers(version) {
             unreadable if unreadable.is_empty() => Finding::unknown(
@@ -159,6 +160,7 @@ impl Finding {
                 || host.starts_with('/')
                 || address.is_ok_and(|address| address.is_loopback())
         };
+
         if is_tls {
             Finding::ok("tls", "the connection is encrypted")
         } else if hosts.all(is_local) {

@@ -70,17 +70,20 @@ pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
         keep: replacement.keep.max(TOMBSTONE_KEEP),
         late: false,
     };
+
     if replacement.old.is_none() {
         if create(store, lock, save).await.map_err(unsettled)? {
             return Ok(None);
         }
         return store.result(lock).await?.map(Some).ok_or_else(key_is_busy);
     }
+
     match store.acquire(from_ref(&lock)).await.map_err(unsettled)? {
         Acquired::Refused(refusal) if refusal.unsettled => return Err(unsettled(key_is_busy())),
         Acquired::Refused(_) | Acquired::Done(_) => return Err(key_is_busy()),
         Acquired::Granted(_) => {}
     }
+
     let found = match store.result(lock).await {
         Ok(found) => found,
         Err(error) if error.is_transient() => return Err(error.into_unsettled()),
@@ -89,6 +92,7 @@ pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
             return Err(error);
         }
     };
+
     let is_expected = found.as_deref() == replacement.old;
     let save = is_expected.then_some(save);
     let released = match release(store, Lock { save, ..lock }).await {
@@ -100,18 +104,22 @@ pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
             return Err(error);
         }
     };
+
     if !is_expected {
         return Ok(found);
     }
+
     // The result is saved only if the lock was still held.
     if !released.held {
         return Err(StoreError::unsettled(NOT_REPLACED));
     }
+
     // A custom store may keep the first result of a key, and still reply that it has saved the new
     // one.
     if replacement.old != Some(replacement.new) && store.result(lock).await? == found {
         return Err(StoreError::permanent(NOT_REPLACED).because(Cause::NotImplemented));
     }
+
     Ok(found)
 }
 

@@ -53,6 +53,7 @@ where
                 all.contended |= grant.contended;
                 continue;
             }
+
             let settled = release(store, locks.get(..index).unwrap_or_default()).await;
             // If the rollback isn't confirmed, the reply must make distlock release the locks
             // again.
@@ -72,6 +73,7 @@ where
                 answer => answer,
             };
         }
+
         Ok(Acquired::Granted(all))
     })
 }
@@ -84,6 +86,7 @@ async fn release(store: &impl Store, locks: &[Lock<'_>]) -> bool {
             settled.fetch_add(1, Ordering::Relaxed);
         }
     };
+
     store.release(locks, &answer).await;
     settled.into_inner() == locks.len()
 }
