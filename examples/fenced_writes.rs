@@ -1,8 +1,9 @@
-//! A holder that is late is refused by the store:
+//! A fencing token makes Redis reject the write of a stale lock holder:
 //! `REDIS_URL=redis://127.0.0.1 cargo run --example fenced_writes`.
 //!
-//! The lock can't help where a process stands still in the middle of a step. The fencing token can:
-//! the store takes nothing that is older than what it has.
+//! A process can be paused (SIGSTOP, VM suspend) until its lease has expired, and then write. The
+//! lock can't prevent that. So each write carries a fencing token, and Redis rejects a token that
+//! is lower than the highest one that it has seen.
 
 use std::error::Error;
 
@@ -12,7 +13,7 @@ use redis::Script;
 const VALUE: &str = "example:{balance}";
 const FENCE: &str = "example:{balance}:fence";
 
-/// Sets the value, unless somebody with a higher token has. Says whether it was set.
+/// Sets the value, unless a writer with a higher token has set it. Returns whether it was set.
 async fn set(redis: &redis::Client, value: &str, token: FencingToken) -> redis::RedisResult<bool> {
     let mut connection = redis.get_multiplexed_async_connection().await?;
     let script = Script::new(FencingToken::REDIS_SET);
@@ -34,6 +35,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     let (locks, redis) = (LockManager::connect(&url).await?, redis::Client::open(url)?);
 
+    // This holder keeps its token after it has given up the lock, as a paused process would.
     let slow = locks.lock("balance").fencing_token(true).acquire().await?;
     let late = slow
         .lease()

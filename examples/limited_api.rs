@@ -1,9 +1,9 @@
-//! An API that may be called by five at once, over all processes:
+//! A distributed semaphore allows five concurrent calls of an API, over all processes:
 //! `cargo run --example limited_api`.
 //!
-//! With `REDIS_URL=redis://127.0.0.1` the permits are on Redis: start it in several terminals at
-//! once, and all of them together make no more than five calls at a time. If one is killed, its
-//! permits are back after their ttl.
+//! With `REDIS_URL=redis://127.0.0.1`, the permits are in Redis. Start the example in several
+//! terminals, and all processes together make at most five calls at a time. If a process is killed,
+//! its permits expire after their ttl.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,8 +14,8 @@ use distlock::{LockError, LockManager, distributed_lock};
 static CALLS: AtomicU64 = AtomicU64::new(0);
 static MOST: AtomicU64 = AtomicU64::new(0);
 
-// Whoever finds no permit stands in line for one, for up to 30 s: longer than the permits of a
-// crashed process are gone.
+// A call waits up to 30 s for a permit. That is longer than the ttl, so the permits of a crashed
+// process expire before the wait ends.
 #[distributed_lock(key = "geocoder", global, permits = 5, ttl = "10s", wait = "30s")]
 async fn geocode(address: u64, asked: Instant) -> Result<(), LockError> {
     let calls = CALLS.fetch_add(1, Ordering::SeqCst) + 1;
@@ -25,7 +25,7 @@ async fn geocode(address: u64, asked: Instant) -> Result<(), LockError> {
         asked.elapsed().as_millis()
     );
 
-    // The call itself.
+    // The sleep stands in for the call of the API.
     tokio::time::sleep(Duration::from_millis(100)).await;
 
     CALLS.fetch_sub(1, Ordering::SeqCst);
@@ -46,9 +46,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     for call in calls {
         call.await??;
     }
+
     let most = MOST.load(Ordering::SeqCst);
     println!("20 addresses, at most {most} calls at once in this process");
     assert!(most <= 5, "more than five called at once");
+
     locks.shutdown(Duration::from_secs(1)).await;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! A store of your own, which opens by the URL `map://` and passes the conformance rules. It keeps
-//! its locks in a map.
+//! A custom store that keeps its locks in a map. It registers the URL scheme `map://`, and passes
+//! the conformance tests.
 //!
 //! `cargo run --example own_store`
 
@@ -13,7 +13,7 @@ use distlock::store::{
 };
 use distlock::{LockError, LockManager, StoreConfig};
 
-/// Stands for your database. Each lock is under its prefix and its key.
+/// A stand-in for your database. It has one row for each lock, by prefix and key.
 static SERVER: LazyLock<Mutex<Rows>> = LazyLock::new(Mutex::default);
 
 type Rows = HashMap<(String, String), Row>;
@@ -30,9 +30,10 @@ struct Map {
 }
 
 impl Map {
-    /// A real store reads `config.url()` here, and asks `config.credentials()` for each new
-    /// connection.
+    /// Creates the store. A real store reads `config.url()` here, and calls `config.credentials()`
+    /// for each new connection.
     fn open(config: &StoreConfig) -> Result<Map, Unsupported> {
+        // A store must refuse certificates that it can't use, because the user relies on them.
         if !matches!(
             (config.root_certificates(), config.client_certificate()),
             (Ok(None), Ok(None))
@@ -42,6 +43,7 @@ impl Map {
                 reason: "`map://` has no TLS".to_owned(),
             });
         }
+
         Ok(Map {
             prefix: config.prefix().unwrap_or_default().to_owned(),
         })
@@ -62,6 +64,7 @@ impl Store for Map {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         one_by_one(self, locks, move |lock| async move {
             let mut rows = rows();
+            // A row with the same token is no conflict: the caller retries after a lost reply.
             if let Some(other) = rows
                 .get(&self.name(lock))
                 .filter(|row| row.token != lock.token)
@@ -71,6 +74,7 @@ impl Store for Map {
                     other.end.saturating_duration_since(Instant::now()),
                 )));
             }
+
             rows.insert(
                 self.name(lock),
                 Row {
@@ -105,6 +109,7 @@ impl Store for Map {
             if held {
                 rows.remove(&self.name(lock));
             }
+
             Ok(Released {
                 held,
                 settled: true,
@@ -126,11 +131,13 @@ impl Store for Map {
 #[tokio::main]
 async fn main() -> Result<(), LockError> {
     LockManager::register_store("map", Map::open)?;
+
     let _held = LockManager::connect("map://?prefix=shop")
         .await?
         .lock("order:42")
         .acquire()
         .await?;
+
     for (prefix, is_busy) in [("shop", true), ("billing", false)] {
         let locks = LockManager::connect(format!("map://?prefix={prefix}")).await?;
         assert_eq!(locks.lock("order:42").acquire().await.is_err(), is_busy);
@@ -139,6 +146,7 @@ async fn main() -> Result<(), LockError> {
             if is_busy { "busy" } else { "free" }
         );
     }
+
     distlock::conformance::check(Arc::new(Map {
         prefix: String::new(),
     }))

@@ -2,8 +2,8 @@
 //! before it has saved its receipt. Another process finds that charge, so each order is charged
 //! once.
 //!
-//! `cargo run --example quickstart` keeps locks and results in a temporary folder. `DISTLOCK_URL`
-//! names another store.
+//! `cargo run --example quickstart` keeps locks and results in a temporary folder. Set
+//! `DISTLOCK_URL` to use another store.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -15,11 +15,11 @@ use distlock::LockManager;
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
-/// Stands for the payment provider: a file with one line for each charge.
+/// A stand-in for the payment provider: a file with one line for each charge.
 const CHARGES: &str = "charges.txt";
 
-// One lock and one result for each order. If its holder dies, the lock is free after three seconds,
-// and the next call runs `recover`.
+// Each order has its own lock and its own result. If the holder crashes, the lock expires after
+// three seconds, and the next call runs `recover`.
 #[distlock::once(key = "order:<id>", ttl = "3s", recover = find_charge(id), settle = "5s")]
 async fn pay(id: u64) -> Result<String, AnyError> {
     let receipt = format!("receipt {} for order {id}", process());
@@ -28,15 +28,17 @@ async fn pay(id: u64) -> Result<String, AnyError> {
         .open(CHARGES)?
         .write_all(format!("{receipt}\n").as_bytes())?;
     println!("{} charges order {id}", process());
+
     // The first process to get here never returns its receipt.
     if File::create_new("hung").is_ok() {
         println!("{} hangs", process());
         std::future::pending::<()>().await;
     }
+
     Ok(receipt)
 }
 
-/// Asks the provider whether an interrupted call has charged.
+/// Asks the provider whether an interrupted call has made its charge.
 #[allow(
     clippy::unused_async,
     reason = "a real provider is asked over the network"
@@ -56,9 +58,11 @@ async fn find_charge(id: u64) -> Result<Option<String>, AnyError> {
 async fn worker(url: &str, first_order: u64) -> Result<(), AnyError> {
     let locks = LockManager::connect(url).await?;
     locks.install()?; // all annotated functions of this process use it from now on
+
     for id in first_order..first_order + 3 {
         println!("{} has {}", process(), pay(id).await?);
     }
+
     locks.shutdown(Duration::from_secs(1)).await;
     Ok(())
 }
@@ -67,12 +71,15 @@ fn main() -> Result<(), AnyError> {
     if let [_, url, first_order] = &std::env::args().collect::<Vec<_>>()[..] {
         return worker(url, first_order.parse()?);
     }
+
     let folder = tempfile::tempdir()?;
     File::create(folder.path().join(CHARGES))?;
     let url = std::env::var("DISTLOCK_URL")
         .unwrap_or_else(|_| format!("file://{}/locks", folder.path().display()));
+
     // Each run has new orders, because the store may still have the receipts of an earlier run.
     let first_order = (UNIX_EPOCH.elapsed()?.as_millis() % 100_000_000).to_string();
+
     let (output, input) = std::io::pipe()?;
     let mut workers = Vec::new();
     for _ in 0..3 {
@@ -85,7 +92,10 @@ fn main() -> Result<(), AnyError> {
                 .spawn()?,
         );
     }
+
+    // The loop below ends when all write ends of the pipe are closed, including this one.
     drop(input);
+
     let mut receipts = Vec::new();
     for line in BufReader::new(output).lines() {
         let line = line?;
@@ -94,6 +104,7 @@ fn main() -> Result<(), AnyError> {
             line.split_once(" has ")
                 .map(|(_, receipt)| receipt.to_owned()),
         );
+
         for worker in workers
             .iter_mut()
             .filter(|worker| line == format!("{} hangs", worker.id()))
@@ -105,9 +116,11 @@ fn main() -> Result<(), AnyError> {
             );
         }
     }
+
     workers
         .iter_mut()
         .try_for_each(|worker| worker.wait().map(drop))?;
+
     let charges = fs::read_to_string(folder.path().join(CHARGES))?;
     println!("3 processes, 3 orders, {} charges", charges.lines().count());
     assert_eq!(
@@ -115,9 +128,11 @@ fn main() -> Result<(), AnyError> {
         3,
         "an order was charged twice, or not at all"
     );
+
     for charge in charges.lines() {
         let copies = receipts.iter().filter(|receipt| *receipt == charge).count();
         assert_eq!(copies, 2, "both survivors must have {charge}");
     }
+
     Ok(())
 }

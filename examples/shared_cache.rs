@@ -1,8 +1,8 @@
-//! A cache that many read and one rebuilds: `cargo run --example shared_cache`.
+//! A read-write lock protects a cache: `cargo run --example shared_cache`.
 //!
-//! Readers share the lock. The rebuild takes it for writing: it waits for the readers that are
-//! there, new ones wait for it, and what they read afterwards is the new price list, whole. Without
-//! `REDIS_URL` the locks are in memory; with it, start several at once.
+//! Readers share the lock, and the rebuild takes it for writing. The writer waits for the current
+//! readers, and new readers wait for the writer. So no reader sees a half-built price list. The
+//! locks are in memory, unless you set `REDIS_URL`. With Redis, you can start several processes.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use distlock::{LockError, LockManager, distributed_lock};
 
-/// The version of both halves of the price list. While it is rebuilt, they differ.
+/// The versions of the two halves of the price list. They differ during a rebuild.
 static HALVES: [AtomicU64; 2] = [AtomicU64::new(1), AtomicU64::new(1)];
 
 #[distributed_lock(key = "prices", global, mode = read, ttl = "5s", wait = "10s")]
@@ -34,9 +34,11 @@ async fn rebuild(asked: Instant) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Asks for quotes without a pause, so that at any time somebody reads.
+/// Requests quotes in a loop, so that the lock always has a reader.
 async fn read_on(reader: u64, until: Instant) -> Result<u64, LockError> {
+    // Stagger the readers, so that their holds overlap.
     tokio::time::sleep(Duration::from_millis(7 * reader)).await;
+
     let mut quotes = 0;
     while Instant::now() < until {
         let (first, second) = quote().await?;
@@ -58,15 +60,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let readers: Vec<_> = (0..5)
         .map(|reader| tokio::spawn(read_on(reader, until)))
         .collect();
+
     for _ in 0..3 {
         tokio::time::sleep(Duration::from_millis(200)).await;
         rebuild(Instant::now()).await?;
     }
+
     let mut quotes = 0;
     for reader in readers {
         quotes += reader.await??;
     }
     println!("{quotes} quotes by 5 readers, none of them of a list that was being rebuilt");
+
     locks.shutdown(Duration::from_secs(1)).await;
     Ok(())
 }

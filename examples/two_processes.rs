@@ -1,6 +1,5 @@
-//! Several processes and one Redis: four of them charge the same five orders, and every order is
-//! charged once. Then one process is killed while it holds a lock, and the others go on when its
-//! lease has ended.
+//! Four processes share one Redis and charge the same five orders. Each order is charged once. Then
+//! a process is killed while it holds a lock, and another gets the lock when the lease expires.
 //!
 //! `REDIS_URL=redis://127.0.0.1 cargo run --example two_processes`; that address is also the
 //! default.
@@ -18,15 +17,15 @@ const LEASE: Duration = Duration::from_secs(2);
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-// Looks whether the order has been charged, then charges it: two steps that nobody may come
-// between.
+// The lock keeps other processes from charging the order between the check and the charge.
 #[distributed_lock(key = "example:order:<order>", ttl = LEASE, retry = 100)]
 async fn charge(ledger: &Path, order: u32) -> Outcome<bool> {
     let file = ledger.join(order.to_string());
     if file.exists() {
         return Ok(false);
     }
-    // The payment provider takes its time, long enough for the other processes to look as well.
+
+    // The payment provider is slow, so without the lock, other processes would pass the check, too.
     tokio::time::sleep(Duration::from_millis(50)).await;
     writeln!(
         OpenOptions::new().create(true).append(true).open(file)?,
@@ -46,6 +45,7 @@ async fn hold(order: u32) -> Result<(), LockError> {
 async fn main() -> Outcome<()> {
     let url = std::env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1".to_owned());
     LockManager::connect(&url).await?.install()?;
+
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments
         .iter()
@@ -63,6 +63,7 @@ async fn main() -> Outcome<()> {
 async fn parent() -> Outcome<()> {
     let ledger = Ledger::new()?;
     println!("four processes charge the same {} orders:", ORDERS.len());
+
     let ledger_path = ledger.0.to_string_lossy().into_owned();
     let mut children = Vec::new();
     for _ in 0..4 {
@@ -73,6 +74,7 @@ async fn parent() -> Outcome<()> {
             return Err("a process that charges orders failed".into());
         }
     }
+
     for order in ORDERS {
         let charges = fs::read_to_string(ledger.0.join(order.to_string()))?
             .lines()
@@ -80,6 +82,7 @@ async fn parent() -> Outcome<()> {
         println!("  order {order}: {charges} charge");
         assert_eq!(charges, 1, "order {order} was charged {charges} times");
     }
+
     survive_a_crash(&ledger.0).await
 }
 
@@ -87,6 +90,7 @@ async fn survive_a_crash(ledger: &Path) -> Outcome<()> {
     let mut holder = start(&["hold"])?;
     let mut line = String::new();
     BufReader::new(holder.stdout.take().ok_or("the holder has no output")?).read_line(&mut line)?;
+
     println!(
         "process {} holds order 99 under a lease of {LEASE:?}, and is killed",
         holder.id()
@@ -131,8 +135,7 @@ fn start(arguments: &[&str]) -> io::Result<Child> {
         .spawn()
 }
 
-/// A folder with a file for each order that was charged. It stands for a database without a unique
-/// index.
+/// A folder with a file for each charged order. It stands in for a database without a unique index.
 struct Ledger(PathBuf);
 
 impl Ledger {

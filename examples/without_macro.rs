@@ -1,7 +1,7 @@
-//! The API by hand, for what an attribute can't say: a lock that begins in one function and ends in
-//! another, a choice made at run time, a critical section that is only a part of a function.
+//! Locks without the attribute. Use this API if a lock begins in one function and ends in another,
+//! if its options are chosen at run time, or if the critical section is only a part of a function.
 //!
-//! `cargo run --example without_macro`, with `REDIS_URL` for a real server.
+//! Run `cargo run --example without_macro`. Set `REDIS_URL` to use a real server.
 
 use std::time::Duration;
 
@@ -20,12 +20,13 @@ async fn main() -> Result<(), LockError> {
     a_guard(&locks).await?;
     a_future(&locks).await?;
     a_refusal(&locks).await?;
+
     locks.shutdown(Duration::from_secs(1)).await;
     Ok(())
 }
 
-/// A guard holds the lock until it is released or dropped. Nothing stops the code around it when
-/// the lock is lost, so it asks before each step that can't be taken back.
+/// A guard holds the lock until it is released or dropped. A lost lock doesn't cancel the code that
+/// has the guard, so call `ensure_held` before each step that can't be undone.
 async fn a_guard(locks: &LockManager) -> Result<(), LockError> {
     let guard = locks.lock("report:2026-11").acquire().await?;
     println!(
@@ -41,7 +42,7 @@ async fn a_guard(locks: &LockManager) -> Result<(), LockError> {
     guard.release().await
 }
 
-/// A future that runs under a lock is stopped when the lock is lost.
+/// `run` cancels its future if the lock is lost.
 async fn a_future(locks: &LockManager) -> Result<(), LockError> {
     let backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(200))?;
     let request = locks
@@ -49,6 +50,7 @@ async fn a_future(locks: &LockManager) -> Result<(), LockError> {
         .ttl(Duration::from_secs(2))
         .retry(5)
         .backoff(backoff);
+
     let left = request
         .run(async { Ok::<_, LockError>(gather().await - 1) })
         .await?;
@@ -56,7 +58,7 @@ async fn a_future(locks: &LockManager) -> Result<(), LockError> {
     Ok(())
 }
 
-/// A lock that somebody else holds says who, and for how long.
+/// The error for a busy lock names the holder, and the remaining time of its lease.
 async fn a_refusal(locks: &LockManager) -> Result<(), LockError> {
     let _held = locks.lock("nightly").acquire().await?;
     match locks.lock("nightly").retry(1).acquire().await {

@@ -6,13 +6,13 @@ use error_stack::Report;
 use crate::error::{ShopError, no_lock};
 use crate::shop::Shop;
 
-/// Ships a parcel. With `keys=bare` and an empty prefix, this is the lock of the old version.
+/// Ships a parcel. With `keys=bare` and an empty prefix, it takes the same lock as the old version.
 #[distributed_lock(key = "order:<id>", wait = "60s", backoff = "10ms..20ms", or_else = no_lock)]
 pub async fn ship(shop: &Shop, id: u64) -> Result<String, Report<ShopError>> {
     shop.ship(id).await
 }
 
-/// Charges an order once. It finishes also if its caller leaves.
+/// Charges an order once. The charge finishes even if its caller is cancelled.
 #[once(key = "payment:<id>", skip(shop), max_hold = "2m", or_else = no_lock)]
 pub async fn pay(shop: Shop, id: u64) -> Result<String, Report<ShopError>> {
     shop.charge(id).await

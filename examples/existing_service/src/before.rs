@@ -17,6 +17,7 @@ const RELEASE: &str =
 pub async fn ship(shop: &Shop, id: u64) -> Result<String, Report<ShopError>> {
     let key = format!("order:{id}");
     let token = Uuid::new_v4().to_string();
+
     let mut acquire = cmd("SET");
     acquire.arg(&key).arg(&token).arg("NX").arg("EX").arg(30);
     let begin = Instant::now();
@@ -26,6 +27,7 @@ pub async fn ship(shop: &Shop, id: u64) -> Result<String, Report<ShopError>> {
         }
         sleep(Duration::from_millis(20)).await;
     }
+
     let shipped = shop.ship(id).await;
     shop.query::<()>(cmd("EVAL").arg(RELEASE).arg(1).arg(&key).arg(&token))
         .await?;

@@ -32,6 +32,7 @@ pub fn respond(result: Result<String, Report<ShopError>>) -> HttpResponse {
         Ok(body) => return HttpResponse::Ok().body(body),
         Err(report) => report,
     };
+
     tracing::warn!("{report:#}");
     match report.current_context() {
         ShopError::Unavailable => HttpResponse::ServiceUnavailable()

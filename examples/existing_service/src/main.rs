@@ -20,8 +20,10 @@ use tokio::time::timeout;
 fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(io::stderr).init();
     let redis_url = env::var("REDIS_URL").map_err(|_| "set REDIS_URL")?;
+
     let listener = TcpListener::bind("127.0.0.1:0")?;
     println!("http://{}", listener.local_addr()?);
+
     let system = actix_web::rt::System::new();
     match env::args().nth(1).as_deref() {
         Some("before") => system.block_on(serve_before(listener, redis_url)),
@@ -48,6 +50,7 @@ async fn serve_after(listener: TcpListener, redis_url: String) -> Result<(), Box
             .data_factory(move || connect(redis_url.clone()))
             .configure(routes)
     };
+
     let locks = LockManager::from_env().await?;
     locks.install()?;
 

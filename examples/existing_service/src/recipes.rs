@@ -50,7 +50,7 @@ async fn refresh_prices(shop: &Shop) -> Result<(), Report<ShopError>> {
     shop.query(cmd("INCR").arg("refreshes")).await
 }
 
-/// Writes the nightly report, from `first_due` on. Until then, the old scheduler does.
+/// Writes the nightly report from `first_due` on. Until then, the old scheduler writes it.
 #[scheduled(key = "report", cron = "0 2 * * *", due = due, or_else = no_lock)]
 pub async fn report(shop: Shop, first_due: SystemTime) -> Result<(), Report<ShopError>> {
     if due < first_due {

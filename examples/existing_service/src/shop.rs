@@ -21,6 +21,7 @@ impl Shop {
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(timeout)
             .set_response_timeout(timeout);
+
         let client = Client::open(url)?;
         let connection = client.get_multiplexed_async_connection_with_config(&config);
         Ok(Shop(connection.await?))
@@ -32,22 +33,24 @@ impl Shop {
         reply.change_context(ShopError::Internal)
     }
 
-    /// Ships a parcel of an order. This needs the order's lock: a call that finds another one at
-    /// work on the order adds to the counter `overlaps`.
+    /// Ships a parcel of an order. The caller must hold the order's lock. Concurrent calls for one
+    /// order increment the counter `overlaps`.
     pub async fn ship(&self, id: u64) -> Result<String, Report<ShopError>> {
         let at_work = format!("at-work:{id}");
         if self.query::<u64>(cmd("INCR").arg(&at_work)).await? > 1 {
             self.query::<()>(cmd("INCR").arg("overlaps")).await?;
         }
+
         sleep(Duration::from_millis(5)).await;
         self.query::<()>(cmd("DECR").arg(&at_work)).await?;
         Ok(format!("a parcel of order {id} is shipped"))
     }
 
-    /// Charges an order, and waits until the key `approved:<id>` confirms that.
+    /// Charges an order, and waits until the key `approved:<id>` confirms the charge.
     pub async fn charge(&self, id: u64) -> Result<String, Report<ShopError>> {
         self.query::<()>(cmd("INCR").arg(format!("charges:{id}")))
             .await?;
+
         let approved = format!("approved:{id}");
         while !self.query::<bool>(cmd("EXISTS").arg(&approved)).await? {
             sleep(Duration::from_millis(20)).await;

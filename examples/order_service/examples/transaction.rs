@@ -23,14 +23,17 @@ async fn pay(
     Json(cents): Json<i64>,
 ) -> Result<Response, Error> {
     let mut transaction = database.begin().await?;
-    // Nobody else gets the lock before this transaction ends, even if this process is paused for a
-    // minute.
+
+    // No other call gets the lock before this transaction ends, even if this process is paused for
+    // longer than the ttl.
     postgres::sqlx_hold!(&mut transaction, &lease).await?;
+
     let insert =
         sqlx::query_scalar("INSERT INTO receipts (cents) VALUES ($1) RETURNING id").bind(cents);
     let id: i64 = insert.fetch_one(&mut *transaction).await?;
     let mut response = (StatusCode::CREATED, format!("receipt {id}")).into_response();
-    // A retry gets this response. It's there if the work is.
+
+    // The response is committed together with the work, so a retry gets it if the work was done.
     postgres::sqlx_save!(
         &mut transaction,
         &lease,
@@ -47,16 +50,20 @@ pub(crate) async fn tap_three_times(url: &str) -> Result<[String; 3], Failure> {
     sqlx::query("CREATE TABLE IF NOT EXISTS receipts (id bigserial, cents bigint)")
         .execute(&database)
         .await?;
+
     let locks = LockManager::connect(url).await?;
     locks.migrate().await?;
+
     // This example has no login. Your scope is the id of the authenticated customer.
     let once = IdempotencyLayer::new(locks.clone(), "api", |_| Some("anonymous".to_owned()));
-    // sqlx 0.8 leaves a transaction open if `begin()` is dropped. With `hold`, a handler that goes
-    // on does no harm.
+
+    // sqlx 0.8 leaves a transaction open if `begin()` is dropped, so the handler goes on after a
+    // lost lock. `sqlx_hold!` makes that safe.
     let once = once
         .required(true)
         .wait(Duration::from_secs(60))
         .on_lost(OnLost::Finish);
+
     let app = Router::new()
         .route("/payments", post(pay))
         .route_layer(once)
@@ -67,6 +74,7 @@ pub(crate) async fn tap_three_times(url: &str) -> Result<[String; 3], Failure> {
         reqwest::Client::new().post(format!("http://{}/payments", listener.local_addr()?));
     let request = request.header("Idempotency-Key", "8e03978e").json(&1_200);
     tokio::spawn(axum::serve(listener, app).into_future());
+
     let tap = async || {
         Ok::<_, Failure>(
             request
@@ -79,6 +87,7 @@ pub(crate) async fn tap_three_times(url: &str) -> Result<[String; 3], Failure> {
         )
     };
     let receipts = tokio::try_join!(tap(), tap(), tap())?;
+
     locks.shutdown(Duration::from_secs(5)).await;
     Ok(receipts.into())
 }

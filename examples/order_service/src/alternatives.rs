@@ -1,6 +1,6 @@
 //! Four ways to reserve stock without a lock. `docs/guides/payments.md` says when to use them.
 //!
-//! Each returns how many pieces are left, or [`Error::NotEnough`].
+//! Each returns the remaining stock, or [`Error::NotEnough`].
 
 use redis::Script;
 use redis::aio::MultiplexedConnection;
@@ -9,11 +9,11 @@ use sqlx::Row;
 use crate::error::Error;
 use crate::store::Store;
 
-/// Optimistic: nobody waits, and who finds that somebody was faster begins again.
+/// Uses optimistic locking: reads the row's version, and retries if another call has changed it.
 ///
 /// # Errors
 ///
-/// [`Error::NotEnough`], [`Error::NotFound`] and those of the database.
+/// [`Error::NotEnough`], [`Error::NotFound`], or a database error.
 pub async fn by_version(store: &Store, sku: &str, count: i64) -> Result<i64, Error> {
     loop {
         let read = sqlx::query("SELECT count, version FROM stock WHERE sku = $1").bind(sku);
@@ -25,6 +25,7 @@ pub async fn by_version(store: &Store, sku: &str, count: i64) -> Result<i64, Err
         if there < count {
             return Err(Error::NotEnough("stock"));
         }
+
         let update =
             "UPDATE stock SET count = $3, version = version + 1 WHERE sku = $1 AND version = $2";
         let update = sqlx::query(update)
@@ -37,13 +38,14 @@ pub async fn by_version(store: &Store, sku: &str, count: i64) -> Result<i64, Err
     }
 }
 
-/// Pessimistic, in the database: the row is locked until the transaction ends.
+/// Uses pessimistic locking: the database locks the row until the transaction ends.
 ///
 /// # Errors
 ///
-/// [`Error::NotEnough`], [`Error::NotFound`] and those of the database.
+/// [`Error::NotEnough`], [`Error::NotFound`], or a database error.
 pub async fn by_row_lock(store: &Store, sku: &str, count: i64) -> Result<i64, Error> {
     let mut transaction = store.begin().await?;
+
     let select = format!(
         "SELECT count FROM stock WHERE sku = $1 {}",
         store.for_update()
@@ -56,6 +58,7 @@ pub async fn by_row_lock(store: &Store, sku: &str, count: i64) -> Result<i64, Er
     if left < 0 {
         return Err(Error::NotEnough("stock"));
     }
+
     let update = sqlx::query("UPDATE stock SET count = $2 WHERE sku = $1")
         .bind(sku)
         .bind(left);
@@ -64,11 +67,11 @@ pub async fn by_row_lock(store: &Store, sku: &str, count: i64) -> Result<i64, Er
     Ok(left)
 }
 
-/// One statement that checks and writes: where it can be said so, nothing is simpler.
+/// Checks and decrements in one atomic statement. This is simplest, if the rule fits in SQL.
 ///
 /// # Errors
 ///
-/// [`Error::NotEnough`], [`Error::NotFound`] and those of the database.
+/// [`Error::NotEnough`], [`Error::NotFound`], or a database error.
 pub async fn by_statement(store: &Store, sku: &str, count: i64) -> Result<i64, Error> {
     let update =
         "UPDATE stock SET count = count - $2 WHERE sku = $1 AND count >= $2 RETURNING count";
@@ -77,24 +80,25 @@ pub async fn by_statement(store: &Store, sku: &str, count: i64) -> Result<i64, E
         .bind(count)
         .fetch_all(&store.pool)
         .await?;
+
     match rows.first() {
         Some(row) => Ok(row.try_get(0)?),
+        // No row has matched. The query tells an unknown item from too little stock.
         None => store.stock(sku).await.and(Err(Error::NotEnough("stock"))),
     }
 }
 
-/// Redis runs a script alone: it checks and decrements in one step, where the stock itself is kept
-/// there.
+/// Checks and decrements a stock that is kept in Redis. Redis runs a script atomically.
 const TAKE: &str = r"
 -- KEYS[1]: how many pieces there are. ARGV[1]: how many to take. Returns how many are left, or -1 where there are fewer.
 if tonumber(redis.call('GET', KEYS[1]) or 0) < tonumber(ARGV[1]) then return -1 end
 return redis.call('DECRBY', KEYS[1], ARGV[1])";
 
-/// One script on Redis that checks and decrements.
+/// Checks and decrements in one Lua script on Redis.
 ///
 /// # Errors
 ///
-/// [`Error::NotEnough`] and those of Redis.
+/// [`Error::NotEnough`], or a Redis error.
 pub async fn by_script(redis: &MultiplexedConnection, sku: &str, count: i64) -> Result<i64, Error> {
     let script = Script::new(TAKE);
     let left: i64 = script
@@ -102,6 +106,7 @@ pub async fn by_script(redis: &MultiplexedConnection, sku: &str, count: i64) -> 
         .arg(count)
         .invoke_async(&mut redis.clone())
         .await?;
+
     if left < 0 {
         Err(Error::NotEnough("stock"))
     } else {
@@ -109,7 +114,7 @@ pub async fn by_script(redis: &MultiplexedConnection, sku: &str, count: i64) -> 
     }
 }
 
-/// The key on Redis under which [`by_script`] finds the stock.
+/// Returns the Redis key under which [`by_script`] finds the stock.
 pub fn stock_key(sku: &str) -> String {
     format!("stock-count:{sku}")
 }

@@ -1,4 +1,4 @@
-//! What the handlers share.
+//! The state that all handlers share.
 
 use std::time::Duration;
 
@@ -12,27 +12,29 @@ use crate::store::Store;
 
 /// An instance of the service.
 pub struct App {
-    /// Its settings.
+    /// The settings.
     pub config: ServeConfig,
     /// The database.
     pub store: Store,
-    /// The locks.
+    /// The lock manager.
     pub locks: LockManager,
     /// The payment provider.
     pub provider: provider::Client,
 }
 
 impl App {
-    /// Connects to the database and to the store of the locks.
+    /// Connects to the database and to the lock store.
     ///
     /// # Errors
     ///
     /// If one of them can't be reached.
     pub async fn connect(config: ServeConfig) -> Result<App, Failure> {
         warn_of_gaps(&config);
+
         let locks = locks(&config).await?;
         let store = Store::open(&config.database).await?;
         let provider = provider::Client::new(&config.provider, config.provider_timeout)?;
+
         Ok(App {
             config,
             store,
@@ -41,20 +43,21 @@ impl App {
         })
     }
 
-    /// The longest time that a request may hold its locks. distlock leaves half of it to the
-    /// function after `recover`, and that half is enough to charge and to wait for the database. A
-    /// request that takes longer hangs, and must not keep others waiting.
+    /// Returns how long a request may hold its locks. distlock leaves half of this time to the
+    /// function after `recover`, which is enough for a charge and a wait for the database. A
+    /// request that takes longer is stuck, and must not block others.
     pub(crate) fn max_hold(&self) -> Duration {
         let longest = self
             .config
             .provider_timeout
             .saturating_add(self.store.patience())
             .saturating_mul(2);
+
         // distlock refuses a `max_hold` below the ttl.
         longest.max(self.config.ttl)
     }
 
-    /// The longest time that a request may take, with its wait for the lock.
+    /// Returns how long a request may take, including its wait for the lock.
     pub(crate) fn longest_request(&self) -> Duration {
         self.config
             .wait
@@ -62,7 +65,7 @@ impl App {
             .saturating_add(self.store.patience())
     }
 
-    /// Stops a request that hangs, for example because the database does.
+    /// Cancels a request that times out, for example because the database hangs.
     pub(crate) async fn in_time<T>(
         &self,
         request: impl Future<Output = Result<T, Error>>,
@@ -73,8 +76,7 @@ impl App {
     }
 }
 
-/// Checks the options of the locks when the service starts. Otherwise the first customer would find
-/// the mistake.
+/// Validates the lock options at startup. Otherwise the first request would fail on a mistake.
 ///
 /// # Errors
 ///
@@ -96,10 +98,12 @@ async fn locks(config: &ServeConfig) -> Result<LockManager, Failure> {
             std::path::absolute("orders.db.locks")?.display()
         ),
     };
+
     let mut builder = LockManager::builder().url(url).ttl(config.ttl);
     if let Some(owner) = &config.owner {
         builder = builder.owner(owner);
     }
+
     let locks = builder.build().await?;
     locks.migrate().await?;
     Ok(locks)
@@ -109,6 +113,7 @@ fn warn_of_gaps(config: &ServeConfig) {
     if config.protection != Protection::All {
         tracing::warn!(protection = ?config.protection, "orders may be charged twice");
     }
+
     if config.settle_after() < config.longest_charge() {
         let needed = config.longest_charge();
         tracing::warn!(
@@ -120,7 +125,7 @@ fn warn_of_gaps(config: &ServeConfig) {
 
 #[cfg(test)]
 impl App {
-    /// With a database in the folder, and locks in memory.
+    /// Creates an instance with its database in `folder`, and its locks in memory.
     pub(crate) async fn in_folder(folder: &tempfile::TempDir) -> App {
         use crate::config::{Cli, Role};
         use clap::Parser as _;

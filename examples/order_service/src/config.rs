@@ -1,4 +1,4 @@
-//! What can be set, by flag or by environment.
+//! The settings, from command-line flags or environment variables.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -65,14 +65,14 @@ pub struct ServeConfig {
 }
 
 impl ServeConfig {
-    /// The time after which the provider's list says for certain whether a charge was made.
+    /// Returns the time after which the provider's list proves whether a charge was made.
     pub fn settle_after(&self) -> Duration {
         self.settle_after.unwrap_or(self.longest_charge())
     }
 
-    /// The longest time from sending a request until the provider lists its charge. We assume that
-    /// a request arrives within the provider's time-out, and that the provider lists the charge
-    /// within the same time after that.
+    /// Returns the longest time from sending a request until the provider lists its charge. We
+    /// assume that a request arrives within the provider's timeout, and that the provider lists the
+    /// charge within another timeout.
     pub fn longest_charge(&self) -> Duration {
         self.provider_timeout.saturating_mul(2)
     }
@@ -129,6 +129,7 @@ fn delay(text: &str) -> Result<Delay, String> {
     let (shortest, longest) = text.split_once("..").unwrap_or((text, text));
     let duration = |text| humantime::parse_duration(text).map_err(|why| format!("`{text}`: {why}"));
     let (shortest, longest) = (duration(shortest)?, duration(longest)?);
+
     if shortest > longest {
         return Err(format!("`{text}` ends before it begins"));
     }

@@ -1,4 +1,4 @@
-//! What goes wrong, and what the caller is told over HTTP.
+//! The service's errors, and their HTTP responses.
 
 use std::time::Duration;
 
@@ -11,62 +11,62 @@ use serde_json::json;
 use crate::provider::Unreachable;
 use crate::store;
 
-/// Why a request was not served.
+/// The reason why a request has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The lock was not to be had, or was lost.
+    /// The lock couldn't be acquired, or was lost.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// A later holder of the lock has been at the row: this one's lease was over without its
-    /// knowing.
+    /// A write was rejected, because this call's lease has expired and a later holder of the lock
+    /// has used the row.
     #[error("somebody who came later holds the lock; nothing was written")]
     Late,
-    /// The idempotency key was used for something else. Usually distlock notices that, and returns
-    /// [`LockError::DifferentRequest`].
+    /// The idempotency key was used for a different request. Usually distlock detects that, and
+    /// returns [`LockError::DifferentRequest`].
     #[error("an earlier request was a different one")]
     DifferentRequest,
     /// The provider made no charge.
     #[error("the payment provider made no charge: {0}")]
     NotCharged(String),
-    /// The provider gave no answer, so that there may be a charge.
+    /// The provider didn't answer, so it may have made the charge.
     #[error("the payment provider didn't answer: {0}")]
     NoAnswer(String),
-    /// The provider could not be asked for its charges.
+    /// The request for the provider's list of charges has failed.
     #[error(transparent)]
     Provider(#[from] Unreachable),
-    /// Not so much there.
+    /// The stock or the balance is too low.
     #[error("there is not enough {0}")]
     NotEnough(&'static str),
-    /// No such thing.
+    /// The order, account, stock or path doesn't exist.
     #[error("there is no such {0}")]
     NotFound(&'static str),
-    /// A value that can't be meant.
+    /// A value in the request is invalid.
     #[error("{0}")]
     Invalid(&'static str),
-    /// A body that can't be read as what it should be.
+    /// The request's body can't be parsed.
     #[error("{why}")]
     Unreadable {
-        /// Whether it is of the wrong type, too long, or just wrong.
+        /// The HTTP status: 415 for a wrong content type, 413 for a body that is too large, or 422.
         status: StatusCode,
-        /// What is wrong with it.
+        /// The parser's error message.
         why: String,
     },
-    /// It took too long and was stopped, wherever it was.
+    /// The request has timed out, and was cancelled. Its work may be partly or fully done.
     #[error("it took too long and was stopped; it may be done in part or as a whole")]
     TimedOut,
-    /// It panicked.
+    /// The payment's task has panicked.
     #[error("the payment was stopped by a mistake of ours")]
     Stopped,
-    /// The database.
+    /// A database error.
     #[error("database: {0}")]
     Store(#[from] sqlx::Error),
-    /// Redis, where stock is kept on it.
+    /// An error of Redis, if the stock is kept there.
     #[error("redis: {0}")]
     Redis(#[from] redis::RedisError),
 }
 
 impl Error {
-    /// A word for metrics and for programs.
+    /// Returns a short name of the error, for metrics and for clients.
     pub fn kind(&self) -> &'static str {
         match self {
             Error::Lock(LockError::Busy { .. }) => "busy",
@@ -91,10 +91,10 @@ impl Error {
     }
 
     /// Returns the HTTP status. An `IdempotencyLayer` saves a 404, and a 409 without `Retry-After`,
-    /// so only final errors get those.
+    /// so only final errors get those statuses.
     pub fn status(&self) -> StatusCode {
         match self {
-            // After a lost lock, the next request finds out what was done. So that is a 503 here.
+            // A lost lock gets 503, because a retry finds out what was done.
             Error::Lock(error) if !error.is_lost() => StatusCode::from_u16(error.http_status())
                 .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
             Error::NotEnough(_) => StatusCode::CONFLICT,
@@ -111,8 +111,8 @@ impl Error {
         }
     }
 
-    /// What the client is told. The error's own text is for the log: it may name hosts, processes
-    /// and customers.
+    /// Returns the message for the client. The error's own text is only for the log, because it may
+    /// name hosts, processes and customers.
     fn message(&self) -> String {
         match self {
             Error::Lock(LockError::Busy { .. }) => {
@@ -141,14 +141,14 @@ impl Error {
         }
     }
 
-    /// After what time it makes sense to ask again, where that is known.
+    /// Returns how long the client should wait before it retries, if that is known.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
-            // The holder may renew its lease, so this is no promise; but if the holder has died, it
-            // is exact.
+            // The holder may renew its lease, so this is an estimate. It is exact if the holder has
+            // crashed.
             Error::Lock(LockError::Busy { remaining, .. }) => Some(*remaining),
             Error::Lock(LockError::InDoubt { retry_after, .. }) => *retry_after,
-            // The next request looks for the charge, which may be there already.
+            // A retry looks for the charge, which the provider may list already.
             Error::NoAnswer(_) => Some(Duration::from_secs(1)),
             Error::Lock(_)
             | Error::Late
@@ -172,6 +172,7 @@ impl IntoResponse for Error {
         if self.status().is_server_error() {
             tracing::warn!(kind = self.kind(), error = %self, "request failed");
         }
+
         let body = json!({ "kind": self.kind(), "error": self.message() });
         let mut response = (self.status(), Json(body)).into_response();
         if let Some(after) = self.retry_after() {
@@ -179,11 +180,12 @@ impl IntoResponse for Error {
                 .headers_mut()
                 .insert(header::RETRY_AFTER, HeaderValue::from(whole_seconds(after)));
         }
+
         response
     }
 }
 
-/// Rounded up: who comes back too early comes in vain.
+/// Rounds up to whole seconds, because a retry that comes too early would fail again.
 fn whole_seconds(time: Duration) -> u64 {
     u64::try_from(time.as_millis().div_ceil(1_000))
         .unwrap_or(u64::MAX)

@@ -1,8 +1,8 @@
-//! Orders that are paid once, however often the customer taps: distlock in front of a database and
-//! a payment provider.
+//! An order service that charges each order once, however often the customer taps "pay". It uses
+//! distlock in front of a database and a payment provider.
 //!
-//! Begin with `pay`. `store` is the database, `service` is the HTTP around both, and `provider` is
-//! a slow and failing payment provider. `alternatives` reserves stock without a lock.
+//! Start reading at `pay`. `store` is the database, `service` is the HTTP API, and `provider` is a
+//! slow and unreliable payment provider. `alternatives` reserves stock without a lock.
 
 #![cfg_attr(
     test,
@@ -28,5 +28,5 @@ pub mod app;
 pub mod observe;
 pub mod config;
 
-/// What ends a process.
+/// An error that ends the process.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;

@@ -1,4 +1,4 @@
-//! The service and its payment provider: see the README beside.
+//! Runs the service or its payment provider. See this package's README.
 
 use clap::Parser;
 use order_service::config::{Cli, Role};

@@ -13,22 +13,23 @@ use tracing_subscriber::EnvFilter;
 use crate::error::Error;
 use crate::pay::Receipt;
 
-/// For all that lasts: locks that are waited for and held, and requests.
+/// The histogram buckets of all durations, in seconds: lock waits, lock holds and requests.
 const BUCKETS: &[f64] = &[
     0.001, 0.005, 0.02, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0,
 ];
 
 static METRICS: OnceLock<PrometheusHandle> = OnceLock::new();
 
-/// Starts both, for the whole process; a second call does nothing.
+/// Sets up logging and metrics for the process. A second call does nothing.
 pub fn start() {
     let filter =
         EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,sqlx=warn"));
-    // Somebody else may have set one up.
+    // This fails if a subscriber is installed already, and that one is kept.
     let _ = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .try_init();
+
     let builder = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), BUCKETS);
     match builder.and_then(PrometheusBuilder::install_recorder) {
@@ -39,7 +40,7 @@ pub fn start() {
     }
 }
 
-/// Puts what was recorded into the buckets, also where nobody scrapes.
+/// Drains the recorded samples into the buckets, so that they don't pile up if nobody scrapes.
 async fn keep_up(handle: &'static PrometheusHandle) {
     loop {
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -47,7 +48,7 @@ async fn keep_up(handle: &'static PrometheusHandle) {
     }
 }
 
-/// `GET /metrics`: those of the service and, from its feature `metrics`, those of distlock.
+/// Serves `GET /metrics`: the service's metrics, and those of distlock's feature `metrics`.
 pub async fn metrics() -> impl IntoResponse {
     let text = METRICS
         .get()
@@ -56,7 +57,7 @@ pub async fn metrics() -> impl IntoResponse {
     ([("content-type", "text/plain; version=0.0.4")], text)
 }
 
-/// Counts requests by route and status. By route, not by path: there would be one for each order.
+/// Counts and times requests. The label is the route, because a path would make a series per order.
 pub async fn count(request: Request, next: Next) -> Response {
     let route = request
         .extensions()
@@ -64,8 +65,10 @@ pub async fn count(request: Request, next: Next) -> Response {
         .map_or("none", MatchedPath::as_str)
         .to_owned();
     let method = request.method().to_string();
+
     let begin = Instant::now();
     let response = next.run(request).await;
+
     let labels = [
         ("route", route),
         ("method", method),
@@ -76,7 +79,7 @@ pub async fn count(request: Request, next: Next) -> Response {
     response
 }
 
-/// Counts payments by what became of them.
+/// Counts payments by their outcome.
 pub fn note_payment(outcome: &Result<Receipt, Error>) {
     let result = outcome.as_ref().map_or_else(Error::kind, |_| "paid");
     counter!("payments_total", "result" => result).increment(1);

@@ -11,12 +11,12 @@ use crate::app::App;
 use crate::error::Error;
 use crate::provider::Charged;
 
-/// Says that an order is paid.
+/// The proof that an order is paid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
-    /// The order.
+    /// The order's id.
     pub order: String,
-    /// The provider's name for the charge.
+    /// The provider's id of the charge.
     pub charge: String,
 }
 
@@ -26,21 +26,21 @@ impl App {
     ///
     /// # Errors
     ///
-    /// The README has a table of them. After most of them, the same request may be sent again.
+    /// The README has a table of the errors. After most of them, the client may retry the request.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped during the charge, the order is in doubt. The router's
-    /// `FinishLayer` prevents that when a customer hangs up.
+    /// `FinishLayer` prevents that when a client disconnects.
     pub async fn pay(&self, order: &str, amount: i64) -> Result<Receipt, Error> {
-        // These checks come before the lock, so that their errors leave no doubt.
+        // These checks come before the lock, so that their errors don't leave the order in doubt.
         let stored = self.store.order(order).await?;
         if stored.amount != amount {
             return Err(Error::Invalid("the amount is not the order's"));
         }
 
         match stored.charge {
-            // distlock keeps a receipt for a week. The database keeps it for good.
+            // distlock keeps a receipt for a week. The database keeps the charge permanently.
             Some(charge) => Ok(Receipt {
                 order: order.to_owned(),
                 charge,
@@ -72,7 +72,7 @@ impl App {
         }
     }
 
-    /// Ends the doubt about an order whose customer hasn't come back. This never charges.
+    /// Resolves an order in doubt whose customer hasn't retried. This never charges.
     pub(crate) async fn recover_payment(
         &self,
         order: &str,
@@ -81,8 +81,8 @@ impl App {
         self.locks.recover(doubt, self.find_charge(order)).await
     }
 
-    /// Looks for the charge of an interrupted attempt. If there is one, this does the rest of that
-    /// attempt's work.
+    /// Looks for the charge of an interrupted attempt. If there is one, this marks the order as
+    /// paid, which that attempt may not have done.
     async fn find_charge(&self, order: &str) -> Result<Option<Receipt>, Error> {
         match self.provider.charges_for(order).await?.into_iter().next() {
             Some(found) => Ok(Some(self.save_receipt(order, found.charge).await?)),

@@ -1,9 +1,9 @@
-//! The payment provider: a process of its own, slow and not reliable, and without idempotency.
-//! Asked twice it charges twice.
+//! A mock payment provider, which runs as a separate process. It is slow, unreliable and not
+//! idempotent: two requests make two charges.
 //!
-//! Its contract: `POST /charge` is answered by 200 with `{"charge": ".."}` where it was charged,
-//! and by an error status with `{"charged": false}` where it was not and will not be. Any other
-//! answer is not its own, and says nothing of the charge.
+//! `POST /charge` returns 200 with `{"charge": ".."}` if it has made the charge. It returns an
+//! error status with `{"charged": false}` if it hasn't made the charge and never will. Any other
+//! response, such as a proxy's, leaves the outcome unknown.
 
 mod client;
 
@@ -25,16 +25,16 @@ pub use client::{Charged, Client, Unreachable};
 use crate::Failure;
 use crate::config::ProviderConfig;
 
-/// A charge that was made. There is no way back.
+/// A charge that was made. It can't be undone.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Charge {
-    /// The charge's own name.
+    /// The charge's id.
     pub charge: String,
-    /// What it was made for.
+    /// The id of the order that was charged.
     pub order: String,
-    /// In cents.
+    /// The amount, in cents.
     pub amount: i64,
-    /// When it was made, in milliseconds since 1970.
+    /// The time of the charge, in milliseconds since 1970.
     pub at_ms: u64,
 }
 
@@ -56,20 +56,21 @@ struct Provider {
 
 #[derive(Default)]
 struct Books {
-    /// In the order in which they were made.
+    /// All charges, oldest first.
     charges: Vec<Charge>,
-    /// By order, the requests that have neither been charged nor refused yet.
+    /// The number of requests in progress for each order.
     under_way: BTreeMap<String, usize>,
 }
 
-/// Serves until the process is told to end. Prints `listening on http://..` first.
+/// Serves until the process is terminated. Prints `listening on http://..` first.
 ///
 /// # Errors
 ///
-/// Where it can't listen.
+/// If the address can't be bound.
 pub async fn serve(config: ProviderConfig) -> Result<(), Failure> {
     let listener = TcpListener::bind(&config.listen).await?;
     println!("listening on http://{}", listener.local_addr()?);
+
     let router = Router::new()
         .route("/charge", post(charge))
         .route("/charges", get(charges))
@@ -81,8 +82,8 @@ pub async fn serve(config: ProviderConfig) -> Result<(), Failure> {
     Ok(axum::serve(listener, router).await?)
 }
 
-/// The request goes on when its caller has hung up or died, as it does at a real provider: hence
-/// the task.
+/// Serves `POST /charge`. The charge runs in a spawned task, so that it goes on after the client
+/// has disconnected, as at a real provider.
 async fn charge(
     State(provider): State<Arc<Provider>>,
     Json(wanted): Json<Wanted>,
@@ -94,7 +95,7 @@ async fn charge(
             StatusCode::INTERNAL_SERVER_ERROR,
             Json(json!({ "charged": false })),
         ),
-        // It panicked, and nobody knows how far it came.
+        // The task has panicked, so it is unknown whether the charge was made.
         Err(_) => (
             StatusCode::INTERNAL_SERVER_ERROR,
             Json(json!({ "error": "a mistake of ours" })),
@@ -115,24 +116,26 @@ async fn charges(
     Json(provider.with_books(|books| books.charges.iter().filter(is_wanted).cloned().collect()))
 }
 
-/// A real provider wouldn't tell. The tests wait for a payment to be here, to break something in
-/// the middle of it.
+/// Lists the requests in progress, which a real provider wouldn't do. The tests wait for a payment
+/// to appear here, and then inject a fault.
 async fn under_way(State(provider): State<Arc<Provider>>) -> Json<BTreeMap<String, usize>> {
     Json(provider.with_books(|books| books.under_way.clone()))
 }
 
 impl Provider {
-    /// Charges at the end of the delay, so that until then nobody can see that it will.
+    /// Charges after the delay. Until then, the list of charges doesn't show the request.
     async fn charge(&self, wanted: Wanted) -> Option<String> {
         let Wanted { order, amount } = wanted;
         self.with_books(|books| *books.under_way.entry(order.clone()).or_default() += 1);
         tokio::time::sleep(self.delay()).await;
+
         let fails = fastrand::f64() < self.config.failure_rate;
         let at_ms = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default()
             .as_millis();
         let charge = uuid::Uuid::new_v4().to_string();
+
         self.with_books(|books| {
             books.leave(&order);
             if !fails {
@@ -145,11 +148,12 @@ impl Provider {
                 });
             }
         });
+
         if fails {
             return None;
         }
         if fastrand::f64() < self.config.lose_rate {
-            // Charged, and the answer never arrives.
+            // Simulate a lost response: the charge is made, but the client gets no answer.
             return pending().await;
         }
         Some(charge)

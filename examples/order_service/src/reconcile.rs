@@ -1,4 +1,4 @@
-//! The nightly reconciliation: on one of all instances, and the others skip it.
+//! The nightly reconciliation. One instance runs it, and the others skip it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,31 +11,33 @@ use crate::app::App;
 use crate::error::Error;
 use crate::provider::Charge;
 
-/// Long enough for a day's payments. Where it hangs, another instance may try.
+/// The `max_hold` of a reconciliation, long enough for a day's payments. If a run hangs, another
+/// instance can take the lock after this time.
 const LONGEST: Duration = Duration::from_secs(60 * 60);
 
 /// What the reconciliation has found.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Report {
-    /// Whether it ran here. If not, another instance is at it.
+    /// Whether this call has run the reconciliation. If not, another call was running it.
     pub ran: bool,
-    /// Payments that were in doubt, and have an outcome now.
+    /// The number of payments in doubt that this run has resolved.
     pub settled: usize,
-    /// Those that are too young, or could not be settled.
+    /// The number of payments that stay in doubt, because they are too recent or recovery failed.
     pub unsettled: usize,
-    /// Orders that were charged more than once: somebody has to give money back.
+    /// Orders that were charged more than once, and need a refund.
     pub charged_twice: Vec<String>,
-    /// Orders that are paid, but not charged.
+    /// Orders that are marked as paid, but have no charge at the provider.
     pub not_charged: Vec<String>,
 }
 
 impl Report {
-    /// Only where somebody else is at it: that the locks can't be asked, or this one was lost,
-    /// leaves the job undone.
+    /// Turns a busy lock into a skipped run, because the lock's holder is doing the job. Any other
+    /// lock error, such as an unreachable store or a lost lock, is returned: the job isn't done.
     fn skipped_if_busy(why: LockError) -> Result<Report, Error> {
         if !matches!(why, LockError::Busy { .. }) {
             return Err(why.into());
         }
+
         tracing::info!(%why, "the reconciliation is skipped");
         Ok(Report::default())
     }
@@ -46,8 +48,7 @@ impl Report {
 ///
 /// # Errors
 ///
-/// Those of the lock, the database and the provider. That somebody else has the lock is none: then
-/// it is skipped.
+/// A lock, database or provider error. A busy lock is no error: the run is skipped.
 #[distributed_lock(
     key = "reconcile",
     global,
@@ -60,23 +61,28 @@ pub async fn reconcile(app: &Arc<App>) -> Result<Report, Error> {
         ran: true,
         ..Report::default()
     };
-    // Before the charges are listed: an order that is paid in between would have none on the list.
+
+    // Read the paid orders before the charges. Otherwise an order that is paid in between would
+    // seem to have no charge.
     let paid = app.store.paid_orders().await?;
     report.compare(paid, app.provider.charges().await?);
+
     for doubt in app.locks.doubts("order:").await? {
-        // The look-up for a charge knows nothing of another function's work on the same key.
+        // Other functions may use the same keys, but `find_charge` can only resolve a payment.
         let name = doubt.name.as_deref().unwrap_or_default();
         if !name.ends_with("::charge_once") {
             continue;
         }
+
         // Our ids are UUIDs. Other texts may be percent-encoded in a key, and have to be decoded.
         let Some(order) = doubt.key.strip_prefix("order:") else {
             continue;
         };
+
         match app.recover_payment(order, &doubt).await {
             Ok(Recovery::Found(_) | Recovery::NotDone) => report.settled += 1,
             Ok(Recovery::TooEarly { .. }) => report.unsettled += 1,
-            // A retry or an operator has dealt with the order since it was listed.
+            // A retry or an operator has resolved the order since it was listed.
             Ok(_) => {}
             Err(why) => {
                 tracing::info!(order, error = %why, "not settled yet");
@@ -84,6 +90,7 @@ pub async fn reconcile(app: &Arc<App>) -> Result<Report, Error> {
             }
         }
     }
+
     Ok(report)
 }
 
@@ -93,10 +100,12 @@ impl Report {
         for charge in charges {
             *counts.entry(charge.order).or_default() += 1;
         }
+
         for order in paid.into_iter().filter(|order| !counts.contains_key(order)) {
             tracing::error!(order, "paid, and not charged");
             self.not_charged.push(order);
         }
+
         for (order, charges) in counts.into_iter().filter(|(_, charges)| *charges > 1) {
             tracing::error!(order, charges, "charged more than once");
             self.charged_twice.push(order);
@@ -104,11 +113,11 @@ impl Report {
     }
 }
 
-/// Reconciles at each due time, on one of all instances. Returns at shutdown.
+/// Runs the reconciliation at each due time, on one of the instances. Returns at shutdown.
 ///
 /// # Errors
 ///
-/// If the period can't be used.
+/// If the interval is invalid.
 #[scheduled(key = "reconcile", every = app.config.reconcile_every, attempts = 3, max_hold = LONGEST, manager = app.locks)]
 pub async fn nightly(app: Arc<App>) -> Result<(), Error> {
     let report = reconcile(&app).await?;

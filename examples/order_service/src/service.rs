@@ -1,4 +1,4 @@
-//! The service over HTTP.
+//! The HTTP server: its routes, its layers and its graceful shutdown.
 
 mod handlers;
 mod read;
@@ -24,30 +24,32 @@ use crate::config::{Protection, ServeConfig};
 use crate::error::Error;
 use crate::{observe, reconcile};
 
-/// Time to write what the last payment has come to.
+/// The time that the last payment gets at shutdown to save its outcome.
 const AFTER_THE_LAST_PAYMENT: Duration = Duration::from_secs(5);
 
-/// Serves until the process is told to end. Prints `listening on http://..` first.
+/// Serves until SIGINT or SIGTERM. Prints `listening on http://..` first.
 ///
-/// Told to end, it takes no more connections, lets the payments that are under way finish for as
-/// long as the provider may take, and answers those that wait for a lock with 503. Some seconds
-/// later it ends whoever is still connected.
+/// After the signal, the server accepts no more connections. Payments in progress get the
+/// provider's timeout to finish, and requests that wait for a lock get 503. A few seconds after
+/// that timeout, this function returns even if clients are still connected.
 ///
 /// # Errors
 ///
-/// Where it can't listen, or the database or the server of the locks is not to be had.
+/// If the address can't be bound, or the database or the lock store can't be reached.
 pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
-    // Before there are metrics: it is no lock of the service's.
+    // The check takes a lock. It comes before the metrics start, so that they don't count it.
     app::check_lock_options(&config).await?;
     observe::start();
+
     let listener = TcpListener::bind(&config.listen).await?;
     let app = Arc::new(App::connect(config).await?);
     println!("listening on http://{}", listener.local_addr()?);
 
     tokio::spawn(reconcile::nightly(app.clone()));
+
     let (tell, told) = oneshot::channel::<()>();
     let server = axum::serve(listener, router(app.clone())).with_graceful_shutdown(async move {
-        // That its other end is gone is what it tells.
+        // Dropping the sender starts the shutdown, so an error is expected here.
         let _ = told.await;
     });
     let mut server = pin!(server.into_future());
@@ -55,8 +57,10 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
         outcome = &mut server => return Ok(outcome?),
         () = told_to_end() => {}
     }
+
     drop(tell);
-    // A client that sends half of a request would hold it up for ever.
+
+    // The shutdown has a timeout, because a client that sends half a request would block it.
     let patience = app
         .config
         .provider_timeout
@@ -65,6 +69,7 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
         tokio::time::timeout(patience, server),
         app.locks.shutdown(app.config.provider_timeout)
     );
+
     let Ok(outcome) = outcome else {
         tracing::warn!("somebody is still connected");
         return Ok(());
@@ -72,7 +77,7 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
     Ok(outcome?)
 }
 
-/// All routes.
+/// Returns the router with all routes.
 pub fn router(app: Arc<App>) -> Router {
     // This service has no login. Yours returns the id of the authenticated customer.
     let once = IdempotencyLayer::new(app.locks.clone(), "api", |_| Some("anonymous".to_owned()));
@@ -80,10 +85,12 @@ pub fn router(app: Arc<App>) -> Router {
         .required(true)
         .wait(app.config.wait)
         .max_hold(app.longest_request());
+
     let pay = match app.config.protection {
         Protection::DeviceKey => post(handlers::pay).route_layer(once.clone()),
         _ => post(handlers::pay),
     };
+
     Router::new()
         .route("/orders", post(handlers::add_order))
         .route("/orders/{id}", get(handlers::order))
@@ -95,11 +102,11 @@ pub fn router(app: Arc<App>) -> Router {
         .route("/stock/{sku}", get(handlers::stock))
         .route("/stock/{sku}/reserve", post(handlers::reserve))
         .route("/health", get(handlers::health))
-        // A payment that has begun goes on if its customer hangs up. The timeout is outside of this
-        // layer, because it would cut the payment off from inside.
+        // A payment that has begun goes on if its client disconnects. The timeout must be outside
+        // of this layer. Inside, it would cancel the payment.
         .route_layer(FinishLayer::new())
         .route_layer(from_fn_with_state(app.clone(), in_time))
-        // Takes as long as it takes.
+        // The routes below have no timeout, because a reconciliation may take long.
         .route("/reconcile", post(handlers::reconcile))
         .route("/metrics", get(observe::metrics))
         .fallback(async || Error::NotFound("path"))
@@ -107,18 +114,19 @@ pub fn router(app: Arc<App>) -> Router {
         .with_state(app)
 }
 
-/// Also of one that sends its body too slowly.
+/// Applies the request timeout. It also covers a client that sends its body too slowly.
 async fn in_time(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
     app.in_time(async { Ok(next.run(request).await) })
         .await
         .unwrap_or_else(IntoResponse::into_response)
 }
 
-/// SIGINT from a terminal, SIGTERM from whatever runs services.
+/// Waits for SIGINT from a terminal, or SIGTERM from a service manager.
 async fn told_to_end() {
     let Ok(mut terminate) = signal(SignalKind::terminate()) else {
         return std::future::pending().await;
     };
+
     tokio::select! {
         _ = terminate.recv() => {}
         _ = tokio::signal::ctrl_c() => {}

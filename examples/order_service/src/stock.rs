@@ -8,11 +8,11 @@ use crate::app::App;
 use crate::error::Error;
 use crate::store::{Store, taken};
 
-/// Takes `count` pieces out of the stock, and returns how many are left.
+/// Reserves `count` items, and returns the remaining stock.
 ///
 /// # Errors
 ///
-/// [`Error::NotEnough`], [`Error::NotFound`], and those of the lock and the database.
+/// [`Error::NotEnough`], [`Error::NotFound`], or a lock or database error.
 #[distributed_lock(
     key = "stock:<sku>",
     wait = app.config.wait,
@@ -24,20 +24,22 @@ pub async fn reserve(app: &App, sku: &str, count: i64) -> Result<i64, Error> {
     if count <= 0 {
         return Err(Error::Invalid("one piece is the least to reserve"));
     }
+
     let left = app.store.enter_stock(sku, token).await? - count;
     if left < 0 {
         return Err(Error::NotEnough("stock"));
     }
+
     app.store.write_stock(sku, left, token).await?;
     Ok(left)
 }
 
-/// Sets how many pieces there are. This takes the same lock, so it never comes between what a
-/// reservation reads and what it writes.
+/// Sets the stock. This takes the same lock as [`reserve`], so it never runs between the read and
+/// the write of a reservation.
 ///
 /// # Errors
 ///
-/// Those of the lock and the database.
+/// A lock or database error.
 #[distributed_lock(
     key = "stock:<sku>",
     wait = app.config.wait,
@@ -49,12 +51,13 @@ pub async fn set(app: &App, sku: &str, count: i64) -> Result<(), Error> {
     if count < 0 {
         return Err(Error::Invalid("there are no fewer than no pieces"));
     }
+
     app.store.set_stock(sku, count, token).await
 }
 
 impl Store {
-    /// Sets how many pieces there are, and raises the fence. So a reservation that comes too late
-    /// can't undo it.
+    /// Sets the stock, and saves the fencing token. So a reservation by a stale lock holder can't
+    /// overwrite the new count.
     ///
     /// # Errors
     ///
@@ -70,7 +73,7 @@ impl Store {
         taken(upsert.execute(&self.pool).await?.rows_affected())
     }
 
-    /// Reads how many pieces there are, without a lock.
+    /// Reads the stock without a lock.
     ///
     /// # Errors
     ///
@@ -83,9 +86,9 @@ impl Store {
             .ok_or(Error::NotFound("stock"))
     }
 
-    /// Reads how many pieces there are, as the holder of the lock, and saves the fencing token in
-    /// the same statement. So this reads all that earlier holders have written, and the database
-    /// refuses what they would write from now on.
+    /// Reads the stock as the holder of its lock, and saves the fencing token in the same
+    /// statement. So the read sees all writes of earlier holders, and the database rejects their
+    /// later writes.
     ///
     /// # Errors
     ///
@@ -98,13 +101,15 @@ impl Store {
             .bind(i64::from(token))
             .fetch_all(&self.pool)
             .await?;
+
         match rows.first() {
             Some(row) => Ok(row.try_get(0)?),
+            // No row has matched. The query tells an unknown item from a stale token.
             None => self.stock(sku).await.and(Err(Error::Late)),
         }
     }
 
-    /// Writes what is left after a reservation.
+    /// Writes the remaining stock after a reservation.
     ///
     /// # Errors
     ///

@@ -11,7 +11,7 @@ use crate::error::Error;
 
 pub use orders::Order;
 
-/// The tables, and how to reach them.
+/// The connection pool of the database.
 #[derive(Clone, Debug)]
 pub struct Store {
     pub(crate) pool: AnyPool,
@@ -25,9 +25,9 @@ enum Kind {
 }
 
 impl Kind {
-    /// How long a statement may wait for its turn: on `SQLite` long enough for a hundred requests
-    /// that write into one file. Elsewhere nobody has to wait long, and who does had better be told
-    /// that the database is away.
+    /// Returns how long a statement may wait for a connection or for `SQLite`'s write lock. On
+    /// `SQLite`, a hundred requests may queue to write one file. On Postgres, waits are short, so a
+    /// long one is reported as an outage.
     fn patience(self) -> Duration {
         Duration::from_secs(match self {
             Kind::Sqlite => 30,
@@ -37,23 +37,25 @@ impl Kind {
 }
 
 impl Store {
-    /// Connects, and makes the tables where they are missing.
+    /// Connects, and creates the missing tables.
     ///
     /// # Errors
     ///
-    /// Where the database is not to be had.
+    /// If the database can't be reached.
     pub async fn open(url: &str) -> sqlx::Result<Store> {
         sqlx::any::install_default_drivers();
+
         let kind = if url.starts_with("sqlite:") {
             Kind::Sqlite
         } else {
             Kind::Postgres
         };
         let url = match kind {
-            // Makes the file if it is missing.
+            // `mode=rwc` creates the file if it is missing.
             Kind::Sqlite if !url.contains('?') => format!("{url}?mode=rwc"),
             _ => url.to_owned(),
         };
+
         let options = AnyPoolOptions::new()
             .max_connections(8)
             .acquire_timeout(kind.patience());
@@ -66,6 +68,7 @@ impl Store {
                 Ok(())
             })
         });
+
         let store = Store {
             pool: options.connect(&url).await?,
             kind,
@@ -74,11 +77,11 @@ impl Store {
         Ok(store)
     }
 
-    /// One instance after the other, since several may start at once.
+    /// Creates the tables under a database lock, because several instances may start at once.
     async fn make_tables(&self) -> sqlx::Result<()> {
         let mut transaction = match self.kind {
             Kind::Sqlite => {
-                // Readers don't hold up the writer then. It can't be set inside of a transaction.
+                // In WAL mode, readers don't block the writer. A transaction can't set the mode.
                 sqlx::raw_sql("PRAGMA journal_mode = WAL")
                     .execute(&self.pool)
                     .await?;
@@ -92,14 +95,15 @@ impl Store {
                 transaction
             }
         };
+
         sqlx::raw_sql(include_str!("schema.sql"))
             .execute(&mut *transaction)
             .await?;
         transaction.commit().await
     }
 
-    /// Begins a transaction that reads and then writes: on `SQLite` it has to say so from the
-    /// start, or it would find at its first write that somebody else was faster.
+    /// Begins a transaction that reads and then writes. On `SQLite`, it takes the write lock at
+    /// once. Otherwise its first write would fail if another transaction had written meanwhile.
     pub(crate) async fn begin(&self) -> sqlx::Result<sqlx::Transaction<'static, sqlx::Any>> {
         match self.kind {
             Kind::Sqlite => self.pool.begin_with("BEGIN IMMEDIATE").await,
@@ -107,8 +111,8 @@ impl Store {
         }
     }
 
-    /// What locks the rows of a `SELECT` until the transaction ends. On `SQLite` the transaction
-    /// has locked all of them.
+    /// Returns the clause that locks the rows of a `SELECT` until the transaction ends. `SQLite`
+    /// needs none, because the transaction has locked the whole database.
     pub(crate) fn for_update(&self) -> &'static str {
         match self.kind {
             Kind::Sqlite => "",
@@ -116,16 +120,16 @@ impl Store {
         }
     }
 
-    /// How long a statement may wait for its turn.
+    /// Returns how long a statement may wait for a connection or for `SQLite`'s write lock.
     pub(crate) fn patience(&self) -> Duration {
         self.kind.patience()
     }
 
-    /// Asks for a sign of life.
+    /// Checks that the database responds.
     ///
     /// # Errors
     ///
-    /// Where there is none soon.
+    /// If the query fails, or takes more than two seconds.
     pub async fn ping(&self) -> sqlx::Result<()> {
         let ping = sqlx::query("SELECT 1").execute(&self.pool);
         tokio::time::timeout(Duration::from_secs(2), ping)
@@ -135,12 +139,12 @@ impl Store {
     }
 }
 
-/// Returns an error if a write under a lock has changed no row. Then another call was faster.
+/// Returns [`Error::Late`] if a conditional write has changed no row: another call was faster.
 pub(crate) fn taken(rows: u64) -> Result<(), Error> {
     if rows == 0 { Err(Error::Late) } else { Ok(()) }
 }
 
-/// Whether the database is away or too busy, so that the same statement may do better in a while.
+/// Returns whether the database is unreachable or overloaded, so that a retry may succeed.
 pub(crate) fn is_away(why: &sqlx::Error) -> bool {
     use sqlx::Error::{Database, Io, PoolClosed, PoolTimedOut, Tls, WorkerCrashed};
     match why {
@@ -150,9 +154,10 @@ pub(crate) fn is_away(why: &sqlx::Error) -> bool {
     }
 }
 
-/// Postgres has codes of five characters, by class: 08 for connections that failed, 40 for what was
-/// rolled back for the sake of others, 53 for too little of something, 57 for an operator who ends
-/// it. `SQLite` has numbers: in the lowest byte, 5 is busy and 6 is locked.
+/// Returns whether an error code is transient. Postgres has codes of five characters, which begin
+/// with a class: 08 is a connection failure, 40 a transaction rollback, 53 a lack of resources, and
+/// 57 an operator's intervention. In the lowest byte of a code of `SQLite`, 5 is busy and 6 is
+/// locked.
 fn says_away(code: &str) -> bool {
     match code.len() {
         5 => ["08", "40", "53", "57"]

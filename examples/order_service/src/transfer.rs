@@ -1,7 +1,7 @@
-//! A transfer between two accounts. It locks both.
+//! Transfers money between two accounts, under the locks of both.
 //!
-//! Inside one database, a transaction that locks both rows would do. You need the locks if the
-//! accounts are in two databases.
+//! Within one database, a transaction that locks both rows would be enough. You need distributed
+//! locks if the accounts are in two databases.
 
 use distlock::{FencingToken, Lease, distributed_lock};
 use serde::{Deserialize, Serialize};
@@ -11,26 +11,25 @@ use crate::app::App;
 use crate::error::Error;
 use crate::store::{Store, taken};
 
-/// Who gives how much to whom.
+/// A transfer of money between two accounts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transfer {
     /// The account that pays.
     pub from: String,
     /// The account that gets the money.
     pub to: String,
-    /// In cents.
+    /// The amount, in cents.
     pub amount: i64,
 }
 
-/// Moves money, once for each `key`, which the `IdempotencyLayer` makes of the request's header.
-/// The customer may want to send the same amount again, so nothing but this key says whether two
-/// requests are one transfer.
+/// Moves money once for each `key`, which the `IdempotencyLayer` derives from the request's header.
+/// A customer may send the same amount twice on purpose, so only this key identifies a retry.
 ///
 /// # Errors
 ///
-/// [`Error::NotEnough`], [`Error::NotFound`], [`Error::DifferentRequest`], and those of the lock
-/// and the database. After a lost lock, the money may have been moved. The same request with the
-/// same key may be sent again after every error.
+/// [`Error::NotEnough`], [`Error::NotFound`], [`Error::DifferentRequest`], or a lock or database
+/// error. After a lost lock, the money may have been moved. It is safe to retry with the same key
+/// after any error.
 #[distributed_lock(
     keys = ["account:<transfer.from>", "account:<transfer.to>"],
     wait = app.config.wait,
@@ -45,7 +44,8 @@ pub async fn transfer(app: &App, key: &str, transfer: &Transfer) -> Result<(), E
             "a transfer has two accounts and a positive amount",
         ));
     }
-    // An earlier call may have moved the money, and crashed before distlock could save that.
+
+    // An earlier call may have moved the money, and crashed before its response was saved.
     match app.store.transfer(key).await? {
         Some(earlier) if earlier == *transfer => Ok(()),
         Some(_) => Err(Error::DifferentRequest),
@@ -63,6 +63,7 @@ async fn move_money(
     let Transfer { from, to, amount } = transfer;
     let from_balance = app.store.enter_account(from, token).await?;
     let to_balance = app.store.enter_account(to, token).await?;
+
     let left = from_balance
         .checked_sub(*amount)
         .filter(|left| *left >= 0)
@@ -75,11 +76,12 @@ async fn move_money(
     write_balance(&mut transaction, from, left, token).await?;
     write_balance(&mut transaction, to, sum, token).await?;
     save_transfer(&mut transaction, key, transfer).await?;
+
     lease.ensure_held()?;
     Ok(transaction.commit().await?)
 }
 
-/// Writes a balance that the holder of the lock has read.
+/// Writes an account's balance as the holder of its lock.
 ///
 /// # Errors
 ///
@@ -95,7 +97,7 @@ pub async fn write_balance(
     taken(update.execute(connection).await?.rows_affected())
 }
 
-/// Saves the transfer together with the money. The table has a unique index on the key.
+/// Records the transfer, in the transaction that moves the money. The key is unique in the table.
 ///
 /// # Errors
 ///
@@ -120,13 +122,14 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Those of the database.
+    /// A database error.
     pub async fn transfer(&self, key: &str) -> sqlx::Result<Option<Transfer>> {
         let select =
             sqlx::query("SELECT sender, receiver, amount FROM transfers WHERE key = $1").bind(key);
         let Some(row) = select.fetch_optional(&self.pool).await? else {
             return Ok(None);
         };
+
         Ok(Some(Transfer {
             from: row.try_get("sender")?,
             to: row.try_get("receiver")?,
@@ -134,11 +137,11 @@ impl Store {
         }))
     }
 
-    /// Adds an account, and returns its name.
+    /// Adds an account, and returns its id.
     ///
     /// # Errors
     ///
-    /// Those of the database.
+    /// A database error.
     pub async fn add_account(&self, balance: i64) -> sqlx::Result<String> {
         let id = uuid::Uuid::new_v4().to_string();
         let insert = sqlx::query("INSERT INTO accounts (id, balance) VALUES ($1, $2)")
@@ -175,8 +178,10 @@ impl Store {
             .bind(i64::from(token))
             .fetch_all(&self.pool)
             .await?;
+
         match rows.first() {
             Some(row) => Ok(row.try_get(0)?),
+            // No row has matched. The query tells an unknown account from a stale token.
             None => self.balance(id).await.and(Err(Error::Late)),
         }
     }

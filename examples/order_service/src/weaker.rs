@@ -1,5 +1,4 @@
-//! Payments with less protection than [`App::pay`]. The drill compares them. Don't copy
-//! them.
+//! Payments with less protection than [`App::pay`], which the drill compares. Don't copy them.
 
 use std::sync::Arc;
 
@@ -10,16 +9,16 @@ use crate::config::Protection;
 use crate::error::Error;
 use crate::pay::Receipt;
 
-/// Pays an order as protected as the configuration says.
+/// Pays an order with the configured protection.
 ///
 /// # Errors
 ///
 /// Returns the same errors as [`App::pay`].
 pub async fn pay(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, Error> {
-    // `FinishLayer` finishes only a `#[once]` function. In a task of their own, the other payments
-    // survive a customer who hangs up, too, so that the drill compares like with like.
+    // `FinishLayer` finishes only a `#[once]` function. The other payments run in a spawned task,
+    // so that they also survive a disconnect, and the drill's comparison is fair.
     let task = match app.config.protection {
-        // For the device's key, the router has a layer.
+        // With `DeviceKey`, the router's `IdempotencyLayer` handles the key.
         Protection::None | Protection::DeviceKey => {
             tokio::spawn(async move { charge_if_open(&app, &order, amount).await })
         }
@@ -30,6 +29,7 @@ pub async fn pay(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, E
         Protection::Recover => return app.charge_once(&order, amount).await,
         Protection::All => return app.pay(&order, amount).await,
     };
+
     task.await.unwrap_or(Err(Error::Stopped))
 }
 

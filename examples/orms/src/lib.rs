@@ -1,9 +1,9 @@
-//! Each module pays an order once. It writes a receipt, and saves its result, in one transaction
-//! that holds the lock.
+//! Each module pays an order once, with a different database library. One transaction holds the
+//! lock, inserts a receipt, and saves the call's result.
 
 pub mod with_diesel;
 pub mod with_sea_orm;
 pub mod with_sqlx;
 
-/// Stands for the application's error.
+/// A placeholder for the application's error type.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;

@@ -11,18 +11,22 @@ use crate::Error;
 pub async fn pay(mut connection: AsyncPgConnection, id: i64) -> Result<String, Error> {
     let work = async |transaction: &mut AsyncPgConnection| {
         send(transaction, postgres::hold_statement(&lease)?).await?;
+
         sql_query("INSERT INTO receipts VALUES ($1)")
             .bind::<BigInt, _>(id)
             .execute(transaction)
             .await?;
+
         let receipt = format!("receipt for order {id}");
         send(transaction, postgres::save_statement(&lease, &receipt)?).await?;
         Ok(receipt)
     };
+
     connection.transaction(work).await
 }
 
-/// Diesel has no type for a transaction. Outside of one, the statement would protect nothing.
+/// Executes a statement of distlock. Call it only in a transaction: outside of one, the statement
+/// protects nothing. Diesel has no transaction type that could enforce this.
 async fn send(
     transaction: &mut AsyncPgConnection,
     statement: postgres::Statement,

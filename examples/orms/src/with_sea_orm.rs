@@ -12,19 +12,22 @@ use crate::Error;
 pub async fn pay(database: DatabaseConnection, id: i64) -> Result<String, Error> {
     let transaction = database.begin().await?;
     send(&transaction, postgres::hold_statement(&lease)?).await?;
+
     let insert = Statement::from_sql_and_values(
         DbBackend::Postgres,
         "INSERT INTO receipts VALUES ($1)",
         [id.into()],
     );
     transaction.execute_raw(insert).await?;
+
     let receipt = format!("receipt for order {id}");
     send(&transaction, postgres::save_statement(&lease, &receipt)?).await?;
     transaction.commit().await?;
     Ok(receipt)
 }
 
-/// Takes only a transaction. On the pool, the statement would protect nothing.
+/// Executes a statement of distlock. It accepts only a transaction, because the statement would
+/// protect nothing on the pool.
 async fn send(
     transaction: &DatabaseTransaction,
     statement: postgres::Statement,

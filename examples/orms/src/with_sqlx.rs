@@ -9,10 +9,12 @@ use crate::Error;
 pub async fn pay(database: PgPool, id: i64) -> Result<String, Error> {
     let mut transaction = database.begin().await?;
     postgres::sqlx_hold!(&mut transaction, &lease).await?;
+
     sqlx::query("INSERT INTO receipts VALUES ($1)")
         .bind(id)
         .execute(&mut *transaction)
         .await?;
+
     let receipt = format!("receipt for order {id}");
     postgres::sqlx_save!(&mut transaction, &lease, &receipt).await?;
     transaction.commit().await?;

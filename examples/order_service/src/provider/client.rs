@@ -1,4 +1,4 @@
-//! How the service talks to the provider.
+//! The service's HTTP client for the payment provider.
 
 use std::time::Duration;
 
@@ -9,25 +9,25 @@ use serde_json::json;
 
 use super::Charge;
 
-/// The provider, seen from the service.
+/// A client for the payment provider.
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
     url: String,
 }
 
-/// What is known after a charge was asked for.
+/// The outcome of a request for a charge.
 #[derive(Debug)]
 pub enum Charged {
-    /// It was made.
+    /// The charge was made, and has this id.
     Yes(String),
-    /// It was not made, and will not be: the provider said so, or was never reached.
+    /// The charge wasn't made and never will be: the provider said so, or the connection failed.
     No(String),
-    /// No answer. It may have been made, or may still be.
+    /// There was no clear answer. The charge may have been made, or may still be made.
     Unknown(String),
 }
 
-/// The provider could not be asked which charges there are.
+/// The request for the provider's list of charges has failed.
 #[derive(Debug, thiserror::Error)]
 #[error("the payment provider can't be asked for its charges")]
 pub struct Unreachable(#[from] reqwest::Error);
@@ -43,36 +43,38 @@ struct Refusal {
 }
 
 impl Client {
-    /// Makes a client, whose requests end after `timeout`.
+    /// Creates a client whose requests time out after `timeout`.
     ///
     /// # Errors
     ///
-    /// Where the system has no means for a client.
+    /// If the HTTP client can't be initialized.
     pub fn new(url: &str, timeout: Duration) -> reqwest::Result<Client> {
-        // Nothing is sent again behind our back, and nothing to where we didn't send it. Over
-        // HTTP/1, which is all that this build speaks, reqwest sends nothing again anyway; a
-        // feature that somebody switches on must not change that.
+        // A retry, a redirect or a proxy could send a charge twice, or to another server. This
+        // build uses only HTTP/1, on which reqwest doesn't retry, but a Cargo feature could change
+        // that.
         let http = reqwest::Client::builder()
             .retry(reqwest::retry::never())
             .redirect(Policy::none())
             .no_proxy();
         let http = http.timeout(timeout).build()?;
+
         Ok(Client {
             http,
             url: url.trim_end_matches('/').to_owned(),
         })
     }
 
-    /// Asks for a charge, once.
+    /// Requests a charge, without retries.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the outcome is as unknown as after a time-out.
+    /// If the future is dropped, the outcome is unknown, as after a timeout.
     pub async fn charge(&self, order: &str, amount: i64) -> Charged {
         let request = self
             .http
             .post(format!("{}/charge", self.url))
             .json(&json!({ "order": order, "amount": amount }));
+
         match request.send().await {
             Ok(response) if response.status().is_success() => match response.json::<Answer>().await
             {
@@ -80,16 +82,17 @@ impl Client {
                 Err(why) => Charged::Unknown(why.to_string()),
             },
             Ok(response) => refused(response).await,
+            // Without a connection, the request was never sent.
             Err(why) if why.is_connect() => Charged::No(why.to_string()),
             Err(why) => Charged::Unknown(why.to_string()),
         }
     }
 
-    /// The charges that were made for an order, the first one first.
+    /// Returns the charges of an order, oldest first.
     ///
     /// # Errors
     ///
-    /// Where there is no answer.
+    /// If the request fails.
     pub async fn charges_for(&self, order: &str) -> Result<Vec<Charge>, Unreachable> {
         let request = self
             .http
@@ -98,19 +101,19 @@ impl Client {
         Ok(request.send().await?.error_for_status()?.json().await?)
     }
 
-    /// All charges that were made, the first one first.
+    /// Returns all charges, oldest first.
     ///
     /// # Errors
     ///
-    /// Where there is no answer.
+    /// If the request fails.
     pub async fn charges(&self) -> Result<Vec<Charge>, Unreachable> {
         let request = self.http.get(format!("{}/charges", self.url));
         Ok(request.send().await?.error_for_status()?.json().await?)
     }
 }
 
-/// Only the provider knows that it has made no charge. Who stands before it, and answers 502 or 504
-/// when that takes too long, does not: so an error status alone says nothing.
+/// Interprets an error response. Only the provider's `{"charged": false}` proves that there is no
+/// charge. The status alone doesn't, because a gateway may return 502 or 504 during the charge.
 async fn refused(response: Response) -> Charged {
     let status = response.status();
     match response.json::<Refusal>().await {

@@ -1,4 +1,4 @@
-//! Each route in a few lines: what is asked is read, and what comes of it is told.
+//! The HTTP handlers. Each parses its request, calls the service, and returns JSON.
 
 use std::sync::Arc;
 
@@ -58,7 +58,7 @@ pub(super) struct Reservation {
     count: i64,
 }
 
-/// What the customer has agreed to pay.
+/// The amount that the customer has agreed to pay.
 #[derive(Deserialize)]
 pub(super) struct Agreed {
     amount: i64,
@@ -68,6 +68,7 @@ pub(super) async fn add_order(State(app): Shared, Body(order): Body<NewOrder>) -
     if order.amount <= 0 {
         return Err(Error::Invalid("an order has a positive amount"));
     }
+
     Ok((
         StatusCode::CREATED,
         Json(json!({ "id": app.store.add_order(order.amount).await? })),
@@ -81,6 +82,7 @@ pub(super) async fn order(State(app): Shared, Id(id): Id) -> Result<Json<OrderVi
     } else {
         "open"
     };
+
     Ok(Json(OrderView {
         id,
         amount: order.amount,
@@ -98,6 +100,7 @@ pub(super) async fn pay(
         Protection::All => app.pay(&order, amount).await,
         _ => weaker::pay(app, order, amount).await,
     };
+
     observe::note_payment(&outcome);
     outcome.map(Json)
 }
@@ -106,6 +109,7 @@ pub(super) async fn add_account(State(app): Shared, Body(account): Body<NewAccou
     if account.balance < 0 {
         return Err(Error::Invalid("an account begins with no debt"));
     }
+
     Ok((
         StatusCode::CREATED,
         Json(json!({ "id": app.store.add_account(account.balance).await? })),
@@ -137,6 +141,7 @@ pub(super) async fn set_stock(State(app): Shared, Body(stock): Body<NewStock>) -
         count,
     } = stock;
     stock::set(&app, &sku, count).await?;
+
     Ok((
         StatusCode::CREATED,
         Json(json!({ "sku": sku, "count": count })),
@@ -157,13 +162,13 @@ pub(super) async fn reserve(
     Ok(Json(json!({ "sku": sku, "left": left })))
 }
 
-/// The nightly job by hand, however long ago it was done.
+/// Runs the nightly reconciliation on demand, however recent the last run is.
 pub(super) async fn reconcile(State(app): Shared) -> Result<Json<Report>, Error> {
     reconcile::reconcile(&app).await.map(Json)
 }
 
-/// Of this instance and its database. The locks are not asked: reading goes on without them, and a
-/// restart brings none back.
+/// Checks this instance and its database. It leaves out the lock store, because reads work without
+/// locks, and restarting this instance wouldn't bring the store back.
 pub(super) async fn health(State(app): Shared) -> Told {
     app.store.ping().await?;
     Ok(Json(json!({ "status": "ok" })))

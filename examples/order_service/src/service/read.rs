@@ -1,5 +1,5 @@
-//! What is read of a request, so that what can't be read is told like everything else, and what
-//! can't be stored goes no further.
+//! Extractors that validate a request. They reject it with the service's own error format, and
+//! refuse names that the database can't store.
 
 use axum::Json;
 use axum::extract::rejection::JsonRejection;
@@ -11,10 +11,10 @@ use serde::de::{DeserializeOwned, Error as _};
 
 use crate::error::Error;
 
-/// Also as part of a lock's key it is then within what the locks take.
+/// The maximum length of a name in bytes. A lock key with such a name stays within the key limit.
 const LONGEST_NAME: usize = 200;
 
-/// A body of JSON.
+/// A JSON body.
 pub(super) struct Body<T>(pub(super) T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
@@ -38,7 +38,7 @@ impl From<JsonRejection> for Error {
     }
 }
 
-/// The one name in a path. What can't be one is not there.
+/// The only parameter of a path. An invalid name gets 404.
 pub(super) struct Id(pub(super) String);
 
 impl<S: Send + Sync> FromRequestParts<S> for Id {
@@ -54,7 +54,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Id {
     }
 }
 
-/// A name in a body.
+/// A validated name in a body.
 #[derive(Deserialize)]
 #[serde(try_from = "String")]
 pub(super) struct Name(pub(super) String);
@@ -72,7 +72,8 @@ impl TryFrom<String> for Name {
     }
 }
 
-/// Postgres stores no NUL, and nobody can read the others.
+/// Returns whether `text` is a valid name. Control characters are rejected, because Postgres can't
+/// store NUL, and the others aren't printable.
 fn is_name(text: &str) -> bool {
     text.len() <= LONGEST_NAME && !text.trim().is_empty() && !text.chars().any(char::is_control)
 }

@@ -5,21 +5,21 @@ use sqlx::Row;
 use super::Store;
 use crate::error::Error;
 
-/// An order, as it was read.
+/// A row of the table `orders`.
 #[derive(Clone, Debug)]
 pub struct Order {
-    /// What is to be paid, in cents.
+    /// The amount to pay, in cents.
     pub amount: i64,
-    /// The charge that has paid it.
+    /// The id of the charge, if the order is paid.
     pub charge: Option<String>,
 }
 
 impl Store {
-    /// Adds an order, and returns its name.
+    /// Adds an order, and returns its id.
     ///
     /// # Errors
     ///
-    /// Those of the database, as everywhere here.
+    /// A database error.
     pub async fn add_order(&self, amount: i64) -> sqlx::Result<String> {
         let id = uuid::Uuid::new_v4().to_string();
         let insert = sqlx::query("INSERT INTO orders (id, amount) VALUES ($1, $2)")
@@ -46,12 +46,12 @@ impl Store {
         })
     }
 
-    /// Saves that the order is paid. This needs no fencing token: a process that has lost its lock
-    /// writes the same charge as its successor.
+    /// Marks the order as paid. This needs no fencing token: a process that has lost its lock
+    /// writes the same charge as the next holder.
     ///
     /// # Errors
     ///
-    /// Those of the database.
+    /// A database error.
     pub async fn save_paid(&self, id: &str, charge: &str) -> sqlx::Result<()> {
         sqlx::query("UPDATE orders SET charge = $2 WHERE id = $1")
             .bind(id)
@@ -61,11 +61,11 @@ impl Store {
         Ok(())
     }
 
-    /// Reads the names of all paid orders.
+    /// Reads the ids of all paid orders.
     ///
     /// # Errors
     ///
-    /// Those of the database.
+    /// A database error.
     pub async fn paid_orders(&self) -> sqlx::Result<Vec<String>> {
         sqlx::query_scalar("SELECT id FROM orders WHERE charge IS NOT NULL")
             .fetch_all(&self.pool)
