@@ -10,7 +10,8 @@ use super::check;
 use crate::MemoryStore;
 use crate::events::panic_text;
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Grant, Lock, Refusal, Released, Renewed, Store, StoreError,
+    Unsupported,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -202,4 +203,27 @@ async fn one_by_one_names_the_lock_that_failed() {
         }
     });
     assert_eq!(acquired.await.unwrap_err().index(), 1);
+}
+
+/// Only an unsettled error gives the retry a new token, which a late release can't free.
+#[tokio::test]
+async fn one_by_one_is_unsettled_after_a_failed_rollback() {
+    let store = Flawed {
+        flaw: Flaw::CantRelease,
+        memory: Arc::default(),
+        is_migrated: false.into(),
+    };
+    let locks = ["a", "b"].map(|key| Lock::new(key, "token", Duration::from_secs(60)));
+    let refusal = Acquired::Refused(Refusal::by("another", Duration::from_secs(1)));
+
+    for second in [Ok(refusal), Err(StoreError::transient("no connection"))] {
+        // The store never gets the first lock, so it has an error for its release.
+        let acquired = crate::store::one_by_one(&store, &locks, |lock| async {
+            match lock.key {
+                "a" => Ok(Acquired::Granted(Grant::default())),
+                _ => second.clone(),
+            }
+        });
+        assert!(acquired.await.unwrap_err().is_unsettled(), "{second:?}");
+    }
 }

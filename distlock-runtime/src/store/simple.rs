@@ -54,23 +54,23 @@ where
                 continue;
             }
 
-            let settled = release(store, locks.get(..index).unwrap_or_default()).await;
-            // If the rollback isn't confirmed, the reply must make distlock release the locks
-            // again.
-            return match answer {
-                Ok(Acquired::Refused(refusal)) => {
-                    let unsettled = refusal.unsettled || !settled;
+            let rollback = release(store, locks.get(..index).unwrap_or_default()).await;
+            return match (answer, rollback) {
+                (Ok(Acquired::Refused(refusal)), Rollback::Settled | Rollback::Unsettled) => {
+                    let unsettled = refusal.unsettled || rollback == Rollback::Unsettled;
                     Ok(Acquired::Refused(Refusal {
                         index,
                         unsettled,
                         ..refusal
                     }))
                 }
-                Ok(Acquired::Done(_)) if !settled => Err(StoreError::unsettled(
-                    "whether the locks of a repeated call could be released isn't known",
+                (answer, Rollback::Settled) => answer,
+                // This error makes distlock release the locks again, and retry with a new token. A
+                // release that is still in flight would otherwise free the locks of that retry.
+                (Ok(_), _) => Err(StoreError::unsettled(
+                    "whether the call's other locks could be released isn't known",
                 )),
-                Err(error) if !settled => Err(StoreError::unanswered(error.to_string()).at(index)),
-                answer => answer,
+                (Err(error), _) => Err(StoreError::unsettled(error.to_string()).at(index)),
             };
         }
 
@@ -78,15 +78,31 @@ where
     })
 }
 
-/// Releases locks. Returns whether all releases are settled.
-async fn release(store: &impl Store, locks: &[Lock<'_>]) -> bool {
-    let settled = AtomicUsize::new(0);
+/// What is known after the release of the locks that an attempt had got.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rollback {
+    Settled,
+    /// Each release was answered, but an earlier request may still set a lock.
+    Unsettled,
+    /// A release may still be in flight.
+    Unanswered,
+}
+
+async fn release(store: &impl Store, locks: &[Lock<'_>]) -> Rollback {
+    let (answered, settled) = (AtomicUsize::new(0), AtomicUsize::new(0));
     let answer = |_, released: Result<Released, StoreError>| {
-        if released.is_ok_and(|released| released.settled) {
-            settled.fetch_add(1, Ordering::Relaxed);
+        if let Ok(released) = released {
+            answered.fetch_add(1, Ordering::Relaxed);
+            settled.fetch_add(released.settled.into(), Ordering::Relaxed);
         }
     };
-
     store.release(locks, &answer).await;
-    settled.into_inner() == locks.len()
+
+    if settled.into_inner() == locks.len() {
+        Rollback::Settled
+    } else if answered.into_inner() == locks.len() {
+        Rollback::Unsettled
+    } else {
+        Rollback::Unanswered
+    }
 }
