@@ -443,7 +443,11 @@ impl Reporter<'_> {
         let mut text = error.to_string();
         if !shown.in_events {
             for key in self.keys.iter().map(Key::as_str) {
-                text = text.replace(&*encode_hash_tag(key), &shown.in_event(key));
+                // Redis has the key as a hash tag, and the other stores have it unchanged.
+                let hash = shown.in_event(key);
+                let parts = text.split(&*encode_hash_tag(key));
+                let parts: Vec<_> = parts.map(|part| part.replace(key, &hash)).collect();
+                text = parts.join(&*hash);
             }
         }
         text
