@@ -160,11 +160,8 @@ impl From<LockError> for Failure {
         let code = match error {
             LockError::Busy { .. } => BUSY,
             LockError::Lost { .. } => LOST,
-            LockError::InDoubt { .. } => IN_DOUBT,
-            // The attempt in doubt has another `--name`.
-            LockError::DifferentRequest { ref reason, .. }
-                if reason.contains("an attempt in doubt") =>
-            {
+            // The attempt in doubt may have another `--name`.
+            LockError::InDoubt { .. } | LockError::DifferentRequest { in_doubt: true, .. } => {
                 IN_DOUBT
             }
             LockError::InvalidKey { .. }

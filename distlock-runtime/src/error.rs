@@ -118,6 +118,8 @@ pub enum LockError {
         key: String,
         /// The part that differs: the name or function, the keys, a parameter or the fingerprint.
         reason: String,
+        /// Whether the other request has left the key in doubt, and so has no result yet.
+        in_doubt: bool,
     },
     /// The work was done before, but its saved result can't be used. The function didn't run again.
     ///
@@ -315,7 +317,7 @@ pub(crate) const WITHOUT_EXPIRY: &str = ", whose value has no expiry";
 /// `distlock_refusal` in `schema.sql` writes it.
 pub(crate) const IN_TRANSACTION: &str = ", whose transaction is still open";
 
-/// The beginning of the reason of a [`LockError::DifferentRequest`] whose key has no result.
+/// The beginning of the reason of a [`LockError::DifferentRequest`] that is `in_doubt`.
 pub(crate) const IN_DOUBT: &str = "there is no result yet, but an attempt in doubt, and ";
 
 impl Error for LockError {

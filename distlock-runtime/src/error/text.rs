@@ -117,21 +117,23 @@ impl fmt::Display for LockError {
                 OneLine(key),
                 OneLine(found)
             ),
-            LockError::DifferentRequest { key, reason } => match reason.strip_prefix(IN_DOUBT) {
-                Some(reason) => write!(
-                    f,
-                    "`{}` is in doubt after another request: {}; repeat that request, or find out \
-                     whether its work was done, and then call `resolve` or `forget_doubt`",
-                    OneLine(key),
-                    OneLine(reason)
-                ),
-                None => write!(
-                    f,
-                    "the saved result of `{}` belongs to another request: {}",
-                    OneLine(key),
-                    OneLine(reason)
-                ),
-            },
+            LockError::DifferentRequest {
+                key,
+                reason,
+                in_doubt: true,
+            } => write!(
+                f,
+                "`{}` is in doubt after another request: {}; repeat that request, or find out \
+                 whether its work was done, and then call `resolve` or `forget_doubt`",
+                OneLine(key),
+                OneLine(reason.trim_start_matches(IN_DOUBT))
+            ),
+            LockError::DifferentRequest { key, reason, .. } => write!(
+                f,
+                "the saved result of `{}` belongs to another request: {}",
+                OneLine(key),
+                OneLine(reason)
+            ),
             LockError::UnreadableResult { key, reason } => write!(
                 f,
                 "the work of `{}` is done, but its saved result can't be used: {}",

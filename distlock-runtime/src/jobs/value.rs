@@ -310,6 +310,7 @@ fn parse(key: &str, stored: Option<&str>) -> Result<Value, LockError> {
         Some(_) => Err(LockError::DifferentRequest {
             key: key.to_owned(),
             reason: "a job needs this key; give the job or the other call another one".to_owned(),
+            in_doubt: false,
         }),
         None => Ok(Value::Null),
     }

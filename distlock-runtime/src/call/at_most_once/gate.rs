@@ -355,6 +355,7 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Quest
         return Err(LockError::DifferentRequest {
             key: attempt.lease.key().to_owned(),
             reason: format!("{IN_DOUBT}{reason}"),
+            in_doubt: true,
         });
     }
 

@@ -139,7 +139,11 @@ pub(super) fn read<T: Serialize + DeserializeOwned>(
     if saved != TOMBSTONE
         && let Some(reason) = record.difference(request).map_err(unreadable)?
     {
-        return Err(LockError::DifferentRequest { key: key(), reason });
+        return Err(LockError::DifferentRequest {
+            key: key(),
+            reason,
+            in_doubt: false,
+        });
     }
 
     let value = record.result().map_err(unreadable)?;
