@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use self::batches::Queued;
-use self::client::{Member, link};
+use self::client::{MemberConnection, link};
 use self::layout::Layout;
 use self::leases::{Class, SharedLease};
 use self::sender::TxnPart;
@@ -65,7 +65,7 @@ struct Etcd {
 struct Client {
     target: Arc<Target>,
     layout: Layout,
-    link: Link<Member>,
+    link: Link<MemberConnection>,
     /// The runtime of the store's thread.
     runtime: Handle,
     /// The newest lease of each class.

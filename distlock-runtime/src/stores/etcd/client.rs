@@ -38,7 +38,7 @@ const FRAME_HEADER: usize = 5;
 const MAX_RETRIES: usize = 3;
 
 /// A connection to one member of the cluster.
-pub(super) struct Member {
+pub(super) struct MemberConnection {
     http: Http2,
     /// The member, for messages.
     name: String,
@@ -133,7 +133,7 @@ impl Client {
 }
 
 /// Creates the link to the cluster.
-pub(super) fn link(target: Arc<Target>, layout: Layout, runtime: Handle) -> Link<Member> {
+pub(super) fn link(target: Arc<Target>, layout: Layout, runtime: Handle) -> Link<MemberConnection> {
     Link::new(target.to_string(), move |attempt| {
         runtime.spawn(connect(attempt, target.clone(), layout.clone()));
     })
@@ -141,10 +141,10 @@ pub(super) fn link(target: Arc<Target>, layout: Layout, runtime: Handle) -> Link
 
 /// Connects to the first member that accepts the login and has a quorum, and serves that connection
 /// until it ends.
-async fn connect(attempt: ConnectAttempt<Member>, target: Arc<Target>, layout: Layout) {
+async fn connect(attempt: ConnectAttempt<MemberConnection>, target: Arc<Target>, layout: Layout) {
     // Only a member with a quorum answers a linearizable read.
     let read = Txn::of(vec![layout.base().get()]);
-    let greet = |stream| Member::open(stream, &target, &read);
+    let greet = |stream| MemberConnection::open(stream, &target, &read);
     let trial = |host: &Host| trial(target.clone(), host.clone(), layout.ping());
     target.serve(attempt, greet, trial).await;
 }
@@ -155,17 +155,23 @@ fn trial(target: Arc<Target>, host: Host, write: Txn) -> Trial {
         let (target, host, write) = (target.clone(), host.clone(), write.clone());
         Box::pin(async move {
             let stream = target.open(&host, address).await?;
-            Member::open(stream, &target, &write).await.map(drop)
+            MemberConnection::open(stream, &target, &write)
+                .await
+                .map(drop)
         })
     })
 }
 
-impl Member {
+impl MemberConnection {
     /// Logs in over `stream`, and sends a `first` transaction.
-    async fn open(stream: Stream, target: &Target, first: &Txn) -> Result<(Member, Driver)> {
+    async fn open(
+        stream: Stream,
+        target: &Target,
+        first: &Txn,
+    ) -> Result<(MemberConnection, Driver)> {
         let name = stream.peer.name.clone();
         let (http, driver) = Http2::open(stream).await?;
-        let member = Member {
+        let member = MemberConnection {
             http,
             name,
             token: Mutex::default(),

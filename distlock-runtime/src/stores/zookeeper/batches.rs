@@ -84,7 +84,7 @@ pub(super) struct Batches {
 /// The requests that one `send` task takes.
 #[derive(Default)]
 struct Batch {
-    writes: Vec<Member>,
+    writes: Vec<PendingWrite>,
     lookups: Vec<Lookup>,
 }
 
@@ -95,8 +95,8 @@ struct Lookup {
     is_missing: oneshot::Sender<()>,
 }
 
-/// One caller's part of a multi.
-struct Member {
+/// One caller's write that waits for its reply. It is sent as one member of a multi.
+struct PendingWrite {
     operations: Vec<Operation>,
     caller: oneshot::Sender<WriteResult>,
 }
@@ -149,7 +149,7 @@ impl Batches {
             batches: self,
         };
         self.enqueue(|unsent| {
-            unsent.writes.push(Member {
+            unsent.writes.push(PendingWrite {
                 operations,
                 caller: sender,
             });
@@ -228,7 +228,7 @@ impl Batches {
 
     /// Fails each member whose first operation would create a znode that exists. Returns the other
     /// members.
-    async fn refuse_existing(&self, members: Vec<Member>) -> Vec<Member> {
+    async fn refuse_existing(&self, members: Vec<PendingWrite>) -> Vec<PendingWrite> {
         let mut creators = Vec::new();
         let mut others = Vec::new();
         for member in members {
@@ -251,7 +251,7 @@ impl Batches {
 
     /// Tells a member that its operation at `index` has failed. A znode that exists turns the
     /// precheck on.
-    fn fail(&self, member: Member, index: usize, source: Error) {
+    fn fail(&self, member: PendingWrite, index: usize, source: Error) {
         if index == 0 && source == Error::NodeExists {
             *self.precheck_until.lock() = Time::after(PRECHECK_TIME);
         }
@@ -309,9 +309,9 @@ impl Batches {
     /// returns the members that have to be sent again.
     fn send_writes(
         &self,
-        members: Vec<Member>,
+        members: Vec<PendingWrite>,
         size: usize,
-    ) -> impl Future<Output = Vec<Vec<Member>>> {
+    ) -> impl Future<Output = Vec<Vec<PendingWrite>>> {
         let wanted = members
             .into_iter()
             .filter(|member| !member.caller.is_closed());
@@ -333,12 +333,12 @@ impl Batches {
 
     /// Delivers the outcome of a multi to its members. Returns those that were rolled back because
     /// of another member's failure.
-    fn deliver(&self, mut batch: Vec<Member>, written: WriteResult) -> Vec<Member> {
+    fn deliver(&self, mut batch: Vec<PendingWrite>, written: WriteResult) -> Vec<PendingWrite> {
         if let Err(MultiWriteError::OperationFailed { index, source }) = &written
             && batch.len() > 1
         {
             // Map the index within the multi to a member, and to an index within that member.
-            let operations = |(position, member): (usize, &Member)| {
+            let operations = |(position, member): (usize, &PendingWrite)| {
                 (0..member.operations.len()).map(move |own| (position, own))
             };
             let failed = batch.iter().enumerate().flat_map(operations).nth(*index);
@@ -349,7 +349,7 @@ impl Batches {
         }
 
         let mut written = written.map(Vec::into_iter);
-        for Member { operations, caller } in batch {
+        for PendingWrite { operations, caller } in batch {
             let own = written
                 .as_mut()
                 .map(|answers| answers.take(operations.len()).collect());
