@@ -242,23 +242,32 @@ impl Service for ZooKeeper {
             }));
         }
 
-        let classify = match call
+        let Some(node) = call
             .write(Some(entry), call.connection.create_first(lock.key, entry))
             .await?
-        {
-            Some(node)
-                if result_length(&call)
-                    .await
-                    .map_err(StoreError::after_unanswered)?
-                    .is_none() =>
-            {
-                return Ok(First::Created(node));
-            }
-            // Our node exists, so an error of the read must count as unanswered.
-            Some(_) => StoreError::after_unanswered,
-            None => StoreError::nothing_done,
+        else {
+            return self
+                .read(lock)
+                .await
+                .map(First::Found)
+                .map_err(StoreError::nothing_done);
         };
-        self.read(lock).await.map(First::Found).map_err(classify)
+
+        // Our node exists, so from here on an error must count as unanswered.
+        if result_length(&call)
+            .await
+            .map_err(StoreError::after_unanswered)?
+            .is_none()
+        {
+            return Ok(First::Created(node));
+        }
+
+        // A holder has saved a result in between. Drop the node's value to keep the future small.
+        drop(node);
+        self.read(lock)
+            .await
+            .map(First::Found)
+            .map_err(StoreError::after_unanswered)
     }
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Result<(bool, View)> {
