@@ -156,7 +156,11 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Removes one of the caller's nodes. Saves the result only if this is the granted node.
     async fn remove_own(&self, lock: &Lock<'_>, node: &Node, caller: &CallerState) -> Result<bool> {
-        let save = lock.save.filter(|_| self.holds_by(node, caller));
+        let save = if lock.save.is_some() && self.holds_by(node, caller) {
+            lock.save
+        } else {
+            None
+        };
         self.service.remove(&Lock { save, ..*lock }, node).await
     }
 

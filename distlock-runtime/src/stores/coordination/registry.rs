@@ -87,7 +87,11 @@ impl CallerState {
 
     /// Returns the node by which the caller was granted the lock.
     pub(super) fn granted(&self) -> Option<&Node> {
-        self.node.as_ref().filter(|_| self.is_granted)
+        if self.is_granted {
+            self.node.as_ref()
+        } else {
+            None
+        }
     }
 
     /// Records a confirmed write of the caller's node.

@@ -236,8 +236,13 @@ impl MemberConnection {
             .map_err(Failure::Broken)?;
 
         let header = |name| Some(response.headers().get(name)?.as_bytes());
-        let code = header("grpc-status").and_then(|code| str::from_utf8(code).ok()?.parse().ok());
-        match code.filter(|_| response.status() == StatusCode::OK) {
+        let code = if response.status() == StatusCode::OK {
+            header("grpc-status").and_then(|code| str::from_utf8(code).ok()?.parse().ok())
+        } else {
+            None
+        };
+
+        match code {
             Some(0) => unframe(response.body()).and_then(|message| A::decode(message).ok()),
             Some(code) => {
                 let message = percent_decode(header("grpc-message").unwrap_or_default())

@@ -173,13 +173,15 @@ impl Client {
         let mut answer = self.txn(&Txn::of(vec![first.get()]), TIMEOUT).await?;
         let page = answer.take_range(0);
 
-        let rest = page
-            .last()
-            .filter(|_| i64::try_from(page.len()) == Ok(MAX_PAGE_LEN))
-            .map(|last| Range {
-                key: format!("{}\0", String::from_utf8_lossy(&last.key)),
-                ..range
-            });
+        let is_full = i64::try_from(page.len()) == Ok(MAX_PAGE_LEN);
+        if !is_full {
+            return Ok((page, None));
+        }
+
+        let rest = page.last().map(|last| Range {
+            key: format!("{}\0", String::from_utf8_lossy(&last.key)),
+            ..range
+        });
         Ok((page, rest))
     }
 }

@@ -410,10 +410,12 @@ impl Service for Etcd {
             .iter()
             .map(|result| String::from_utf8_lossy(&result.key))
             .collect();
-        let next = names
-            .last()
-            .filter(|_| i64::try_from(names.len()) == Ok(MAX_PAGE_LEN))
-            .map(|last| format!("{last}\0"));
+        let is_full = i64::try_from(names.len()) == Ok(MAX_PAGE_LEN);
+        let next = if is_full {
+            names.last().map(|last| format!("{last}\0"))
+        } else {
+            None
+        };
 
         let folder = self.layout.result("").key;
         Ok((

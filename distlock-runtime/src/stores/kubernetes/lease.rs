@@ -226,7 +226,11 @@ impl Found {
             .expires()
             .zip(self.date)
             .is_some_and(|(expires, date)| expires < date.min(SystemTime::now()));
-        self.annotation("result").filter(|_| !has_expired)
+        if has_expired {
+            return None;
+        }
+
+        self.annotation("result")
     }
 
     /// Returns the key that maps to this Lease's name, or `None` if there is none.

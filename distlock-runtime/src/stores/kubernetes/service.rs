@@ -214,10 +214,11 @@ impl Service for Kubernetes {
             return Ok(View::default());
         };
 
-        let result = found
-            .result()
-            .filter(|_| lock.idempotent)
-            .map(str::to_owned);
+        let result = if lock.idempotent {
+            found.result().map(str::to_owned)
+        } else {
+            None
+        };
         Ok(View {
             result,
             ..found.view()?

@@ -133,10 +133,13 @@ pub(crate) fn take_parameters<const N: usize>(
 
     // Only in a Sentinel URL does `#` have a meaning: the service name follows. Elsewhere it may be
     // part of a password.
-    let end = query
-        .find('#')
-        .filter(|_| scheme.to_ascii_lowercase().ends_with("-sentinel"));
-    let (query, service) = query.split_at(end.unwrap_or(query.len()));
+    let (query, service) = if let Some(end) = query.find('#')
+        && scheme.to_ascii_lowercase().ends_with("-sentinel")
+    {
+        query.split_at(end)
+    } else {
+        (query, "")
+    };
 
     let mut values = [const { None }; N];
     let mut others = Vec::new();

@@ -232,9 +232,12 @@ impl Heartbeats {
         let pace = idle.pace;
         let stays = wakeups.len() > BATCH_THRESHOLD
             && now.saturating_since(idle.mailbox.lock().polled) < MAX_SILENCE;
-        let Some(refusal) = obstacle.filter(|_| stays) else {
+        let Some(refusal) = obstacle else {
             return wakeups.wake(idle.lock.get().token);
         };
+        if !stays {
+            return wakeups.wake(idle.lock.get().token);
+        }
 
         // Stretch the interval to `extra`, but to at most half the time since the queue has moved.
         let pause = pace

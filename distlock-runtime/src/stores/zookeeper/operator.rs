@@ -106,9 +106,11 @@ pub(super) async fn diagnose(
 }
 
 async fn version(target: &Target, time: Duration) -> Finding {
-    for host in target.hosts.iter().filter(|_| target.tls.is_none()) {
-        if let Ok(Some(version)) = timeout(time, ask_for_version(host)).await {
-            return Finding::of_version("ZooKeeper", &version, "3.6");
+    if target.tls.is_none() {
+        for host in &target.hosts {
+            if let Ok(Some(version)) = timeout(time, ask_for_version(host)).await {
+                return Finding::of_version("ZooKeeper", &version, "3.6");
+            }
         }
     }
 
