@@ -56,9 +56,12 @@ type Decision = (Acquired, Duration);
 /// The outcome of one round of an attempt.
 enum Step {
     End(Decision),
-    /// Start over with this view. The flag is set if the caller has just created its node as a
+    /// Start over with this view. `is_fresh` is set if the caller has just created its node as a
     /// holder, so that a grant needs no second write.
-    Again(View, bool),
+    Again {
+        view: View,
+        is_fresh: bool,
+    },
 }
 
 impl<S: Service> CoordinatedStore<S> {
@@ -101,7 +104,13 @@ impl<S: Service> CoordinatedStore<S> {
                 .create(lock, self.service.create_first(lock, &holding))
                 .await?
             {
-                First::Created(node) => return Ok(self.grant(lock, node, false)),
+                First::Created(node) => {
+                    let grant = Grant {
+                        fencing_token: None,
+                        contended: false,
+                    };
+                    return Ok(self.grant(lock, node, grant));
+                }
                 First::Found(view) => view,
             }
         } else {
@@ -113,7 +122,7 @@ impl<S: Service> CoordinatedStore<S> {
             // Box the slow path to keep the future of an uncontended lock small.
             (view, is_fresh) = match Box::pin(self.step(lock, on_refusal, view, is_fresh)).await? {
                 Step::End(decision) => return Ok(decision),
-                Step::Again(view, is_fresh) => (view, is_fresh),
+                Step::Again { view, is_fresh } => (view, is_fresh),
             };
         }
 
@@ -258,7 +267,13 @@ impl<S: Service> CoordinatedStore<S> {
         };
 
         match node {
-            Some(node) => Ok(Step::End(self.grant(lock, node, contended))),
+            Some(node) => {
+                let grant = Grant {
+                    fencing_token: None,
+                    contended,
+                };
+                Ok(Step::End(self.grant(lock, node, grant)))
+            }
             None => self.read_again(lock).await,
         }
     }
@@ -309,11 +324,17 @@ impl<S: Service> CoordinatedStore<S> {
                 .change(lock, |caller| caller.wrote(node.clone()));
         }
 
-        Ok(Step::Again(view, is_created && !entry.waits()))
+        Ok(Step::Again {
+            view,
+            is_fresh: is_created && !entry.waits(),
+        })
     }
 
     async fn read_again(&self, lock: &Lock<'_>) -> Result<Step> {
-        Ok(Step::Again(self.service.read(lock).await?, false))
+        Ok(Step::Again {
+            view: self.service.read(lock).await?,
+            is_fresh: false,
+        })
     }
 
     /// Sends a request that creates a node. The caller's state counts it as unanswered until the
@@ -338,19 +359,13 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     /// Records that the caller holds the lock by `node`.
-    fn grant(&self, lock: &Lock<'_>, node: Node, contended: bool) -> Decision {
+    fn grant(&self, lock: &Lock<'_>, node: Node, grant: Grant) -> Decision {
         self.registry.change(lock, |caller| {
             caller.wrote(node);
             caller.is_granted = true;
         });
 
-        (
-            Acquired::Granted(Grant {
-                fencing_token: None,
-                contended,
-            }),
-            Duration::ZERO,
-        )
+        (Acquired::Granted(grant), Duration::ZERO)
     }
 }
 

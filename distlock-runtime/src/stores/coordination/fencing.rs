@@ -19,6 +19,7 @@
 use tokio::time::timeout;
 
 use super::attempt::{MAX_ROUNDS, lost_races};
+use super::held::OnRevoked;
 use super::{CoordinatedStore, Service};
 use crate::FencingToken;
 use crate::clock::unix_micros;
@@ -85,7 +86,7 @@ impl<S: Service> CoordinatedStore<S> {
         };
 
         let base = self.next_base(revision, lock).await?;
-        let Some(node) = self.rewrite(lock, true).await? else {
+        let Some(node) = self.rewrite(lock, OnRevoked::Write).await? else {
             return Ok(None);
         };
 

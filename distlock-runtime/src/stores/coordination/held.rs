@@ -17,13 +17,27 @@ use crate::clock::Time;
 use crate::store::{Acquired, Lock, LockMode, Released, Renewed, StoreError};
 use crate::stores::Result;
 
+/// What a rewrite does with a node that an operator has revoked.
+#[derive(Clone, Copy)]
+pub(super) enum OnRevoked {
+    /// Returns the node without a write.
+    Skip,
+    /// Writes the node like any other.
+    Write,
+}
+
 impl<S: Service> CoordinatedStore<S> {
     /// Renews one lock, and saves its result if it has one.
     pub(super) async fn renew_one(&self, lock: &Lock<'_>) -> Result<Renewed> {
         let is_late = lock.save.is_some_and(|save| save.late);
         self.keep_for_result(lock);
 
-        let renewed = self.rewrite(lock, lock.save.is_some()).await?;
+        let on_revoked = if lock.save.is_some() {
+            OnRevoked::Write
+        } else {
+            OnRevoked::Skip
+        };
+        let renewed = self.rewrite(lock, on_revoked).await?;
         if lock.save.is_none() && renewed.as_ref().is_some_and(|node| node.entry.is_revoked) {
             return Err(StoreError::revoked());
         }
@@ -43,8 +57,12 @@ impl<S: Service> CoordinatedStore<S> {
     /// Writes the granted node again, which restarts its ttl. Returns `None` if that node is gone,
     /// even if another node has the same token.
     ///
-    /// A revoked node stays revoked. It is returned without a write, unless `must_write` is set.
-    pub(super) async fn rewrite(&self, lock: &Lock<'_>, must_write: bool) -> Result<Option<Node>> {
+    /// A revoked node stays revoked. `on_revoked` says whether it is written.
+    pub(super) async fn rewrite(
+        &self,
+        lock: &Lock<'_>,
+        on_revoked: OnRevoked,
+    ) -> Result<Option<Node>> {
         let Some(granted) = self
             .registry
             .get(lock)
@@ -53,7 +71,7 @@ impl<S: Service> CoordinatedStore<S> {
             return Ok(None);
         };
 
-        let renewed = self.rewrite_node(lock, granted.clone(), must_write).await?;
+        let renewed = self.rewrite_node(lock, granted.clone(), on_revoked).await?;
         self.registry
             .change(lock, |caller| caller.renewed(&granted, renewed.clone()));
         Ok(renewed)
@@ -64,14 +82,14 @@ impl<S: Service> CoordinatedStore<S> {
         &self,
         lock: &Lock<'_>,
         node: Node,
-        must_write: bool,
+        on_revoked: OnRevoked,
     ) -> Result<Option<Node>> {
         let mut known = Some(node);
         for _ in 0..MAX_ROUNDS {
             let Some(node) = known.filter(|node| !self.service.is_orphaned(node)) else {
                 return Ok(None);
             };
-            if node.entry.is_revoked && !must_write {
+            if node.entry.is_revoked && matches!(on_revoked, OnRevoked::Skip) {
                 return Ok(Some(node));
             }
 

@@ -21,7 +21,7 @@ use super::messages::{
 };
 use crate::store::{Cause, StoreError};
 use crate::stores::Result;
-use crate::stores::net::http2::{Broken, Driver, Http2, Stream, broken, read_into};
+use crate::stores::net::http2::{AfterBody, Broken, Driver, Http2, Stream, broken, read_into};
 use crate::stores::net::link::{ConnectAttempt, Link};
 use crate::stores::net::names::Trial;
 use crate::stores::net::target::Target;
@@ -113,7 +113,11 @@ impl Client {
 
         let (response, _open) = member
             .http
-            .send(member.request("/etcdserverpb.Watch/Watch"), body, false)
+            .send(
+                member.request("/etcdserverpb.Watch/Watch"),
+                body,
+                AfterBody::KeepOpen,
+            )
             .await
             .ok()?;
         let mut stream = response.await.ok()?.into_body();

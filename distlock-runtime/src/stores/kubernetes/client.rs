@@ -16,8 +16,8 @@ use crate::gauge::Gauge;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::http2::{
-    BAD_TOKEN, Broken, Driver, Http2, MAX_BODY_BYTES, Peer, Response, Stream, USER_AGENT, broken,
-    read_into, unprocessed,
+    AfterBody, BAD_TOKEN, Broken, Driver, Http2, MAX_BODY_BYTES, Peer, Response, Stream,
+    USER_AGENT, broken, read_into, unprocessed,
 };
 use crate::stores::net::link::Task;
 use crate::stores::net::target::Target;
@@ -114,7 +114,10 @@ impl Client {
         let head = match self {
             Client::Http2(http) => {
                 let _counted = http.admit_watch()?;
-                let (response, _open) = http.send(request, Bytes::new(), true).await.ok()?;
+                let (response, _open) = http
+                    .send(request, Bytes::new(), AfterBody::EndStream)
+                    .await
+                    .ok()?;
                 let (head, mut events) = response.await.ok()?.into_parts();
 
                 let mut is_open = head.status.is_success();

@@ -57,6 +57,15 @@ pub(crate) type Driver = JoinHandle<()>;
 /// A complete reply. Its headers include the trailers.
 pub(crate) type Response = http::Response<Vec<u8>>;
 
+/// What happens to a request's stream once its body is sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AfterBody {
+    /// The body ends the stream.
+    EndStream,
+    /// The stream stays open until both halves that [`Http2::send`] returns are dropped.
+    KeepOpen,
+}
+
 /// A transport failure that has left a request without a reply.
 pub(crate) struct Broken {
     pub(crate) why: String,
@@ -260,7 +269,7 @@ impl Http2 {
 
     /// Sends a request, and reads the whole reply.
     pub(crate) async fn call(&self, request: Builder, body: Bytes) -> Result<Response, Broken> {
-        let (response, _stream) = self.send(request, body, true).await?;
+        let (response, _stream) = self.send(request, body, AfterBody::EndStream).await?;
         let (mut head, mut stream) = response.await.map_err(classify)?.into_parts();
 
         let mut body = Vec::new();
@@ -271,24 +280,24 @@ impl Http2 {
         Ok(Response::from_parts(head, body))
     }
 
-    /// Starts a request. If `is_whole` is set, `body` ends the request's stream. Otherwise the
-    /// stream stays open until both returned halves are dropped.
+    /// Starts a request, and sends its `body`.
     pub(crate) async fn send(
         &self,
         request: Builder,
         body: Bytes,
-        is_whole: bool,
+        after_body: AfterBody,
     ) -> Result<(ResponseFuture, SendStream<Bytes>), Broken> {
         let request = request.body(()).map_err(|_| broken(BAD_TOKEN))?;
         let mut sender = self.sender.clone().ready().await.map_err(unprocessed)?;
 
+        let ends_stream = after_body != AfterBody::KeepOpen;
         let (response, mut stream) = sender
-            .send_request(request, body.is_empty() && is_whole)
+            .send_request(request, body.is_empty() && ends_stream)
             .map_err(classify)?;
 
         if !body.is_empty() {
             // Ignore an error: a server may reply and close the stream before it has read the body.
-            let _ = stream.send_data(body, is_whole);
+            let _ = stream.send_data(body, ends_stream);
         }
         Ok((response, stream))
     }

@@ -25,20 +25,31 @@ const MAX_ATTEMPTS: usize = 8;
 /// The limit on the znodes that one request reads.
 const MAX_READ_LEN: usize = 500;
 
+/// What a read knows about the server of its session, which may be a follower.
+#[derive(Clone, Copy)]
+pub(super) enum Follower {
+    /// The server may lag behind the leader.
+    MayLag,
+    /// The session has just written, which has brought the server up to date.
+    UpToDate,
+}
+
 impl Session {
     /// Reads the nodes of a key. For an idempotent lock, also returns the length of its result.
     ///
-    /// A follower may lag behind the leader, so this sends a `sync` first. `has_written` skips
-    /// that, because the session's own write has brought the follower up to date.
+    /// If the follower may lag behind the leader, this sends a `sync` first.
     pub(super) async fn read(
         &self,
         lock: &Lock<'_>,
-        has_written: bool,
+        follower: Follower,
     ) -> Result<(View, Option<usize>), Error> {
         let parent = self.layout.parent(lock.key);
 
         // The client sends a request when it is made, so these two are pipelined.
-        let synced = (!has_written).then(|| self.client.sync("/"));
+        let synced = match follower {
+            Follower::MayLag => Some(self.client.sync("/")),
+            Follower::UpToDate => None,
+        };
         let listed = self.client.get_children(&parent);
         if let Some(synced) = synced {
             synced.await?;

@@ -17,6 +17,7 @@ use zookeeper_client::{AddWatchMode, Client, CreateMode, Error, EventType};
 use super::connect::Ensemble;
 use super::errors::explain;
 use super::liveness::MARGIN;
+use super::nodes::Follower;
 use super::operator;
 use super::session::Session;
 use crate::clock::Time;
@@ -211,7 +212,10 @@ impl Service for ZooKeeper {
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Result<View> {
-        self.call(lock.timeout).await?.view(lock, false).await
+        self.call(lock.timeout)
+            .await?
+            .view(lock, Follower::MayLag)
+            .await
     }
 
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Result<First> {
@@ -279,7 +283,7 @@ impl Service for ZooKeeper {
         )
         .await?;
 
-        let view = call.view(lock, true).await;
+        let view = call.view(lock, Follower::UpToDate).await;
         Ok((true, view.map_err(StoreError::after_unanswered)?))
     }
 
@@ -456,8 +460,8 @@ struct Call<'a> {
 
 impl Call<'_> {
     /// Reads the nodes of a key, and the result if the lock is idempotent.
-    async fn view(&self, lock: &Lock<'_>, has_written: bool) -> Result<View> {
-        let (view, bytes) = self.send(self.connection.read(lock, has_written)).await?;
+    async fn view(&self, lock: &Lock<'_>, follower: Follower) -> Result<View> {
+        let (view, bytes) = self.send(self.connection.read(lock, follower)).await?;
         Ok(View {
             result: self
                 .download(lock.key, bytes)
