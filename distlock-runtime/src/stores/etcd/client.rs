@@ -149,8 +149,8 @@ async fn connect(attempt: ConnectAttempt<MemberConnection>, target: Arc<Target>,
     // Only a member with a quorum answers a linearizable read.
     let read = Txn::of(vec![layout.base().get()]);
     let greet = |stream| MemberConnection::open(stream, &target, &read);
-    let trial = |host: &Host| trial(target.clone(), host.clone(), layout.ping());
-    target.serve(attempt, greet, trial).await;
+    let trial_of = |host: &Host| trial(target.clone(), host.clone(), layout.ping());
+    target.serve(attempt, greet, trial_of).await;
 }
 
 /// Returns the trial that logs in at an address of `host`, and sends `write`.

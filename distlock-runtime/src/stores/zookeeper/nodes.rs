@@ -83,7 +83,7 @@ impl Session {
             None
         };
 
-        let node = |(path, found): (String, Option<(Vec<u8>, Stat)>)| {
+        let decode = |(path, found): (String, Option<(Vec<u8>, Stat)>)| {
             let (data, stat) = found?;
             let foreign = || {
                 Entry::foreign(&format!(
@@ -98,7 +98,7 @@ impl Session {
             })
         };
 
-        let mut nodes: Vec<_> = paths.into_iter().zip(found).filter_map(node).collect();
+        let mut nodes: Vec<_> = paths.into_iter().zip(found).filter_map(decode).collect();
         // Sort by `czxid`. That is the order of the sequence numbers, too, until these overflow.
         nodes.sort_by_key(|node| node.created);
 
