@@ -65,33 +65,66 @@ impl Job {
             return Some(outcome.clone());
         }
 
+        let reason = self.skip_reason(state, id, known, too_late, now)?;
+        Some(Run::skipped(id, reason, now.seconds()))
+    }
+
+    /// Applies rule 2, and returns the first reason that holds. `known` is the state's record of
+    /// the run `id`.
+    fn skip_reason(
+        &self,
+        state: &State,
+        id: RunId,
+        known: Option<&Run>,
+        too_late: SkipReason,
+        now: Millis,
+    ) -> Option<SkipReason> {
         let is_repeat = known.is_some_and(|run| run.start.is_some());
         let pause = state.pause_at(now);
-        let stays_revoked = |run: &Run| {
-            // The job was paused while the run went on. That pause may be over already.
-            let was_paused = state.pause_at(run.start.unwrap_or_default()).is_some();
-            run.is_revoked && (was_paused || self.is_stale(id, now.seconds()))
-        };
         let is_too_late = now.seconds() >= self.last_start(id, is_repeat);
 
-        let reason = match id {
-            _ if known.is_some_and(stays_revoked) => SkipReason::Revoked,
-            RunId::Trigger { .. } if known.is_none() => SkipReason::TriggerLost,
-            RunId::Trigger { .. } if is_repeat && pause.is_some_and(|it| it.since > id.time()) => {
-                SkipReason::Paused
+        if known.is_some_and(|run| self.stays_revoked(state, run, id, now)) {
+            return Some(SkipReason::Revoked);
+        }
+
+        match id {
+            RunId::Trigger { .. } => {
+                // A trigger is written to the state before any replica learns of it.
+                if known.is_none() {
+                    return Some(SkipReason::TriggerLost);
+                }
+
+                // An operator may trigger a paused job, so only a later pause stops the repeat.
+                if is_repeat && pause.is_some_and(|pause| pause.since > id.time()) {
+                    return Some(SkipReason::Paused);
+                }
             }
-            RunId::Due { due, .. } if state.was_paused_at(due) => SkipReason::Paused,
-            // A pause doesn't excuse an earlier due time that couldn't have started anyway.
-            RunId::Due { .. } if pause.is_some() && !is_too_late => SkipReason::Paused,
-            RunId::Due { due, .. }
-                if state.started > due && self.run_counts(state.started, now) =>
-            {
-                SkipReason::Overtaken
+            RunId::Due { due, .. } => {
+                // A due time within a pause is never made up for.
+                if state.was_paused_at(due) {
+                    return Some(SkipReason::Paused);
+                }
+
+                // A pause doesn't excuse an earlier due time that couldn't have started anyway.
+                if pause.is_some() && !is_too_late {
+                    return Some(SkipReason::Paused);
+                }
+
+                // Due times start in their order.
+                if state.started > due && self.run_counts(state.started, now) {
+                    return Some(SkipReason::Overtaken);
+                }
             }
-            _ if is_too_late => too_late,
-            _ => return None,
-        };
-        Some(Run::skipped(id, reason, now.seconds()))
+        }
+
+        is_too_late.then_some(too_late)
+    }
+
+    /// Returns whether an operator has revoked `run`, the record of `id`, and it isn't repeated.
+    fn stays_revoked(&self, state: &State, run: &Run, id: RunId, now: Millis) -> bool {
+        // The job was paused while the run went on. That pause may be over already.
+        let was_paused = state.pause_at(run.start.unwrap_or_default()).is_some();
+        run.is_revoked && (was_paused || self.is_stale(id, now.seconds()))
     }
 
     /// Applies the rules 3 and 4, and returns the run that goes before `id`.
