@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value;
 
-use super::time::{Millis, Seconds};
+use super::time::{Millis, Seconds, saturating_millis};
 use super::value::{number, text};
 
 /// The length to which a saved error is truncated.
@@ -348,7 +348,7 @@ impl Serialize for Saved<'_> {
             ("start", run.start.map(|time| time.0)),
             ("overrun", run.overrun.map(|time| time.0)),
             ("ended", run.ended.map(|time| time.0)),
-            ("took", run.took.map(|took| (Millis(0) + took).0)),
+            ("took", run.took.map(saturating_millis)),
             ("count", Some(run.count).filter(|it| *it > 1)),
         ] {
             number.map_or(Ok(()), |number| object.serialize_entry(name, &number))?;

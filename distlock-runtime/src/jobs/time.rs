@@ -73,7 +73,11 @@ impl Add<Duration> for Millis {
     type Output = Millis;
 
     fn add(self, time: Duration) -> Millis {
-        let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        Millis(self.0.saturating_add(millis))
+        Millis(self.0.saturating_add(saturating_millis(time)))
     }
+}
+
+/// Returns the whole milliseconds of `time`, or `u64::MAX` if there are more.
+pub(super) fn saturating_millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
