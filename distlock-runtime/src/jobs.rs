@@ -171,8 +171,8 @@ impl LockRequest {
         let traced_as = self.options.job().unwrap_or(of_closure);
 
         let work = |run| {
-            let work = job(run);
-            async { work.await.map_err(|error| format!("{error:#}")) }
+            let future = job(run);
+            async { future.await.map_err(|error| format!("{error:#}")) }
         };
 
         // The request may have been made before a test tool began to watch.

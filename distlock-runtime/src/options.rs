@@ -498,10 +498,12 @@ impl Options {
             .then(|| Options::MAX_WAIT.min(3 * ttl + self.settle.unwrap_or_default()));
 
         // The default `wait` doesn't apply to a call that sets its own `retry`.
-        let wait = self
-            .wait
-            .or(defaults.wait.max(recovery).filter(|_| self.retry.is_none()))
-            .filter(|wait| !wait.is_zero());
+        let default_wait = if self.retry.is_some() {
+            None
+        } else {
+            defaults.wait.max(recovery)
+        };
+        let wait = self.wait.or(default_wait).filter(|wait| !wait.is_zero());
 
         check_range(
             "idempotent",

@@ -202,9 +202,8 @@ impl Job {
         let mut delay = self.last_run_time().min(MAX_LOOK_DELAY) * 5 / 4 + MAX_END_DELAY * 3 / 2;
 
         // After a failure, this replica has to try before the one that has failed.
-        if let Some(due) = id
-            .due_time()
-            .filter(|_| id.attempt() < self.schedule.attempts)
+        if let Some(due) = id.due_time()
+            && id.attempt() < self.schedule.attempts
         {
             delay = delay.min(self.schedule.pause_after(due, id.attempt(), false));
         }

@@ -135,8 +135,8 @@ impl Job {
     /// Logs the schedule with its first due time after `after`, or that the job is paused.
     fn log_start(&self, after: Seconds) {
         let schedule = &self.schedule;
-        let pause = |state: &State| state.pause_at(Millis::now()).cloned();
-        let pause = self.state.with_latest(pause).flatten();
+        let current_pause = |state: &State| state.pause_at(Millis::now()).cloned();
+        let pause = self.state.with_latest(current_pause).flatten();
 
         let first = match &pause {
             Some(pause) => pause.until.and_then(|until| schedule.next(until.seconds())),
@@ -267,8 +267,10 @@ impl Job {
                 .schedule
                 .pause_after(due, attempt, source == Source::OwnRun);
             // A replica that has read the failure in the state has waited already.
-            let waited = run.end().filter(|_| source == Source::State);
-            let waited = waited.map_or(Duration::ZERO, |end| Millis::now().since(end));
+            let waited = match run.end() {
+                Some(end) if source == Source::State => Millis::now().since(end),
+                _ => Duration::ZERO,
+            };
             let end = Time::after(pause.saturating_sub(waited).min(time_left()));
             while Time::now() < end {
                 self.idle(end.remaining(), work).await?;

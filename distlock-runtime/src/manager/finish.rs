@@ -181,9 +181,12 @@ impl Interruption {
 
 impl Drop for Interruption {
     fn drop(&mut self) {
-        let Some(body) = self.started.running().filter(|_| !std::thread::panicking()) else {
+        let Some(body) = self.started.running() else {
             return;
         };
+        if std::thread::panicking() {
+            return;
+        }
 
         // The body is a closure within the function.
         let function = body.replace("::{{closure}}", "");

@@ -28,8 +28,10 @@ impl Format for State {
 
         let schedule = take("schedule").as_str().unwrap_or_default().to_owned();
         // The oldest versions write only the current schedule.
-        let since = take("since").as_u64().filter(|_| !schedule.is_empty());
-        let current = since.map(|since| (schedule.clone(), Seconds(since)));
+        let current = match take("since").as_u64() {
+            Some(since) if !schedule.is_empty() => Some((schedule.clone(), Seconds(since))),
+            _ => None,
+        };
 
         let (known, history) = (take("schedules"), take("history"));
         let known = known.as_object().into_iter().flatten();
