@@ -21,7 +21,7 @@ use serde_json::Value;
 
 use super::gate::{Permit, Priority};
 use super::run::{JobOutcome, MAX_ERROR_CHARS, Run, RunId, SkipReason};
-use super::start::Decision;
+use super::start::{Decision, StartKind};
 use super::state::{State, Wait};
 use super::time::{Millis, Seconds};
 use super::value::RESULT_NAME;
@@ -195,7 +195,7 @@ impl Attempt<'_> {
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Run, NoOutcome> {
         let (job, id) = (self.job, self.id);
-        let time_to_start = job.last_start(id, true).remaining();
+        let time_to_start = job.last_start(id, StartKind::Repeat).remaining();
         // A run that is too late even for a repeat needs no lock to be skipped.
         if time_to_start.is_zero() {
             return self.skip_without_lock(SkipReason::TooLate).await;

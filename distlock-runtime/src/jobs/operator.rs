@@ -22,6 +22,15 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shortest interval at which the author of a trigger reads the job's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Tells how long the author of a trigger follows its run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FollowUntil {
+    /// The run has started, or waits for another run.
+    Accepted,
+    /// The run is over.
+    Over,
+}
+
 /// A run that [`LockManager::trigger_job`] has started or queued. Dropping this doesn't stop it.
 #[derive(Clone, Debug)]
 pub struct TriggeredRun {
@@ -145,7 +154,7 @@ impl LockManager {
         }
 
         Ok(TriggeredRun {
-            status: self.follow(&key, id, false).await?,
+            status: self.follow(&key, id, FollowUntil::Accepted).await?,
             locks: self.clone(),
             key,
             id,
@@ -254,13 +263,13 @@ impl LockManager {
         Ok(record.change(Purpose::Start, change).await?.output)
     }
 
-    /// Polls the triggered run `id` until it has started or waits for another run, or with
-    /// `until_end` until it is over. Withdraws the trigger if no replica starts it.
+    /// Polls the triggered run `id` until it has come as far as `until` says.
+    /// Withdraws the trigger if no replica starts it.
     async fn follow(
         &self,
         key: &str,
         id: RunId,
-        until_end: bool,
+        until: FollowUntil,
     ) -> Result<JobRunStatus, LockError> {
         let record = StateRecord::new(self, key, REPLICA_TIMEOUT)?;
         let mut last_sign_of_life = Time::now();
@@ -288,7 +297,7 @@ impl LockManager {
                     continue;
                 }
                 JobOutcome::Queued | JobOutcome::Interrupted if needs_replica && !is_timed_out => {}
-                JobOutcome::Queued | JobOutcome::Running if until_end => {
+                JobOutcome::Queued | JobOutcome::Running if until == FollowUntil::Over => {
                     last_sign_of_life = Time::now();
                 }
                 _ if run.skip_reason() == Some(SkipReason::NotTaken) => {
@@ -356,7 +365,9 @@ impl TriggeredRun {
     ///
     /// You can drop the future at any time.
     pub async fn wait(self) -> Result<JobRunStatus, LockError> {
-        self.locks.follow(&self.key, self.id, true).await
+        self.locks
+            .follow(&self.key, self.id, FollowUntil::Over)
+            .await
     }
 }
 

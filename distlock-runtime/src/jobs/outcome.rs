@@ -17,6 +17,8 @@ use futures_util::future::{Either, select};
 use super::attempt::{Attempt, Ended, MAX_END_DELAY, NoOutcome, Source};
 use super::gate::{Permit, Priority};
 use super::run::{Run, RunId, SkipReason};
+use super::schedule::FailedOn;
+use super::start::StartKind;
 use super::state::{State, Wait};
 use super::time::Seconds;
 use super::{Job, JobRun, Work};
@@ -99,7 +101,7 @@ impl Job {
             draw: fastrand::u32(..),
         };
 
-        let in_time = self.last_start(id, false).remaining().min(time);
+        let in_time = self.last_start(id, StartKind::First).remaining().min(time);
         let mut permit = None;
         if !in_time.is_zero() {
             permit = self.enter_unless_woken(priority, in_time).await?;
@@ -173,8 +175,8 @@ impl Job {
         }
 
         // A takeover needs time to start.
-        let patience =
-            (self.last_start(id, true).remaining() / 2).clamp(MAX_LOOK_DELAY, self.look_patience());
+        let patience = (self.last_start(id, StartKind::Repeat).remaining() / 2)
+            .clamp(MAX_LOOK_DELAY, self.look_patience());
         let Some(_permit) = self.enter_when_idle(patience, deadline).await? else {
             return Ok(None);
         };
@@ -205,11 +207,14 @@ impl Job {
         if let Some(due) = id.due_time()
             && id.attempt() < self.schedule.attempts
         {
-            delay = delay.min(self.schedule.pause_after(due, id.attempt(), false));
+            let pause = self
+                .schedule
+                .pause_after(due, id.attempt(), FailedOn::OtherReplica);
+            delay = delay.min(pause);
         }
 
         // A takeover must neither come later than after a crash, nor too late.
-        let time_to_start = self.last_start(id, true).remaining();
+        let time_to_start = self.last_start(id, StartKind::Repeat).remaining();
         delay
             .min(MAX_LOOK_DELAY)
             .min(self.ttl)

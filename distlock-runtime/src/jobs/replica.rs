@@ -19,6 +19,7 @@ use super::attempt::{Ended, Source};
 use super::gate::{Permit, Priority};
 use super::run::{JobOutcome, RunId};
 use super::running::RunningGuard;
+use super::schedule::FailedOn;
 use super::state::{State, Wait, era};
 use super::time::{Millis, Seconds};
 use super::{Job, JobRun, MAX_SLEEP, Work};
@@ -263,9 +264,13 @@ impl Job {
                 break;
             }
 
-            let pause = self
-                .schedule
-                .pause_after(due, attempt, source == Source::OwnRun);
+            let failed_on = if source == Source::OwnRun {
+                FailedOn::ThisReplica
+            } else {
+                FailedOn::OtherReplica
+            };
+            let pause = self.schedule.pause_after(due, attempt, failed_on);
+
             // A replica that has read the failure in the state has waited already.
             let waited = match run.end() {
                 Some(end) if source == Source::State => Millis::now().since(end),

@@ -257,19 +257,26 @@ impl Schedule {
     /// Returns the exponential backoff after a failed attempt. All pauses together take at most
     /// half of the time in which an attempt may start.
     ///
-    /// `has_failed` says whether the attempt ran on this replica. The fault may be local to that
-    /// replica. So the others pause less and go first, even if its clock is a little ahead.
-    pub(super) fn pause_after(&self, due: Seconds, attempt: u32, has_failed: bool) -> Duration {
+    /// The fault may be local to the replica on which the attempt has failed. So the others pause
+    /// less and go first, even if its clock is a little ahead.
+    pub(super) fn pause_after(&self, due: Seconds, attempt: u32, failed_on: FailedOn) -> Duration {
         let period = self.next(due).unwrap_or(Seconds::NEVER).since(due);
         let max_pause = period.min(self.start_within.unwrap_or(period)) / (2 * self.attempts);
         let pause = max_pause_after(attempt).min(max_pause);
 
-        if has_failed {
+        if failed_on == FailedOn::ThisReplica {
             pause
         } else {
             pause.saturating_sub((pause * 3 / 4).min(FIRST_PAUSE / 2))
         }
     }
+}
+
+/// Tells where a failed attempt has run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FailedOn {
+    ThisReplica,
+    OtherReplica,
 }
 
 /// Returns the longest backoff after a failed attempt, whatever the schedule.
@@ -339,7 +346,11 @@ mod tests {
     #[test]
     fn the_pauses_double_and_fit_into_the_period() {
         let pauses = |schedule: Schedule| {
-            [1, 2, 3].map(|attempt| schedule.pause_after(Seconds(0), attempt, true).as_millis())
+            [1, 2, 3].map(|attempt| {
+                schedule
+                    .pause_after(Seconds(0), attempt, FailedOn::ThisReplica)
+                    .as_millis()
+            })
         };
         assert_eq!(pauses(every(86_400).attempts(4)), [10_000, 20_000, 40_000]);
         assert_eq!(pauses(every(2).attempts(4)), [250; 3]);

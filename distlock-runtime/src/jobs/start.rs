@@ -33,6 +33,14 @@ pub(super) enum Decision {
     After(Run),
 }
 
+/// Tells whether a run starts for the first time.
+#[derive(Clone, Copy)]
+pub(super) enum StartKind {
+    First,
+    /// The run has started before, and was interrupted.
+    Repeat,
+}
+
 impl Job {
     /// Decides about `run`, and records its start in `state`. The caller holds the job's lock.
     pub(super) fn decide(&self, state: &mut State, run: &Run, now: Millis) -> Decision {
@@ -80,8 +88,13 @@ impl Job {
         now: Millis,
     ) -> Option<SkipReason> {
         let is_repeat = known.is_some_and(|run| run.start.is_some());
+        let kind = if is_repeat {
+            StartKind::Repeat
+        } else {
+            StartKind::First
+        };
         let pause = state.pause_at(now);
-        let is_too_late = now.seconds() >= self.last_start(id, is_repeat);
+        let is_too_late = now.seconds() >= self.last_start(id, kind);
 
         if known.is_some_and(|run| self.stays_revoked(state, run, id, now)) {
             return Some(SkipReason::Revoked);
@@ -152,17 +165,16 @@ impl Job {
     }
 
     /// Returns the time at which it is too late to start a run.
-    pub(super) fn last_start(&self, id: RunId, is_repeat: bool) -> Seconds {
+    pub(super) fn last_start(&self, id: RunId, kind: StartKind) -> Seconds {
         let Some(due) = id.due_time() else {
             return id.time().seconds() + TRIGGER_WINDOW;
         };
 
         let limit = self.schedule.start_within.map(|time| due + time);
         let next_due = self.next_due(due);
-        if is_repeat {
-            limit.unwrap_or(next_due + TAKEOVER_WINDOW.max(2 * self.ttl))
-        } else {
-            next_due.min(limit.unwrap_or(Seconds::NEVER))
+        match kind {
+            StartKind::First => next_due.min(limit.unwrap_or(Seconds::NEVER)),
+            StartKind::Repeat => limit.unwrap_or(next_due + TAKEOVER_WINDOW.max(2 * self.ttl)),
         }
     }
 
