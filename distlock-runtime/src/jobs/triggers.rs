@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures_util::future::select;
 use tokio::sync::Notify;
 
-use self::list::{Entry, List, hash};
+use self::list::{Announcement, List, hash};
 use super::per_manager;
 use super::time::Seconds;
 use super::value::SharedValue;
@@ -49,7 +49,7 @@ pub(super) struct Announcements {
     /// Set once the task that polls the list is spawned.
     watcher: OnceLock<()>,
     /// The entries that have yet to be written, by a unique number.
-    unwritten: Mutex<BTreeMap<u64, Entry>>,
+    unwritten: Mutex<BTreeMap<u64, Announcement>>,
     /// Held while the list is written. The next writer takes all waiting entries at once.
     writer: tokio::sync::Mutex<()>,
 }
@@ -77,7 +77,7 @@ impl Announcements {
     /// Tells all replicas of `job` to read its state. Concurrent calls share their requests.
     pub(super) async fn announce(&self, job: &str, patience: Duration) -> Result<(), LockError> {
         let number = task::uuid().as_u64_pair().1;
-        let entry = Entry::new(job, Seconds::now());
+        let entry = Announcement::new(job, Seconds::now());
         self.unwritten.lock().insert(number, entry);
         // If this call fails or is dropped, nobody else needs its entry.
         let _entry = Unwritten(self, number);
@@ -120,7 +120,7 @@ impl Announcements {
         let (new, has_gap) = list.since(earlier);
 
         let jobs = self.jobs.lock();
-        for &Entry { job, .. } in new {
+        for &Announcement { job, .. } in new {
             for (_, wake) in jobs.range((job, 0)..=(job, u64::MAX)) {
                 wake.notify_one();
             }

@@ -30,11 +30,12 @@ const RECENT: Duration = Duration::from_secs(60);
 pub(super) struct List {
     /// `None` if the store has no list.
     epoch: Option<u64>,
-    entries: Vec<Entry>,
+    entries: Vec<Announcement>,
 }
 
+/// An entry of the list. It tells the replicas of one job to read the job's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct Announcement {
     /// The [`hash`] of the job's key.
     pub(super) job: u32,
     /// A random number that tells the entries of one job apart.
@@ -43,17 +44,17 @@ pub(super) struct Entry {
     time: Option<Seconds>,
 }
 
-impl Entry {
-    pub(super) fn new(job: &str, now: Seconds) -> Entry {
-        Entry {
+impl Announcement {
+    pub(super) fn new(job: &str, now: Seconds) -> Announcement {
+        Announcement {
             job: hash(job),
             number: fastrand::u32(..).into(),
             time: Some(now),
         }
     }
 
-    fn parse(saved: &Value) -> Option<Entry> {
-        Some(Entry {
+    fn parse(saved: &Value) -> Option<Announcement> {
+        Some(Announcement {
             job: saved.get(0)?.as_u64()?.try_into().ok()?,
             number: saved.get(1)?.as_u64()?,
             time: saved.get(2).and_then(Value::as_u64).map(Seconds),
@@ -69,7 +70,7 @@ impl List {
     /// Appends entries. The record stays below `max_bytes`.
     pub(super) fn append(
         &mut self,
-        new: impl Iterator<Item = Entry>,
+        new: impl Iterator<Item = Announcement>,
         max_bytes: usize,
         now: Seconds,
     ) {
@@ -89,7 +90,7 @@ impl List {
         if !self.exists() {
             self.epoch = Some(fastrand::u32(..).into());
             // No job has the empty key. With this entry, each reader has a last one.
-            self.entries.insert(0, Entry::new("", now));
+            self.entries.insert(0, Announcement::new("", now));
         }
 
         self.entries.drain(..self.expired(now));
@@ -97,14 +98,14 @@ impl List {
 
     /// Returns how many entries at the front are no longer needed.
     fn expired(&self, now: Seconds) -> usize {
-        let is_old = |entry: &&Entry| entry.time.is_none_or(|time| time + RECENT < now);
+        let is_old = |entry: &&Announcement| entry.time.is_none_or(|time| time + RECENT < now);
         let old = self.entries.iter().take_while(is_old).count();
         let spare = self.entries.len().saturating_sub(MIN_ENTRIES);
         old.saturating_sub(1).min(spare)
     }
 
     /// Returns the entries that are new since the `earlier` list, and whether others may be missing.
-    pub(super) fn since(&self, earlier: Option<&List>) -> (&[Entry], bool) {
+    pub(super) fn since(&self, earlier: Option<&List>) -> (&[Announcement], bool) {
         // Each job reads its state when it starts, so the first poll has missed nothing.
         let Some(earlier) = earlier else {
             return (&self.entries, false);
@@ -133,14 +134,14 @@ impl Format for List {
             entries: entries
                 .into_iter()
                 .flatten()
-                .filter_map(Entry::parse)
+                .filter_map(Announcement::parse)
                 .collect(),
         }
     }
 
     fn write(&self, json: &mut Vec<u8>) {
         // Older versions compare whole entries, so theirs get no third number.
-        let entry = |entry: &Entry| -> Value {
+        let entry = |entry: &Announcement| -> Value {
             let numbers = [entry.job.into(), entry.number].into_iter();
             numbers.chain(entry.time.map(|time| time.0)).collect()
         };
@@ -160,7 +161,7 @@ mod tests {
     use super::*;
 
     fn with_entries(mut list: List, count: usize, max_bytes: usize, now: u64) -> List {
-        let entries = (0..count).map(|job| Entry::new(&job.to_string(), Seconds(now)));
+        let entries = (0..count).map(|job| Announcement::new(&job.to_string(), Seconds(now)));
         list.append(entries, max_bytes, Seconds(now));
         list
     }
