@@ -66,7 +66,7 @@ impl<S: Service> CoordinatedStore<S> {
             }
         };
 
-        let pause = |refusal: Refusal, recheck: Duration| {
+        let wait = |refusal: Refusal, recheck: Duration| {
             let pause = if S::HAS_QUEUE {
                 recheck.min(self.until_heartbeat(lock))
             } else {
@@ -75,7 +75,7 @@ impl<S: Service> CoordinatedStore<S> {
             timeout(pause.min(MAX_PAUSE), wakeup.notified()).map(drop)
         };
 
-        let asking = ask_until_granted(report, || self.ask_in_queue(lock), pause, pending);
+        let asking = ask_until_granted(report, || self.ask_in_queue(lock), wait, pending);
         select(pin!(asking), pin!(watching)).await.factor_first().0
     }
 

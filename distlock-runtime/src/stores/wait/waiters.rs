@@ -68,7 +68,7 @@ impl Waiters {
 
         let mut seen = None;
         let mut moved = Time::now();
-        let ask = || {
+        let ask_for_position = || {
             ask().map_ok(|reply| match reply {
                 AcquireReply::Refused {
                     refusal,
@@ -78,7 +78,7 @@ impl Waiters {
             })
         };
 
-        let pause = |refusal: Refusal, ahead| {
+        let wait = |refusal: Refusal, ahead| {
             self.wakeups.need();
 
             // The queue has moved if the position or the holder differs from the last refusal's.
@@ -112,7 +112,7 @@ impl Waiters {
             }
         };
 
-        ask_until_granted(report, ask, pause, || wakeup.woken()).await
+        ask_until_granted(report, ask_for_position, wait, || wakeup.woken()).await
     }
 
     /// Sends the batched heartbeats. Never returns, and belongs in the store's background task.
