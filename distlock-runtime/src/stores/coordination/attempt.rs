@@ -154,6 +154,10 @@ impl<S: Service> CoordinatedStore<S> {
                 .await;
         }
 
+        debug_assert!(
+            position <= view.nodes.len(),
+            "the caller stands in the queue or at its end"
+        );
         let ahead = view.nodes.get(..position).unwrap_or_default();
         let remaining = self.observations.remaining(lock.key, ahead, Time::now());
         let entries: Vec<_> = ahead
