@@ -12,8 +12,8 @@
 //! 2. *Open.* Callers await their requests through [`Connection::within`], which applies a timeout
 //!    and tracks whether the server replies at all.
 //! 3. *Retired.* A request has timed out on a silent connection, the store has seen an error
-//!    that suggests another server, or the host name has moved. New requests get a new connection. Requests in flight go on,
-//!    because they may have longer timeouts.
+//!    that suggests another server, or the host name has moved. New requests get a new connection.
+//!    Requests in flight go on, because they may have longer timeouts.
 //! 4. *Closed.* The connection has drained or broken, or the store has closed it. Requests that are
 //!    still in flight fail at once.
 //!
