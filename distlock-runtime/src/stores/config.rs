@@ -114,15 +114,20 @@ impl StoreConfig {
 
     /// Returns the prefix of the keys in Redis.
     pub(super) fn redis_prefix(&self) -> Result<&str, LockError> {
-        let empty = self
-            .empty_prefix
-            .filter(|_| self.keys == Some(KeyLayout::Bare));
-        match (self.prefix(), empty) {
-            (Some(prefix), _) => Ok(prefix),
-            (None, None) => Ok(PREFIX),
-            (None, Some(EmptyPrefix::InFile)) => Ok(""),
+        if let Some(prefix) = self.prefix() {
+            return Ok(prefix);
+        }
+
+        // Only bare keys can do without a prefix.
+        if self.keys != Some(KeyLayout::Bare) {
+            return Ok(PREFIX);
+        }
+
+        match self.empty_prefix {
+            None => Ok(PREFIX),
+            Some(EmptyPrefix::InFile) => Ok(""),
             // `LockManager::from_env` doesn't read the variable, so processes would disagree.
-            (None, Some(EmptyPrefix::InVariable)) => Err(invalid(
+            Some(EmptyPrefix::InVariable) => Err(invalid(
                 "prefix",
                 "DISTLOCK_STORE_PREFIX is empty, which would mean the default `lock:`; for bare keys \
                  without a prefix, unset it, and write `?keys=bare&prefix=` in the URL",

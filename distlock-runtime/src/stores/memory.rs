@@ -242,7 +242,10 @@ impl Store for MemoryStore {
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         each(locks, answer, move |lock| async move {
             let held = self.step_one(lock.key, |record, now| record.release(lock, now));
-            if let Some(mark) = lock.mark.filter(|_| held && lock.save.is_some()) {
+            if let Some(mark) = lock.mark
+                && held
+                && lock.save.is_some()
+            {
                 self.change_mark(mark, Some(&mark.text), Duration::ZERO);
             }
 

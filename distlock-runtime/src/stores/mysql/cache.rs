@@ -54,9 +54,13 @@ impl Cache {
     /// Saves a reading of the server's clock. A slow reply turns guessing off instead: the
     /// estimate would be so rough that guesses often fail, which costs a third round trip.
     pub(super) fn set_clock(&mut self, reading: Option<u64>, sent: Time) {
-        self.clock = reading
-            .zip(Some(sent))
-            .filter(|_| sent.age().as_micros() < MAX_GUESS_LAG_MICROS.into());
+        self.clock = if let Some(reading) = reading
+            && sent.age().as_micros() < MAX_GUESS_LAG_MICROS.into()
+        {
+            Some((reading, sent))
+        } else {
+            None
+        };
     }
 
     /// Caches a key's record and stamp. `None` means that the key has no row.

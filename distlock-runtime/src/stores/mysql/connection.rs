@@ -179,7 +179,7 @@ impl Dialer {
             .resolved_ips(Some([address.ip()]))
             .tcp_port(address.port());
 
-        let tls = target.tls.as_ref().filter(|_| has_tls);
+        let tls = if has_tls { target.tls.as_ref() } else { None };
         if tls.is_some() {
             install_provider().map_err(|error| Error::Other(error.into()))?;
         }

@@ -386,7 +386,11 @@ fn millis(time: Duration) -> i64 {
 
 /// Converts the server's `fence`. Returns `None` if it is out of range, or the lock wants no token.
 fn fencing_token(fence: i64, lock: &Lock<'_>) -> Option<FencingToken> {
-    FencingToken::new(fence.try_into().ok()?).filter(|_| lock.fenced)
+    if !lock.fenced {
+        return None;
+    }
+
+    FencingToken::new(fence.try_into().ok()?)
 }
 
 impl fmt::Debug for PostgresStore {

@@ -289,8 +289,13 @@ impl Record {
     ) -> Option<Refusal> {
         self.queue.iter().find(|entry| entry.token == lock.token)?;
         self.keep_waiting(lock, time, slack, now);
-        self.refusal(lock, now)
-            .filter(|_| !(lock.idempotent && self.result.is_some()))
+
+        let refusal = self.refusal(lock, now)?;
+        if lock.idempotent && self.result.is_some() {
+            return None;
+        }
+
+        Some(refusal)
     }
 
     /// Adds or extends a waiter's entry, unless that was done less than `slack` ago.

@@ -336,7 +336,10 @@ impl<B: Backend> Store for RecordStore<B> {
 
             // A lock carries a mark only if the backend has `DELETES_MARKS`. A deletion within the
             // release ends the mark even if the process exits right after the call.
-            if let Some(mark) = lock.mark.filter(|_| held && lock.save.is_some()) {
+            if let Some(mark) = lock.mark
+                && held
+                && lock.save.is_some()
+            {
                 self.delete_mark(mark, lock.timeout).await;
             }
 

@@ -334,7 +334,7 @@ impl PostgresStore {
             self.query(&self.queries.replace_held, values, time).await?;
         }
 
-        let mark = lock.mark.filter(|_| result.is_some());
+        let mark = if result.is_some() { lock.mark } else { None };
         let mark_key = mark.map(|mark| mark.key.as_str());
         let plain: Values<'_> = &[&lock.key, &lock.token, &result, &keep, &unanswered];
         let unmarking: Values<'_> = &[
@@ -364,7 +364,9 @@ impl PostgresStore {
         };
 
         let held = column(&self.pools.query_once(query, values, member, time).await?)?;
-        if let Some(mark) = mark.filter(|_| held == [true]) {
+        if let Some(mark) = mark
+            && held == [true]
+        {
             mark.confirm();
         }
         Ok(held)
