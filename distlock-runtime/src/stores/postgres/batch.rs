@@ -57,11 +57,11 @@ pub(super) struct Batch {
     query: Arc<Query>,
     /// The maximum number of members. It is below [`MAX_BATCH_LEN`] for a retry after a rollback.
     size: usize,
-    members: Vec<Member>,
+    members: Vec<BatchedRequest>,
 }
 
 /// One request in a batch.
-struct Member {
+struct BatchedRequest {
     /// The request's parameters, as a JSON object.
     parameters: Arc<str>,
     timeout: Duration,
@@ -80,7 +80,7 @@ impl Batches {
         start: impl FnOnce(),
     ) -> oneshot::Receiver<MemberReply> {
         let (caller, reply) = oneshot::channel();
-        let member = Member {
+        let member = BatchedRequest {
             parameters,
             timeout,
             caller,

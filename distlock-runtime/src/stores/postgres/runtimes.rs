@@ -36,13 +36,13 @@ const MAX_CLOSE_DELAY: Duration = Duration::from_secs(3);
 pub(super) struct Runtimes {
     /// The `pool_size`: the slots of a runtime's own pool.
     size: usize,
-    entries: RwLock<Vec<Entry>>,
+    entries: RwLock<Vec<RuntimePool>>,
 }
 
-/// A runtime that has a pool.
-struct Entry {
+/// A runtime and its pool.
+struct RuntimePool {
     id: runtime::Id,
-    role: Role,
+    kind: RuntimeKind,
     /// A task of the runtime owns the pool, so the pool is gone when the runtime has ended. That
     /// matters, because another runtime may then get the same id.
     pool: Weak<Pool>,
@@ -50,7 +50,8 @@ struct Entry {
     _task: Task,
 }
 
-enum Role {
+/// Whose runtime a pool belongs to.
+enum RuntimeKind {
     Application,
     /// A runtime of the application whose pool gets no more requests.
     Retired {
@@ -86,24 +87,28 @@ impl Runtimes {
         }
 
         entries.retain(|entry| entry.pool.strong_count() > 0);
-        let (role, runtime, size) = if task::is_watchdog() {
+        let (kind, runtime, size) = if task::is_watchdog() {
             // One slot is reserved for renewals, so the other requests need a second one.
-            (Role::Watchdog, runtime, (self.size / 2).max(2))
+            (RuntimeKind::Watchdog, runtime, (self.size / 2).max(2))
         } else if has_place(&entries) {
-            (Role::Application, runtime, self.size)
+            (RuntimeKind::Application, runtime, self.size)
         } else {
             let thread = IoThread::start("distlock-postgres").map_err(|error| {
                 StoreError::transient(format!("no thread for the shared pool: {error}"))
             })?;
             let runtime = thread.runtime.clone();
-            (Role::Shared { _thread: thread }, runtime, 2 * self.size)
+            (
+                RuntimeKind::Shared { _thread: thread },
+                runtime,
+                2 * self.size,
+            )
         };
 
-        let reserves_one = matches!(role, Role::Watchdog);
+        let reserves_one = matches!(kind, RuntimeKind::Watchdog);
         let pool = Arc::new(Pool::new(runtime.clone(), size, reserves_one));
-        entries.push(Entry {
+        entries.push(RuntimePool {
             id: runtime.id(),
-            role,
+            kind,
             pool: Arc::downgrade(&pool),
             _task: Task::of(&runtime.spawn(pool.clone().reap_idle())),
         });
@@ -118,19 +123,19 @@ impl Runtimes {
         let mut entries = self.entries.write();
         let pools: Vec<_> = entries
             .iter_mut()
-            .filter(|entry| !matches!(entry.role, Role::Watchdog))
-            .filter_map(|entry| Some((entry.pool.upgrade()?, &mut entry.role)))
+            .filter(|entry| !matches!(entry.kind, RuntimeKind::Watchdog))
+            .filter_map(|entry| Some((entry.pool.upgrade()?, &mut entry.kind)))
             .collect();
         let saves_one = pools.len() > 1;
 
         let mut is_freeing = false;
         let mut is_needy_retired = false;
-        for (pool, role) in pools {
-            if saves_one && matches!(role, Role::Application) {
+        for (pool, kind) in pools {
+            if saves_one && matches!(kind, RuntimeKind::Application) {
                 let closed_by = Instant::now() + MAX_CLOSE_DELAY;
-                *role = Role::Retired { closed_by };
+                *kind = RuntimeKind::Retired { closed_by };
             }
-            if let Role::Retired { closed_by } = role {
+            if let RuntimeKind::Retired { closed_by } = kind {
                 is_freeing |= pool.connections.get() > 0 || Instant::now() < *closed_by;
                 is_needy_retired |= Arc::ptr_eq(&pool, needy);
                 pool.close_one();
@@ -148,10 +153,10 @@ impl Runtimes {
 }
 
 /// Returns the runtime's own pool or, if it can't get one, the shared pool.
-fn find(entries: &[Entry], runtime: &Handle) -> Option<Arc<Pool>> {
-    let mut own = entries
-        .iter()
-        .filter(|entry| entry.id == runtime.id() && !matches!(entry.role, Role::Retired { .. }));
+fn find(entries: &[RuntimePool], runtime: &Handle) -> Option<Arc<Pool>> {
+    let mut own = entries.iter().filter(|entry| {
+        entry.id == runtime.id() && !matches!(entry.kind, RuntimeKind::Retired { .. })
+    });
     if let Some(pool) = own.find_map(|entry| entry.pool.upgrade()) {
         return Some(pool);
     }
@@ -162,14 +167,14 @@ fn find(entries: &[Entry], runtime: &Handle) -> Option<Arc<Pool>> {
 
     let mut shared = entries
         .iter()
-        .filter(|entry| matches!(entry.role, Role::Shared { .. }));
+        .filter(|entry| matches!(entry.kind, RuntimeKind::Shared { .. }));
     shared.find_map(|entry| entry.pool.upgrade())
 }
 
 /// Returns whether a further runtime of the application may have a pool of its own.
-fn has_place(entries: &[Entry]) -> bool {
+fn has_place(entries: &[RuntimePool]) -> bool {
     let running = || entries.iter().filter(|entry| entry.pool.strong_count() > 0);
-    let own = running().filter(|entry| matches!(entry.role, Role::Application));
+    let own = running().filter(|entry| matches!(entry.kind, RuntimeKind::Application));
     own.count() < MAX_OWN_POOLS
-        && !running().any(|entry| matches!(entry.role, Role::Retired { .. }))
+        && !running().any(|entry| matches!(entry.kind, RuntimeKind::Retired { .. }))
 }

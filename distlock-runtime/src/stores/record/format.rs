@@ -10,18 +10,18 @@ use percent_encoding::{
     AsciiSet, CONTROLS, PercentEncode, percent_decode_str, utf8_percent_encode,
 };
 
-use super::rules::{Caller, Record, Role, Saved};
+use super::rules::{Caller, CallerRole, Record, Saved};
 use crate::clock::Time;
 use crate::store::LockMode;
 
 /// The first line of a record.
 const VERSION: &str = "record 1";
 
-const ROLES: [(Role, &str); 4] = [
-    (Role::Holds, "holds"),
-    (Role::Revoked, "revoked"),
-    (Role::Waits, "waits"),
-    (Role::Reserves, "reserves"),
+const ROLES: [(CallerRole, &str); 4] = [
+    (CallerRole::Holds, "holds"),
+    (CallerRole::Revoked, "revoked"),
+    (CallerRole::Waits, "waits"),
+    (CallerRole::Reserves, "reserves"),
 ];
 
 /// Serializes a record.
@@ -87,7 +87,7 @@ pub(super) fn read(text: &str) -> Option<Record> {
                     permits => LockMode::Permits(permits.parse().ok()?),
                 };
 
-                let callers = if matches!(role, Role::Holds | Role::Revoked) {
+                let callers = if matches!(role, CallerRole::Holds | CallerRole::Revoked) {
                     &mut record.holders
                 } else {
                     &mut record.queue
@@ -169,8 +169,8 @@ mod tests {
                 owner: owner.clone(),
             };
             let record = Record {
-                holders: [Role::Revoked, Role::Holds].map(caller).into(),
-                queue: [Role::Waits, Role::Reserves].map(caller).into(),
+                holders: [CallerRole::Revoked, CallerRole::Holds].map(caller).into(),
+                queue: [CallerRole::Waits, CallerRole::Reserves].map(caller).into(),
                 result: random.bool().then(|| Saved {
                     text: result.into(),
                     until,

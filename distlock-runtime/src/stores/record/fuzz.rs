@@ -3,14 +3,14 @@
 #![allow(clippy::missing_panics_doc, reason = "a panic reports a finding")]
 
 use super::format::{read, time, write};
-use super::rules::{Caller, Now, Record, Role, Saved};
+use super::rules::{Caller, CallerRole, Now, Record, Saved};
 use crate::store::LockMode;
 
 /// Checks the round trips of `text` as a record, and as the token, owner and result in a record.
 pub fn record(text: &str) {
     let until = time(1);
     let caller = Caller {
-        role: Role::Holds,
+        role: CallerRole::Holds,
         mode: LockMode::Read,
         until,
         since: 1,

@@ -65,7 +65,7 @@ pub(crate) struct Now {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) holders: Vec<Caller>,
-    /// The waiters, and the entries with [`Role::Reserves`].
+    /// The waiters, and the entries with [`CallerRole::Reserves`].
     pub(crate) queue: Vec<Caller>,
     pub(crate) result: Option<Saved>,
     /// The last fencing token issued, or 0.
@@ -75,7 +75,7 @@ pub(crate) struct Record {
 /// A holder, or an entry of the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Caller {
-    pub(crate) role: Role,
+    pub(crate) role: CallerRole,
     pub(crate) mode: LockMode,
     /// The expiry of a holder's lease, or of a queue entry.
     pub(crate) until: Time,
@@ -87,7 +87,7 @@ pub(crate) struct Caller {
 
 /// A caller's relation to the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum CallerRole {
     Holds,
     /// Holds the lock, but can't renew it.
     Revoked,
@@ -126,7 +126,7 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
     if records
         .iter()
         .flat_map(|record| &record.queue)
-        .all(|entry| entry.role == Role::Waits)
+        .all(|entry| entry.role == CallerRole::Waits)
     {
         for (record, lock) in records.iter_mut().zip(locks) {
             record.reserve(lock, now);
@@ -144,7 +144,7 @@ fn grant(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
         record.queue.retain(|entry| {
             entry.token != lock.token && !(entry.reserves() && entry.mode.is_like(lock.mode))
         });
-        upsert(&mut record.holders, Role::Holds, lock, lock.ttl, now);
+        upsert(&mut record.holders, CallerRole::Holds, lock, lock.ttl, now);
         grant.contended |= record.waiters().next().is_some();
     }
 
@@ -172,7 +172,7 @@ fn issue_token(records: &mut [Record], now: Now) -> Option<FencingToken> {
 impl Caller {
     /// Returns whether this entry is a reservation, as opposed to a waiter or a cooldown.
     fn reserves(&self) -> bool {
-        self.role == Role::Reserves && self.token != COOLDOWN
+        self.role == CallerRole::Reserves && self.token != COOLDOWN
     }
 }
 
@@ -205,7 +205,7 @@ impl Record {
             };
             upsert(
                 &mut self.queue,
-                Role::Reserves,
+                CallerRole::Reserves,
                 &lock,
                 Duration::ZERO,
                 epoch,
@@ -301,19 +301,19 @@ impl Record {
     /// Adds or extends a waiter's entry, unless that was done less than `slack` ago.
     fn keep_waiting(&mut self, lock: &Lock<'_>, time: Duration, slack: Duration, now: Now) {
         let fresh = now.time.saturating_add(time).saturating_sub(slack);
-        if !self
-            .queue
-            .iter()
-            .any(|own| own.token == lock.token && own.role == Role::Waits && own.until > fresh)
-        {
-            upsert(&mut self.queue, Role::Waits, lock, time, now);
+        if !self.queue.iter().any(|own| {
+            own.token == lock.token && own.role == CallerRole::Waits && own.until > fresh
+        }) {
+            upsert(&mut self.queue, CallerRole::Waits, lock, time, now);
         }
     }
 
     /// Extends a holder's lease, and saves the lock's result if it has one.
     pub(crate) fn renew(&mut self, lock: &Lock<'_>, now: Now) -> Result<Renewed, StoreError> {
         match self.holder(lock).map(|holder| holder.role) {
-            Some(Role::Holds) => upsert(&mut self.holders, Role::Holds, lock, lock.ttl, now),
+            Some(CallerRole::Holds) => {
+                upsert(&mut self.holders, CallerRole::Holds, lock, lock.ttl, now)
+            }
             // A revoked holder gets no more time, but may still save its result.
             Some(_) if lock.save.is_none() => return Err(StoreError::revoked()),
             _ => {}
@@ -375,7 +375,7 @@ impl Record {
     /// Marks all holders as revoked, and returns them.
     pub(crate) fn revoke(&mut self, now: Now) -> Vec<Holder> {
         for holder in &mut self.holders {
-            holder.role = Role::Revoked;
+            holder.role = CallerRole::Revoked;
         }
         self.status("", now).holders
     }
@@ -385,7 +385,7 @@ impl Record {
             token: Some(caller.token.clone()),
             since: from_unix_millis(caller.since),
             remaining: Some(caller.until.saturating_since(now.time)),
-            is_revoked: caller.role == Role::Revoked,
+            is_revoked: caller.role == CallerRole::Revoked,
             ..Holder::new(&caller.owner, caller.mode)
         };
         LockStatus {
@@ -417,7 +417,7 @@ impl Record {
     pub(crate) fn waiters(&self) -> impl Iterator<Item = &Caller> {
         self.queue
             .iter()
-            .filter(|caller| caller.role == Role::Waits)
+            .filter(|caller| caller.role == CallerRole::Waits)
     }
 
     /// Returns the first waiter that no reservation blocks.
@@ -452,7 +452,7 @@ impl Record {
                     owner: "another caller",
                     ..*lock
                 };
-                upsert(&mut self.queue, Role::Reserves, &entry, time, now);
+                upsert(&mut self.queue, CallerRole::Reserves, &entry, time, now);
             }
         }
     }
@@ -545,10 +545,10 @@ impl Record {
 
 /// Appends a caller that expires after `time`, or updates a known caller in its position. A revoked
 /// caller stays revoked.
-fn upsert(callers: &mut Vec<Caller>, role: Role, lock: &Lock<'_>, time: Duration, now: Now) {
+fn upsert(callers: &mut Vec<Caller>, role: CallerRole, lock: &Lock<'_>, time: Duration, now: Now) {
     let until = now.time.saturating_add(time);
     if let Some(known) = callers.iter_mut().find(|known| known.token == lock.token) {
-        if known.role != Role::Revoked {
+        if known.role != CallerRole::Revoked {
             known.role = role;
         }
         known.mode = lock.mode;
