@@ -38,7 +38,7 @@ use rustix::io::Errno;
 use super::disk::Disk;
 use super::envelope::{self, MAX_FILE_BYTES, MAX_HEAD_BYTES};
 use super::layout::{self, ABANDONED_SECS, Scan, hash};
-use super::tree::{Tree, temporary_name};
+use super::tree::{IfMissing, Tree, temporary_name};
 use super::written::Written;
 use super::{existing, is_full};
 use crate::clock::unix_micros;
@@ -72,11 +72,20 @@ struct Swap {
     /// The expected and the new content. `None` means no file.
     old: Option<Vec<u8>>,
     new: Option<String>,
-    is_expendable: bool,
+    kind: FileKind,
     /// Whether the subfolder has to be synced afterwards.
     is_durable: bool,
     /// Whether `old` is a guess, which no read has confirmed.
     is_guess: bool,
+}
+
+/// Whether a new file has to survive a power failure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileKind {
+    /// The file has the sticky bit, and needs no sync.
+    Expendable,
+    /// The file is synced before it gets a record's name.
+    Synced,
 }
 
 impl Folder {
@@ -109,7 +118,7 @@ impl Folder {
     /// first write needs only the first of them. With `syncs`, also tries to sync.
     fn try_all_steps(&self, syncs: bool) -> io::Result<()> {
         let root = self.tree.root()?;
-        let (first, file) = match self.temporary(&root, "", true) {
+        let (first, file) = match self.temporary(&root, "", FileKind::Expendable) {
             // A user who can't create files may still inspect locks, and can't acquire any.
             Err(error)
                 if [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem]
@@ -140,7 +149,7 @@ impl Folder {
             ));
         }
 
-        let (second, _) = self.temporary(&root, "", true)?;
+        let (second, _) = self.temporary(&root, "", FileKind::Expendable)?;
         self.swap(&root, &probe.name, Some(b""), locked, Some(second))?;
         self.swap(&root, &probe.name, Some(b""), None, None)
             .map(drop)
@@ -149,8 +158,13 @@ impl Folder {
     /// Checks that a file can be written and synced.
     pub(super) async fn ping(self: &Arc<Self>) -> io::Result<()> {
         self.off_thread(|this| {
-            let folder = this.tree.subfolder(0, true)?.ok_or(ErrorKind::NotFound)?;
-            this.temporary(&folder, "ping", false)?.1.sync_all()
+            let folder = this
+                .tree
+                .subfolder(0, IfMissing::Create)?
+                .ok_or(ErrorKind::NotFound)?;
+            this.temporary(&folder, "ping", FileKind::Synced)?
+                .1
+                .sync_all()
         })
         .await
     }
@@ -160,7 +174,7 @@ impl Folder {
         let (number, name) = hash(key);
         let now = unix_micros();
 
-        let found = match self.tree.subfolder(number, false)? {
+        let found = match self.tree.subfolder(number, IfMissing::ReturnNone)? {
             Some(folder) => self.read(&folder, &name, MAX_FILE_BYTES)?,
             None => None,
         };
@@ -182,7 +196,7 @@ impl Folder {
             self.off_thread(move |folder| {
                 folder
                     .tree
-                    .subfolder(number, false)?
+                    .subfolder(number, IfMissing::ReturnNone)?
                     .as_ref()
                     .map_or(Ok(()), File::sync_all)
             })
@@ -209,17 +223,22 @@ impl Folder {
             name,
             old,
             new,
-            is_expendable: change.is_expendable && !self.drops_sticky_bit.load(Ordering::Relaxed),
+            kind: if change.is_expendable && !self.drops_sticky_bit.load(Ordering::Relaxed) {
+                FileKind::Expendable
+            } else {
+                FileKind::Synced
+            },
             is_durable: change.is_durable,
             is_guess: change.guessed_now.is_some(),
         };
 
         // An expendable write only touches the page cache, which takes less time than a switch of
         // threads.
-        if swap.is_expendable
-            && let Some(folder) = self.tree.subfolder(number, false)?
+        if swap.kind == FileKind::Expendable
+            && let Some(folder) = self.tree.subfolder(number, IfMissing::ReturnNone)?
         {
-            return self.write(&folder, swap, || false);
+            let has_timed_out = || false;
+            return self.write(&folder, swap, has_timed_out);
         }
 
         // A sync follows, if only that of a new subfolder. `waiting` ends with this future.
@@ -228,7 +247,7 @@ impl Folder {
         self.off_thread(move |this| {
             let folder = this
                 .tree
-                .subfolder(number, true)?
+                .subfolder(number, IfMissing::Create)?
                 .ok_or(ErrorKind::NotFound)?;
             this.write(&folder, swap, || caller.strong_count() == 0)
         })
@@ -254,7 +273,8 @@ impl Folder {
         }
 
         if swap.new.is_some() && self.owes_test.load(Ordering::Relaxed) {
-            self.try_all_steps(true)?;
+            let syncs = true;
+            self.try_all_steps(syncs)?;
             self.owes_test.store(false, Ordering::Relaxed);
         }
 
@@ -272,8 +292,8 @@ impl Folder {
 
         let mut new = None;
         if let Some(text) = &swap.new {
-            let (temporary, file) = self.temporary(folder, text, swap.is_expendable)?;
-            if !swap.is_expendable {
+            let (temporary, file) = self.temporary(folder, text, swap.kind)?;
+            if swap.kind == FileKind::Synced {
                 file.sync_all()?;
             } else if !temporary.is_expendable {
                 // The step tries again, and that write is synced.
@@ -312,7 +332,7 @@ impl Folder {
         let Scan { search, number, .. } = scan;
         let mut keys = Vec::new();
         let now = unix_micros();
-        let Some(folder) = self.tree.subfolder(number, false)? else {
+        let Some(folder) = self.tree.subfolder(number, IfMissing::ReturnNone)? else {
             return Ok(keys);
         };
 
@@ -376,14 +396,13 @@ impl Folder {
         &self,
         folder: &'a File,
         text: &str,
-        is_expendable: bool,
+        kind: FileKind,
     ) -> io::Result<(Temporary<'a>, File)> {
         let mut temporary = Temporary::new(folder);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
-        let sticky = if is_expendable {
-            Mode::SVTX
-        } else {
-            Mode::empty()
+        let sticky = match kind {
+            FileKind::Expendable => Mode::SVTX,
+            FileKind::Synced => Mode::empty(),
         };
         let mut file = self
             .tree
@@ -554,7 +573,7 @@ mod tests {
     fn only_the_first_page_of_a_sweep_ends_early() {
         let path = std::env::temp_dir().join(temporary_name());
         let folder = Folder::new(Tree::new(path.clone(), ""));
-        folder.tree.subfolder(0, true).unwrap();
+        folder.tree.subfolder(0, IfMissing::Create).unwrap();
         let keys = (0..).map(|key: u32| key.to_string());
         for key in keys.filter(|key| hash(key).0 == 0).take(100) {
             std::fs::write(folder.path(&key), format!("distlock file 1 0 0 0 {key}\n")).unwrap();

@@ -40,6 +40,13 @@ pub(super) struct Tree {
     spares: Mutex<Vec<File>>,
 }
 
+/// What [`Tree::subfolder`] does if the subfolder doesn't exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfMissing {
+    Create,
+    ReturnNone,
+}
+
 impl Tree {
     /// Makes the tree of a prefix. Doesn't touch the disk.
     pub(super) fn new(root: PathBuf, prefix: &str) -> Tree {
@@ -80,8 +87,8 @@ impl Tree {
         existing(self.with_spares(|| File::open(&self.root)))?.ok_or_else(root_is_gone)
     }
 
-    /// Opens one of the 256 subfolders. Returns `None` if it is missing and `create` is false.
-    pub(super) fn subfolder(&self, number: u8, create: bool) -> io::Result<Option<File>> {
+    /// Opens one of the 256 subfolders.
+    pub(super) fn subfolder(&self, number: u8, if_missing: IfMissing) -> io::Result<Option<File>> {
         if self.has_seen_root.load(Ordering::Relaxed)
             && let Ok(folder) = self.existing_subfolder(number)
         {
@@ -92,7 +99,7 @@ impl Tree {
         for name in self.prefix.iter().chain([&layout::subfolder(number)]) {
             folder = match existing(self.open(&folder, name, OFlags::DIRECTORY))? {
                 Some(found) => found,
-                None if create => self.create_in(&folder, name)?,
+                None if if_missing == IfMissing::Create => self.create_in(&folder, name)?,
                 None => return Ok(None),
             };
         }

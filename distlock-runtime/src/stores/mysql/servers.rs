@@ -121,7 +121,11 @@ impl Servers {
 
         let has_choice = endpoints.len() > 1;
         for endpoint in endpoints {
-            let found = self.open(&endpoint, has_choice).await;
+            let found = if has_choice {
+                self.connect_with_quorum(&endpoint).await
+            } else {
+                self.dialer.connect(&endpoint).await
+            };
 
             // The address of a dead server may belong to an unrelated one by now.
             if let Ok(found) = &found
@@ -152,19 +156,18 @@ impl Servers {
         Err(StoreError::of_all(errors))
     }
 
-    /// Connects to an endpoint. With `checks_quorum`, this fails for a server without a quorum.
-    async fn open(&self, endpoint: &Endpoint, checks_quorum: bool) -> Result<Connection> {
+    /// Connects to an endpoint, and fails if its server has no quorum.
+    async fn connect_with_quorum(&self, endpoint: &Endpoint) -> Result<Connection> {
         let mut connection = self.dialer.connect(endpoint).await?;
-        if checks_quorum {
-            let time = self.dialer.address.target.connect_timeout;
-            let silent = StoreError::transient(format!(
-                "{} did not answer within {time:?}",
-                connection.server
-            ));
-            timeout(time, connection.check_quorum())
-                .await
-                .map_err(|_| silent)??;
-        }
+
+        let time = self.dialer.address.target.connect_timeout;
+        let silent = StoreError::transient(format!(
+            "{} did not answer within {time:?}",
+            connection.server
+        ));
+        timeout(time, connection.check_quorum())
+            .await
+            .map_err(|_| silent)??;
 
         Ok(connection)
     }
@@ -281,7 +284,7 @@ impl Servers {
             return None;
         }
 
-        let other = self.open(endpoint, true).await;
+        let other = self.connect_with_quorum(endpoint).await;
         self.reachable
             .lock()
             .insert(endpoint.clone(), other.is_ok());
@@ -295,7 +298,7 @@ impl Servers {
         // Check the chosen server last. If it is no longer writable, the other server was promoted
         // in a failover, and is no rival.
         let mut ours = self
-            .open(chosen, true)
+            .connect_with_quorum(chosen)
             .await
             .ok()
             .filter(|ours| !ours.is_read_only && ours.identity == identity)?;

@@ -255,10 +255,13 @@ impl Backend for Table {
             .as_ref()
             .is_some_and(|record| record.len() > MAX_SHORT_BYTES)
         {
+            // The write is sent alone, not by its batcher.
+            let is_busy = false;
+
             // This fixes the times that confirm a guess before the wait for a connection. A long
             // wait then costs a retry.
             self.long
-                .submit(raw(compose(&self.prefix, &[&request], false)))
+                .submit(raw(compose(&self.prefix, &[&request], is_busy)))
                 .await
         } else {
             batcher.submit(request).await

@@ -494,7 +494,8 @@ impl Store for PostgresStore {
                 }
             }
 
-            self.ask(locks, false).await.map(Acquired::from)
+            let waits = false;
+            self.ask(locks, waits).await.map(Acquired::from)
         })
     }
 
@@ -502,7 +503,8 @@ impl Store for PostgresStore {
         Some(Box::pin(async move {
             let waiter = self.transaction_watch.waiter(&lock);
             let ask = || {
-                self.ask(from_ref(&lock), true).inspect_ok(|reply| {
+                let waits = true;
+                self.ask(from_ref(&lock), waits).inspect_ok(|reply| {
                     // A holder whose lease is over is still in the way only if a transaction keeps
                     // its lock.
                     if let waiters::AcquireReply::Refused { refusal, .. } = reply

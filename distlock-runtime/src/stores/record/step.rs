@@ -136,7 +136,7 @@ impl<B: Backend> Steps<B> {
         {
             let has_record = found.record.is_some();
             match self
-                .apply(locks, vec![found], true, &rule, &mut has_written)
+                .apply(locks, vec![found], Origin::Guess, &rule, &mut has_written)
                 .await
             {
                 Ok(Applied::Done(output)) if has_written => return Ok(output),
@@ -159,7 +159,7 @@ impl<B: Backend> Steps<B> {
 
             let attempt = async {
                 let found = try_join_all(locks.iter().map(|lock| self.get(lock))).await?;
-                self.apply(locks, found, false, &rule, &mut has_written)
+                self.apply(locks, found, Origin::Read, &rule, &mut has_written)
                     .await
             };
             let conflict = match attempt.await {
@@ -206,7 +206,7 @@ impl<B: Backend> Steps<B> {
         &self,
         locks: &[Lock<'a>],
         found: Vec<Found<B::Version>>,
-        is_guess: bool,
+        origin: Origin,
         rule: impl Fn(&mut [Record], Now) -> T,
         has_written: &mut bool,
     ) -> Result<Applied<'a, T>> {
@@ -241,7 +241,10 @@ impl<B: Backend> Steps<B> {
             let is_swept =
                 lock.token == SWEEPER && record.is_some() && expires(after) <= now.unix_micros;
             if before != after || is_swept {
-                let guessed_now = is_guess.then_some(now.unix_micros);
+                let guessed_now = match origin {
+                    Origin::Guess => Some(now.unix_micros),
+                    Origin::Read => None,
+                };
                 let change = Change {
                     guessed_now,
                     ..change(lock, before, after, now)
@@ -333,6 +336,14 @@ impl<B: Backend> Steps<B> {
         }
         written
     }
+}
+
+/// Where the records of a try come from.
+#[derive(Clone, Copy)]
+enum Origin {
+    /// The backend has predicted them, and no read has confirmed them.
+    Guess,
+    Read,
 }
 
 /// The result of one try of a step.
