@@ -412,7 +412,7 @@ impl Reporter<'_> {
 
     /// Logs `text` as a warning if the rate limit allows it, and otherwise at debug level.
     fn warn_within_budget(self, result: &str, text: &str) {
-        if self.context.failures.allows_warning(true) {
+        if self.context.failures.allows_transient_warning() {
             event!(warn, self, result, {}, "{text}");
         } else {
             event!(debug, self, result, {}, "{text}");

@@ -183,8 +183,16 @@ impl CallContext {
 
     /// Records a failure. Returns whether to log it as a warning.
     pub(super) fn warns_of_failure(&self, error: &StoreError) -> bool {
-        !self.failing.swap(true, Ordering::Relaxed)
-            && self.failures.allows_warning(error.is_transient())
+        let was_failing = self.failing.swap(true, Ordering::Relaxed);
+        if was_failing {
+            return false;
+        }
+
+        if error.is_transient() {
+            self.failures.allows_transient_warning()
+        } else {
+            self.failures.allows_warning()
+        }
     }
 
     /// Returns the parent of the call's events.

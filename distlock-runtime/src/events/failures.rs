@@ -36,9 +36,20 @@ pub(crate) struct FailureLog {
 }
 
 impl FailureLog {
+    /// Like [`allows_warning`](Self::allows_warning), for a failure that an outage would explain.
+    pub(super) fn allows_transient_warning(&self) -> bool {
+        // The outage has its own warning.
+        if self.outages.get() > 0 {
+            self.warnings.suppress();
+            return false;
+        }
+
+        self.allows_warning()
+    }
+
     /// Returns whether a call may log a warning. If not, counts the warning as suppressed.
-    pub(super) fn allows_warning(&self, is_transient: bool) -> bool {
-        if is_transient && self.outages.get() > 0 || !self.warnings.take(MAX_WARNINGS) {
+    pub(super) fn allows_warning(&self) -> bool {
+        if !self.warnings.take(MAX_WARNINGS) {
             self.warnings.suppress();
             return false;
         }
