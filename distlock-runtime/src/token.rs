@@ -29,7 +29,7 @@ impl Token {
     }
 
     pub(crate) fn as_str(&self) -> &str {
-        // A UUID is ASCII.
+        debug_assert!(self.text.is_ascii(), "a UUID is ASCII");
         std::str::from_utf8(&self.text).unwrap_or_default()
     }
 }

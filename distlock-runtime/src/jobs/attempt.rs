@@ -414,7 +414,9 @@ impl Attempt<'_> {
         // The log has the whole error.
         let error = outcome.error.as_ref();
         let error = error.map(|error| error.chars().take(MAX_ERROR_CHARS).collect());
-        serde_json::to_value(Run { error, ..outcome }).unwrap_or_default()
+        let saved = serde_json::to_value(Run { error, ..outcome });
+        debug_assert!(saved.is_ok(), "a run is a map with text keys");
+        saved.unwrap_or_default()
     }
 
     fn replace_permit(&self, new: Permit) {

@@ -278,6 +278,7 @@ async fn latency(store: &dyn Store, lock: Lock<'_>, command_timeout: Duration) -
         times.push(begin.age());
     }
 
+    debug_assert_eq!(times.len(), PINGS, "each ping has been timed");
     times.sort_unstable();
     let median = times.get(PINGS / 2).copied().unwrap_or_default();
     let found = format!("a request takes {median:.1?}");

@@ -54,6 +54,7 @@ where
                 continue;
             }
 
+            debug_assert!(index < locks.len(), "the index is that of a lock");
             let rollback = release(store, locks.get(..index).unwrap_or_default()).await;
             return match (answer, rollback) {
                 (Ok(Acquired::Refused(refusal)), Rollback::Settled | Rollback::Unsettled) => {

@@ -153,7 +153,9 @@ impl Format for List {
 /// Returns the first four bytes of the SHA-256 of a key.
 pub(super) fn hash(job: &str) -> u32 {
     let digest = Sha256::digest(job);
-    u32::from_be_bytes(digest.first_chunk().copied().unwrap_or_default())
+    let prefix = digest.first_chunk::<4>().copied();
+    debug_assert!(prefix.is_some(), "a SHA-256 has 32 bytes");
+    u32::from_be_bytes(prefix.unwrap_or_default())
 }
 
 #[cfg(test)]
