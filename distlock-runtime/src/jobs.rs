@@ -13,7 +13,7 @@
 //!
 //! A run takes six requests. It acquires and releases two locks, and writes the state at its start
 //! and at its end. Each further replica adds two (`outcome`). The jobs of a lock manager take turns
-//! for these requests (`gate`).
+//! for these requests (`limiter`).
 //!
 //! # Invariants
 //!
@@ -31,7 +31,7 @@ mod cron;
 mod time;
 mod replica;
 mod outcome;
-mod gate;
+mod limiter;
 mod attempt;
 mod start;
 mod order;
@@ -49,7 +49,7 @@ use std::fmt::Display;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
-use self::gate::Gate;
+use self::limiter::StepLimiter;
 pub use self::operator::TriggeredRun;
 pub(crate) use self::operator::note_revocation;
 use self::order::FutureRun;
@@ -211,7 +211,7 @@ struct Job {
     schedule: Schedule,
     state: StateRecord,
     triggers: Subscription,
-    gate: Arc<Gate>,
+    limiter: Arc<StepLimiter>,
     /// The last due time for which this replica has got a permit in time.
     last_turn: Mutex<Seconds>,
     /// When this replica last checked the job's entry in the list of jobs.
@@ -252,7 +252,7 @@ impl Job {
         let job = Job {
             state: StateRecord::new(&locks, &name, REPLICA_PATIENCE)?,
             triggers: Announcements::of(&locks).subscribe(&name),
-            gate: Gate::of(&locks, &name),
+            limiter: StepLimiter::of(&locks, &name),
             last_turn: Mutex::default(),
             listed: Mutex::default(),
             log: JobLog::new(options.job(), &name, locks.engine.shown_keys),
@@ -300,7 +300,7 @@ impl Job {
         let begin = Time::now();
         let changed = self.state.change(purpose, change).await?;
         if purpose == Purpose::Start {
-            self.gate.observe(begin.age());
+            self.limiter.observe(begin.age());
         }
 
         // The replica that has finished a run reports it, also if it can't record it.

@@ -19,7 +19,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::future::{Either, select};
 use serde_json::Value;
 
-use super::gate::{Permit, Priority};
+use super::limiter::{Permit, Priority};
 use super::run::{JobOutcome, MAX_ERROR_CHARS, Run, RunId, SkipReason};
 use super::start::{Decision, StartKind};
 use super::state::{State, Wait};
@@ -408,7 +408,7 @@ impl Attempt<'_> {
         if self.has_started() && outcome.has_finished() {
             job.report(&outcome);
             let delay = MAX_END_DELAY.min(self.deadline.remaining() / 4);
-            self.replace_permit(job.gate.enter_soon(Priority::End, delay).await);
+            self.replace_permit(job.limiter.enter_soon(Priority::End, delay).await);
         }
 
         // The log has the whole error.

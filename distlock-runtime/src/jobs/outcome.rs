@@ -1,6 +1,6 @@
 //! How a replica gets the outcome of one run, whichever replica runs it.
 //!
-//! 1. Wait for a permit (`gate`). A run that becomes too late meanwhile costs no request. The next
+//! 1. Wait for a permit (`limiter`). A run that becomes too late meanwhile costs no request. The next
 //!    run that starts reports it as skipped.
 //! 2. Make the call for the run (`attempt`). If another run has to end first, make the call for
 //!    that one, and then come back.
@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 
 use super::attempt::{Attempt, Ended, MAX_END_DELAY, NoOutcome, Source};
-use super::gate::{Permit, Priority};
+use super::limiter::{Permit, Priority};
 use super::run::{Run, RunId, SkipReason};
 use super::schedule::FailedOn;
 use super::start::StartKind;
@@ -72,7 +72,7 @@ impl Job {
                 }
                 Err(NoOutcome::Held | NoOutcome::JobIsBusy) => {}
                 Err(NoOutcome::Error(error)) => {
-                    // After an outage, all jobs come back at once, so they need the gate again.
+                    // After an outage, all jobs come back at once, so they need a permit again.
                     is_elsewhere = false;
                     self.back_off(error).await?;
                 }
@@ -87,7 +87,7 @@ impl Job {
     /// Waits for the permit to start a run. Returns `None` if there is none within `time`.
     async fn turn_to_start(&self, id: RunId, time: Duration) -> Result<Option<Permit>, LockError> {
         let Some(due) = id.due_time() else {
-            return self.gate.enter(Priority::Urgent, time).await;
+            return self.limiter.enter(Priority::Urgent, time).await;
         };
 
         let deadline = Time::after(time);
@@ -106,7 +106,7 @@ impl Job {
         if !in_time.is_zero() {
             permit = self.enter_unless_woken(priority, in_time).await?;
             if permit.is_none() {
-                self.gate.warn_of_overload();
+                self.limiter.warn_of_overload();
             }
         }
 
@@ -119,7 +119,7 @@ impl Job {
         self.enter_when_idle(self.look_patience(), deadline).await
     }
 
-    /// Waits at the gate. An announcement makes the wait urgent, because a trigger may wait behind
+    /// Waits for a permit. An announcement makes the wait urgent, because a trigger may wait behind
     /// this step.
     pub(super) async fn enter_unless_woken(
         &self,
@@ -127,13 +127,20 @@ impl Job {
         time: Duration,
     ) -> Result<Option<Permit>, LockError> {
         let (deadline, wake) = (Time::after(time), &self.triggers.wake);
-        match select(pin!(self.gate.enter(priority, time)), pin!(wake.notified())).await {
+        match select(
+            pin!(self.limiter.enter(priority, time)),
+            pin!(wake.notified()),
+        )
+        .await
+        {
             Either::Left((entered, _)) => return entered,
             // The wait has consumed the wake-up, which the job's loop still has to see.
             Either::Right(_) => wake.notify_one(),
         }
 
-        self.gate.enter(Priority::Woken, deadline.remaining()).await
+        self.limiter
+            .enter(Priority::Woken, deadline.remaining())
+            .await
     }
 
     /// Waits until no start and no end needs a permit, and becomes urgent after `patience`. Returns

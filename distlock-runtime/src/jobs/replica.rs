@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures_util::future::{Either, join, select};
 
 use super::attempt::{Ended, Source};
-use super::gate::{Permit, Priority};
+use super::limiter::{Permit, Priority};
 use super::run::{JobOutcome, RunId};
 use super::running::RunningGuard;
 use super::schedule::FailedOn;
@@ -94,10 +94,10 @@ impl Job {
             Ok((missed, state.started, state.next_in_line().is_some()))
         };
         let list = async {
-            // The listing takes one or two requests, so its time lets the gate widen.
+            // The listing takes one or two requests, so its time lets the limit grow.
             let begin = Time::now();
             self.list().await?;
-            self.gate.observe(begin.age());
+            self.limiter.observe(begin.age());
             Ok::<_, LockError>(())
         };
 
@@ -218,7 +218,7 @@ impl Job {
         let next_in_line = |state: &State| state.next_in_line().map(|run| run.id);
 
         // The permit covers only the read. The run waits for a permit of its own.
-        let permit = self.gate.enter(Priority::Woken, Duration::MAX).await?;
+        let permit = self.limiter.enter(Priority::Woken, Duration::MAX).await?;
         let next = self.look(next_in_line).await?;
         drop(permit);
 
@@ -300,7 +300,7 @@ impl Job {
         let is_due = self.listed.lock().age() >= LISTING_INTERVAL;
         if is_due && !self.locks.engine.is_closing() {
             let _permit = self
-                .gate
+                .limiter
                 .enter_soon(Priority::Idle, self.look_patience())
                 .await;
             if let Err(error) = Box::pin(self.list()).await {

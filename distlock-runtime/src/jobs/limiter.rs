@@ -80,8 +80,8 @@ pub(super) enum Priority {
     Registration,
 }
 
-/// The gate of one lock manager.
-pub(super) struct Gate {
+/// The adaptive concurrency limiter for the steps of one lock manager.
+pub(super) struct StepLimiter {
     locks: LockManager,
     steps: Mutex<Steps>,
 }
@@ -109,15 +109,15 @@ struct Limit {
 
 /// The permission for one step. The default is none, for a step that doesn't wait for its turn.
 #[derive(Default)]
-pub(super) struct Permit(Option<(Arc<Gate>, u64)>);
+pub(super) struct Permit(Option<(Arc<StepLimiter>, u64)>);
 
 /// Takes a step out of the queue when it is dropped.
-struct Waiter<'a>(&'a Gate, (Priority, u64));
+struct Waiter<'a>(&'a StepLimiter, (Priority, u64));
 
-impl Gate {
-    /// Returns the gate of a lock manager. `key` is that of one of its jobs.
-    pub(super) fn of(locks: &LockManager, key: &str) -> Arc<Gate> {
-        static ALL: Mutex<BTreeMap<u64, Weak<Gate>>> = Mutex::new(BTreeMap::new());
+impl StepLimiter {
+    /// Returns the limiter of a lock manager. `key` is that of one of its jobs.
+    pub(super) fn of(locks: &LockManager, key: &str) -> Arc<StepLimiter> {
+        static ALL: Mutex<BTreeMap<u64, Weak<StepLimiter>>> = Mutex::new(BTreeMap::new());
         per_manager(&ALL, locks, || {
             let shard = locks.engine.store.shard(key);
             let max_steps = shard.map_or(DEFAULT_MAX_STEPS, |shard| shard.max_in_flight / 4 * 3);
@@ -130,7 +130,7 @@ impl Gate {
                 has_expiry_task: false,
                 last_warning: None,
             };
-            Gate {
+            StepLimiter {
                 locks: locks.clone(),
                 steps: Mutex::new(steps),
             }
@@ -303,8 +303,8 @@ impl Limit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        if let Some((gate, number)) = &self.0 {
-            gate.change(|steps| _ = steps.in_progress.remove(number));
+        if let Some((limiter, number)) = &self.0 {
+            limiter.change(|steps| _ = steps.in_progress.remove(number));
         }
     }
 }
