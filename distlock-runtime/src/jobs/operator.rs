@@ -263,8 +263,8 @@ impl LockManager {
         Ok(record.change(Purpose::Start, change).await?.output)
     }
 
-    /// Polls the triggered run `id` until it has come as far as `until` says.
-    /// Withdraws the trigger if no replica starts it.
+    /// Polls the triggered run `id` until it has come as far as `until` says. Withdraws the
+    /// trigger if no replica starts it.
     async fn follow(
         &self,
         key: &str,

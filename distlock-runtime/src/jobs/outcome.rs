@@ -1,7 +1,7 @@
 //! How a replica gets the outcome of one run, whichever replica runs it.
 //!
-//! 1. Wait for a permit (`limiter`). A run that becomes too late meanwhile costs no request. The next
-//!    run that starts reports it as skipped.
+//! 1. Wait for a permit (`limiter`). A run that becomes too late meanwhile costs no request. The
+//!    next run that starts reports it as skipped.
 //! 2. Make the call for the run (`attempt`). If another run has to end first, make the call for
 //!    that one, and then come back.
 //! 3. If another replica has the run, leave, and read the state a little later. Most runs have
