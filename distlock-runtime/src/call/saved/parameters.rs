@@ -35,6 +35,9 @@ const HASH_BYTES: usize = 8;
 /// The member `parameters` of a record.
 pub(super) type StoredParameters = BTreeMap<String, Option<String>>;
 
+/// A name in [`StoredParameters`], and its hash.
+type StoredHash<'a> = (&'a str, &'a String);
+
 /// One argument of a call with `#[once]`, before it is hashed.
 pub struct Argument {
     name: &'static str,
@@ -227,47 +230,83 @@ impl Parameters {
 
     /// Compares the call's parameters with those of a record with this `token`.
     pub(super) fn compare(&self, stored: &StoredParameters, token: &str) -> ByName {
-        let mut unmatched = Vec::new();
-        for (names, hash) in stored {
-            let Some(hash) = hash else { continue };
-            let ours: Option<Vec<_>> = names.split('+').map(|name| self.find(name)).collect();
-            if ours.iter().flatten().all(|one| one.is_ignored()) && ours.is_some() {
-                continue;
-            }
-
-            match ours.and_then(|ours| salted(token, ours.into_iter().map(Parameter::named))) {
-                Some(ours) if hex(&ours) == *hash => {}
-                Some(_) => return ByName::Differs(names.clone()),
-                None => unmatched.push((names.as_str(), hash)),
-            }
-        }
-
-        let is_stored = |name| {
-            stored
-                .keys()
-                .flat_map(|key| key.split('+'))
-                .any(|it| it == name)
+        let unmatched = match self.check_for_changes(stored, token) {
+            Ok(unmatched) => unmatched,
+            Err(changed) => return ByName::Differs(changed.to_owned()),
         };
-        let mut added = self.each.iter().filter(|one| !is_stored(one.name));
 
-        // The tuples leave out a parameter that is in the key, so look for its earlier name here.
-        let has_other_value = |one: &&Parameter| {
-            let was_called = |(name, hash): &(&str, &String)| {
-                salted(token, [(*name, one.digest)]).is_some_and(|ours| hex(&ours) == **hash)
-            };
-            let is_compared = one.role == Role::InKey && one.digest.is_some();
-            is_compared && !unmatched.is_empty() && !unmatched.iter().any(was_called)
-        };
-        if let Some(renamed) = added.clone().find(has_other_value) {
+        if let Some(renamed) = self.renamed_and_changed(stored, &unmatched, token) {
             return ByName::Differs(renamed.name.to_owned());
         }
 
-        let added = added.find(|one| one.role == Role::Compared && !one.is_null);
+        let added = self
+            .added(stored)
+            .find(|one| one.role == Role::Compared && !one.is_null);
         match (added.map(|added| added.name), unmatched.first()) {
             (None, None) => ByName::Same,
             (Some(name), None) => ByName::Differs(name.to_owned()),
             (Some(name), Some(_)) | (None, Some(&(name, _))) => ByName::Unmatched(name.to_owned()),
         }
+    }
+
+    /// Compares each hash of the record with the call's, and fails with the name of the first one
+    /// that differs. Returns the hashes for which the call lacks a parameter or its value.
+    fn check_for_changes<'a>(
+        &self,
+        stored: &'a StoredParameters,
+        token: &str,
+    ) -> Result<Vec<StoredHash<'a>>, &'a str> {
+        let mut unmatched = Vec::new();
+        for (names, hash) in stored {
+            // The call that wrote the record has skipped this parameter.
+            let Some(hash) = hash else { continue };
+
+            let ours: Option<Vec<_>> = names.split('+').map(|name| self.find(name)).collect();
+            let Some(ours) = ours else {
+                unmatched.push((names.as_str(), hash));
+                continue;
+            };
+            if ours.iter().all(|one| one.is_ignored()) {
+                continue;
+            }
+
+            match salted(token, ours.into_iter().map(Parameter::named)) {
+                Some(ours) if hex(&ours) == *hash => {}
+                Some(_) => return Err(names.as_str()),
+                None => unmatched.push((names.as_str(), hash)),
+            }
+        }
+        Ok(unmatched)
+    }
+
+    /// Returns a parameter in the key that may have been renamed, and whose value the record has
+    /// under none of the `unmatched` names. The tuples leave such a parameter out, so they can't
+    /// decide.
+    fn renamed_and_changed(
+        &self,
+        stored: &StoredParameters,
+        unmatched: &[StoredHash<'_>],
+        token: &str,
+    ) -> Option<&Parameter> {
+        if unmatched.is_empty() {
+            return None;
+        }
+
+        let has_earlier_name = |one: &Parameter| {
+            unmatched.iter().any(|&(name, hash)| {
+                salted(token, [(name, one.digest)]).is_some_and(|ours| hex(&ours) == *hash)
+            })
+        };
+        self.added(stored)
+            .find(|&one| one.role == Role::InKey && one.digest.is_some() && !has_earlier_name(one))
+    }
+
+    /// Returns the parameters whose names the record doesn't have.
+    fn added(&self, stored: &StoredParameters) -> impl Iterator<Item = &Parameter> {
+        self.each.iter().filter(move |one| {
+            let mut stored_names = stored.keys().flat_map(|key| key.split('+'));
+            !stored_names.any(|name| name == one.name)
+        })
     }
 
     fn find(&self, name: &str) -> Option<&Parameter> {
