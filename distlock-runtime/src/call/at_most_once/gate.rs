@@ -291,7 +291,13 @@ fn make_time_for_rerun(attempt: &MarkedAttempt) -> Result<(), LockError> {
     let in_call = lease.request().context.asked.age();
     let is_used_up = |root: &Lease| {
         let held = root.hold_age();
-        hold_limit(root.settings()).is_some_and(|it| it.saturating_sub(held) < in_call.min(held))
+        let Some(limit) = hold_limit(root.settings()) else {
+            return false;
+        };
+
+        let time_left = limit.saturating_sub(held);
+        let used_by_this_call = in_call.min(held);
+        time_left < used_by_this_call
     };
     let leases = frames::leases();
 
