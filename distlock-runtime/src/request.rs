@@ -19,7 +19,7 @@ pub use self::identity::Role;
 #[cfg(feature = "idempotent")]
 pub(crate) use self::identity::{Fingerprint, Parameter, Parameters};
 pub(crate) use self::identity::{Identity, ResultType};
-pub(crate) use self::mark::{Mark, ResultMark};
+pub(crate) use self::mark::{Mark, ResultMark, SaveOutcome};
 use crate::clock::Time;
 use crate::clock::unix_millis;
 use crate::events::{CallContext, CallSpans, Reporter};
@@ -211,9 +211,9 @@ impl CallResult {
     }
 
     /// Tells the call's mark, if it has one, that the store has saved the result or won't.
-    pub(crate) fn close_mark(&self, is_saved: bool) {
+    pub(crate) fn close_mark(&self, outcome: SaveOutcome) {
         if let Some(mark) = &self.mark {
-            mark.attempt.clone().close_after_save(is_saved);
+            mark.attempt.clone().close_after_save(outcome);
         }
     }
 

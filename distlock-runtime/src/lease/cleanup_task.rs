@@ -19,7 +19,7 @@ use super::save::{renew_unsaved, save, save_tombstone};
 use super::shared::Shared;
 use crate::admission::{Lane, Permit};
 use crate::clock::Time;
-use crate::request::Acquisition;
+use crate::request::{Acquisition, SaveOutcome};
 use crate::store::{Released, Store, StoreError};
 use crate::task;
 
@@ -100,7 +100,7 @@ impl CleanupTask {
         let is_shutting_down = self.shared.lock().schedule.is_shutting_down;
         let is_saved = match save_or_postpone(store, &acquisition).await {
             Ok(Saving::Over { is_saved }) => {
-                result.close_mark(is_saved);
+                result.close_mark(SaveOutcome::saved_if(is_saved));
                 is_saved
             }
             Ok(Saving::Postponed) => {
@@ -128,7 +128,7 @@ impl CleanupTask {
 
                 let has_tombstone = save_tombstone(store, &acquisition).await;
                 reporter.saving_refused(&error, has_tombstone);
-                result.close_mark(has_tombstone);
+                result.close_mark(SaveOutcome::saved_if(has_tombstone));
                 // The result is given up, but the lock wasn't lost. So the caller keeps its value,
                 // as after a save.
                 true

@@ -27,7 +27,7 @@ pub(crate) trait Mark: fmt::Debug + Send + Sync {
     fn tombstone(&self) -> String;
 
     /// Closes the mark after the store has saved the call's result, or that was given up.
-    fn close_after_save(self: Arc<Self>, is_saved: bool);
+    fn close_after_save(self: Arc<Self>, outcome: SaveOutcome);
 
     /// Returns a future that waits until the mark of a saved result is closed, for at most one
     /// command timeout. Returns `None` if there is nothing to wait for.
@@ -36,6 +36,26 @@ pub(crate) trait Mark: fmt::Debug + Send + Sync {
     /// Returns the deletion of the mark, if it belongs to `key` and has a known text.
     #[cfg_attr(not(feature = "postgres"), allow(dead_code))]
     fn deletion(&self, key: &Key) -> Option<MarkChange>;
+}
+
+/// What is known about the save of a call's result when its mark is closed.
+#[derive(Clone, Copy)]
+pub(crate) enum SaveOutcome {
+    /// The store has confirmed the save.
+    Saved,
+    /// The save was given up, or was part of a transaction that may have been rolled back. Only a
+    /// read can tell whether the key has a result.
+    Unknown,
+}
+
+impl SaveOutcome {
+    pub(crate) fn saved_if(is_confirmed: bool) -> SaveOutcome {
+        if is_confirmed {
+            SaveOutcome::Saved
+        } else {
+            SaveOutcome::Unknown
+        }
+    }
 }
 
 /// The mark that a call's result makes needless.

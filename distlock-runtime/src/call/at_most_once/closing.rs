@@ -18,7 +18,7 @@ use crate::call::{Purpose, Swap, saved};
 use crate::clock::Time;
 use crate::key::Key;
 use crate::lease::Lease;
-use crate::request::{Mark, ResultMark};
+use crate::request::{Mark, ResultMark, SaveOutcome};
 use crate::store::{Boxed, MarkChange, Reply, StoreError, key_is_busy};
 use crate::sync::when;
 
@@ -73,7 +73,7 @@ impl MarkedAttempt {
                 let is_open = attempt.slot.retry_until(until, || attempt.is_committing());
                 if is_open.await.is_ok_and(|is_open| !is_open) {
                     // This deletes the mark after a commit, and records the end after a rollback.
-                    return attempt.saved(false);
+                    return attempt.close_after(SaveOutcome::Unknown);
                 }
 
                 // A shutdown waits for the first look, but not for the application's transaction.
@@ -121,7 +121,7 @@ impl MarkedAttempt {
 
     /// Closes the mark in the background, after the result was saved or given up. The call and the
     /// watchdog may both report that, and only the first report counts.
-    fn saved(self: Arc<Self>, is_saved: bool) {
+    fn close_after(self: Arc<Self>, outcome: SaveOutcome) {
         let mut state = self.state.lock();
         if state.phase != AttemptPhase::Saving {
             return;
@@ -131,10 +131,10 @@ impl MarkedAttempt {
             .deletion
             .as_ref()
             .is_some_and(|deletion| deletion.is_confirmed());
-        state.phase = match (is_saved, is_deleted) {
-            (true, true) => AttemptPhase::Closed,
-            (true, false) => AttemptPhase::Saved,
-            (false, _) => AttemptPhase::Ended,
+        state.phase = match (outcome, is_deleted) {
+            (SaveOutcome::Saved, true) => AttemptPhase::Closed,
+            (SaveOutcome::Saved, false) => AttemptPhase::Saved,
+            (SaveOutcome::Unknown, _) => AttemptPhase::Ended,
         };
 
         if state.phase != AttemptPhase::Closed {
@@ -350,8 +350,8 @@ impl Mark for MarkedAttempt {
         saved::tombstone(&self.lease)
     }
 
-    fn close_after_save(self: Arc<Self>, is_saved: bool) {
-        self.saved(is_saved);
+    fn close_after_save(self: Arc<Self>, outcome: SaveOutcome) {
+        self.close_after(outcome);
     }
 
     fn closing(&self) -> Option<Boxed<'_, ()>> {

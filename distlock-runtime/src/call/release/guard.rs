@@ -36,7 +36,7 @@ use crate::call::engine::{ActiveCall, Engine};
 use crate::clock::Time;
 use crate::lease::{Lease, Parked, Progress, ReleaseOutcome, release};
 use crate::queue::{Front, HandOver, HandOvers, MAX_SILENCE, PassedLock};
-use crate::request::{Acquisition, CallResult, ResultMark};
+use crate::request::{Acquisition, CallResult, ResultMark, SaveOutcome};
 use crate::store::StoreError;
 use crate::{FencingToken, LockError, LostReason, Release};
 
@@ -362,7 +362,7 @@ impl LockGuard {
         let answer = self.send_release(timeout).await;
         let is_saved = answer.as_ref().is_ok_and(|outcome| outcome.is_saved);
         if let Some(result) = self.result.as_ref().filter(|_| is_saved) {
-            result.close_mark(true);
+            result.close_mark(SaveOutcome::Saved);
         }
 
         if answer.is_ok() {
