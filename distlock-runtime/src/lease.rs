@@ -215,8 +215,10 @@ impl Lease {
     /// keys of one call have the same token. A nested call that adds keys gets a higher one, and
     /// from then on this method returns that for the outer call, too.
     pub fn fencing_token(&self) -> Option<FencingToken> {
+        if !self.settings().fencing_token {
+            return None;
+        }
         self.any_fencing_token()
-            .filter(|_| self.settings().fencing_token)
     }
 
     /// Returns the time until the lease ends, if no renewal succeeds. It is zero if the lock was

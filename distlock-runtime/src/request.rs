@@ -91,9 +91,12 @@ impl Request {
     /// Returns a request for other `keys` on behalf of the same call. It is idempotent only if it
     /// has the call's result key.
     pub(crate) fn part(&self, keys: Keys, settings: &Settings) -> Request {
-        let idempotent = settings
-            .idempotent
-            .filter(|_| self.result_key() == Some(keys.given_first()));
+        let has_result_key = self.result_key() == Some(keys.given_first());
+        let idempotent = if has_result_key {
+            settings.idempotent
+        } else {
+            None
+        };
 
         Request {
             engine: self.engine,

@@ -331,9 +331,12 @@ impl Probe {
         let answer = tokio::time::timeout(time, breaker.send_ping(&key))
             .await
             .unwrap_or_else(timed_out);
+        let error = answer.err()?;
 
         // The incident may have ended during the ping, and then its failure doesn't count.
-        let error = answer.err().filter(|_| !incident.is_over())?;
+        if incident.is_over() {
+            return None;
+        }
         Some((error, sent.age()))
     }
 }

@@ -164,7 +164,10 @@ impl Schedule {
                 first.remove();
                 continue;
             };
-            let Some(action) = progress.action(now).filter(|_| is_next) else {
+            if !is_next {
+                break;
+            }
+            let Some(action) = progress.action(now) else {
                 break;
             };
 

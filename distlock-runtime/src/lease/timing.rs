@@ -104,9 +104,13 @@ impl Progress {
     /// to a renewal in flight goes to the previous holder's lease, so in that case another renewal
     /// is due at once.
     pub(crate) fn passed_on(self, now: Time, settings: &Settings) -> Progress {
-        let renewal = settings
-            .watchdog
-            .then(|| self.renewal.filter(|_| !self.is_sent).unwrap_or(now));
+        let due = if self.is_sent {
+            now
+        } else {
+            self.renewal.unwrap_or(now)
+        };
+        let renewal = settings.watchdog.then_some(due);
+
         Progress {
             hold_limit: hold_limit(now, settings),
             renewal,
@@ -145,9 +149,8 @@ impl Progress {
         } else {
             Action::Renew
         };
-        self.renewal()
-            .filter(|renewal| *renewal <= soon)
-            .map(|_| action)
+        let is_due = self.renewal().is_some_and(|renewal| renewal <= soon);
+        is_due.then_some(action)
     }
 
     /// Returns when the next renewal is due, if one is planned.

@@ -86,10 +86,12 @@ impl Acquiring<'_> {
 
         // The holder of a shared lock leaves the front, so that the next caller can acquire its own
         // share at once.
-        let front = at_front
-            .front
-            .take()
-            .filter(|_| !request.settings.mode.is_shared());
+        if request.settings.mode.is_shared() {
+            drop(at_front.front.take());
+            return Ok((lease, None));
+        }
+
+        let front = at_front.front.take();
         if front.is_some() {
             queue.held_by(&lease);
         }

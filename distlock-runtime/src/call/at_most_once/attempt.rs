@@ -109,9 +109,10 @@ impl MarkedAttempt {
         first: Option<Box<FirstWrite>>,
     ) -> Option<Arc<MarkedAttempt>> {
         let request = lease.request();
-        let key = request
-            .result_key()
-            .filter(|_| request.settings.at_most_once)?;
+        if !request.settings.at_most_once {
+            return None;
+        }
+        let key = request.result_key()?;
 
         let root = lease.root_of(key);
         let (mark, state) = if let Some(first) = first.filter(|first| first.change.is_sent()) {
@@ -285,9 +286,10 @@ impl MarkedAttempt {
     /// Implements [`Mark::check_horizon`]. The horizon is moved once a third of it has passed.
     pub(super) fn keep_horizon_ahead(self: Arc<Self>, now: Time, ttl: Duration) -> Option<Time> {
         let mut state = self.state.lock();
-        let Some(horizon) = state.horizon.filter(|_| state.may_run()) else {
+        let horizon = match state.horizon {
+            Some(horizon) if state.may_run() => horizon,
             // The mark may still be written, so the next renewal has to look again.
-            return Some(now);
+            _ => return Some(now),
         };
 
         let next_move = horizon.from.saturating_add(horizon.length / 3);

@@ -31,9 +31,12 @@ impl MarkedAttempt {
     pub(crate) fn returned_result(self: &Arc<Self>) -> ResultMark {
         self.begin_saving();
 
-        let is_carried = self.slot.engine.store.carries_marks();
         let keep = self.lease.settings().idempotent.unwrap_or_default();
-        let deletion = self.known_deletion().filter(|_| is_carried).map(Arc::new);
+        let deletion = if self.slot.engine.store.carries_marks() {
+            self.known_deletion().map(Arc::new)
+        } else {
+            None
+        };
 
         let mut state = self.state.lock();
         state.result_end = Some(Time::after(keep));
@@ -49,8 +52,11 @@ impl MarkedAttempt {
     fn known_deletion(&self) -> Option<MarkChange> {
         let state = self.state.lock();
         // A write without a reply could create the mark again, so that needs a tombstone.
-        let text = state.known_text().filter(|_| !state.has_unanswered_write)?;
+        if state.has_unanswered_write {
+            return None;
+        }
 
+        let text = state.known_text()?;
         let key = mark_key(self.slot.key());
         Some(MarkChange::new(key, text, Duration::ZERO))
     }
@@ -222,9 +228,11 @@ impl MarkedAttempt {
     async fn delete(&self) -> Result<(), StoreError> {
         let (known, needs_tombstone, result_end) = {
             let state = self.state.lock();
-            let result_end = state
-                .result_end
-                .filter(|_| state.phase == AttemptPhase::Saved);
+            let result_end = if state.phase == AttemptPhase::Saved {
+                state.result_end
+            } else {
+                None
+            };
             (state.known_text(), state.has_unanswered_write, result_end)
         };
 
@@ -369,7 +377,9 @@ impl Mark for MarkedAttempt {
     }
 
     fn deletion(&self, key: &Key) -> Option<MarkChange> {
+        if key.as_str() != self.slot.key() {
+            return None;
+        }
         self.known_deletion()
-            .filter(|_| key.as_str() == self.slot.key())
     }
 }

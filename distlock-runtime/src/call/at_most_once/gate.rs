@@ -472,13 +472,16 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
         } else {
             pauses.next().map(Time::after)
         };
-        let Some(until) = until.filter(|_| source.is_transient()) else {
-            let operation = format!("mark the start of `{}`", attempt.lease.key());
-            return Err(LockError::Store {
-                operation,
-                attempts,
-                source,
-            });
+        let until = match until {
+            Some(until) if source.is_transient() => until,
+            _ => {
+                let operation = format!("mark the start of `{}`", attempt.lease.key());
+                return Err(LockError::Store {
+                    operation,
+                    attempts,
+                    source,
+                });
+            }
         };
 
         Box::pin(slot.engine.pause_after(&source, slot.request(), until)).await?;

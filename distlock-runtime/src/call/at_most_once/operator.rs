@@ -323,8 +323,11 @@ fn time_to_wait(
     if matches!(what, Forget::Doubt(_)) && !settle.is_zero() && !until_settled.is_zero() {
         // Without an age from the store, a new process has to watch the mark for `settle`. The wall
         // clock only tells whether the operator can have looked for the effect late enough.
-        let by_wall_clock =
-            Some(mark.until_settled(dated.expires)).filter(|_| !dated.is_dated_by_store);
+        let by_wall_clock = if dated.is_dated_by_store {
+            None
+        } else {
+            Some(mark.until_settled(dated.expires))
+        };
         if by_wall_clock != Some(Duration::ZERO) || until_settled > MAX_SETTLE_WAIT {
             let retry_after = by_wall_clock.filter(|time| !time.is_zero());
             return Err(dated.in_doubt(key.as_str(), retry_after.or(Some(until_settled))));

@@ -238,7 +238,10 @@ impl MarkSlot {
             .mark
             .lease
             .is_some_and(|lease| dated.until_over_for(Duration::ZERO) > lease);
-        let Some(write) = dated.mark.shortened().filter(|_| is_far) else {
+        if !is_far {
+            return Ok(dated);
+        }
+        let Some(write) = dated.mark.shortened() else {
             return Ok(dated);
         };
 

@@ -71,7 +71,7 @@ impl UnreadableResult {
             key: lease.key().to_owned(),
             owner: "an unknown process".to_owned(),
             since: since.unwrap_or(UNIX_EPOCH),
-            ended: saved.filter(|_| expires.is_some()),
+            ended: if expires.is_some() { saved } else { None },
             error: None,
             token: self.token,
             name: identity

@@ -49,7 +49,10 @@ impl LockOrder {
     /// Records the order in which a call with `wait` takes its keys, after those that its task
     /// holds.
     pub(in crate::call) fn record(&self, request: &Request) {
-        let Some(site) = request.site.filter(|_| request.settings.wait.is_some()) else {
+        if request.settings.wait.is_none() {
+            return;
+        }
+        let Some(site) = request.site else {
             return;
         };
 

@@ -361,7 +361,7 @@ impl LockGuard {
 
         let answer = self.send_release(timeout).await;
         let is_saved = answer.as_ref().is_ok_and(|outcome| outcome.is_saved);
-        if let Some(result) = self.result.as_ref().filter(|_| is_saved) {
+        if is_saved && let Some(result) = &self.result {
             result.close_mark(SaveOutcome::Saved);
         }
 
@@ -459,12 +459,12 @@ impl LockGuard {
         // row, which a hand-over would bypass.
         let can_pass = settings.idempotent.is_none() && !self.lease.is_held_in_transaction();
         let is_fresh = remaining > settings.ttl / 2 && can_pass && !self.call.engine.is_closing();
-        let Some(hand_overs) = hand_overs
-            .next()
-            .filter(|_| is_fresh && front.queue.waiting() > 0)
-        else {
+        let Some(hand_overs) = hand_overs.next() else {
             return false;
         };
+        if !is_fresh || front.queue.waiting() == 0 {
+            return false;
+        }
 
         let Some(parked) = self.call.engine.watchdog.park(self.lease.acquisition()) else {
             return false;

@@ -122,8 +122,10 @@ impl Started {
 
     /// Returns the type name of the body, if that has started and not ended.
     pub(crate) fn running(&self) -> Option<&'static str> {
-        let has_ended = self.0.has_ended.load(Ordering::Relaxed);
-        self.0.function.get().copied().filter(|_| !has_ended)
+        if self.0.has_ended.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.0.function.get().copied()
     }
 }
 

@@ -135,7 +135,9 @@ impl Identity {
                 is_null: value.as_ref().is_some_and(Encoded::is_null),
                 digest: value.as_ref().map(|value| value.digest),
             });
-            tuple.extend(value.filter(|_| role == Role::Compared));
+            if role == Role::Compared {
+                tuple.extend(value);
+            }
         }
 
         each.sort_unstable_by_key(|parameter| parameter.name);
