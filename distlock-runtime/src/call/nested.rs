@@ -127,7 +127,7 @@ impl<'a> NestedCall<'a> {
                     index,
                     ..Refusal::by(&*engine.owner, outer.remaining())
                 });
-                refused.report(&Acquisition::new(request.clone()), true);
+                refused.report_last(&Acquisition::new(request.clone()));
                 return Err(refused.into_no_lock(request, self.started));
             };
 

@@ -438,16 +438,19 @@ impl HandOvers {
     /// Returns the budget of a lock that the store has just granted. If other processes may wait
     /// (`contended`), it covers only as many callers as are `waiting` here now.
     pub(crate) fn new(contended: bool, waiting: usize) -> HandOvers {
-        let waiting = u64::try_from(waiting).unwrap_or(u64::MAX);
-        let left = if contended {
-            waiting.min(MAX_HAND_OVERS)
-        } else {
-            MAX_HAND_OVERS
-        };
+        let mut budget = HandOvers::uncontended();
+        if contended {
+            let waiting = u64::try_from(waiting).unwrap_or(u64::MAX);
+            budget.left = waiting.min(MAX_HAND_OVERS);
+        }
+        budget
+    }
 
+    /// Returns the budget of a lock for which no other process waits.
+    pub(crate) fn uncontended() -> HandOvers {
         HandOvers {
             until: Time::after(MAX_HAND_OVER_TIME),
-            left,
+            left: MAX_HAND_OVERS,
         }
     }
 

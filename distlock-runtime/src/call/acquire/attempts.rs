@@ -45,7 +45,7 @@ impl Acquiring<'_> {
             if request.context.attempts() > request.settings.retry || refused.is_permanent() {
                 return Err(self.give_up(refused));
             }
-            refused.report(self.acquisition, false);
+            refused.report(self.acquisition);
 
             let pause = pauses
                 .get_or_insert_with(|| request.settings.backoff.pauses())
@@ -95,7 +95,7 @@ impl Acquiring<'_> {
         while !failure.is_permanent() && Time::now() < until {
             self.call.begin_to_wait(self.request())?;
             self.share(&failure);
-            failure.report(self.acquisition, false);
+            failure.report(self.acquisition);
 
             let jittered = pause.mul_f64(0.5 + fastrand::f64() / 2.0);
             self.call
@@ -156,7 +156,7 @@ impl Acquiring<'_> {
             if now >= self.deadline || refused.is_permanent() {
                 return Err(self.give_up(refused));
             }
-            refused.report(self.acquisition, false);
+            refused.report(self.acquisition);
 
             let pause = pauses
                 .next(refused.remaining())

@@ -280,6 +280,13 @@ pub(in crate::call) fn accept(
         .watch(acquisition, grant.fencing_token, sent))
 }
 
+/// Whether a refusal is the one with which the call gives up.
+#[derive(Clone, Copy)]
+enum Finality {
+    Interim,
+    Last,
+}
+
 impl Refused {
     /// Returns the refusal of a call whose `wait` has ended without any reply.
     pub(in crate::call) fn out_of_time() -> Refused {
@@ -306,8 +313,18 @@ impl Refused {
         }
     }
 
-    /// Reports the refusal. `last` says whether the call gives up.
-    pub(in crate::call) fn report(&self, acquisition: &Acquisition, last: bool) {
+    /// Reports a refusal after which the call may try again.
+    pub(in crate::call) fn report(&self, acquisition: &Acquisition) {
+        self.report_as(acquisition, Finality::Interim);
+    }
+
+    /// Reports the refusal with which the call gives up.
+    pub(in crate::call) fn report_last(&self, acquisition: &Acquisition) {
+        self.report_as(acquisition, Finality::Last);
+    }
+
+    fn report_as(&self, acquisition: &Acquisition, finality: Finality) {
+        let last = matches!(finality, Finality::Last);
         let reporter = acquisition.reporter();
         match self {
             Refused::Held(refusal) => reporter.refused(refusal, last),

@@ -131,7 +131,7 @@ impl Acquiring<'_> {
         let is_connected = self.call.engine.watchdog.preflight.has_passed();
         if at_front.waiting.is_none() && (queue.is_new() || !is_connected) {
             if let Some(lease) = self.try_first().await? {
-                return Ok((lease, HandOvers::new(false, queue.waiting())));
+                return Ok((lease, HandOvers::uncontended()));
             }
             // Leave the store time to name the holder, even if this call wasn't polled until after
             // its deadline.
@@ -211,7 +211,7 @@ impl Acquiring<'_> {
             if refused.is_permanent() {
                 return Err(self.give_up(refused));
             }
-            refused.report(&acquisition, false);
+            refused.report(&acquisition);
         }
     }
 }

@@ -110,7 +110,7 @@ impl Acquiring<'_> {
                 return Err(self.give_up(refused));
             }
 
-            refused.report(self.acquisition, false);
+            refused.report(self.acquisition);
             if let Refused::Held(_) = refused {
                 return Ok(None);
             }

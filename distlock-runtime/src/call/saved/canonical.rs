@@ -95,29 +95,29 @@ impl Encoder {
         write!(self.out, "{without_negative_zero}").map_err(Error::io)
     }
 
-    /// Opens an array or object. If `is_sorted`, its entries are sorted when it is finished.
-    fn begin(&mut self, open: &str, close: &'static str, is_sorted: bool) -> Entries<'_> {
+    /// Opens an array or object.
+    fn begin(&mut self, open: &str, close: &'static str, order: Order) -> Entries<'_> {
         let start = self.push(open).out.len();
         Entries {
             encoder: self,
             close,
             start,
             entry: start,
-            to_sort: is_sorted.then(Vec::new),
+            to_sort: matches!(order, Order::Sorted).then(Vec::new),
         }
     }
 
     /// Encodes JSON text like the value that it stands for.
     fn raw(&mut self, json: &str, depth: usize) -> Result<()> {
         if depth < MAX_DEPTH && json.starts_with('{') {
-            let mut entries = self.begin("{", "}", true);
+            let mut entries = self.begin("{", "}", Order::Sorted);
             for (key, value) in serde_json::from_str::<BTreeMap<String, &RawValue>>(json)? {
                 entries.key(&key)?;
                 entries.member(|encoder| encoder.raw(value.get(), depth + 1))?;
             }
             entries.finish();
         } else if depth < MAX_DEPTH && json.starts_with('[') {
-            let mut entries = self.begin("[", "]", false);
+            let mut entries = self.begin("[", "]", Order::AsWritten);
             for value in serde_json::from_str::<Vec<&RawValue>>(json)? {
                 entries.encoder.raw(value.get(), depth + 1)?;
                 entries.end_entry();
@@ -146,6 +146,23 @@ fn without_trailing_zeros(json: &[u8]) -> Option<usize> {
 fn lossless_float(json: &str) -> Option<f64> {
     let float = json.parse().ok().filter(|float: &f64| float.is_finite())?;
     (json.bytes().filter(u8::is_ascii_digit).count() <= f64::DIGITS as usize).then_some(float)
+}
+
+/// The order of the entries in a finished array or object.
+#[derive(Clone, Copy)]
+enum Order {
+    Sorted,
+    AsWritten,
+}
+
+impl Order {
+    fn sorted_if(is_sorted: bool) -> Order {
+        if is_sorted {
+            Order::Sorted
+        } else {
+            Order::AsWritten
+        }
+    }
 }
 
 /// An array or object that is being written.

@@ -5,7 +5,7 @@ use std::any::type_name;
 use serde::ser::{self, Serialize, Serializer};
 use serde_json::{Error, Result};
 
-use super::{Encoder, Entries, Form};
+use super::{Encoder, Entries, Form, Order};
 
 /// The prefix of the struct names under which `serde_json` passes the JSON text of a `RawValue`, or
 /// of a number of arbitrary precision.
@@ -81,7 +81,7 @@ impl<'a> Serializer for &'a mut Encoder {
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Entries<'a>> {
-        Ok(self.begin("[", "]", self.form == Form::Exact))
+        Ok(self.begin("[", "]", Order::sorted_if(self.form == Form::Exact)))
     }
 
     /// Writes a sequence, sorted if it is a set. serde has no sets, so only the type's name tells
@@ -91,7 +91,7 @@ impl<'a> Serializer for &'a mut Encoder {
         let is_sorted =
             self.form == Form::Exact || type_name::<I>().split('<').next().is_some_and(is_set);
 
-        let mut entries = self.begin("[", "]", is_sorted);
+        let mut entries = self.begin("[", "]", Order::sorted_if(is_sorted));
         for value in values {
             entries.element(&value)?;
         }
@@ -100,11 +100,11 @@ impl<'a> Serializer for &'a mut Encoder {
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Entries<'a>> {
-        Ok(self.tag("tuple").begin("[", "]", false))
+        Ok(self.tag("tuple").begin("[", "]", Order::AsWritten))
     }
 
     fn serialize_tuple_struct(self, name: &str, _: usize) -> Result<Entries<'a>> {
-        Ok(self.tag(name).begin("[", "]", false))
+        Ok(self.tag(name).begin("[", "]", Order::AsWritten))
     }
 
     fn serialize_tuple_variant(
@@ -115,19 +115,19 @@ impl<'a> Serializer for &'a mut Encoder {
         _: usize,
     ) -> Result<Entries<'a>> {
         self.variant(name, index).push("{").scalar(variant)?;
-        Ok(self.begin(":[", "]}", false))
+        Ok(self.begin(":[", "]}", Order::AsWritten))
     }
 
     fn serialize_map(self, _: Option<usize>) -> Result<Entries<'a>> {
-        Ok(self.begin("{", "}", true))
+        Ok(self.begin("{", "}", Order::Sorted))
     }
 
     fn serialize_struct(self, name: &str, _: usize) -> Result<Entries<'a>> {
         let is_sorted = self.form != Form::Exact;
         Ok(if name.starts_with(RAW) {
-            self.begin("", "", false)
+            self.begin("", "", Order::AsWritten)
         } else {
-            self.tag(name).begin("{", "}", is_sorted)
+            self.tag(name).begin("{", "}", Order::sorted_if(is_sorted))
         })
     }
 
@@ -139,7 +139,7 @@ impl<'a> Serializer for &'a mut Encoder {
         _: usize,
     ) -> Result<Entries<'a>> {
         self.variant(name, index).push("{").scalar(variant)?;
-        Ok(self.begin(":{", "}}", self.form != Form::Exact))
+        Ok(self.begin(":{", "}}", Order::sorted_if(self.form != Form::Exact)))
     }
 }
 
