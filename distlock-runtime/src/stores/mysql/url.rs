@@ -167,38 +167,33 @@ fn tls(
 
     // Without `ssl-mode`, the flags of the other dialects determine the mode.
     let default = match (verifies.or(checks_name), uses) {
-        (Some(true), _) => "verify_identity",
+        (Some(true), _) => SslMode::VerifyIdentity,
         // `mysql_async` verifies with `require_ssl`. Connector/J, which also has `useSSL`, doesn't.
-        (None, None) if requires => "verify_identity",
-        _ if requires || uses == Some(true) => "required",
-        (_, Some(false)) => "disabled",
-        _ => "preferred",
+        (None, None) if requires => SslMode::VerifyIdentity,
+        _ if requires || uses == Some(true) => SslMode::Required,
+        (_, Some(false)) => SslMode::Disabled,
+        _ => SslMode::Preferred,
     };
-    let mode = parameters
-        .get("sslmode")
-        .map_or(default, String::as_str)
-        .to_ascii_lowercase()
-        .replace('-', "_");
+    let mode = match parameters.get("sslmode") {
+        Some(name) => SslMode::parse(name)?,
+        None => default,
+    };
 
-    let trust = match mode.as_str() {
-        "disabled" | "disable" => None,
-        "preferred" | "required" if certificates.roots.is_none() => Some(Trust::Anybody),
-        // The driver can't verify the authority without also verifying the host name.
-        "preferred" | "required" | "verify_ca" | "verify_identity" | "verify_full" => {
-            Some(Trust::AuthorityAndName)
+    let trust = match mode {
+        SslMode::Disabled => None,
+        SslMode::Preferred | SslMode::Required if certificates.roots.is_none() => {
+            Some(Trust::Anybody)
         }
-        _ => {
-            let modes = "`DISABLED`, `PREFERRED`, `REQUIRED`, `VERIFY_CA` or `VERIFY_IDENTITY`";
-            return Err(invalid("url", format!("its `ssl-mode` must be {modes}")));
+        SslMode::Preferred | SslMode::Required | SslMode::VerifyIdentity => {
+            Some(Trust::AuthorityAndName)
         }
     };
 
     let is_verified = trust == Some(Trust::AuthorityAndName);
     let is_off = trust.is_none();
-    if is_off && requires
-        || uses == Some(is_off)
-        || [verifies, checks_name].contains(&Some(!is_verified))
-    {
+    let disagrees_on_use = is_off && requires || uses == Some(is_off);
+    let disagrees_on_verification = [verifies, checks_name].contains(&Some(!is_verified));
+    if disagrees_on_use || disagrees_on_verification {
         let text = "its parameters for TLS contradict each other; write only `ssl-mode`";
         return Err(invalid("url", text));
     }
@@ -214,8 +209,33 @@ fn tls(
         certificates.none_for("the URL turns TLS off")?;
         return Ok((None, true));
     };
-    let is_optional = mode == "preferred" && !requires && certificates.option().is_none();
+    let is_optional = mode == SslMode::Preferred && !requires && certificates.option().is_none();
     Ok((Some(Tls::new(trust, &certificates, &[])?), is_optional))
+}
+
+/// The URL's `ssl-mode`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SslMode {
+    Disabled,
+    Preferred,
+    Required,
+    VerifyIdentity,
+}
+
+impl SslMode {
+    fn parse(name: &str) -> Result<SslMode, LockError> {
+        match name.to_ascii_lowercase().replace('-', "_").as_str() {
+            "disabled" | "disable" => Ok(SslMode::Disabled),
+            "preferred" => Ok(SslMode::Preferred),
+            "required" => Ok(SslMode::Required),
+            // The driver can't verify the authority without also verifying the host name.
+            "verify_ca" | "verify_identity" | "verify_full" => Ok(SslMode::VerifyIdentity),
+            _ => {
+                let modes = "`DISABLED`, `PREFERRED`, `REQUIRED`, `VERIFY_CA` or `VERIFY_IDENTITY`";
+                Err(invalid("url", format!("its `ssl-mode` must be {modes}")))
+            }
+        }
+    }
 }
 
 #[cfg(test)]

@@ -14,16 +14,12 @@ pub(super) fn tls(
     parameters: &Parameters,
     certificates: &Certificates,
 ) -> Result<(SslMode, Tls), LockError> {
-    let name = mode_name(parameters, certificates)?;
-    let mode = match name.as_str() {
-        "disable" => SslMode::Disable,
-        "allow" | "prefer" => SslMode::Prefer,
-        "require" | "verify-ca" | "verify-full" => SslMode::Require,
-        _ => {
-            return Err(bad(
-                "sslmode",
-                "`disable`, `prefer`, `require`, `verify-ca` or `verify-full`",
-            ));
+    let requested = RequestedMode::parse(&mode_name(parameters, certificates)?)?;
+    let mode = match requested {
+        RequestedMode::Disable => SslMode::Disable,
+        RequestedMode::Prefer => SslMode::Prefer,
+        RequestedMode::Require | RequestedMode::VerifyCa | RequestedMode::VerifyFull => {
+            SslMode::Require
         }
     };
 
@@ -70,7 +66,10 @@ pub(super) fn tls(
     let has_roots = root.is_some() || certificates.roots.is_some();
     // A public authority signs for anybody, so its signature proves nothing without a check of the
     // host name.
-    let trust = if is_system || name == "verify-full" || name == "verify-ca" && !has_roots {
+    let trust = if is_system
+        || requested == RequestedMode::VerifyFull
+        || requested == RequestedMode::VerifyCa && !has_roots
+    {
         Trust::AuthorityAndName
     } else if has_roots {
         Trust::Authority
@@ -108,6 +107,32 @@ pub(super) fn tls(
     }
 
     Ok((mode, tls))
+}
+
+/// An `sslmode` of libpq. The driver's [`SslMode`] lacks the two that verify the server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RequestedMode {
+    Disable,
+    Prefer,
+    Require,
+    VerifyCa,
+    VerifyFull,
+}
+
+impl RequestedMode {
+    fn parse(name: &str) -> Result<RequestedMode, LockError> {
+        match name {
+            "disable" => Ok(RequestedMode::Disable),
+            "allow" | "prefer" => Ok(RequestedMode::Prefer),
+            "require" => Ok(RequestedMode::Require),
+            "verify-ca" => Ok(RequestedMode::VerifyCa),
+            "verify-full" => Ok(RequestedMode::VerifyFull),
+            _ => Err(bad(
+                "sslmode",
+                "`disable`, `prefer`, `require`, `verify-ca` or `verify-full`",
+            )),
+        }
+    }
 }
 
 /// Returns the effective `sslmode`. `ssl=true` raises it to `require`, and so do certificates
