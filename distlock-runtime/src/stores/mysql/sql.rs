@@ -200,6 +200,11 @@ pub(super) fn insert(prefix: &str, batch: &[&Request], is_busy: bool) -> String 
 /// names its row only if the expected stamp is in that list, and NULL otherwise. So no write waits
 /// for another session's row lock.
 pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
+    debug_assert!(
+        batch.iter().all(|request| request.old.is_some()),
+        "a write without an expected stamp is an insert"
+    );
+
     let stamps = if batch.len() == 1 {
         "CONCAT(MAX(stamp))"
     } else {

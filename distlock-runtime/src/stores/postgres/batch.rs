@@ -124,6 +124,8 @@ impl Batch {
     /// Sends the batch, and returns one row for each member, in their order. Returns no rows if the
     /// transaction was rolled back.
     pub(super) async fn send(&self, connection: &Connection) -> Rows {
+        debug_assert!(!self.members.is_empty(), "`close` returns no empty batch");
+
         let objects: Vec<_> = self
             .members
             .iter()
