@@ -197,10 +197,10 @@ impl Backend for Files {
         }
 
         let write = move |path: &Path| {
-            let write = |new| swap(path, old.as_deref(), new, change.is_durable);
-            match write(new.as_deref()) {
+            let swap_to = |new| swap(path, old.as_deref(), new, change.is_durable);
+            match swap_to(new.as_deref()) {
                 // Free space. Fencing tokens are times, so they keep rising without the record.
-                Err(error) if is_full(&error) && change.is_only_token => write(None),
+                Err(error) if is_full(&error) && change.is_only_token => swap_to(None),
                 written => written,
             }
         };

@@ -353,14 +353,14 @@ impl PostgresStore {
         };
 
         let member = || {
-            let mut member = json!({
+            let mut object = json!({
                 "key": lock.key, "token": lock.token, "result": result, "keep": keep,
                 "unanswered": unanswered,
             });
-            if let (Some(mark_key), Value::Object(fields)) = (mark_key, &mut member) {
+            if let (Some(mark_key), Value::Object(fields)) = (mark_key, &mut object) {
                 fields.insert("mark_key".to_owned(), mark_key.into());
             }
-            member
+            object
         };
 
         let held = column(&self.pools.query_once(query, values, member, time).await?)?;
