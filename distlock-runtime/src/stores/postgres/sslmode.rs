@@ -14,7 +14,7 @@ pub(super) fn tls(
     parameters: &Parameters,
     certificates: &Certificates,
 ) -> Result<(SslMode, Tls), LockError> {
-    let requested = RequestedMode::parse(&mode_name(parameters, certificates)?)?;
+    let requested = requested_mode(parameters, certificates)?;
     let mode = match requested {
         RequestedMode::Disable => SslMode::Disable,
         RequestedMode::Prefer => SslMode::Prefer,
@@ -137,7 +137,10 @@ impl RequestedMode {
 
 /// Returns the effective `sslmode`. `ssl=true` raises it to `require`, and so do certificates
 /// unless the URL has an `sslmode`. `PGSSLMODE` can't lower that.
-fn mode_name(parameters: &Parameters, certificates: &Certificates) -> Result<String, LockError> {
+fn requested_mode(
+    parameters: &Parameters,
+    certificates: &Certificates,
+) -> Result<RequestedMode, LockError> {
     let has_ssl = match parameters
         .get("ssl")
         .map(str::to_ascii_lowercase)
@@ -164,11 +167,10 @@ fn mode_name(parameters: &Parameters, certificates: &Certificates) -> Result<Str
         .unwrap_or("prefer")
         .trim()
         .to_ascii_lowercase();
-    Ok(
-        if is_asked_for && ["disable", "allow", "prefer"].contains(&name.as_str()) {
-            "require".to_owned()
-        } else {
-            name
-        },
-    )
+    match RequestedMode::parse(&name)? {
+        RequestedMode::Disable | RequestedMode::Prefer if is_asked_for => {
+            Ok(RequestedMode::Require)
+        }
+        mode => Ok(mode),
+    }
 }
