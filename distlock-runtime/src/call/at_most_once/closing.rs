@@ -31,7 +31,7 @@ impl MarkedAttempt {
     pub(crate) fn returned_result(self: &Arc<Self>) -> ResultMark {
         self.begin_saving();
 
-        let keep = self.lease.settings().idempotent.unwrap_or_default();
+        let keep = self.result_retention();
         let deletion = if self.slot.engine.store.carries_marks() {
             self.known_deletion().map(Arc::new)
         } else {
@@ -46,6 +46,13 @@ impl MarkedAttempt {
             attempt: self.clone(),
             deletion,
         }
+    }
+
+    /// Returns how long the store keeps the call's result.
+    fn result_retention(&self) -> Duration {
+        let keep = self.lease.settings().idempotent;
+        debug_assert!(keep.is_some(), "only an idempotent call begins an attempt");
+        keep.unwrap_or_default()
     }
 
     /// Returns the deletion that can be sent together with the result.
@@ -72,7 +79,7 @@ impl MarkedAttempt {
         let mut expected = Some(self.slot.engine.watchdog.expect_release());
         self.spawn(|attempt| async move {
             let until = Time::after(MAX_COMMIT_TIME);
-            let keep = attempt.lease.settings().idempotent.unwrap_or_default();
+            let keep = attempt.result_retention();
             let mut pause = Duration::from_millis(10);
 
             while Time::now() < until {

@@ -55,7 +55,7 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     member(&mut record, "token", Some(token));
 
     record.push(b'}');
-    String::from_utf8(record).unwrap_or_default()
+    into_text(record)
 }
 
 /// Returns the record that stands in for a result that the store has refused.
@@ -65,7 +65,14 @@ pub(crate) fn tombstone(lease: &Lease) -> String {
     identity_members(&mut record, lease.request(), lease.token());
     member(&mut record, "token", Some(lease.token()));
     record.push(b'}');
-    String::from_utf8(record).unwrap_or_default()
+    into_text(record)
+}
+
+/// Converts a finished record to its text.
+fn into_text(record: Vec<u8>) -> String {
+    let text = String::from_utf8(record);
+    debug_assert!(text.is_ok(), "a record consists of UTF-8 texts and JSON");
+    text.unwrap_or_default()
 }
 
 /// Adds the members that tell a call from others with the same key. `token` salts the fingerprint.
@@ -191,7 +198,7 @@ impl Record<'_> {
         // A deletion names a record by its end, and an operator may save the same result twice.
         member(&mut record, "revision", Some(Token::new(false).as_str()));
         record.push(b'}');
-        String::from_utf8(record).unwrap_or_default()
+        into_text(record)
     }
 
     /// Begins a JSON object with the members that identify this record's call.
