@@ -4,6 +4,7 @@ pub(super) mod batches;
 pub(super) mod capabilities;
 pub(super) mod errors;
 pub(super) mod scripts;
+pub(super) mod outcomes;
 pub(super) mod name;
 pub(super) mod value;
 pub(super) mod command;

@@ -19,12 +19,28 @@ use crate::stores::redis::protocol::address::elements;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_wrong_type;
 use crate::stores::redis::protocol::name::Name;
+use crate::stores::redis::protocol::outcomes::RenewReply;
 use crate::stores::redis::protocol::scripts::{
     ACQUIRE, ACQUIRE_ALL, SHARE, WAIT, acquire_all, acquire_marking, millis,
 };
 use crate::stores::redis::protocol::value::{OTHER_PROGRAM, is_bare_lock, is_value_of, owner};
 use crate::stores::redis::transport::connection::{Connection, since, timeout_of};
 use crate::stores::wait::waiters::AcquireReply;
+
+/// The status of an acquiring script that has refused the lock.
+const REFUSED: i64 = 0;
+
+/// The status of an acquiring script that has granted the lock.
+const GRANTED: i64 = 1;
+
+/// The status of an acquiring script that has found a saved result.
+const HAS_RESULT: i64 = 2;
+
+/// The status of an acquiring script that has granted the lock, and created its mark.
+const GRANTED_WITH_MARK: i64 = 3;
+
+/// The `PTTL` of a key without an expiry.
+const NO_EXPIRY: i64 = -1;
 
 /// The kind of an acquisition, which decides on the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,7 +149,8 @@ impl Connection {
                     }
 
                     let mut renewed = self.renew_without_scripts(&[lock], Time::now()).await;
-                    if renewed.pop().unwrap_or_else(too_few)? == 1 {
+                    let reply = renewed.pop().unwrap_or_else(too_few)?;
+                    if RenewReply::parse(reply) == RenewReply::Extended {
                         return Ok(AcquireReply::Granted(Grant::default()));
                     }
                 }
@@ -171,7 +188,10 @@ impl Connection {
         };
 
         let status = elements(&reply).first().unwrap_or(&reply);
-        if let Some(mark) = lock.mark.filter(|_| *status == Value::Int(3)) {
+        if let Some(mark) = lock
+            .mark
+            .filter(|_| *status == Value::Int(GRANTED_WITH_MARK))
+        {
             mark.confirm();
         }
 
@@ -199,8 +219,8 @@ impl Connection {
         self.parse_reply(&reply, locks, AcquireKind::Retry).await
     }
 
-    /// Parses the reply of an acquiring script: 1 or `[1, ..]` for a grant, `[2, ..]` for a saved
-    /// result, and `[0, ..]` for a refusal. A grant that has created a mark has 3 in place of 1.
+    /// Parses the reply of an acquiring script: an array that begins with the status. A grant may
+    /// also be the status alone.
     async fn parse_reply(
         &self,
         reply: &Value,
@@ -208,8 +228,14 @@ impl Connection {
         kind: AcquireKind,
     ) -> Result<AcquireReply> {
         match elements(reply) {
-            [] if matches!(reply, Value::Int(1 | 3)) => Ok(AcquireReply::Granted(Grant::default())),
-            [Value::Int(1 | 3), token, Value::Int(others)] => {
+            [] if matches!(reply, Value::Int(GRANTED | GRANTED_WITH_MARK)) => {
+                Ok(AcquireReply::Granted(Grant::default()))
+            }
+            [
+                Value::Int(GRANTED | GRANTED_WITH_MARK),
+                token,
+                Value::Int(others),
+            ] => {
                 let fencing_token = if locks.first().is_some_and(|lock| lock.fenced) {
                     let parsed = self.text(token)?.parse().ok().and_then(FencingToken::new);
                     Some(parsed.ok_or_else(|| self.unexpected(token))?)
@@ -222,13 +248,13 @@ impl Connection {
                 }))
             }
             // A script answers with the length in place of a long result.
-            [Value::Int(2), Value::Int(bytes @ 0..), _] => {
+            [Value::Int(HAS_RESULT), Value::Int(bytes @ 0..), _] => {
                 self.replay(locks, usize::try_from(*bytes).unwrap_or(usize::MAX), kind)
                     .await
             }
-            [Value::Int(2), result, _] => Ok(AcquireReply::Done(self.text(result)?)),
+            [Value::Int(HAS_RESULT), result, _] => Ok(AcquireReply::Done(self.text(result)?)),
             [
-                Value::Int(0),
+                Value::Int(REFUSED),
                 holder,
                 remaining,
                 Value::Int(index),
@@ -277,17 +303,17 @@ impl Connection {
         };
 
         let remaining = match remaining {
-            Value::Int(-1) if holder.is_empty() => {
+            Value::Int(NO_EXPIRY) if holder.is_empty() => {
                 let found = "a value that is not a string, or an empty one";
                 return Err(StoreError::foreign(found).at(index));
             }
             // Many locks have no expiry, such as redis-py's by default, or get it by a second
             // command. Their holder deletes them.
-            Value::Int(-1) if is_foreign => {
+            Value::Int(NO_EXPIRY) if is_foreign => {
                 name.push_str(WITHOUT_EXPIRY);
                 Options::MAX_TTL
             }
-            Value::Int(-1) => {
+            Value::Int(NO_EXPIRY) => {
                 let dots = if holder.chars().count() > 40 {
                     ".."
                 } else {

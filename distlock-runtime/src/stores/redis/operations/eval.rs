@@ -14,12 +14,13 @@ use crate::stores::redis::protocol::batches;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::{has_several_slots, is_cross_slot, is_noscript};
 use crate::stores::redis::protocol::identity::Identity;
+use crate::stores::redis::protocol::outcomes::Freed;
 use crate::stores::redis::protocol::scripts::{self, RELEASE, Script, Source};
 use crate::stores::redis::transport::connection::{Connection, left, since, timeout_of};
 
 impl Connection {
     /// Releases a lock, ordered after every command that was sent over this connection before.
-    pub(crate) async fn release_behind(&self, lock: &Lock<'_>) -> Result<i64> {
+    pub(crate) async fn release_behind(&self, lock: &Lock<'_>) -> Result<Freed> {
         // A batched release would overtake an acquisition that is deferred, or in an open batch.
         self.link.close_batches();
         match &self.endpoint.primary {
@@ -32,26 +33,26 @@ impl Connection {
         }
     }
 
-    /// Releases a lock that others may wait for. Returns 1 if the lock was ours.
-    pub(crate) async fn release(&self, lock: &Lock<'_>) -> Result<i64> {
+    /// Releases a lock that others may wait for.
+    pub(crate) async fn release(&self, lock: &Lock<'_>) -> Result<Freed> {
         // Without scripts there are no queues.
         if !self.link.capabilities.has_scripts {
             return self.free_unwaited(lock).await;
         }
 
         let Some(mark) = lock.mark.filter(|_| lock.save.is_some()) else {
-            return self.run(&RELEASE, lock).await;
+            return self.run(&RELEASE, lock).await.map(Freed::from_release);
         };
 
         match self
             .eval_with_mark(&RELEASE, scripts::release_unmarking, lock)
             .await
         {
-            None => self.run(&RELEASE, lock).await,
-            Some(Err(error)) if error.is_foreign() => Ok(0),
+            None => self.run(&RELEASE, lock).await.map(Freed::from_release),
+            Some(Err(error)) if error.is_foreign() => Ok(Freed::NotOurs),
             Some(reply) => {
-                let freed = self.number(&reply?)?;
-                if freed == 1 {
+                let freed = Freed::from_release(self.number(&reply?)?);
+                if freed == Freed::Released {
                     mark.confirm();
                 }
                 Ok(freed)

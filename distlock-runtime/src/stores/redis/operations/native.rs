@@ -10,13 +10,14 @@ use crate::store::Lock;
 use crate::stores::Result;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_unsupported;
+use crate::stores::redis::protocol::outcomes::Freed;
 use crate::stores::redis::protocol::scripts::{FREE_UNWAITED, millis};
 use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 
 impl Connection {
-    /// Releases an exclusive lock that nobody waits for. Returns 1 if it has. Nothing is released
-    /// if the lock isn't ours, or if others wait: they have added a flag to the value.
-    pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Result<i64> {
+    /// Releases an exclusive lock that nobody waits for. Nothing is released if the lock isn't
+    /// ours, or if others wait: they have added a flag to the value.
+    pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Result<Freed> {
         let name = self.identity().name_of(lock);
         if !self.refuses_native.load(Ordering::Relaxed)
             && let Some(delete) = self.link.capabilities.delete(&name, lock)
@@ -26,11 +27,17 @@ impl Connection {
                 Err(error) if is_unsupported(&error) => {
                     self.refuses_native.store(true, Ordering::Relaxed);
                 }
-                reply => return self.int_reply(reply, &FREE_UNWAITED),
+                reply => {
+                    return self
+                        .int_reply(reply, &FREE_UNWAITED)
+                        .map(Freed::from_unwaited);
+                }
             }
         }
 
-        self.run(&FREE_UNWAITED, lock).await
+        self.run(&FREE_UNWAITED, lock)
+            .await
+            .map(Freed::from_unwaited)
     }
 
     /// Renews exclusive locks by `SET .. IFEQ`, on a server without scripts. Such a server has no

@@ -34,6 +34,7 @@ use crate::clock::Time;
 use crate::store::{Lock, Released, StoreError};
 use crate::stores::Result;
 use crate::stores::expiring_map::ExpiringMap;
+use crate::stores::redis::protocol::outcomes::Freed;
 use crate::stores::redis::transport::connection::{Connection, since};
 use crate::stores::wait::waiters::AcquireReply;
 
@@ -128,7 +129,7 @@ impl Unanswered {
             let has_reply = !reply.as_ref().is_err_and(StoreError::is_unanswered);
             self.0
                 .change(lock, |entry| Entry::resolve(entry, connection, has_reply));
-            reply.is_ok_and(|freed| freed == 1)
+            reply.is_ok_and(|freed| freed == Freed::Released)
         });
 
         join_all(releases).await.contains(&true)

@@ -26,6 +26,7 @@ use crate::stores::Result;
 use crate::stores::redis::operations::acquire::AcquireKind;
 use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{AckRoute, Replicas};
+use crate::stores::redis::protocol::outcomes::{Freed, RenewReply};
 use crate::stores::redis::protocol::scripts::{KEEP, MINT, RAISE, RELEASE, Script, raise, renewal};
 use crate::stores::redis::protocol::value::has_wait_flag;
 use crate::stores::redis::transport::client::Setup;
@@ -268,7 +269,7 @@ impl Server {
         self.renew_unconfirmed(locks)
             .await
             .into_iter()
-            .map(|answer| answer.and_then(renewed))
+            .map(|answer| answer.map(RenewReply::parse).and_then(renewed))
             .collect()
     }
 
@@ -282,15 +283,16 @@ impl Server {
 
     /// Saves a result by a renewal, which keeps the lock, and waits until enough replicas have it.
     /// Returns the renewal's reply.
-    async fn save_confirmed(&self, replicas: &Replicas, lock: &Lock<'_>) -> Result<i64> {
+    async fn save_confirmed(&self, replicas: &Replicas, lock: &Lock<'_>) -> Result<RenewReply> {
         let route = replicas.connect(lock.timeout).await?;
         let answer = self
             .renew_unconfirmed(from_ref(lock))
             .await
             .pop()
-            .unwrap_or_else(too_few)?;
+            .unwrap_or_else(too_few)
+            .map(RenewReply::parse)?;
 
-        if answer > 0 {
+        if matches!(answer, RenewReply::Extended | RenewReply::OnlySaved) {
             replicas.confirm(|_| &KEEP, &route, from_ref(lock)).await?;
         }
         Ok(answer)
@@ -396,13 +398,12 @@ impl Server {
     }
 }
 
-/// Converts the reply of a renewal. 2 means that the result is saved, although the lock is no
-/// longer ours.
-fn renewed(answer: i64) -> Result<Renewed> {
+/// Converts the reply of a renewal.
+fn renewed(answer: RenewReply) -> Result<Renewed> {
     match answer {
-        1.. => Ok(Renewed::Extended),
-        0 => Ok(Renewed::Lost),
-        _ => Err(StoreError::revoked()),
+        RenewReply::Extended | RenewReply::OnlySaved => Ok(Renewed::Extended),
+        RenewReply::Lost => Ok(Renewed::Lost),
+        RenewReply::Revoked => Err(StoreError::revoked()),
     }
 }
 
@@ -515,34 +516,35 @@ impl Servers for Server {
         // Keep the lock until enough replicas have the result.
         if let (Some(_), Some(replicas)) = (&lock.save, &self.replicas) {
             return match Box::pin(self.save_confirmed(replicas, lock)).await? {
-                1 => {
+                RenewReply::Extended => {
                     let lock = Lock {
                         save: None,
                         ..*lock
                     };
-                    Box::pin(self.release_by_script(&lock, Ok(0), begin)).await
+                    Box::pin(self.release_by_script(&lock, Ok(()), begin)).await
                 }
-                0 => Ok(released(0)),
+                RenewReply::Lost => Ok(released(Freed::NotOurs)),
                 // An earlier request has saved the result and released the lock.
-                _ => Ok(released(1)),
+                RenewReply::OnlySaved | RenewReply::Revoked => Ok(released(Freed::Released)),
             };
         }
 
         // Try a plain compare-and-delete first. It finds nothing if waiters have flagged the value,
         // and the script then serves the queue.
-        let mut answer = Ok(0);
+        let mut fast_path = Ok(());
         if has_wait_flag(lock) && lock.save.is_none() {
             let connection = self.connection(lock.timeout).await?;
-            answer = connection.free_unwaited(&since(begin, lock)).await;
+            let answer = connection.free_unwaited(&since(begin, lock)).await;
             if let Ok(freed) = answer
-                && (freed == 1 || !connection.link.capabilities.has_scripts)
+                && (freed == Freed::Released || !connection.link.capabilities.has_scripts)
             {
                 return Ok(released(freed));
             }
+            fast_path = answer.map(drop);
         }
 
         // Box the slow path to keep the future small.
-        Box::pin(self.release_by_script(lock, answer, begin)).await
+        Box::pin(self.release_by_script(lock, fast_path, begin)).await
     }
 
     async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<()> {

@@ -15,6 +15,7 @@ use crate::FencingToken;
 use crate::store::{Lock, Renewed, StoreError};
 use crate::stores::Result;
 use crate::stores::redis::operations::acquire::AcquireKind;
+use crate::stores::redis::protocol::outcomes::Freed;
 use crate::stores::redis::protocol::scripts::FREE;
 use crate::stores::redis::topology::server::Servers;
 use crate::stores::wait::waiters::AcquireReply;
@@ -187,14 +188,15 @@ pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Result<b
         let Some((probe, answer)) = probe.and_then(|probe| Some((probe, answers.next()?))) else {
             return Ok(false);
         };
+        let answer = answer.map(Freed::from_release);
         call.finish(&answer);
         match &answer {
-            Ok(1) => request.value.mark_absent(node.index),
+            Ok(Freed::Released) => request.value.mark_absent(node.index),
             // Finding nothing proves less than a deletion: the release may have overtaken a `SET`.
             Ok(_) => probe.found_nothing(),
             Err(_) => {}
         }
-        answer.map(|freed| freed == 1)
+        answer.map(|freed| freed == Freed::Released)
     });
     answers.collect()
 }

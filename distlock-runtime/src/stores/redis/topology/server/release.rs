@@ -8,6 +8,7 @@ use super::Server;
 use crate::clock::Time;
 use crate::store::{Answer, Lock, Released, StoreError};
 use crate::stores::Result;
+use crate::stores::redis::protocol::outcomes::Freed;
 use crate::stores::redis::protocol::scripts::{FREE, RELEASE};
 use crate::stores::redis::transport::connection::since;
 
@@ -19,6 +20,7 @@ impl Server {
             .await?
             .run(&FREE, lock)
             .await
+            .map(Freed::from_release)
             .map(released)
     }
 
@@ -34,39 +36,43 @@ impl Server {
             let locks: Vec<_> = locks.iter().map(|lock| since(begin, lock)).collect();
             let again = self.run_all(&RELEASE, &locks).await;
             for (first, again) in answers.iter_mut().zip(again) {
-                if first.is_err() && matches!(again, Ok(1)) {
+                if first.is_err()
+                    && matches!(again, Ok(reply) if Freed::from_release(reply) == Freed::Released)
+                {
                     *first = again;
                 }
             }
         }
 
         for (index, freed) in answers.into_iter().enumerate() {
-            answer(index, freed.map(released));
+            answer(index, freed.map(Freed::from_release).map(released));
         }
     }
 
-    /// Releases a lock that others may wait for. `answer` is the outcome of the fast path, or
-    /// `Ok(0)` if that was skipped. After an error there, only the retry remains.
+    /// Releases a lock that others may wait for. `fast_path` is `Ok` if the fast path has released
+    /// nothing, or was skipped. After an error there, only the retry remains.
     pub(super) async fn release_by_script(
         &self,
         lock: &Lock<'_>,
-        mut answer: Result<i64>,
+        fast_path: Result<()>,
         begin: Time,
     ) -> Result<Released> {
-        if answer.is_ok() {
-            answer = self
-                .connection(lock.timeout)
-                .await?
-                .release(&since(begin, lock))
-                .await;
-        }
+        let mut answer = match fast_path {
+            Ok(()) => {
+                self.connection(lock.timeout)
+                    .await?
+                    .release(&since(begin, lock))
+                    .await
+            }
+            Err(error) => Err(error),
+        };
 
         if answer.as_ref().is_err_and(StoreError::is_interrupted) {
             let lock = since(begin, lock);
             if let Ok(connection) = self.connection(lock.timeout).await
-                && let Ok(1) = connection.release(&lock).await
+                && let Ok(Freed::Released) = connection.release(&lock).await
             {
-                answer = Ok(1);
+                answer = Ok(Freed::Released);
             }
         }
 
@@ -75,9 +81,9 @@ impl Server {
 }
 
 /// Converts the reply of a release.
-pub(super) fn released(answer: i64) -> Released {
+pub(super) fn released(freed: Freed) -> Released {
     Released {
-        held: answer == 1,
+        held: freed == Freed::Released,
         settled: true,
     }
 }
