@@ -49,6 +49,15 @@ pub(super) enum Deployment {
     Redlock(Vec<ConnectionInfo>),
 }
 
+/// The topology that the scheme of a URL names.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SchemeTopology {
+    Standalone,
+    Sentinel,
+    Cluster,
+    Redlock,
+}
+
 /// Parses a URL with one of the [`SCHEMES`].
 pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
     let mut url = Url::split(text);
@@ -60,9 +69,10 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
         )?));
     }
 
-    let (transport, topology) = scheme.split_once('-').unwrap_or((&scheme, ""));
+    let (transport, topology) = split_scheme(&scheme);
+    let has_sentinels = topology == SchemeTopology::Sentinel;
     let service = split_off_service(&mut url, topology)?;
-    let query = Query::read(&url, transport == "rediss", topology == "sentinel")?;
+    let query = Query::read(&url, transport == "rediss", has_sentinels)?;
 
     let (hosts, path) = url
         .location
@@ -87,7 +97,7 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
         )
     };
 
-    if topology.is_empty() {
+    if topology == SchemeTopology::Standalone {
         if hosts.contains(',') {
             return bad_url(
                 "several hosts are for `redis-sentinel://`, `redis-cluster://` and `redlock://`",
@@ -103,14 +113,14 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
         );
     }
 
-    let hosts = Host::list(hosts, if topology == "sentinel" { 26379 } else { 6379 })?;
+    let hosts = Host::list(hosts, if has_sentinels { 26379 } else { 6379 })?;
     if let Some(number) = repeated(&hosts) {
         return bad_url(format!("its server no. {number} stands there twice"));
     }
 
     let first = || server(&hosts.first().map(Host::to_string).unwrap_or_default());
     match topology {
-        "sentinel" => {
+        SchemeTopology::Sentinel => {
             let sentinel = |host| {
                 Ok(info(&format!("{transport}://{host}"), true)?
                     .set_redis_settings(query.sentinel_login.clone()))
@@ -126,14 +136,15 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
                 primary: first()?,
             })
         }
-        "cluster" if !matches!(path, "" | "/" | "/0") => {
+        SchemeTopology::Cluster if !matches!(path, "" | "/" | "/0") => {
             bad_url("a cluster has no databases but 0, so there can't be a number behind the hosts")
         }
-        "cluster" => Ok(Deployment::Cluster {
+        SchemeTopology::Cluster => Ok(Deployment::Cluster {
             template: first()?,
             seeds: hosts,
         }),
-        _ => quorum(
+        // A standalone server has returned above.
+        SchemeTopology::Redlock | SchemeTopology::Standalone => quorum(
             hosts
                 .iter()
                 .map(|host| server(host))
@@ -189,8 +200,21 @@ fn scheme(given: &str) -> Result<String, LockError> {
     Ok(scheme)
 }
 
+/// Splits a scheme that [`scheme`] has returned into its transport and its topology.
+fn split_scheme(scheme: &str) -> (&str, SchemeTopology) {
+    match scheme.split_once('-') {
+        None => (scheme, SchemeTopology::Standalone),
+        Some((transport, "sentinel")) => (transport, SchemeTopology::Sentinel),
+        Some((transport, "cluster")) => (transport, SchemeTopology::Cluster),
+        Some((transport, _)) => (transport, SchemeTopology::Redlock),
+    }
+}
+
 /// Removes the service name, which follows a `#`, from the URL, and returns it.
-fn split_off_service<'a>(url: &mut Url<'a>, topology: &str) -> Result<&'a str, LockError> {
+fn split_off_service<'a>(
+    url: &mut Url<'a>,
+    topology: SchemeTopology,
+) -> Result<&'a str, LockError> {
     if url.location.contains('@') {
         return bad_url(format!("it has an `@` behind its hosts; {ENCODE}"));
     }
@@ -210,9 +234,9 @@ fn split_off_service<'a>(url: &mut Url<'a>, topology: &str) -> Result<&'a str, L
 
     match service {
         // The `redis` crate reads `#insecure` as an option that turns certificate checks off.
-        "insecure" if topology.is_empty() => bad_url(INSECURE),
+        "insecure" if topology == SchemeTopology::Standalone => bad_url(INSECURE),
         _ if service.contains('@') => bad_url(format!("it has an `@` behind its `#`; {ENCODE}")),
-        _ if service.is_empty() || topology == "sentinel" => Ok(service),
+        _ if service.is_empty() || topology == SchemeTopology::Sentinel => Ok(service),
         _ => bad_url("a name (`#..`) is for `redis-sentinel://`, where it is that of the service"),
     }
 }
