@@ -188,9 +188,8 @@ impl Connection {
         };
 
         let status = elements(&reply).first().unwrap_or(&reply);
-        if let Some(mark) = lock
-            .mark
-            .filter(|_| *status == Value::Int(GRANTED_WITH_MARK))
+        if let Some(mark) = lock.mark
+            && *status == Value::Int(GRANTED_WITH_MARK)
         {
             mark.confirm();
         }

@@ -40,7 +40,7 @@ impl Connection {
             return self.free_unwaited(lock).await;
         }
 
-        let Some(mark) = lock.mark.filter(|_| lock.save.is_some()) else {
+        let (Some(mark), Some(_)) = (lock.mark, &lock.save) else {
             return self.run(&RELEASE, lock).await.map(Freed::from_release);
         };
 
@@ -175,7 +175,11 @@ impl Connection {
         command: fn(Command, &Lock<'_>, &MarkChange, &Identity) -> Command,
         lock: &Lock<'_>,
     ) -> Option<Result<Value>> {
-        let mark = lock.mark.filter(|_| self.endpoint.setup.has_one_shard())?;
+        let mark = lock.mark?;
+        if !self.endpoint.setup.has_one_shard() {
+            return None;
+        }
+
         let command = |eval| {
             let command = command(eval, lock, mark, self.identity());
             self.batchable(command, &script.source, lock, true)
@@ -220,8 +224,12 @@ impl Connection {
         lock: &Lock<'_>,
         is_only: bool,
     ) -> Command {
-        command.batch = batches::of(script, lock, is_only)
-            .filter(|_| self.endpoint.setup.has_one_shard() && self.endpoint.setup.has_batches);
+        let setup = &self.endpoint.setup;
+        command.batch = if setup.has_one_shard() && setup.has_batches {
+            batches::of(script, lock, is_only)
+        } else {
+            None
+        };
         command
     }
 }

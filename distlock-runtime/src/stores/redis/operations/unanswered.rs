@@ -154,13 +154,12 @@ impl InFlight<'_> {
         if reply.as_ref().is_err_and(StoreError::is_unanswered) {
             return;
         }
-        let Some(connection) = self
-            .sent_on
-            .take()
-            .filter(|_| !self.unanswered.0.is_empty())
-        else {
+        let Some(connection) = self.sent_on.take() else {
             return;
         };
+        if self.unanswered.0.is_empty() {
+            return;
+        }
 
         let granted = matches!(reply, Ok(AcquireReply::Granted(_)));
         for lock in self.locks {

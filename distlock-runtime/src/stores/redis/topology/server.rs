@@ -327,8 +327,9 @@ impl Server {
     /// Reads a lock's saved result, and waits until enough replicas have it.
     pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>> {
         let connection = self.connected().await?;
-        let Some(replicas) = self.replicas.as_ref().filter(|_| !lock.is_of_holder) else {
-            return connection.result(lock).await;
+        let replicas = match &self.replicas {
+            Some(replicas) if !lock.is_of_holder => replicas,
+            _ => return connection.result(lock).await,
         };
 
         let route = replicas.connect(self.connect_timeout()).await?;
@@ -354,8 +355,9 @@ impl Server {
     ) -> Result<Option<String>> {
         let connection = self.connection(lock.timeout).await?;
         let must_confirm = !lock.is_of_holder && replacement.save().is_some();
-        let Some(replicas) = self.replicas.as_ref().filter(|_| must_confirm) else {
-            return connection.replace_result(lock, replacement).await;
+        let replicas = match &self.replicas {
+            Some(replicas) if must_confirm => replicas,
+            _ => return connection.replace_result(lock, replacement).await,
         };
 
         let route = replicas.connect(self.connect_timeout()).await?;

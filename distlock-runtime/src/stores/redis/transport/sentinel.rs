@@ -145,9 +145,9 @@ impl Service {
                 ));
             }
 
-            let next = match grace.filter(|_| !is_over) {
-                Some(grace) => timeout_at(grace, queries.next()).await,
-                None => Ok(queries.next().await),
+            let next = match grace {
+                Some(grace) if !is_over => timeout_at(grace, queries.next()).await,
+                _ => Ok(queries.next().await),
             };
             match next {
                 Ok(Some(Some(Event::Sentinel(sentinel, vote)))) => {

@@ -132,7 +132,7 @@ pub(super) async fn over_tcp(
 /// keeps the TLS that the application has chosen for that crate, if there is any.
 fn own_tls(setup: &Setup) -> Option<&Tls> {
     let is_ours = !setup.has_own_client || CRATE_LACKS_TLS.load(Ordering::Relaxed);
-    setup.tls.as_ref().filter(|_| is_ours)
+    if is_ours { setup.tls.as_ref() } else { None }
 }
 
 /// Runs the TLS handshake. Returns `None` if the `redis` crate should try with its own roots: no

@@ -112,7 +112,12 @@ impl Cluster {
     /// Returns the owner of a slot, unless it is unknown or the map is stale.
     pub(super) fn trusted_owner(&self, slot: u16) -> Option<Arc<Server>> {
         let state = self.state.read();
-        state.owner(slot).filter(|_| state.updated.age() < MAX_AGE)
+        let owner = state.owner(slot)?;
+        if state.updated.age() < MAX_AGE {
+            Some(owner)
+        } else {
+            None
+        }
     }
 
     /// Returns the owner of a slot, even if the map is stale.

@@ -81,9 +81,12 @@ impl Service {
             next = Instant::now() + PERIOD;
 
             let known = self.known.borrow().clone();
-            let Some(known) = known.filter(|_| self.age() >= PERIOD * 3 / 4) else {
+            let Some(known) = known else {
                 continue;
             };
+            if self.age() < PERIOD * 3 / 4 {
+                continue;
+            }
 
             let begin = Time::now();
             let mut others = self.poll(&mut connections).await;

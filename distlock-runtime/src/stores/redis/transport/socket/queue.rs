@@ -122,12 +122,12 @@ impl Queue {
             return self.deferred_callers.push(caller);
         }
 
-        let Some(script) = command
-            .batch
-            .filter(|_| command.bytes() <= MAX_MEMBER_BYTES && !self.is_paused())
-        else {
+        let Some(script) = command.batch else {
             return self.add_unbatched(command, caller);
         };
+        if command.bytes() > MAX_MEMBER_BYTES || self.is_paused() {
+            return self.add_unbatched(command, caller);
+        }
 
         let (keys, mut arguments) = command.of_script();
         // Skip the keys now, and not again for each open batch.
