@@ -121,8 +121,9 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
     let first = || server(&hosts.first().map(Host::to_string).unwrap_or_default());
     match topology {
         SchemeTopology::Sentinel => {
+            let has_protocol = true;
             let sentinel = |host| {
-                Ok(info(&format!("{transport}://{host}"), true)?
+                Ok(info(&format!("{transport}://{host}"), has_protocol)?
                     .set_redis_settings(query.sentinel_login.clone()))
             };
             let sentinels = hosts

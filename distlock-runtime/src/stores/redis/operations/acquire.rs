@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use redis::Value;
 
-use super::eval::too_few;
+use super::eval::{RequestSize, too_few};
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::error::WITHOUT_EXPIRY;
@@ -51,6 +51,14 @@ pub(crate) enum AcquireKind {
     Retry,
     /// Joins the lock's queue if the lock isn't granted.
     Wait,
+}
+
+/// The place of a refused caller in the lock's queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum QueuePosition {
+    First,
+    /// The caller is behind others, or not in the queue.
+    Unknown,
 }
 
 impl Connection {
@@ -126,7 +134,7 @@ impl Connection {
             if self.identity().is_bare()
                 && let Some(Ok(remaining)) = replies.get(1)
             {
-                return self.refused("", remaining, 0, false);
+                return self.refused("", remaining, 0, QueuePosition::Unknown);
             }
 
             // A shared lock is a sorted set. The script checks whether all of its leases have
@@ -155,7 +163,7 @@ impl Connection {
                     }
                 }
 
-                self.refused(&found, remaining, 0, false)
+                self.refused(&found, remaining, 0, QueuePosition::Unknown)
             }
             other => Err(self.unexpected(&Value::Array(other.to_vec()))),
         }
@@ -210,7 +218,7 @@ impl Connection {
             if has_result {
                 command
             } else {
-                self.batchable(command, &ACQUIRE_ALL, first, false)
+                self.batchable(command, &ACQUIRE_ALL, first, RequestSize::SeveralLocks)
             }
         };
 
@@ -260,7 +268,12 @@ impl Connection {
                 Value::Int(first),
             ] => {
                 let index = usize::try_from(*index).unwrap_or_default();
-                self.refused(&self.text(holder)?, remaining, index, *first == 1)
+                let position = if *first == 1 {
+                    QueuePosition::First
+                } else {
+                    QueuePosition::Unknown
+                };
+                self.refused(&self.text(holder)?, remaining, index, position)
             }
             _ => Err(self.unexpected(reply)),
         }
@@ -286,13 +299,13 @@ impl Connection {
     }
 
     /// Builds the refusal for the lock at `index`. `remaining` is its `PTTL`. A key without an
-    /// expiry is no lock, and gives an error, unless it is a bare key. `is_first` says that the caller heads the queue.
+    /// expiry is no lock, and gives an error, unless it is a bare key.
     fn refused(
         &self,
         holder: &str,
         remaining: &Value,
         index: usize,
-        is_first: bool,
+        position: QueuePosition,
     ) -> Result<AcquireReply> {
         let is_foreign = self.identity().is_bare() && !is_bare_lock(holder);
         let mut name = if is_foreign {
@@ -334,7 +347,7 @@ impl Connection {
         };
         Ok(AcquireReply::Refused {
             refusal,
-            ahead: is_first.then_some(0),
+            ahead: (position == QueuePosition::First).then_some(0),
         })
     }
 }

@@ -18,6 +18,13 @@ use crate::stores::redis::protocol::outcomes::Freed;
 use crate::stores::redis::protocol::scripts::{self, RELEASE, Script, Source};
 use crate::stores::redis::transport::connection::{Connection, left, since, timeout_of};
 
+/// The number of locks in the request that a command belongs to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RequestSize {
+    OneLock,
+    SeveralLocks,
+}
+
 impl Connection {
     /// Releases a lock, ordered after every command that was sent over this connection before.
     pub(crate) async fn release_behind(&self, lock: &Lock<'_>) -> Result<Freed> {
@@ -85,7 +92,7 @@ impl Connection {
         let command = |lock: &Lock<'_>, eval: fn(&Source) -> Command| {
             let script = script(lock);
             let command = script.command(eval(&script.source), lock, self.identity());
-            self.batchable(command, &script.source, lock, false)
+            self.batchable(command, &script.source, lock, RequestSize::SeveralLocks)
         };
 
         let replies = async {
@@ -160,7 +167,7 @@ impl Connection {
                 script.command(eval, lock, self.identity()),
                 &script.source,
                 lock,
-                true,
+                RequestSize::OneLock,
             )
         };
         self.call(&script.source, command, lock.timeout).await
@@ -182,7 +189,7 @@ impl Connection {
 
         let command = |eval| {
             let command = command(eval, lock, mark, self.identity());
-            self.batchable(command, &script.source, lock, true)
+            self.batchable(command, &script.source, lock, RequestSize::OneLock)
         };
 
         // The caller may be cancelled during the request, so the mark is noted as sent first.
@@ -216,17 +223,17 @@ impl Connection {
     }
 
     /// Marks a script's command as one that may join a batch, if the server allows it: a batch has
-    /// keys of several slots. `is_only` says that the request has no other lock.
+    /// keys of several slots.
     pub(crate) fn batchable(
         &self,
         mut command: Command,
         script: &'static Source,
         lock: &Lock<'_>,
-        is_only: bool,
+        size: RequestSize,
     ) -> Command {
         let setup = &self.endpoint.setup;
         command.batch = if setup.has_one_shard() && setup.has_batches {
-            batches::of(script, lock, is_only)
+            batches::of(script, lock, size == RequestSize::OneLock)
         } else {
             None
         };

@@ -127,8 +127,13 @@ impl Unanswered {
                 })
                 .await;
             let has_reply = !reply.as_ref().is_err_and(StoreError::is_unanswered);
-            self.0
-                .change(lock, |entry| Entry::resolve(entry, connection, has_reply));
+            self.0.change(lock, |entry| {
+                if has_reply {
+                    Entry::resolve(entry, connection);
+                } else if let Some(entry) = entry {
+                    entry.drop_connection(connection);
+                }
+            });
             reply.is_ok_and(|freed| freed == Freed::Released)
         });
 
@@ -164,7 +169,7 @@ impl InFlight<'_> {
         let granted = matches!(reply, Ok(AcquireReply::Granted(_)));
         for lock in self.locks {
             self.unanswered.0.change(lock, |entry| {
-                Entry::resolve(entry, &connection, true);
+                Entry::resolve(entry, &connection);
                 if let Some(entry) = entry {
                     entry.granted |= granted;
                 }
@@ -213,28 +218,25 @@ impl Entry {
         connections
     }
 
-    /// Removes the requests on `connection` if it has replied. Otherwise only drops the connection.
-    /// Removes the entry with its last request.
-    fn resolve(entry: &mut Option<Entry>, connection: &Arc<Connection>, has_reply: bool) {
+    /// Removes the requests on `connection`, which has replied. Removes the entry with its last
+    /// request.
+    fn resolve(entry: &mut Option<Entry>, connection: &Arc<Connection>) {
         let Some(Entry { requests, .. }) = entry else {
             return;
         };
 
-        let is_sent_on = |request: &Option<Arc<_>>| {
-            request
-                .as_ref()
-                .is_some_and(|sent_on| Arc::ptr_eq(sent_on, connection))
-        };
-        if has_reply {
-            requests.retain(|request| !is_sent_on(request));
-        } else {
-            for request in requests.iter_mut().filter(|request| is_sent_on(request)) {
-                *request = None;
-            }
-        }
-
+        requests.retain(|request| !is_sent_on(request.as_ref(), connection));
         if requests.is_empty() {
             *entry = None;
+        }
+    }
+
+    /// Drops `connection`, which has not replied. Its requests stay unanswered.
+    fn drop_connection(&mut self, connection: &Arc<Connection>) {
+        for request in &mut self.requests {
+            if is_sent_on(request.as_ref(), connection) {
+                *request = None;
+            }
         }
     }
 
@@ -258,4 +260,9 @@ impl Entry {
             entry.granted = false;
         }
     }
+}
+
+/// Returns `true` if `request` was sent on `connection`, and can still be resolved.
+fn is_sent_on(request: Option<&Arc<Connection>>, connection: &Arc<Connection>) -> bool {
+    request.is_some_and(|sent_on| Arc::ptr_eq(sent_on, connection))
 }

@@ -24,7 +24,7 @@ use self::redirects::{Redirect, Redirects};
 pub(crate) use self::topology::Cluster;
 use self::topology::gather;
 use super::part::Part;
-use super::server::{Server, Servers};
+use super::server::{Redundancy, Server, Servers};
 use crate::FencingToken;
 use crate::store::{Answer, Boxed, Cause, Finding, Lock, Released, Renewed, StoreError};
 use crate::stores::Result;
@@ -246,7 +246,7 @@ impl Servers for Cluster {
     }
 
     async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {
-        Server::findings_of_all(&self.owners(), false, timeout).await
+        Server::findings_of_all(&self.owners(), Redundancy::Replicas, timeout).await
     }
 
     async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<()> {

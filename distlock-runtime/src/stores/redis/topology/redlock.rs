@@ -46,7 +46,7 @@ use self::quorum::{AcquireVotes, Tally, Verdict, Votes};
 use self::request::{Request, by_lock};
 use self::round::Round;
 use super::list::{about, list};
-use super::server::Server;
+use super::server::{Redundancy, Server};
 use super::store::MAX_IN_FLIGHT;
 use crate::FencingToken;
 use crate::store::{
@@ -327,7 +327,8 @@ impl Store for Redlock {
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
         Box::pin(async move {
             let servers: Vec<_> = self.nodes.iter().map(|node| &node.server).collect();
-            let mut findings = Server::findings_of_all(&servers, true, timeout).await;
+            let mut findings =
+                Server::findings_of_all(&servers, Redundancy::Redlock, timeout).await;
             findings.push(self.setup.identity.layout_finding());
             findings
         })

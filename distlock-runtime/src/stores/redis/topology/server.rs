@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use tracing::warn;
 
+pub(crate) use self::operator::Redundancy;
 use self::release::released;
 use crate::FencingToken;
 use crate::clock::Time;
@@ -572,7 +573,7 @@ impl Servers for Server {
     }
 
     async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {
-        self.findings(false, timeout).await
+        self.findings(Redundancy::Replicas, timeout).await
     }
 
     async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {

@@ -168,9 +168,10 @@ impl Socket {
         let replies: Vec<_> = {
             let mut state = self.shared.state.lock();
             let is_alone = state.queue.is_idle();
+            let may_batch = true;
             let replies = commands
                 .iter()
-                .map(|command| state.add(command, true))
+                .map(|command| state.add(command, may_batch))
                 .collect();
             self.shared.send(state, is_alone);
             replies
@@ -374,7 +375,8 @@ impl Reader {
                     // queue was last locked.
                     if !state.has_ended {
                         state.queue.resend(failed);
-                        self.shared.send(state, false);
+                        let is_alone = false;
+                        self.shared.send(state, is_alone);
                     }
                 }
             }

@@ -29,6 +29,13 @@ pub(super) struct Round<A, T: Send + 'static> {
     pub(super) deferred: Vec<Arc<Node>>,
 }
 
+/// Whether a server is known to be connected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Readiness {
+    Ready,
+    Unknown,
+}
+
 impl<A, F, T: Send + 'static> Round<A, T>
 where
     A: Fn(Arc<Node>, bool) -> F,
@@ -48,7 +55,7 @@ where
         };
         for node in nodes.iter().filter(|node| wanted(node)).cloned() {
             if node.is_ready() {
-                round.ask_node(node, true);
+                round.ask_node(node, Readiness::Ready);
             } else {
                 round.deferred.push(node);
             }
@@ -78,11 +85,12 @@ where
     /// Starts the requests to the deferred servers.
     fn ask_deferred(&mut self) {
         for node in std::mem::take(&mut self.deferred) {
-            self.ask_node(node, false);
+            self.ask_node(node, Readiness::Unknown);
         }
     }
 
-    fn ask_node(&mut self, node: Arc<Node>, ready: bool) {
+    fn ask_node(&mut self, node: Arc<Node>, readiness: Readiness) {
+        let ready = readiness == Readiness::Ready;
         let index = node.index;
         self.pending.push(Box::pin(
             (self.ask)(node, ready).map(move |answer| (index, answer)),

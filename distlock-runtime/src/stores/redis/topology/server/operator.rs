@@ -9,10 +9,20 @@ use super::Server;
 use crate::store::Finding;
 use crate::stores::redis::operations::diagnose::Replication;
 
+/// What protects a lock against the loss of a server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Redundancy {
+    /// The server's replicas, if it has any.
+    Replicas,
+    /// The other servers of a Redlock.
+    Redlock,
+}
+
 impl Server {
     /// Returns the findings about this server. In a Redlock, an unreachable server is only a
     /// warning.
-    pub(crate) async fn findings(&self, in_redlock: bool, timeout: Duration) -> Vec<Finding> {
+    pub(crate) async fn findings(&self, redundancy: Redundancy, timeout: Duration) -> Vec<Finding> {
+        let in_redlock = redundancy == Redundancy::Redlock;
         let replication = if in_redlock {
             Replication::Quorum
         } else {
@@ -40,7 +50,7 @@ impl Server {
     /// Diagnoses several servers concurrently, and labels each finding with its server.
     pub(crate) async fn findings_of_all(
         servers: &[impl Borrow<Server>],
-        in_redlock: bool,
+        redundancy: Redundancy,
         timeout: Duration,
     ) -> Vec<Finding> {
         let of_one = async |server: &Server| {
@@ -49,7 +59,7 @@ impl Server {
                 ..finding
             };
             server
-                .findings(in_redlock, timeout)
+                .findings(redundancy, timeout)
                 .await
                 .into_iter()
                 .map(named)

@@ -116,7 +116,8 @@ impl Cluster {
             if of_one_cluster(all.clone(), &ids).is_empty() {
                 let views = of_one_cluster(all, &BTreeSet::new());
                 if has_claims(&views) {
-                    self.merge(&views, true, begin);
+                    let is_new = true;
+                    self.merge(&views, is_new, begin);
                 }
             }
         }
