@@ -4,8 +4,8 @@
 //!
 //! # Data
 //!
-//! [`Unanswered`] maps a lock (token and key) to an [`Entry`], which lists the connection of each
-//! unanswered request. An entry expires some seconds after the lock's ttl.
+//! [`Unanswered`] maps a lock (token and key) to an entry, [`PendingRequests`], which lists the
+//! connection of each unanswered request. An entry expires some seconds after the lock's ttl.
 //!
 //! # Invariant
 //!
@@ -43,11 +43,11 @@ use crate::stores::wait::waiters::AcquireReply;
 const MAX_CONNECTIONS: usize = 4;
 
 /// The unanswered requests of a store.
-pub(crate) struct Unanswered(ExpiringMap<Entry>);
+pub(crate) struct Unanswered(ExpiringMap<PendingRequests>);
 
 /// The unanswered requests for one lock.
 #[derive(Default)]
-struct Entry {
+struct PendingRequests {
     /// The connection of each request. `None` if the connection has failed or was dropped for
     /// [`MAX_CONNECTIONS`], so that no reply can resolve the request.
     requests: Vec<Option<Arc<Connection>>>,
@@ -109,7 +109,8 @@ impl Unanswered {
         }
 
         if held {
-            self.0.change(lock, |entry| Entry::freed(entry, origin));
+            self.0
+                .change(lock, |entry| PendingRequests::freed(entry, origin));
         }
         Ok(Released {
             held,
@@ -129,7 +130,7 @@ impl Unanswered {
             let has_reply = !reply.as_ref().is_err_and(StoreError::is_unanswered);
             self.0.change(lock, |entry| {
                 if has_reply {
-                    Entry::resolve(entry, connection);
+                    PendingRequests::resolve(entry, connection);
                 } else if let Some(entry) = entry {
                     entry.drop_connection(connection);
                 }
@@ -169,7 +170,7 @@ impl InFlight<'_> {
         let granted = matches!(reply, Ok(AcquireReply::Granted(_)));
         for lock in self.locks {
             self.unanswered.0.change(lock, |entry| {
-                Entry::resolve(entry, &connection);
+                PendingRequests::resolve(entry, &connection);
                 if let Some(entry) = entry {
                     entry.granted |= granted;
                 }
@@ -192,7 +193,7 @@ impl Drop for InFlight<'_> {
     }
 }
 
-impl Entry {
+impl PendingRequests {
     /// Adds an unanswered request.
     fn add(&mut self, connection: &Arc<Connection>) {
         if self.connections().len() >= MAX_CONNECTIONS
@@ -220,8 +221,8 @@ impl Entry {
 
     /// Removes the requests on `connection`, which has replied. Removes the entry with its last
     /// request.
-    fn resolve(entry: &mut Option<Entry>, connection: &Arc<Connection>) {
-        let Some(Entry { requests, .. }) = entry else {
+    fn resolve(entry: &mut Option<PendingRequests>, connection: &Arc<Connection>) {
+        let Some(PendingRequests { requests, .. }) = entry else {
             return;
         };
 
@@ -251,7 +252,7 @@ impl Entry {
     }
 
     /// Records that the lock was held, and has been released.
-    fn freed(entry: &mut Option<Entry>, origin: Origin) {
+    fn freed(entry: &mut Option<PendingRequests>, origin: Origin) {
         if origin == Origin::OnlyRequest {
             *entry = None;
         } else if origin == Origin::Grant

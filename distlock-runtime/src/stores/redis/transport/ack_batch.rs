@@ -19,14 +19,14 @@ pub(crate) struct AckBatch {
     /// leader sends the batch again.
     pub(crate) leader: tokio::sync::Mutex<()>,
     /// The members. The references are weak, so a cancelled caller leaves the batch.
-    waiting: Mutex<Vec<Weak<Member>>>,
+    waiting: Mutex<Vec<Weak<AckWaiter>>>,
 }
 
 /// The script that renews a lock, and the command.
 pub(crate) type Renewal = (&'static Script, Command);
 
-/// One caller in the batch.
-pub(crate) struct Member {
+/// One member of the batch: a caller that waits for the replicas to confirm its locks.
+pub(crate) struct AckWaiter {
     pub(crate) renewals: Vec<Renewal>,
     /// Set by a leader.
     result: Mutex<Option<Result<()>>>,
@@ -34,8 +34,8 @@ pub(crate) struct Member {
 
 impl AckBatch {
     /// Adds a member, which stays in the batch until the returned `Arc` is dropped.
-    pub(crate) fn join(&self, renewals: Vec<Renewal>) -> Arc<Member> {
-        let member = Arc::new(Member {
+    pub(crate) fn join(&self, renewals: Vec<Renewal>) -> Arc<AckWaiter> {
+        let member = Arc::new(AckWaiter {
             renewals,
             result: Mutex::default(),
         });
@@ -48,7 +48,7 @@ impl AckBatch {
 
     /// Returns all members. Drop them before unlocking `leader`: these references keep members in
     /// the batch whose callers have gone.
-    pub(crate) fn members(&self) -> Vec<Arc<Member>> {
+    pub(crate) fn members(&self) -> Vec<Arc<AckWaiter>> {
         self.waiting
             .lock()
             .iter()
@@ -57,7 +57,7 @@ impl AckBatch {
     }
 }
 
-impl Member {
+impl AckWaiter {
     /// Stores the member's result.
     pub(crate) fn complete(&self, result: Result<()>) {
         *self.result.lock() = Some(result);

@@ -8,7 +8,7 @@
 //! # Data
 //!
 //! The election has a [`Vote`] for each sentinel, and a [`Candidate`] for each server that a vote
-//! names. A candidate has its [`Support`], and the [`Role`] that it has reported.
+//! names. A candidate has its [`Support`], and the result of its [`RoleCheck`].
 //!
 //! # Rules
 //!
@@ -42,7 +42,7 @@ pub(super) enum Vote {
 }
 
 /// The result of asking a candidate for its role.
-enum Role<C> {
+enum RoleCheck<C> {
     Pending,
     /// The server has reported the role of a primary, over this connection.
     Primary(C),
@@ -61,7 +61,7 @@ pub(super) struct PrimaryElection<C> {
 struct Candidate<C> {
     address: Host,
     support: Support,
-    role: Role<C>,
+    role: RoleCheck<C>,
 }
 
 /// The winner of the previous search.
@@ -117,7 +117,7 @@ impl<C: Clone> PrimaryElection<C> {
                 votes: 1,
                 first,
             },
-            role: Role::Pending,
+            role: RoleCheck::Pending,
         });
         Some(address)
     }
@@ -129,7 +129,7 @@ impl<C: Clone> PrimaryElection<C> {
             .iter_mut()
             .find(|server| server.address == *address)
         {
-            server.role = outcome.map_or_else(Role::Rejected, Role::Primary);
+            server.role = outcome.map_or_else(RoleCheck::Rejected, RoleCheck::Primary);
         }
     }
 
@@ -137,7 +137,7 @@ impl<C: Clone> PrimaryElection<C> {
     pub(super) fn has_primary(&self) -> bool {
         self.servers
             .iter()
-            .any(|server| matches!(&server.role, Role::Primary(_)))
+            .any(|server| matches!(&server.role, RoleCheck::Primary(_)))
     }
 
     /// Returns the winner with its epoch and its connection, if the rules name one by now.
@@ -163,8 +163,8 @@ impl<C: Clone> PrimaryElection<C> {
         } in order
         {
             match role {
-                Role::Pending if !is_over => return None,
-                Role::Primary(connection) if self.is_eligible(*support, latest, before) => {
+                RoleCheck::Pending if !is_over => return None,
+                RoleCheck::Primary(connection) if self.is_eligible(*support, latest, before) => {
                     return Some((address.clone(), support.epoch, connection.clone()));
                 }
                 _ => latest = latest.max(support.epoch),
@@ -199,11 +199,11 @@ impl<C: Clone> PrimaryElection<C> {
             .servers
             .iter()
             .map(|Candidate { address, role, .. }| match role {
-                Role::Pending => format!("{address} did not answer in time"),
-                Role::Primary(_) => {
+                RoleCheck::Pending => format!("{address} did not answer in time"),
+                RoleCheck::Primary(_) => {
                     format!("{address} is out of date: others were named with a later epoch")
                 }
-                Role::Rejected(failure) => failure.to_string(),
+                RoleCheck::Rejected(failure) => failure.to_string(),
             });
 
         let text = format!(
@@ -220,9 +220,10 @@ impl<C: Clone> PrimaryElection<C> {
     /// Returns `true` if a retry is useless: all candidates have failed permanently. Without
     /// candidates, a sentinel must have failed permanently, or none may know the service.
     fn is_permanent(&self) -> bool {
-        let servers = self.servers.iter().all(
-            |server| matches!(&server.role, Role::Rejected(failure) if !failure.is_transient()),
-        );
+        let servers = self
+            .servers
+            .iter()
+            .all(|it| matches!(&it.role, RoleCheck::Rejected(failure) if !failure.is_transient()));
         let refused = self
             .votes
             .iter()

@@ -82,11 +82,11 @@ pub(super) struct Batch {
     keys: usize,
     /// The encoded arguments that all members have in common.
     common: Vec<u8>,
-    members: Vec<Member>,
+    members: Vec<BatchedCommand>,
 }
 
-/// One caller in a batch, with its original command.
-pub(super) struct Member {
+/// One member of a batch: the original command, and its caller.
+pub(super) struct BatchedCommand {
     command: Command,
     caller: Sender<Value>,
 }
@@ -94,7 +94,7 @@ pub(super) struct Member {
 /// The members of a batch that have to be resent alone.
 #[derive(Default)]
 pub(super) struct Retries {
-    pub(super) members: Vec<Member>,
+    pub(super) members: Vec<BatchedCommand>,
     /// The reply, if the batch has failed as a whole.
     refusal: Option<Value>,
     are_releases: bool,
@@ -147,7 +147,7 @@ impl Queue {
                     .is_some_and(<[u8]>::is_empty)
         };
 
-        let member = Member {
+        let member = BatchedCommand {
             command: command.clone(),
             caller,
         };
@@ -202,7 +202,7 @@ impl Queue {
 
                 batch.command(is_loaded).write_to(&mut self.unsent);
                 self.callers.push_back(Callers::Batch(batch));
-            } else if let Some(Member { command, caller }) = batch.members.pop() {
+            } else if let Some(BatchedCommand { command, caller }) = batch.members.pop() {
                 self.add_alone(&command, caller, None);
             }
         }
@@ -237,7 +237,7 @@ impl Queue {
 
         // Skip a caller that was cancelled or has timed out. It may have sent a release already,
         // and its acquisition must not run after that.
-        for Member { command, caller } in failed.members {
+        for BatchedCommand { command, caller } in failed.members {
             if !caller.is_closed() {
                 self.add_alone(&command, caller, batch_error.clone());
             }
