@@ -44,7 +44,7 @@ use crate::stores::wait::wakeups::Wakeups;
 #[derive(Clone)]
 pub(crate) struct Server {
     pub(super) pool: Arc<Pool>,
-    /// Whether the first connection's checks have begun.
+    /// Whether the first connection's checks have passed.
     is_checked: Arc<AtomicBool>,
     /// Whether the right to publish has been probed.
     tried_to_publish: Arc<AtomicBool>,
