@@ -170,8 +170,7 @@ fn ignored_receiver(function: &Function, spec: &Spec) -> Option<Span> {
     let is_stated = compared(spec).contains("self") || compares_nothing(spec);
     let is_skipped = spec.skipped.iter().any(|name| name == "self");
 
-    let text = receiver.to_token_stream().to_string();
-    let is_shared = text.contains('&') || text.contains("Arc") || text.contains("Rc");
+    let is_shared = types::is_by_reference(receiver) || types::is_reference_counted(receiver);
     let may_be_request = !is_shared || spec.keys.mentions().contains("self");
 
     let is_ignored = spec.kind == Kind::Once && !is_stated && !is_skipped;

@@ -13,7 +13,7 @@ use crate::parse::function::Function;
 use crate::syntax::hygiene::map_group;
 use crate::syntax::mentions::Mentions;
 use crate::syntax::params::{self, Param};
-use crate::syntax::returning;
+use crate::syntax::{returning, types};
 
 // Input:
 //     #[scheduled(key = "report", every = "1h", due = due)]
@@ -159,7 +159,7 @@ pub(super) fn runs_can_move_self(function: &Function) -> bool {
         return true;
     };
 
-    if receiver.to_token_stream().to_string().contains('&') {
+    if types::is_by_reference(receiver) {
         return true;
     }
 

@@ -4,7 +4,8 @@
 use proc_macro2::Ident;
 use syn::punctuated::Punctuated;
 use syn::{
-    GenericArgument, Pat, Path, PathArguments, PathSegment, Token, Type, TypeInfer, TypeParamBound,
+    GenericArgument, Pat, Path, PathArguments, PathSegment, Receiver, ReceiverKind, Token, Type,
+    TypeInfer, TypeParamBound,
 };
 
 // Input:
@@ -262,6 +263,35 @@ pub(crate) fn borrows(ty: &Type) -> bool {
     })
 }
 
+/// Returns whether the receiver is a reference or has one, as `&self` and `self: Pin<&mut Self>` do.
+pub(crate) fn is_by_reference(receiver: &Receiver) -> bool {
+    match &receiver.kind {
+        ReceiverKind::Reference(..) => true,
+        ReceiverKind::Typed(_, ty) => parts(ty).iter().any(|ty| matches!(ty, Type::Reference(_))),
+        _ => false,
+    }
+}
+
+/// Returns whether the receiver's type has an `Arc` or an `Rc`, as `self: Pin<Arc<Self>>` does.
+pub(crate) fn is_reference_counted(receiver: &Receiver) -> bool {
+    let ReceiverKind::Typed(_, ty) = &receiver.kind else {
+        return false;
+    };
+
+    // An alias such as `AppArc` most likely stands for the pointer that it names.
+    parts(ty).iter().filter_map(last_segment).any(|last| {
+        let name = last.ident.to_string();
+        has_word(&name, "Arc") || has_word(&name, "Rc")
+    })
+}
+
+/// Returns whether `word` is a whole word of the camel-case `name`. `Archive` has no word `Arc`.
+fn has_word(name: &str, word: &str) -> bool {
+    name.split(word)
+        .skip(1)
+        .any(|rest| !rest.starts_with(char::is_lowercase))
+}
+
 /// Returns the type and all types inside it, in pre-order.
 pub(crate) fn parts(ty: &Type) -> Vec<Type> {
     let mut parts = Vec::new();
@@ -380,6 +410,26 @@ mod tests {
                     "`{ty}`"
                 );
             }
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn receivers_are_classified_by_type() -> syn::Result<()> {
+        let table = [
+            ("self", false, false),
+            ("self: Box<Self>", false, false),
+            ("self: Box<Archive>", false, false),
+            ("&self", true, false),
+            ("self: Pin<&mut Self>", true, false),
+            ("self: std::rc::Rc<Self>", false, true),
+            ("self: Pin<Arc<Self>>", false, true),
+            ("self: AppArc", false, true),
+        ];
+        for (text, by_reference, counted) in table {
+            let receiver: Receiver = syn::parse_str(text)?;
+            assert_eq!(is_by_reference(&receiver), by_reference, "`{text}`");
+            assert_eq!(is_reference_counted(&receiver), counted, "`{text}`");
         }
         Ok(())
     }
