@@ -26,7 +26,7 @@ pub(crate) struct Gated<'a> {
 }
 
 /// The generated code for one attribute with `at_most_once`, in the order in which it runs.
-struct Gate {
+struct GateCode {
     marking: TokenStream,
     opening: TokenStream,
     closing: TokenStream,
@@ -99,7 +99,7 @@ impl Gated<'_> {
     }
 
     /// Generates the gate of `spec`, which has this index among the attributes of `top`.
-    fn gate(&self, top: &Spec, index: usize, spec: &Spec, options: &AtMostOnce) -> Gate {
+    fn gate(&self, top: &Spec, index: usize, spec: &Spec, options: &AtMostOnce) -> GateCode {
         let private = private(&spec.krate, Span::mixed_site());
         let gate = format_ident!("__distlock_gate{index}", span = Span::mixed_site());
         let source = source(index);
@@ -120,7 +120,7 @@ impl Gated<'_> {
             quote_mixed!(#private::Result::Err(#pattern) #(if #guard)* => #gate.had_no_effect(),)
         });
 
-        Gate {
+        GateCode {
             marking: quote_mixed! {
                 #before
                 let mut #gate = #source.again().gate(#is_blocking)#finishing #borrowing;
