@@ -94,10 +94,8 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
 
     let schedule = schedule(&mut args, &function);
 
-    // A job's key needs no placeholder, so `global` is implied. Its token isn't `global`, which
-    // tells `key::check_one` to allow placeholders.
-    args.names
-        .insert("global".to_owned(), Some(parse_quote!(scheduled)));
+    // A job's key needs no placeholder, but may have some.
+    args.implies_global = true;
 
     if !args.is_present("key") {
         args.errors

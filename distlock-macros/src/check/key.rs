@@ -1,7 +1,7 @@
 //! Checks `key` and `keys`. A key is a template, whose placeholders must name parameters, or any
 //! expression.
 
-use proc_macro2::{Ident, Span};
+use proc_macro2::Span;
 use quote::ToTokens;
 use syn::{Expr, ExprArray};
 
@@ -149,7 +149,7 @@ fn check_expression(key: &Expr, args: &mut Args, function: &Function) {
     let unfilled = unfilled::check(key, function, &mut args.errors);
 
     // An unfilled template may be why the key names no parameter, and it has its own error.
-    if args.name("global").is_none()
+    if !args.allows_constant_key()
         && !unfilled
         && let Some(error) = Varying::of(key, function)
             .error(function, |name| format!("format!(\"order:{{{name}}}\")"))
@@ -185,7 +185,7 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
         .collect();
 
     // A wrong placeholder may be why the key names no parameter, and it has its own error.
-    if problems.is_empty() && unknown.is_empty() && args.name("global").is_none() {
+    if problems.is_empty() && unknown.is_empty() && !args.allows_constant_key() {
         let varying = placeholders(&pieces)
             .map(|placeholder| Varying::of(&placeholder.expr, function))
             .max()
@@ -201,9 +201,8 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
 
     let by_call =
         |placeholder: &&Placeholder| Varying::of(&placeholder.expr, function) == Varying::ByCall;
-    // `#[scheduled]` implies `global` under another token, and its key may have placeholders.
-    let is_written = |global: &Ident| name == "key" && global == "global";
-    if let Some(global) = args.name("global").filter(is_written)
+    if name == "key"
+        && let Some(global) = args.name("global")
         && let Some(Placeholder { shown, .. }) = placeholders(&pieces).find(by_call)
     {
         let message = format!(

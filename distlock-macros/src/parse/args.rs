@@ -26,6 +26,9 @@ pub(crate) struct Args {
     pub(crate) definite: Option<Definite>,
     /// The names in `skip(..)`.
     pub(crate) skipped: Vec<Ident>,
+    /// Whether the attribute implies `global`, as `#[scheduled]` does. Unlike a written `global`,
+    /// this doesn't forbid placeholders in the key.
+    pub(crate) implies_global: bool,
     pub(crate) errors: Errors,
 }
 
@@ -44,6 +47,11 @@ impl Args {
     /// Returns the token of the argument's name, if the argument is present and valid.
     pub(crate) fn name(&self, name: &str) -> Option<Ident> {
         self.names.get(name)?.clone()
+    }
+
+    /// Returns whether the key may be the same in all calls.
+    pub(crate) fn allows_constant_key(&self) -> bool {
+        self.implies_global || self.name("global").is_some()
     }
 
     pub(crate) fn value(&self, name: &str) -> Option<Expr> {
