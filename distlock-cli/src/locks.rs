@@ -64,8 +64,8 @@ pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outco
         None
     };
 
-    let record = match status.result.filter(|_| with_result) {
-        Some(_) => locks
+    let record = if with_result && status.result.is_some() {
+        locks
             .store()
             .result(Lock::new(key, "", Duration::ZERO))
             .await
@@ -73,8 +73,9 @@ pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outco
                 let mut failure = Failure::new(error.to_string());
                 failure.is_of_store = true;
                 failure
-            })?,
-        None => None,
+            })?
+    } else {
+        None
     };
 
     let json = || {

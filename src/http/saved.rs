@@ -148,10 +148,11 @@ impl SavedResponse {
     /// Rebuilds the response. Returns `None` if the body wasn't saved, or this version can't read
     /// the record.
     pub(super) fn replay<B: From<Bytes>>(self) -> Option<Response<B>> {
-        let body = STANDARD
-            .decode(self.body.filter(|_| self.format == FORMAT)?)
-            .ok()?;
+        if self.format != FORMAT {
+            return None;
+        }
 
+        let body = STANDARD.decode(self.body?).ok()?;
         let mut response = Response::new(Bytes::from(body).into());
         *response.status_mut() = StatusCode::from_u16(self.status).ok()?;
 

@@ -93,7 +93,7 @@ pub(crate) fn state(job: &JobStatus) -> String {
         job.running.as_ref().map(progress),
         will_be_retried(job).then(|| "to be retried".to_owned()),
         is_interrupted(job).then(|| "interrupted".to_owned()),
-        job.queued.as_ref().map(|_| "triggered".to_owned()),
+        job.queued.is_some().then(|| "triggered".to_owned()),
     ];
 
     let parts: Vec<_> = parts.into_iter().flatten().collect();

@@ -53,7 +53,11 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         (false, None) => &format!("had no saved result in {target}"),
     };
 
-    let shown = doubt.as_ref().filter(|_| forgotten || is_other);
+    let shown = if forgotten || is_other {
+        doubt.as_ref()
+    } else {
+        None
+    };
     output.print(
         || serde_json::json!({ "key": key, "forgotten": forgotten, "doubt": shown.map(json::doubt) }),
         || {

@@ -139,8 +139,10 @@ fn jobs(jobs: &[JobStatus], rows: usize) -> String {
 
     let keys = Keys::new(sorted.iter().take(rows).map(|job| &job.key));
     let row = |job: &JobStatus| {
-        let error = job.last_error.as_ref().filter(|_| job.running.is_none());
-        let error = error.map(|error| format!(": {error}")).unwrap_or_default();
+        let error = match &job.last_error {
+            Some(error) if job.running.is_none() => format!(": {error}"),
+            _ => String::new(),
+        };
         let last_end = job.last_end.map(|end| format!("{} ago", age(Some(end))));
         [
             keys.cell(&job.key),

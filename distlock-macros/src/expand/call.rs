@@ -56,9 +56,13 @@ pub(crate) fn bind(
     let stacked = (is_stacked && spec.at_most_once.is_some()).then(|| quote_mixed!(.stacked()));
 
     // Only a function with a lease can leave its lock to a transaction.
-    let transaction = borrowed_transaction(function)
-        .filter(|_| spec.lease.is_some())
-        .map(|name| quote_mixed!(.in_transaction(&*#name)));
+    let transaction = if let Some(name) = borrowed_transaction(function)
+        && spec.lease.is_some()
+    {
+        Some(quote_mixed!(.in_transaction(&*#name)))
+    } else {
+        None
+    };
 
     let call = quote_mixed! {
         #krate::__private::Call::new(

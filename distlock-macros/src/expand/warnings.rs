@@ -180,9 +180,12 @@ fn ignored_receiver(function: &Function, spec: &Spec) -> Option<Span> {
 /// Warns if the function borrows a transaction and has no `lease`, because it then can't save its
 /// result in that transaction.
 fn rollback(function: &Function, spec: &Spec) -> Option<TokenStream> {
+    if spec.lease.is_some() {
+        return None;
+    }
+
     let (transaction, attrs) = params::typed(&function.sig)
-        .find_map(|typed| Some((types::transaction(&typed.ty)?, &typed.attrs)))
-        .filter(|_| spec.lease.is_none())?;
+        .find_map(|typed| Some((types::transaction(&typed.ty)?, &typed.attrs)))?;
 
     let name = "result_survives_rollback";
     Some(warning(&spec.krate, name, transaction.span(), attrs))

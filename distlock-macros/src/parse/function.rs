@@ -146,7 +146,11 @@ impl Function {
 
     /// Returns all parameters if there is a foreign attribute, which may use any of them.
     pub(crate) fn used_by_others(&self) -> TokenStream {
-        let names = self.bindings().filter(|_| self.has_foreign_attribute());
+        if !self.has_foreign_attribute() {
+            return TokenStream::new();
+        }
+
+        let names = self.bindings();
         quote!(#(#names),*)
     }
 

@@ -75,7 +75,11 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
         let attrs = attributes_of_let(&mut typed.attrs);
 
         walk(&mut typed.pat, &mut |binding| {
-            let mutability = binding.mutability.filter(|_| binding.by_ref.is_none());
+            let mutability = if binding.by_ref.is_some() {
+                None
+            } else {
+                binding.mutability
+            };
             // Each alternative of an or-pattern binds the same names, so take each name once.
             if let Some(index) = names.iter().position(|name| *name == binding.ident) {
                 let ident = names.remove(index);

@@ -302,11 +302,10 @@ fn braced(token: &TokenTree) -> Option<Group> {
         Delimiter::Brace => Some(group.clone()),
         Delimiter::None => {
             let mut tokens = group.stream().into_iter();
-            tokens
-                .next()
-                .filter(|_| tokens.next().is_none())
-                .as_ref()
-                .and_then(braced)
+            match (tokens.next(), tokens.next()) {
+                (Some(only), None) => braced(&only),
+                _ => None,
+            }
         }
         _ => None,
     }

@@ -255,18 +255,18 @@ fn not_started(name: &OsStr, error: &io::Error) -> Report {
     let is_missing = error.kind() == io::ErrorKind::NotFound;
 
     // `exec` also fails with "not found" if the script exists and its interpreter doesn't.
-    let cause = match interpreter(name).filter(|_| is_missing) {
-        Some(path) if path.ends_with('\r') => {
+    let cause = match interpreter(name) {
+        Some(path) if is_missing && path.ends_with('\r') => {
             format!(
                 "its interpreter `{path}` ends in a carriage return; convert the script to Unix \
                  line endings"
             )
         }
-        Some(path) => format!("its interpreter `{path}` doesn't exist"),
-        None if name.as_encoded_bytes().contains(&b' ') => {
+        Some(path) if is_missing => format!("its interpreter `{path}` doesn't exist"),
+        _ if name.as_encoded_bytes().contains(&b' ') => {
             format!("{error}; no shell reads it, so write `sh -c '..'` for one")
         }
-        None => error.to_string(),
+        _ => error.to_string(),
     };
 
     let code = if is_missing {
