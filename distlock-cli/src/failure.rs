@@ -86,6 +86,14 @@ impl Failure {
         }
     }
 
+    /// Marks the failure as definite.
+    pub(crate) fn definite(self) -> Failure {
+        Failure {
+            is_definite: true,
+            ..self
+        }
+    }
+
     /// Marks the failure as definite if `is_definite` is true. Never removes the mark.
     pub(crate) fn definite_if(self, is_definite: bool) -> Failure {
         Failure {

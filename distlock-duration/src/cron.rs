@@ -79,7 +79,7 @@ fn nickname(name: &str) -> Result<Expression, &'static str> {
     let unknown = "is no known nickname; write `@hourly`, `@daily`, `@weekly`, `@monthly` or \
                    `@yearly`";
     Ok(Expression {
-        pattern: read(name, false).ok_or(unknown)?,
+        pattern: read(name, DateMatch::DayOrWeekday).ok_or(unknown)?,
         text: name.to_owned(),
         warning: None,
     })
@@ -100,7 +100,12 @@ fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
         .iter()
         .any(|(step, size)| step.is_some_and(|step| step == 1 || step >= *size));
 
-    let pattern = read(&fields.join(" "), needs_both).ok_or_else(|| {
+    let date_match = if needs_both {
+        DateMatch::DayAndWeekday
+    } else {
+        DateMatch::DayOrWeekday
+    };
+    let pattern = read(&fields.join(" "), date_match).ok_or_else(|| {
         mistakes::wrong_field(&fields).unwrap_or_else(|| "can't be read".to_owned())
     })?;
 
@@ -166,8 +171,15 @@ fn matches_a_date(pattern: &Cron) -> bool {
     pattern.find_next_occurrence(&start, false).is_ok()
 }
 
+/// What a date must match if an expression restricts both the day and the weekday.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DateMatch {
+    DayOrWeekday,
+    DayAndWeekday,
+}
+
 /// Parses six fields or a nickname with `croner`, configured as a crontab.
-fn read(text: &str, needs_day_and_weekday: bool) -> Option<Cron> {
+fn read(text: &str, date_match: DateMatch) -> Option<Cron> {
     let parser = CronParser::builder()
         .seconds(Seconds::Optional)
         .year(Year::Disallowed)
@@ -185,7 +197,7 @@ fn read(text: &str, needs_day_and_weekday: bool) -> Option<Cron> {
 
     parser
         .fixed_time_rule(rule)
-        .dom_and_dow(needs_day_and_weekday)
+        .dom_and_dow(date_match == DateMatch::DayAndWeekday)
         .build()
         .parse(text)
         .ok()
@@ -195,5 +207,5 @@ fn read(text: &str, needs_day_and_weekday: bool) -> Option<Cron> {
 fn read_field(index: usize, field: &str) -> Option<Cron> {
     let mut fields = ["*"; 6];
     *fields.get_mut(index)? = field;
-    read(&fields.join(" "), false)
+    read(&fields.join(" "), DateMatch::DayOrWeekday)
 }

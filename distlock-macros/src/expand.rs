@@ -297,7 +297,11 @@ fn locked(
     inner: &TokenStream,
 ) -> (TokenStream, TokenStream) {
     let Layer { spec, leases, .. } = layer;
-    let call = call::bind(function, seen, spec, !leases.is_empty(), layer.is_stacked);
+    let usage = call::Usage {
+        needs_lease: !leases.is_empty(),
+        is_stacked: layer.is_stacked,
+    };
+    let call = call::bind(function, seen, spec, usage);
 
     let shared = (spec.or_else.is_some() && spec.at_most_once.is_some()).then(|| {
         let private = private(&spec.krate, Span::mixed_site());

@@ -104,7 +104,7 @@ impl Job<'_> {
             }
             Some(Report::Failed(code, text)) => {
                 // The supervisor fails only before it has started the command, which had no effect.
-                return Err(Failure::with(code, text).definite_if(true));
+                return Err(Failure::with(code, text).definite());
             }
             // The supervisor died without a report. Kill its orphans before the lock is released.
             None => {

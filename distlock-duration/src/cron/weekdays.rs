@@ -27,6 +27,15 @@ pub(super) enum Dialect {
 #[derive(PartialEq, Eq)]
 pub(super) struct Weekdays<'a>(BTreeSet<(&'a str, usize)>);
 
+/// The meaning of a weekday that is written without a `-`.
+#[derive(Clone, Copy)]
+enum SingleDay {
+    /// Only that day, as in `MON`.
+    Alone,
+    /// The days from it to the end of the week, as before the step in `MON/2`.
+    StartsRange,
+}
+
 impl Dialect {
     pub(super) const ALL: [Dialect; 3] = [Dialect::Cron, Dialect::Spring, Dialect::Croner];
 
@@ -38,15 +47,17 @@ impl Dialect {
             let suffix = if suffix.ends_with('L') { "L" } else { suffix };
 
             let days = match entry.split_once('/') {
-                Some((range, step)) => self.range(range, true)?.step_by(step.parse().ok()?),
-                None => self.range(entry, false)?.step_by(1),
+                Some((range, step)) => self
+                    .range(range, SingleDay::StartsRange)?
+                    .step_by(step.parse().ok()?),
+                None => self.range(entry, SingleDay::Alone)?.step_by(1),
             };
             weekdays.extend(days.map(|day| (suffix, day % 7)));
         }
         Some(Weekdays(weekdays))
     }
 
-    fn range(self, text: &str, has_step: bool) -> Option<RangeInclusive<usize>> {
+    fn range(self, text: &str, single_day: SingleDay) -> Option<RangeInclusive<usize>> {
         let week = match self {
             Dialect::Cron => 0..=6,
             Dialect::Spring => 1..=7,
@@ -58,7 +69,10 @@ impl Dialect {
 
         let Some((from, to)) = text.split_once('-') else {
             let day = self.day(text)?;
-            return Some(day..=if has_step { *week.end() } else { day });
+            return Some(match single_day {
+                SingleDay::Alone => day..=day,
+                SingleDay::StartsRange => day..=*week.end(),
+            });
         };
 
         let (first, last) = (self.day(from)?, self.day(to)?);

@@ -16,6 +16,15 @@ use crate::parse::words::Word;
 use crate::syntax::params::{self, Param};
 use crate::syntax::types;
 
+/// How the generated code uses the call that [`bind`] builds.
+#[derive(Clone, Copy)]
+pub(crate) struct Usage {
+    /// Whether a `LeaseSource` is taken from the call, which must then be mutable.
+    pub(crate) needs_lease: bool,
+    /// Whether the function has several lock attributes.
+    pub(crate) is_stacked: bool,
+}
+
 // Input:
 //     key = "order:<id>", retry = self.retry
 //
@@ -33,8 +42,7 @@ pub(crate) fn bind(
     function: &Function,
     params: &[Param],
     spec: &Spec,
-    mutable: bool,
-    is_stacked: bool,
+    usage: Usage,
 ) -> TokenStream {
     let Spec { krate, .. } = spec;
     let name = function.name().to_string();
@@ -53,7 +61,8 @@ pub(crate) fn bind(
         .map(|values| fingerprint(values, krate));
 
     // The acquisition must not write the mark if further locks come between it and the body.
-    let stacked = (is_stacked && spec.at_most_once.is_some()).then(|| quote_mixed!(.stacked()));
+    let stacked =
+        (usage.is_stacked && spec.at_most_once.is_some()).then(|| quote_mixed!(.stacked()));
 
     // Only a function with a lease can leave its lock to a transaction.
     let transaction = if let Some(name) = borrowed_transaction(function)
@@ -80,7 +89,7 @@ pub(crate) fn bind(
 
     let before = quote_mixed!(#key #late_options);
     let mentions = spec.mentions();
-    let mutable = mutable.then(|| quote_mixed!(mut));
+    let mutable = usage.needs_lease.then(|| quote_mixed!(mut));
     if !params::needs_bindings(params, &mentions) {
         return quote_mixed!(#before let #mutable __distlock_call = #call;);
     }

@@ -51,7 +51,12 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
         Times::Every(_) => None,
     };
 
-    let call = call::bind(&function, &params, spec, false, false);
+    let usage = call::Usage {
+        needs_lease: false,
+        is_stacked: false,
+    };
+    let call = call::bind(&function, &params, spec, usage);
+
     let make_schedule = make_schedule(schedule, krate);
     let due = schedule.due.as_slice();
     let schedule_mentions = Mentions::of(make_schedule.clone());
@@ -197,8 +202,9 @@ fn own_self(function: &mut Function) -> Option<Ident> {
 
     let mut is_renamed = false;
     if is_shared(receiver) {
-        function.body =
-            rename_moved_self(std::mem::take(&mut function.body), false, &mut is_renamed);
+        let body = std::mem::take(&mut function.body);
+        let is_in_move = false;
+        function.body = rename_moved_self(body, is_in_move, &mut is_renamed);
     }
 
     is_renamed.then_some(name)
