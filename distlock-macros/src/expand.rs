@@ -266,11 +266,11 @@ fn bind_leases(function: &mut Function, spec: &Spec) -> Vec<Ident> {
 
         let get = |source: &Ident| {
             let private = private(&spec.krate, Span::mixed_site());
-            let get = quote_mixed!(#source.get());
+            let value = quote_mixed!(#source.get());
             if is_token {
-                quote_mixed!(#private::fencing_token(#get))
+                quote_mixed!(#private::fencing_token(#value))
             } else {
-                get
+                value
             }
         };
 
