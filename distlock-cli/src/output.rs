@@ -105,8 +105,9 @@ pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>)
         let _ = writeln!(table, "{}", row.map(|cell| printable(&cell)).join("\t"));
     }
 
-    let aligned = table.into_inner().unwrap_or_default();
-    String::from_utf8_lossy(&aligned)
+    let aligned = table.into_inner();
+    debug_assert!(aligned.is_ok(), "flushing to memory can't fail");
+    String::from_utf8_lossy(&aligned.unwrap_or_default())
         .lines()
         .flat_map(|line| [line.trim_end(), "\n"])
         .collect()
