@@ -263,7 +263,7 @@ pub(crate) fn borrows(ty: &Type) -> bool {
     })
 }
 
-/// Returns whether the receiver is a reference or has one, as `&self` and `self: Pin<&mut Self>` do.
+/// Returns whether the receiver is a reference, or has one as `self: Pin<&mut Self>` does.
 pub(crate) fn is_by_reference(receiver: &Receiver) -> bool {
     match &receiver.kind {
         ReceiverKind::Reference(..) => true,
@@ -353,9 +353,11 @@ fn in_path(path: &mut Path, visit: &mut dyn FnMut(&mut Type)) {
 #[cfg(test)]
 mod tests {
     use quote::{ToTokens, quote};
-    use syn::Type;
+    use syn::{Receiver, Type};
 
-    use super::{erase_impl_traits, transaction, unfinished_work};
+    use super::{
+        erase_impl_traits, is_by_reference, is_reference_counted, transaction, unfinished_work,
+    };
 
     #[test]
     fn impl_traits_are_erased_wherever_they_stand() -> syn::Result<()> {
