@@ -110,8 +110,8 @@ pub enum LockError {
         /// A description of the key's contents.
         found: String,
     },
-    /// The key has the saved result of another request. The function didn't run. Two different
-    /// requests must not use the same key.
+    /// The key has the saved result of another request, or is in doubt after one. The function
+    /// didn't run. Two different requests must not use the same key.
     #[non_exhaustive]
     DifferentRequest {
         /// The key of the lock.

@@ -445,7 +445,8 @@ impl Reporter<'_> {
             for key in self.keys.iter().map(Key::as_str) {
                 // Redis has the key as a hash tag, and the other stores have it unchanged.
                 let hash = shown.in_event(key);
-                let parts = text.split(&*encode_hash_tag(key));
+                let hash_tag = encode_hash_tag(key);
+                let parts = text.split(&*hash_tag);
                 let parts: Vec<_> = parts.map(|part| part.replace(key, &hash)).collect();
                 text = parts.join(&*hash);
             }

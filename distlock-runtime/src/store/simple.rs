@@ -70,7 +70,8 @@ where
                 // release that is still in flight would otherwise free the locks of that retry.
                 (Ok(_), _) => Err(StoreError::unsettled(
                     "whether the call's other locks could be released isn't known",
-                )),
+                )
+                .at(index)),
                 (Err(error), _) => Err(StoreError::unsettled(error.to_string()).at(index)),
             };
         }

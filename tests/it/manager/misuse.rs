@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use distlock::store::{Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError};
 use distlock::{Backoff, LockError, LockManager, distributed_lock};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, SubscriberExt};
@@ -199,6 +200,36 @@ async fn a_server_that_names_the_key_in_its_answer_brings_it_into_no_log() {
         !told.iter().any(|(_, text)| text.contains("bob")),
         "{told:?}"
     );
+}
+
+/// A store that refuses each lock, and quotes its key unchanged.
+#[derive(Debug)]
+struct QuotesKeys;
+
+impl Store for QuotesKeys {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        Box::pin(async move { Err(StoreError::permanent(format!("no row `{}`", locks[0].key))) })
+    }
+
+    fn renew<'a>(&'a self, _: &'a [Lock<'a>], _: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        Box::pin(async {})
+    }
+
+    fn release<'a>(&'a self, _: &'a [Lock<'a>], _: Answer<'a, Released>) -> Boxed<'a, ()> {
+        Box::pin(async {})
+    }
+}
+
+#[tokio::test]
+async fn an_escaped_key_in_a_store_error_reaches_no_log() {
+    let (log, _listening) = Log::begin();
+    let builder = LockManager::builder().store(QuotesKeys);
+    let locks = builder.keys_in_events(false).build().await.unwrap();
+    locks.lock("name:bob%20smith").acquire().await.unwrap_err();
+
+    let told = std::mem::take(&mut *log.0.lock().unwrap());
+    let mentions = |word| told.iter().any(|(_, text)| text.contains(word));
+    assert!(mentions("no row") && !mentions("bob"), "{told:?}");
 }
 
 /// Keys are made of what end users send, so they must not be able to write lines of a log, nor

@@ -312,7 +312,7 @@ impl Record {
     pub(crate) fn renew(&mut self, lock: &Lock<'_>, now: Now) -> Result<Renewed, StoreError> {
         match self.holder(lock).map(|holder| holder.role) {
             Some(CallerRole::Holds) => {
-                upsert(&mut self.holders, CallerRole::Holds, lock, lock.ttl, now)
+                upsert(&mut self.holders, CallerRole::Holds, lock, lock.ttl, now);
             }
             // A revoked holder gets no more time, but may still save its result.
             Some(_) if lock.save.is_none() => return Err(StoreError::revoked()),
