@@ -215,6 +215,7 @@ impl CleanupTask {
         let left = match next {
             Next::Done => None,
             Next::LeftToExpire => Some(Box::new(cleanup)),
+            // A full schedule hands the cleanup back, and its locks are left to expire.
             Next::At(at) => state.schedule.add(cleanup, at).err(),
         };
 

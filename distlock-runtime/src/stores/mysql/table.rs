@@ -223,6 +223,7 @@ impl Backend for Table {
 
         // A UUID is the source, because `fastrand` may have the same seed in two processes.
         let (high, low) = crate::task::uuid().as_u64_pair();
+        // A stamp is never 0, because a duplicate insert reports the row's stamp as its insert id.
         let new = (high ^ low).max(1);
 
         if old.is_none() && record.is_none() {
@@ -255,7 +256,7 @@ impl Backend for Table {
             .as_ref()
             .is_some_and(|record| record.len() > MAX_SHORT_BYTES)
         {
-            // The write is sent alone, not by its batcher.
+            // The write is sent alone, so an insert may wait for a row lock. Updates never do.
             let is_busy = false;
 
             // This fixes the times that confirm a guess before the wait for a connection. A long
@@ -269,6 +270,7 @@ impl Backend for Table {
 
         let sets = match reply {
             // The server has rolled back a deadlock. Report a conflict, so that the step retries.
+            // Only a deadlock has this cause. MySQL's lock wait timeout stays an error.
             Err(error) if error.is(Cause::LockTimeout) => return Ok(false),
             reply => reply?.sets,
         };

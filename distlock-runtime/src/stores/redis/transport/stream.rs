@@ -63,6 +63,7 @@ async fn connect_once<T, F: Future<Output = Result<T, RedisError>>>(
     trial: &Trial,
     greet: &impl Fn(Option<Stream>, NameWatch) -> F,
 ) -> Result<T, RedisError> {
+    // If the host name moves, `trial` tests whether its new address takes our login and writes.
     let with_hint = |error| with_hint_at_start(error, info.addr());
     let (host, port) = match info.addr() {
         ConnectionAddr::TcpTls { host, port, .. } if own_tls(setup).is_none() => {
@@ -85,7 +86,7 @@ async fn connect_once<T, F: Future<Output = Result<T, RedisError>>>(
     let greet_address = |tcp: TcpStream| async move {
         let address = tcp.peer_addr()?;
 
-        // The handshake also succeeds with a replica, so the address has to be admitted first.
+        // A replica also passes the handshake, so test a new address if another one is in use.
         let admitted = Box::pin(setup.names.admit(host, address)).await;
         admitted.map_err(|error| std::io::Error::other(error.to_string()))?;
 
