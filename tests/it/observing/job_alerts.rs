@@ -174,7 +174,9 @@ fn alert_test(
     gauges: &BTreeMap<String, f64>,
 ) -> Value {
     let series = gauges.iter().map(|(name, value)| {
-        let values = format!("{value}x{}", second / 60 + 1);
+        // `promtool` would read `NaNx9` as one word.
+        let step = if value.is_nan() { "+0" } else { "" };
+        let values = format!("{value}{step}x{}", second / 60 + 1);
         json!({ "series": format!("{name}{{job=\"shop\",key=\"job\"}}"), "values": values })
     });
     let alert = problem.map_or("DistlockJob.*", |problem| match problem {
