@@ -1,4 +1,5 @@
-//! What operators do to a job: trigger, pause, resume and remove it. Each is one change of the job's state.
+//! An operator's commands for a job: trigger, pause, resume and remove. Each is one change of the
+//! job's state.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -39,21 +39,21 @@ pub enum JobProblem {
     Failed,
 }
 
-/// What has become of a due time that has no success.
+/// The state of a due time that has no success.
 enum Standing {
-    /// It gets no further attempt, and the job's last run has failed at `since`.
+    /// The due time gets no further attempt, and the job's last run has failed at `since`.
     Failed { since: Seconds },
-    /// It gets no further attempt, because it was skipped.
+    /// The due time gets no further attempt, because it was skipped.
     Skipped,
-    /// Its runs keep being interrupted. They may be what kills their process.
+    /// The runs keep being interrupted. They may be what kills their process.
     Crashing,
-    /// Its run is in progress again, after an interruption.
+    /// The run is in progress again, after an interruption.
     Repeating { first_start: Seconds },
-    /// Its run is in progress, and takes longer than a period from `overrun` on.
+    /// The run is in progress, and takes longer than a period from `overrun` on.
     Running { overrun: Seconds },
-    /// It waits for another run, or for another holder of the job's locks.
+    /// The run waits for another run, or for another holder of the job's locks.
     Blocked,
-    /// Nothing runs, and nothing keeps it from starting from `since` on. That may be in the future.
+    /// No run is in progress. One can start from `since` on, which may be in the future.
     Ready { since: Seconds },
 }
 
