@@ -125,10 +125,13 @@ pub(crate) fn unescape(text: &str) -> Option<String> {
 /// Appends two hexadecimal digits for each byte.
 #[cfg(any(feature = "file", feature = "mysql"))]
 pub(crate) fn push_hex(text: &mut String, bytes: &[u8]) {
-    for byte in bytes {
-        for digit in [byte >> 4, byte & 15] {
-            text.push(char::from_digit(digit.into(), 16).unwrap_or_default());
-        }
+    // Long results pass through here on the thread that also sends renewals. So the loop makes few
+    // calls, which a debug build wouldn't inline.
+    let digit = |value: u8| if value < 10 { b'0' + value } else { b'a' + value - 10 } as char;
+
+    for &byte in bytes {
+        text.push(digit(byte >> 4));
+        text.push(digit(byte & 15));
     }
 }
 
