@@ -31,8 +31,9 @@ struct Shop {
 }
 
 impl Shop {
-    async fn start(protocol: &'static str, layer: &str, redis: &Server) -> Shop {
-        let child = Child::spawn("hang-ups: serve", &[protocol, layer, &redis.url()]).await;
+    async fn start(protocol: &'static str, layer: &str, provider: &str, redis: &Server) -> Shop {
+        let arguments = [protocol, layer, provider, &redis.url()];
+        let child = Child::spawn("hang-ups: serve", &arguments).await;
         Shop {
             address: child.event("listening").await,
             protocol,
@@ -103,8 +104,8 @@ async fn patience(order: usize, mut provider: MultiplexedConnection) {
 /// Lets each client hang up at a random moment. The first server gets SIGTERM after half of them,
 /// and the second after the last one. Returns the number of keys in doubt.
 async fn hang_up(protocol: &'static str, layer: &str, redis: &Server) -> usize {
-    let first = Shop::start(protocol, layer, redis).await;
-    let second = Shop::start(protocol, layer, redis).await;
+    let first = Shop::start(protocol, layer, "stalled", redis).await;
+    let second = Shop::start(protocol, layer, "stalled", redis).await;
     let provider = connect_to_provider(&redis.url()).await;
 
     let client = async |order: usize| {
@@ -134,7 +135,7 @@ async fn hang_up(protocol: &'static str, layer: &str, redis: &Server) -> usize {
 
 /// Repeats each request, and waits for its answer. Returns the number of receipts.
 async fn retry(protocol: &'static str, layer: &str, redis: &Server) -> usize {
-    let shop = Shop::start(protocol, layer, redis).await;
+    let shop = Shop::start(protocol, layer, "healthy", redis).await;
     let receipts = AtomicUsize::new(0);
 
     let client = async |order| {

@@ -14,6 +14,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, AsyncConnectionConfig};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tonic::transport::server::TcpIncoming;
 
@@ -32,6 +33,9 @@ trait Payments {
 pub(super) struct Shop {
     locks: LockManager,
     provider: MultiplexedConnection,
+    /// While this is true, the provider doesn't answer for every tenth order. The clients of these
+    /// orders hang up during their charges, however slow the machine is.
+    is_stalled: watch::Sender<bool>,
 }
 
 #[async_trait]
@@ -39,6 +43,11 @@ impl Payments for Shop {
     #[once(key = "order:<id>", skip(provider), manager = self.locks)]
     async fn pay(&self, provider: &mut MultiplexedConnection, id: &str) -> Result<String, Failure> {
         let () = provider.incr(format!("begun:{id}"), 1).await?;
+        if id.ends_with('0') {
+            let mut stall = self.is_stalled.subscribe();
+            stall.wait_for(|is_stalled| !is_stalled).await?;
+        }
+
         sleep(CHARGE_TIME).await;
         let () = provider.incr(format!("charged:{id}"), 1).await?;
         Ok(format!("receipt {id}"))
@@ -57,18 +66,21 @@ impl Shop {
     }
 }
 
-/// The arguments are `axum` or `tonic`, `layer` or `none`, and the URL of Redis.
+/// The arguments are `axum` or `tonic`, `layer` or `none`, `stalled` or `healthy` for the provider,
+/// and the URL of Redis.
 pub(crate) fn serve(arguments: &[&str]) {
-    let &[protocol, layer, url] = arguments else {
+    let &[protocol, layer, provider, url] = arguments else {
         panic!("{arguments:?}")
     };
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(serve_until_sigterm(protocol, layer == "layer", url));
+    runtime.block_on(async {
+        let shop = connect(url).await;
+        shop.is_stalled.send_replace(provider == "stalled");
+        serve_until_sigterm(shop, protocol, layer == "layer").await;
+    });
 }
 
-async fn serve_until_sigterm(protocol: &str, has_layer: bool, url: &str) {
-    let shop = connect(url).await;
-    let locks = shop.locks.clone();
+async fn serve_until_sigterm(shop: Shop, protocol: &str, has_layer: bool) {
     let mut sigterm = signal(SignalKind::terminate()).unwrap();
     let sigterm = async move {
         sigterm.recv().await;
@@ -77,13 +89,15 @@ async fn serve_until_sigterm(protocol: &str, has_layer: bool, url: &str) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     harness::process::emit("listening", listener.local_addr().unwrap());
     if protocol == "axum" {
-        let server = axum::serve(listener, router(shop, has_layer));
+        let server = axum::serve(listener, router(shop.clone(), has_layer));
         server.with_graceful_shutdown(sigterm).await.unwrap();
     } else {
-        serve_grpc(listener, shop, has_layer, sigterm).await;
+        serve_grpc(listener, shop.clone(), has_layer, sigterm).await;
     }
 
-    locks.shutdown(Duration::from_secs(50)).await;
+    // All connections are closed, so the server has seen each hang-up.
+    shop.is_stalled.send_replace(false);
+    shop.locks.shutdown(Duration::from_secs(50)).await;
 }
 
 /// The timeouts are long, so that a slow machine fails no request.
@@ -96,6 +110,7 @@ async fn connect(url: &str) -> Shop {
     Shop {
         locks: locks.await.unwrap(),
         provider: connect_to_provider(url).await,
+        is_stalled: watch::Sender::new(false),
     }
 }
 
