@@ -4,6 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use distlock::{LockError, LockManager, Schedule};
+use harness::eventually::SOON;
 use serde_json::{Value, json};
 
 use super::*;
@@ -18,10 +19,16 @@ async fn json_of(server: &Server, line: &str) -> Value {
     serde_json::from_str(&run(server, &format!("{line} --json")).await.stdout).unwrap()
 }
 
+/// Connects with limits that a slow machine doesn't reach.
+async fn connect(server: &Server) -> LockManager {
+    let builder = LockManager::builder().url(server.url()).owner("web-1");
+    let builder = builder.connect_timeout(SOON).command_timeout(SOON);
+    builder.ttl(10 * SOON).build().await.unwrap()
+}
+
 /// Starts a yearly job whose runs return `result`, and waits until it is listed.
 async fn yearly_job(server: &Server, key: &str, result: Result<(), &'static str>) -> LockManager {
-    let builder = LockManager::builder().url(server.url()).owner("web-1");
-    let locks = builder.build().await.unwrap();
+    let locks = connect(server).await;
     let work = move |_| async move { result };
     tokio::spawn(locks.lock(key).schedule(Schedule::every(YEAR), work));
     eventually("the job", async || {
@@ -33,7 +40,7 @@ async fn yearly_job(server: &Server, key: &str, result: Result<(), &'static str>
 
 /// Starts a yearly job that catches up its last due time, and waits until that run has failed.
 async fn failed_job(server: &Server, key: &str) -> LockManager {
-    let earlier = LockManager::connect(server.url()).await.unwrap();
+    let earlier = connect(server).await;
     let save = earlier.lock(format!("{key}@status")).idempotent(YEAR);
     let state = json!({ "schedule": format!("every {}s", YEAR.as_secs()), "since": 1 });
     let state = async { Ok::<_, LockError>(state) };

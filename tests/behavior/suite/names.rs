@@ -218,8 +218,13 @@ async fn a_dead_server_is_not_replaced_behind_a_withdrawn_name(cx: &Context) {
 
     name.answer(&[]);
     join_all(proxies.iter().map(Proxy::refuse)).await;
+    until("the server's connections to end", async || {
+        proxies.iter().all(|proxy| proxy.open_connections() == 0)
+    })
+    .await;
     // No event tells that each idle connection has seen its end.
     sleep(LOOKUP_PERIOD / 2).await;
+
     let mut successors = Vec::new();
     for (proxy, host) in proxies.iter().zip(hosts(&urls[1])) {
         let address = proxy.address().parse().unwrap();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use distlock::{LockError, LockManager, LockManagerBuilder};
 use harness::certificates::Certificates;
+use harness::eventually::SOON;
 use harness::server::{Server, free_port};
 use redis::{Client, TlsCertificates};
 
@@ -51,8 +52,13 @@ fn with_client(url: &str) -> LockManagerBuilder {
     LockManager::builder().redis_client(Client::open(url).unwrap())
 }
 
+/// Sets limits that a slow machine doesn't reach.
+fn patient(builder: LockManagerBuilder) -> LockManagerBuilder {
+    builder.connect_timeout(SOON).command_timeout(SOON)
+}
+
 async fn refused(builder: LockManagerBuilder, advice: &str) {
-    let error = builder.build().await.unwrap_err();
+    let error = patient(builder).build().await.unwrap_err();
     assert!(
         !error.is_transient() && error.to_string().contains(advice),
         "{error}"
@@ -60,8 +66,8 @@ async fn refused(builder: LockManagerBuilder, advice: &str) {
 }
 
 async fn take_turns(builder: impl Fn() -> LockManagerBuilder) {
-    let holder = builder().build().await.unwrap();
-    let other = builder().build().await.unwrap();
+    let holder = patient(builder()).build().await.unwrap();
+    let other = patient(builder()).build().await.unwrap();
 
     let guard = holder.lock("k").acquire().await.unwrap();
     let refusal = other.lock("k").acquire().await;

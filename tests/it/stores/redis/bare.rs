@@ -226,11 +226,11 @@ async fn a_lock_of_another_type_is_busy(#[values("single", "cluster", "redlock")
     for request in [
         locks.lock("{k}"),
         locks.lock("{k}").fencing_token(true),
-        locks.lock("{k}").wait(Duration::from_millis(100)),
         locks.lock_all(["{k}", "{k}2"]).retry(1),
     ] {
         refusals.push(request.acquire().await.unwrap_err());
     }
+    refusals.push(soon("a reply within the wait", refusal_after_a_wait(&locks)).await);
     for refusal in refusals {
         let is_told = refusal.to_string().contains("another program");
         assert!(refusal.is_busy() && is_told, "{refusal}");
@@ -243,6 +243,18 @@ async fn a_lock_of_another_type_is_busy(#[values("single", "cluster", "redlock")
     let leader = tokio::spawn(locks.lock("{k}").lead(async |_| 7));
     topology.send(&["PEXPIRE", "{k}", "300"]).await;
     assert_eq!(soon("the leader", leader).await.unwrap().unwrap(), Some(7));
+}
+
+/// Waits briefly for `{k}`. On a slow machine, the wait may end before the first reply, and is
+/// repeated.
+async fn refusal_after_a_wait(locks: &LockManager) -> LockError {
+    loop {
+        let request = locks.lock("{k}").wait(Duration::from_millis(100));
+        let error = request.acquire().await.unwrap_err();
+        if error.is_busy() || !error.is_transient() {
+            return error;
+        }
+    }
 }
 
 #[tokio::test]

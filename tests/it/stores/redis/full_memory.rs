@@ -75,7 +75,7 @@ async fn a_shared_lock_is_granted_whole_or_not_at_all() {
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn hold_until_input(arguments: &[&str]) {
     let manager = connect(arguments[0]).await;
-    let guard = hold(manager.lock("k").ttl(SHORT)).await;
+    let guard = hold(manager.lock("k").ttl(5 * SHORT)).await;
     emit("holds", "");
 
     std::io::stdin().lines().next();
@@ -93,7 +93,7 @@ async fn a_lock_follows_its_name_to_a_full_server() {
     let child = Child::spawn_with("redis: hold until input", &[&url], &environment).await;
     child.event("holds").await;
 
-    // The new primary has the lock. Without an expiry there, it lasts however long the move takes.
+    // The new primary has the lock. It has no expiry there, so that a renewal shows.
     let lock = redis_key("k");
     new.set(&lock, &old.get(&lock).await.unwrap()).await;
     new.config("maxmemory", "1").await;

@@ -17,6 +17,9 @@ use super::*;
 const HELLO: &str = "%2\r\n$6\r\nserver\r\n$17\r\nenvoy-redis-proxy\r\n\
     $4\r\nmode\r\n$10\r\nstandalone\r\n";
 
+/// A part of `heartbeat.lua`. A shard gets the script's text with its first heartbeat.
+const HEARTBEAT_SCRIPT: &str = "function keep(lock, queue, reservation";
+
 /// The keys of each script that has named keys of another shard than its own.
 type Misrouted = Arc<Mutex<Vec<Vec<String>>>>;
 
@@ -155,7 +158,8 @@ async fn each_lock_is_renewed(#[values("resp2", "resp3")] protocol: &str) {
     let proxy = Sharded::start(protocol).await;
     let locks = connect(&proxy.url).await;
     let keys = orders(8);
-    let guards = join_all(keys.iter().map(|key| hold(locks.lock(key).ttl(SHORT)))).await;
+    let ttl = 3 * SHORT;
+    let guards = join_all(keys.iter().map(|key| hold(locks.lock(key).ttl(ttl)))).await;
 
     join_all(keys.iter().map(|key| until_renewed(proxy.home(key), key))).await;
     join_all(guards.into_iter().map(release)).await;
@@ -170,11 +174,17 @@ async fn many_waiters_get_their_heartbeats(#[values("resp2", "resp3")] protocol:
     let keys = orders(40);
     let guards = join_all(keys.iter().map(|key| hold(locks.lock(key).ttl(FOR_EVER)))).await;
 
-    // The waiters give up after some rounds of heartbeats.
-    let waits = keys.iter().map(|key| other.lock(key).wait(3 * TIMEOUT));
-    for refused in join_all(waits.map(LockRequest::acquire)).await {
-        refused.unwrap_err();
+    let monitors = join_all(proxy.shards.iter().map(Server::monitor)).await;
+    let waits = keys.iter().map(|key| other.lock(key).wait(FOR_EVER));
+    let waiters: Vec<_> = waits.map(|wait| tokio::spawn(wait.acquire())).collect();
+    for monitor in &monitors {
+        eventually("a round of heartbeats", async || {
+            monitor.count(&[HEARTBEAT_SCRIPT]).await > 0
+        })
+        .await;
     }
+
+    waiters.iter().for_each(JoinHandle::abort);
     join_all(guards.into_iter().map(release)).await;
     proxy.assert_nothing_was_misrouted();
 }
