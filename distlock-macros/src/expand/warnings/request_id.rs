@@ -33,8 +33,8 @@ pub(super) fn in_keys(keys: &Keys, function: &Function) -> Option<Span> {
 
 fn in_template(pieces: &[Piece]) -> Option<Span> {
     let found = placeholders(pieces).skip(1).find(|placeholder| {
-        let name = placeholder.text.rsplit('.').next().unwrap_or_default();
-        REQUEST_IDS.contains(&name.trim())
+        let last_token = placeholder.expr.to_token_stream().into_iter().last();
+        last_token.is_some_and(|name| REQUEST_IDS.contains(&name.to_string().as_str()))
     })?;
     Some(Span::call_site().located_at(found.format.span()))
 }
@@ -112,7 +112,26 @@ fn last_field(tokens: &mut &[TokenTree]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::in_expression;
+    use proc_macro2::Span;
+
+    use super::{in_expression, in_template};
+    use crate::parse::template;
+
+    #[test]
+    fn a_placeholder_is_judged_by_its_last_name() {
+        for (key, is_found) in [
+            ("order:<id>:<request_id>", true),
+            ("order:{id}:{request_id:x}", true),
+            ("order:{id}:{req.head.request_id:.8}", true),
+            ("order:{request_id:x}", false),
+            ("order:{id}:{refund_request_id:x}", false),
+            ("order:{id}:{request_id.order}", false),
+        ] {
+            let (pieces, problems) = template::parse(key, Span::call_site());
+            assert!(problems.is_empty(), "{key}: {problems:?}");
+            assert_eq!(in_template(&pieces).is_some(), is_found, "{key}");
+        }
+    }
 
     #[test]
     fn only_a_request_id_after_another_value_is_found() -> syn::Result<()> {
