@@ -1,8 +1,8 @@
 //! The checks of `doctor` for the file store: the folder's file system, location and permissions.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use rustix::fs::{Access, access};
 
@@ -26,6 +26,12 @@ pub(super) fn diagnose(tree: &Tree) -> Vec<Finding> {
     .into_iter()
     .flatten()
     .collect()
+}
+
+/// Returns the finding that replaces all others if the checks couldn't run.
+pub(super) fn unchecked(cause: &io::Error) -> Finding {
+    let found = format!("the folder can't be checked ({cause})");
+    Finding::unknown(CHECK, found, FIX)
 }
 
 /// Returns the finding for a file system that isn't known to be local, for the log. Only Linux

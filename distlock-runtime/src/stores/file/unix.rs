@@ -156,7 +156,7 @@ impl Backend for Files {
         self.folder
             .off_thread(|folder| Ok(diagnose::diagnose(&folder.tree)))
             .await
-            .unwrap_or_default()
+            .unwrap_or_else(|error| vec![diagnose::unchecked(&error)])
     }
 
     fn locate(&self, key: &str) -> String {
