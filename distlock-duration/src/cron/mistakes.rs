@@ -13,6 +13,13 @@ pub(super) fn wrong_field(fields: &[&str]) -> Option<String> {
     let (index, field) = fields.find(|(index, field)| read_field(*index, field).is_none())?;
     let (name, _, values) = FIELDS.get(index)?;
 
+    if *name == "day" && field.contains("L-") {
+        return Some(format!(
+            "has `{field}` as its day, and no offset from the last day is supported; write `L` for \
+             the last day, or a range such as `25-28`, and let the job itself skip the other days"
+        ));
+    }
+
     Some(backward_range(index, field).unwrap_or_else(|| {
         format!("has `{field}` as its {name}; write {values}, or `*`, a list, a range or a step")
     }))
@@ -20,6 +27,12 @@ pub(super) fn wrong_field(fields: &[&str]) -> Option<String> {
 
 /// Returns the error message for an invalid sixth word. That may be a command, so it isn't quoted.
 pub(super) fn wrong_sixth_word(word: &str) -> String {
+    if word == "L" {
+        return "has only `L` as its weekday; write `SAT` for each Saturday, as Quartz reads it, or \
+                a form such as `FRIL` for the last Friday of the month"
+            .to_owned();
+    }
+
     let advice = "has no weekday as its sixth field; write `SUN` to `SAT`, or `*`, a list or a \
                   range, and leave out a command or a comment";
     backward_range(5, word).unwrap_or_else(|| advice.to_owned())

@@ -172,6 +172,14 @@ fn an_ambiguous_weekday_gets_a_form_for_each_scheduler() {
 }
 
 #[test]
+fn the_advice_for_a_bare_l_is_accepted() {
+    for weekday in ["SAT", "FRIL"] {
+        let expression = parse(&format!("0 0 2 ? * {weekday}")).unwrap();
+        assert_eq!(expression.text, format!("0 2 ? * {weekday}"));
+    }
+}
+
+#[test]
 fn a_mistake_beside_seconds_is_named() {
     for (text, cause) in [
         ("0 2 * * ? *", "leave out the year"),
@@ -182,8 +190,9 @@ fn a_mistake_beside_seconds_is_named() {
         ("0 0 2 * * * * *", "or six that begin with the second"),
         ("60 0 2 * * *", "`60` as its second; write 0 to 59"),
         ("0 2 * * MON *", "its first field is the second"),
-        ("0 0 2 L-3 * ?", "`L-3` as its day"),
-        ("0 0 2 ? * L", "no weekday as its sixth field"),
+        ("0 0 2 L-3 * ?", "no offset from the last day"),
+        ("0 2 L-3 * *", "no offset from the last day"),
+        ("0 0 2 ? * L", "write `SAT` for each Saturday"),
         ("0 0 2 * * Mondays", "no weekday as its sixth field"),
         ("0 0 2 1 * |", "no weekday as its sixth field"),
         ("0 0 2 1 * |+MON", "no weekday as its sixth field"),
