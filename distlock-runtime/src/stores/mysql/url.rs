@@ -38,7 +38,6 @@ pub(super) struct Address {
 
 /// Parses and validates the configuration's URL.
 pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
-    let plain = |name: &str| name.to_ascii_lowercase().replace(['-', '_'], "");
     let is_known = |name: &&str| {
         let is_camel_case =
             name.starts_with(char::is_lowercase) && name.contains(char::is_uppercase);
@@ -57,11 +56,7 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
         .filter(is_known)
         .collect();
     let mut url = Parsed::new(config.url(), &known)?;
-    let parameters: HashMap<_, _> = url
-        .parameters
-        .drain()
-        .map(|(name, value)| (plain(&name), value))
-        .collect();
+    let parameters = by_plain_name(url.parameters.drain())?;
 
     let (user, password) = url.login.take().unzip();
     let password = parameters
@@ -119,6 +114,31 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
     })
 }
 
+/// Returns a parameter's name in lower case, and without `-` and `_`.
+fn plain(name: &str) -> String {
+    name.to_ascii_lowercase().replace(['-', '_'], "")
+}
+
+/// Returns the parameters that have an effect. Refuses one whose spellings have different values.
+fn by_plain_name(
+    parameters: impl Iterator<Item = (String, String)>,
+) -> Result<HashMap<String, String>, LockError> {
+    let mut values = HashMap::new();
+    for (name, value) in parameters {
+        let Some(name) = USED.split(' ').find(|used| *used == plain(&name)) else {
+            continue;
+        };
+
+        if let Some(other) = values.insert(name.to_owned(), value.clone())
+            && !other.eq_ignore_ascii_case(&value)
+        {
+            let text = format!("two spellings of `{name}` contradict each other; remove one");
+            return Err(invalid("url", text));
+        }
+    }
+    Ok(values)
+}
+
 /// Returns the TLS settings, and whether TLS is optional.
 ///
 /// As with the `mysql` client, TLS is preferred by default, and the server is verified if the URL
@@ -160,9 +180,13 @@ fn tls(
             "its parameters for TLS other than `ssl-mode` must be `true` or `false`",
         )),
     };
-    let uses = flag("ssl")?.or(flag("usessl")?);
+    let flag_or_alias = |name, alias| match (flag(name)?, flag(alias)?) {
+        (Some(one), Some(other)) if one != other => Err(contradiction()),
+        (one, other) => Ok(one.or(other)),
+    };
+    let uses = flag_or_alias("ssl", "usessl")?;
     let requires = flag("requiressl")? == Some(true);
-    let verifies = flag("verifyca")?.or(flag("verifyservercertificate")?);
+    let verifies = flag_or_alias("verifyca", "verifyservercertificate")?;
     let checks_name = flag("verifyidentity")?;
 
     // Without `ssl-mode`, the flags of the other dialects determine the mode.
@@ -194,8 +218,7 @@ fn tls(
     let disagrees_on_use = is_off && requires || uses == Some(is_off);
     let disagrees_on_verification = [verifies, checks_name].contains(&Some(!is_verified));
     if disagrees_on_use || disagrees_on_verification {
-        let text = "its parameters for TLS contradict each other; write only `ssl-mode`";
-        return Err(invalid("url", text));
+        return Err(contradiction());
     }
 
     if checks_name == Some(false) && verifies.is_none() {
@@ -211,6 +234,11 @@ fn tls(
     };
     let is_optional = mode == SslMode::Preferred && !requires && certificates.option().is_none();
     Ok((Some(Tls::new(trust, &certificates, &[])?), is_optional))
+}
+
+fn contradiction() -> LockError {
+    let text = "its parameters for TLS contradict each other; write only `ssl-mode`";
+    invalid("url", text)
 }
 
 /// The URL's `ssl-mode`.
@@ -322,6 +350,24 @@ mod tests {
                 "contradict",
             ),
             ("mysql://a/shop?useSSL=false&requireSSL=true", "contradict"),
+            ("mysql://a/shop?ssl=false&useSSL=true", "contradict"),
+            ("mysql://a/shop?ssl=1&useSSL=true", "Some(Anybody) false"),
+            (
+                "mysql://a/shop?verify_ca=false&verifyServerCertificate=true",
+                "contradict",
+            ),
+            (
+                "mysql://a/shop?ssl-mode=VERIFY_CA&sslMode=DISABLED",
+                "two spellings of `sslmode`",
+            ),
+            (
+                "mysql://a/shop?ssl-mode=required&sslMode=REQUIRED",
+                "Some(Anybody) false",
+            ),
+            (
+                "mysql://a/shop?connect_timeout=9&connectTimeout=9000",
+                "shop",
+            ),
             ("mysql://a/shop?socket=/s&ssl-mode=REQUIRED", "has no TLS"),
             (
                 "mysql://a/shop?trustCertificateKeyStoreUrl=a",
