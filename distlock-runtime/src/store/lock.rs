@@ -78,9 +78,9 @@ pub(crate) const WILL_QUEUE: Option<Duration> = Some(Duration::ZERO);
 /// The length of a result's tail. The Lua script and the SQL statement have this number, too.
 const TAIL_BYTES: usize = 40;
 
-/// Returns the end of a result, by which a deletion names it. Each record ends with a random token,
-/// so the tail tells it from all others, however long it is. Returns `None` if the tail would begin
-/// inside a character.
+/// Returns the end of a result, by which a deletion names it. Each record but the plain tombstone
+/// ends with a random token, so the tail tells it from all others, however long it is. Returns
+/// `None` if the tail would begin inside a character.
 pub(crate) fn result_tail(result: &str) -> Option<&str> {
     result.get(result.len().saturating_sub(TAIL_BYTES)..)
 }
