@@ -264,8 +264,8 @@ impl Reporter<'_> {
         );
     }
 
-    /// Reports that the lock is held by somebody else. `last` says that the call now gives up.
-    pub(crate) fn refused(self, refusal: &Refusal, last: bool) {
+    /// Reports that the lock is held by somebody else.
+    pub(crate) fn refused(self, refusal: &Refusal, finality: Finality) {
         let Refusal {
             holder, remaining, ..
         } = refusal;
@@ -279,7 +279,8 @@ impl Reporter<'_> {
         }
 
         // A refusal on the result's key is a duplicate of a running call, which is no warning.
-        if last
+        let is_last = finality == Finality::Last;
+        if is_last
             && self.result_key.is_some()
             && self.result_key == self.keys.iter().nth(refusal.index)
         {
@@ -290,7 +291,7 @@ impl Reporter<'_> {
                 { holder, ?remaining, },
                 "lock refused: the same work is in progress"
             );
-        } else if last {
+        } else if is_last {
             event!(warn, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
         } else {
             event!(debug, self, "refused", { holder, ?remaining, }, "lock refused, trying again");
@@ -489,6 +490,13 @@ impl Reporter<'_> {
             missed: 0,
         }
     }
+}
+
+/// Whether a refusal is the one with which the call gives up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Finality {
+    Interim,
+    Last,
 }
 
 /// Tracks the phase in which a call tries to get its locks, and reports its end exactly once.

@@ -303,14 +303,15 @@ impl LeaseSource {
     pub fn set_refused(&self) {
         if let Some(held) = self.0.get() {
             held.lease.set_outcome(None);
-            Gate::new(Some(held), false).had_no_effect();
+            Gate::new(Some(held)).had_no_effect();
         }
     }
 
     /// Returns the gate of a call with `at_most_once`. Only a running body may call this.
     #[cfg(feature = "idempotent")]
     pub fn gate(self, is_blocking: bool) -> Gate {
-        Gate::new(self.0.get(), is_blocking)
+        let gate = Gate::new(self.0.get());
+        if is_blocking { gate.blocking() } else { gate }
     }
 }
 

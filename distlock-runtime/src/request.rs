@@ -258,7 +258,7 @@ impl Acquisition {
     pub(crate) fn new(request: Arc<Request>) -> Acquisition {
         Acquisition {
             request,
-            token: Token::new(false),
+            token: Token::new(),
             others: Vec::new(),
             result: None,
         }
@@ -304,7 +304,7 @@ impl Acquisition {
         parts: impl IntoIterator<Item = &'a Acquisition>,
     ) -> Acquisition {
         let mut tokens = parts.into_iter().map(|part| part.token);
-        let token = tokens.next().unwrap_or_else(|| Token::new(true));
+        let token = tokens.next().unwrap_or_else(Token::waiting);
         Acquisition {
             request,
             token,

@@ -18,13 +18,21 @@ pub(crate) struct Token {
 }
 
 impl Token {
-    pub(crate) fn new(waits: bool) -> Token {
+    pub(crate) fn new() -> Token {
         let mut text = [0; 36];
         task::uuid().hyphenated().encode_lower(&mut text);
         Token {
             text,
-            waits,
+            waits: false,
             asked_at: 0,
+        }
+    }
+
+    /// Returns a new token of an acquisition that waits in the store's queue.
+    pub(crate) fn waiting() -> Token {
+        Token {
+            waits: true,
+            ..Token::new()
         }
     }
 
@@ -46,7 +54,7 @@ mod tests {
 
     #[test]
     fn tokens_are_not_counted() {
-        let [one, next] = [Token::new(false), Token::new(false)];
+        let [one, next] = [Token::new(), Token::new()];
         assert_ne!(one.as_str().get(..13), next.as_str().get(..13));
     }
 }

@@ -63,7 +63,7 @@ impl Attempts {
         let is_repeated = locks
             .iter()
             .any(|lock| lock.asked_before || records.contains_key(&id(lock)));
-        let fresh = (is_repeated && !reuses_values).then(|| Token::new(false));
+        let fresh = (is_repeated && !reuses_values).then(Token::new);
         let mut values = Vec::new();
         for lock in locks {
             let token = fresh.as_ref().map_or(lock.token, Token::as_str);

@@ -192,7 +192,7 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
         let gated = async move {
             // The lock is held by now, so the cell is set. The gate writes the mark before `future`
             // starts. If it finds the mark of an earlier attempt, it asks for `recover` instead.
-            let mut gate = Gate::new(held.get(), false);
+            let mut gate = Gate::new(held.get());
             if let Some(started) = &self.started {
                 gate = gate.finishing(started);
             }

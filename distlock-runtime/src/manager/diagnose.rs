@@ -64,7 +64,7 @@ impl LockManager {
         }
 
         let key = format!("distlock-doctor:{}", task::uuid());
-        let token = Token::new(false);
+        let token = Token::new();
         let lock = Lock {
             owner: &self.engine.owner,
             timeout,
@@ -171,7 +171,7 @@ async fn fencing(store: &dyn Store, lock: Lock<'_>) -> Result<Option<Finding>, S
         return Ok(None);
     }
 
-    let token = Token::new(false);
+    let token = Token::new();
     let first = probe(store, lock, ok(())).await?;
     let second = probe(
         store,

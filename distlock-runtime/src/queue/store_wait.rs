@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use super::LocalQueue;
 use crate::admission::{Admission, Outage};
 use crate::clock::Time;
+use crate::events::Finality;
 use crate::lease::{Parked, Watchdog};
 use crate::options::Settings;
 use crate::request::{Acquisition, Request};
@@ -155,7 +156,7 @@ async fn wait(
                 if let Some(queue) = queue.upgrade() {
                     queue.refused(refusal);
                 }
-                acquisition.reporter().refused(refusal, false);
+                acquisition.reporter().refused(refusal, Finality::Interim);
             }
             WaitEvent::Failed(error) => {
                 admission.breaker.record(&request.keys, Some(error));

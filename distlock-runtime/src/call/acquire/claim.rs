@@ -18,6 +18,7 @@ use crate::call::at_most_once::FirstWrite;
 use crate::call::engine::Engine;
 use crate::call::nested::frames;
 use crate::clock::Time;
+use crate::events::Finality;
 use crate::lease::{Lease, deadline};
 use crate::request::{Acquisition, Request};
 use crate::store::{Acquired, Grant, MarkChange, Refusal, StoreError, WILL_QUEUE};
@@ -280,13 +281,6 @@ pub(in crate::call) fn accept(
         .watch(acquisition, grant.fencing_token, sent))
 }
 
-/// Whether a refusal is the one with which the call gives up.
-#[derive(Clone, Copy)]
-enum Finality {
-    Interim,
-    Last,
-}
-
 impl Refused {
     /// Returns the refusal of a call whose `wait` has ended without any reply.
     pub(in crate::call) fn out_of_time() -> Refused {
@@ -324,10 +318,9 @@ impl Refused {
     }
 
     fn report_as(&self, acquisition: &Acquisition, finality: Finality) {
-        let last = matches!(finality, Finality::Last);
         let reporter = acquisition.reporter();
         match self {
-            Refused::Held(refusal) => reporter.refused(refusal, last),
+            Refused::Held(refusal) => reporter.refused(refusal, finality),
             Refused::Late => reporter.late_grant(),
             Refused::Done(_) => {}
             Refused::Failed(error) => reporter.failed(error),

@@ -77,7 +77,7 @@ struct Question {
 }
 
 impl Gate {
-    pub(crate) fn new(held: Option<&Held>, is_blocking: bool) -> Gate {
+    pub(crate) fn new(held: Option<&Held>) -> Gate {
         let subject = held.map_or(Subject::Nothing, |held| match &held.attempt {
             Some(attempt) => Subject::Attempt(attempt.clone()),
             None => Subject::Unreadable {
@@ -87,10 +87,18 @@ impl Gate {
         });
         Gate {
             subject,
-            is_blocking,
+            is_blocking: false,
             started: None,
             is_borrowing: false,
             asked: None,
+        }
+    }
+
+    /// Makes this the gate of a function that isn't async.
+    pub(crate) fn blocking(self) -> Gate {
+        Gate {
+            is_blocking: true,
+            ..self
         }
     }
 

@@ -196,7 +196,7 @@ impl Record<'_> {
         member(&mut record, "resolved", Some(true));
         member(&mut record, "result", Some(result));
         // A deletion names a record by its end, and an operator may save the same result twice.
-        member(&mut record, "revision", Some(Token::new(false).as_str()));
+        member(&mut record, "revision", Some(Token::new().as_str()));
         record.push(b'}');
         into_text(record)
     }
