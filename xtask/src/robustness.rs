@@ -25,16 +25,25 @@ pub(crate) const FIXED_SEED: &str = "--minutes 0.25 --seed 1";
 
 /// Runs the program that was built last. Its leases are 800 ms, so nothing else may run meanwhile.
 pub(crate) fn test(run: &Run, topologies: &[&str], options: &str) {
-    two_at_a_time(topologies, |topology| {
-        if *topology == "kubernetes" && needs::is_missing(topology) {
-            println!("NOT RUN without micromamba: the random faults on Kubernetes");
-            return;
-        }
+    let test_one = |topology: &&str| {
         run.quiet_command(
             &format!("random faults: {topology}"),
             &line(&format!("--topology {topology} {options}")),
         );
-    });
+    };
+
+    // Kubernetes needs two cores. Beside another topology it stalls, and uses up its repeats.
+    if topologies.contains(&"kubernetes") {
+        if needs::is_missing("kubernetes") {
+            println!("NOT RUN without micromamba: the random faults on Kubernetes");
+        } else {
+            test_one(&"kubernetes");
+        }
+    }
+
+    let mut others = topologies.to_vec();
+    others.retain(|topology| *topology != "kubernetes");
+    two_at_a_time(&others, test_one);
 }
 
 /// Builds the program for all stores, and returns whether that has succeeded.
