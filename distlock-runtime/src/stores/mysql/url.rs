@@ -180,8 +180,10 @@ fn tls(
             "its parameters for TLS other than `ssl-mode` must be `true` or `false`",
         )),
     };
+
+    // The first name wins, but it must not turn off a protection that its alias asks for.
     let flag_or_alias = |name, alias| match (flag(name)?, flag(alias)?) {
-        (Some(one), Some(other)) if one != other => Err(contradiction()),
+        (Some(false), Some(true)) => Err(contradiction()),
         (one, other) => Ok(one.or(other)),
     };
     let uses = flag_or_alias("ssl", "usessl")?;
@@ -352,6 +354,11 @@ mod tests {
             ("mysql://a/shop?useSSL=false&requireSSL=true", "contradict"),
             ("mysql://a/shop?ssl=false&useSSL=true", "contradict"),
             ("mysql://a/shop?ssl=1&useSSL=true", "Some(Anybody) false"),
+            ("mysql://a/shop?ssl=1&useSSL=false", "Some(Anybody) false"),
+            (
+                "mysql://a/shop?verify_ca=true&verifyServerCertificate=false",
+                "Some(AuthorityAndName) false",
+            ),
             (
                 "mysql://a/shop?verify_ca=false&verifyServerCertificate=true",
                 "contradict",
