@@ -352,6 +352,32 @@ mod tests {
                 "contradict",
             ),
             ("mysql://a/shop?useSSL=false&requireSSL=true", "contradict"),
+            ("mysql://a/shop?socket=/s&ssl-mode=REQUIRED", "has no TLS"),
+            (
+                "mysql://a/shop?trustCertificateKeyStoreUrl=a",
+                "is not supported",
+            ),
+            ("mysql://a/shop&password=a", "write `?`"),
+            ("mysql://a", "names no database"),
+            (
+                "mysql://a/shop?sslmod=required",
+                "`sslmod` is not supported",
+            ),
+            ("mysql://a/shop?ssl-mode=yes", "`VERIFY_CA`"),
+            ("mysql://a/shop?ssl=yes", "`true` or `false`"),
+            (
+                "mysql://a/shop?ssl-mode=disabled&ssl-ca=Cargo.toml",
+                "turns TLS off",
+            ),
+            ("mysql://a/shop?ssl-ca=/missing", "`/missing` can't be read"),
+        ] {
+            assert!(summary(url).contains(expected), "{url}: {}", summary(url));
+        }
+    }
+
+    #[test]
+    fn a_second_spelling_never_turns_tls_off() {
+        for (url, expected) in [
             ("mysql://a/shop?ssl=false&useSSL=true", "contradict"),
             ("mysql://a/shop?ssl=1&useSSL=true", "Some(Anybody) false"),
             ("mysql://a/shop?ssl=1&useSSL=false", "Some(Anybody) false"),
@@ -375,24 +401,6 @@ mod tests {
                 "mysql://a/shop?connect_timeout=9&connectTimeout=9000",
                 "shop",
             ),
-            ("mysql://a/shop?socket=/s&ssl-mode=REQUIRED", "has no TLS"),
-            (
-                "mysql://a/shop?trustCertificateKeyStoreUrl=a",
-                "is not supported",
-            ),
-            ("mysql://a/shop&password=a", "write `?`"),
-            ("mysql://a", "names no database"),
-            (
-                "mysql://a/shop?sslmod=required",
-                "`sslmod` is not supported",
-            ),
-            ("mysql://a/shop?ssl-mode=yes", "`VERIFY_CA`"),
-            ("mysql://a/shop?ssl=yes", "`true` or `false`"),
-            (
-                "mysql://a/shop?ssl-mode=disabled&ssl-ca=Cargo.toml",
-                "turns TLS off",
-            ),
-            ("mysql://a/shop?ssl-ca=/missing", "`/missing` can't be read"),
         ] {
             assert!(summary(url).contains(expected), "{url}: {}", summary(url));
         }
