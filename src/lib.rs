@@ -131,7 +131,7 @@
 //! | `tls-no-provider`, `postgres-no-provider`, `mysql-no-provider`, `etcd-no-provider`, `kubernetes-no-provider`, `zookeeper-tls-no-provider` | the same without ring. TLS then uses the rustls provider that your application has installed |
 //! | `cron` | cron expressions and time zones for scheduled jobs |
 //! | `tower` | the module `http` |
-//! | `metrics` | counters and histograms through the crate `metrics` |
+//! | `metrics-0_25`, `metrics` | counters and histograms through version 0.25 or 0.24 of the crate `metrics`. Choose the version that your exporter uses |
 //! | `test-util` | locks in memory that fail on demand, crashes, virtual time, and `assert_locked!` |
 //! | `conformance` | the tests that every store must pass |
 //!
@@ -233,7 +233,6 @@ mod documents {
         Etcd: "docs/stores/etcd.md",
         Kubernetes: "docs/stores/kubernetes.md",
         ZooKeeper: "docs/stores/zookeeper.md",
-        Monitoring: "docs/guides/monitoring.md",
         Production: "docs/guides/production.md",
         Locks: "docs/guides/locks.md",
         LockModes: "docs/guides/lock-modes.md",
@@ -243,6 +242,11 @@ mod documents {
     #[cfg(feature = "cron")]
     documents! {
         JobsAndLeaders: "docs/guides/jobs-and-leaders.md",
+    }
+
+    #[cfg(feature = "metrics-0_25")]
+    documents! {
+        Monitoring: "docs/guides/monitoring.md",
     }
 
     #[cfg(feature = "tls")]

@@ -17,7 +17,6 @@ mod mistakes;
 #[cfg(feature = "idempotent")]
 mod replays;
 mod revocation;
-#[cfg(feature = "metrics")]
 pub(crate) mod meters;
 
 use std::any::Any;
@@ -33,6 +32,7 @@ pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
 pub(crate) use self::jobs::{JobLog, LoggedRun, jobs_overloaded, triggers_not_read};
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
+pub(crate) use self::meters::recorders::HAS_METRICS;
 #[cfg(feature = "idempotent")]
 pub(crate) use self::mistakes::nothing_would_finish;
 pub(crate) use self::mistakes::{
@@ -462,8 +462,9 @@ impl Reporter<'_> {
         }
 
         let kind = make();
-        #[cfg(feature = "metrics")]
-        meters::count(self, &kind);
+        if HAS_METRICS {
+            meters::count(self, &kind);
+        }
 
         if let Some(listener) = &self.context.listener {
             for key in self.keys.iter() {
@@ -510,11 +511,11 @@ impl<'a> Search<'a> {
 
     /// Reports that the call has its locks. `nested` says that its task already held them.
     pub(crate) fn found(mut self, nested: bool) {
-        if let Some(reporter) = self.0.take() {
-            #[cfg(feature = "metrics")]
+        // A listener gets an event for each lock instead.
+        if let Some(reporter) = self.0.take()
+            && HAS_METRICS
+        {
             meters::found(reporter, nested);
-            // A listener gets an event for each lock instead.
-            let _ = (reporter, nested);
         }
     }
 

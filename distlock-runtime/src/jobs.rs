@@ -64,7 +64,7 @@ use self::triggers::{Announcements, Subscription};
 use crate::call::Purpose;
 use crate::clock::Time;
 use crate::error::invalid;
-use crate::events::{JobLog, LoggedRun};
+use crate::events::{HAS_METRICS, JobLog, LoggedRun};
 use crate::manager::scope;
 use crate::options::Options;
 use crate::request::Identity;
@@ -328,7 +328,7 @@ impl Job {
 
     /// Sets the gauges by which the alerts tell whether the job needs a person.
     fn set_gauges(&self, wait: Wait) {
-        if !cfg!(feature = "metrics") {
+        if !HAS_METRICS {
             return;
         }
 

@@ -13,6 +13,8 @@ mod job_alerts;
 #[cfg(feature = "metrics")]
 mod job_model;
 mod slow;
+#[cfg(feature = "metrics")]
+mod versions;
 
 use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, channel};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tracing::{Span, debug_span};
 
-use super::FailureLog;
 use super::listener::Listener;
+use super::{FailureLog, HAS_METRICS};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::sync::Mutex;
@@ -134,7 +134,7 @@ impl CallContext {
         shown: ShownKeys,
         failures: Arc<FailureLog>,
     ) -> CallContext {
-        let asked = if cfg!(feature = "metrics") || listener.is_some() {
+        let asked = if HAS_METRICS || listener.is_some() {
             Time::now()
         } else {
             Time::default()
@@ -160,7 +160,7 @@ impl CallContext {
 
     /// Returns whether there are metrics or a listener.
     pub(super) fn listens(&self) -> bool {
-        cfg!(feature = "metrics") || self.listener.is_some()
+        HAS_METRICS || self.listener.is_some()
     }
 
     /// Returns the time since the start of the call. Only valid if `listens` is true.

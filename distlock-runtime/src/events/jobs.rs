@@ -6,6 +6,7 @@ use tracing::field::Empty;
 use tracing::{Span, error, info, info_span, warn};
 
 use super::ShownKeys;
+use super::meters::recorders;
 use crate::LockError;
 use crate::text::OneLine;
 
@@ -50,7 +51,6 @@ pub(crate) struct JobLog {
     shown: ShownKeys,
 }
 
-#[cfg_attr(not(feature = "metrics"), allow(unused_variables, clippy::unused_self))]
 impl JobLog {
     pub(crate) fn new(function: Option<&'static str>, key: &str, shown: ShownKeys) -> JobLog {
         let log = JobLog {
@@ -216,29 +216,27 @@ impl JobLog {
     }
 
     fn set_gauge(&self, name: &'static str, time: u64) {
-        #[cfg(feature = "metrics")]
-        super::meters::record(|| {
-            metrics::gauge!(name, "key" => self.key.clone()).set(Duration::from_secs(time));
-        });
+        let time = Duration::from_secs(time).as_secs_f64();
+        recorders::set_gauge(name, &[self.label()], time);
     }
 
     fn count(&self, result: &'static str, runs: u64) {
-        #[cfg(feature = "metrics")]
-        super::meters::record(|| {
-            let key = self.key.clone();
-            metrics::counter!("distlock_job_runs_total", "key" => key, "result" => result)
-                .increment(runs);
-        });
+        let labels = [self.label(), ("result", result.into())];
+        recorders::increment_counter("distlock_job_runs_total", &labels, runs);
+    }
+
+    fn label(&self) -> recorders::Label {
+        ("key", self.key.clone().into())
     }
 }
 
-#[cfg(feature = "metrics")]
 impl Drop for JobLog {
-    /// Keeps a job that was stopped from firing alerts. A series can't be removed. But the
-    /// alerts' `max` ignores a NaN, and no time is later than one.
+    /// Withdraws this replica's view of the job, because a series can't be removed. The alerts
+    /// then go by the other replicas, or by the last values that they have recorded.
     fn drop(&mut self) {
+        // The NaN comes first, so that the alerts don't take the 0 for the end of a failure.
+        recorders::set_gauge(OVERDUE, &[self.label()], f64::NAN);
         self.set_gauge(FAILURE, 0);
-        super::meters::record(|| metrics::gauge!(OVERDUE, "key" => self.key.clone()).set(f64::NAN));
     }
 }
 

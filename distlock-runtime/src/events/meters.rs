@@ -1,15 +1,12 @@
 //! Metrics, through the `metrics` facade. Lock keys are never labels, because their cardinality is
 //! unbounded.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+pub(super) mod recorders;
+
 use std::time::Duration;
 
-use metrics::{
-    Label, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
-};
-use tracing::warn;
-
-use super::{LockEventKind, Reporter, contained};
+use self::recorders::{Label, decrement_gauge, increment_counter, increment_gauge, record_time};
+use super::{LockEventKind, Reporter};
 use crate::LostReason;
 
 /// The name of each metric, and the text that an exporter shows as its `HELP`.
@@ -73,128 +70,93 @@ const DESCRIPTIONS: [(&str, &str); 18] = [
     ),
 ];
 
-/// Describes all metrics to the recorder that is installed now.
+/// Describes all metrics to the recorders that are installed now.
 pub(crate) fn describe() {
-    record(|| {
-        for (name, text) in DESCRIPTIONS {
-            if name.ends_with("_total") {
-                describe_counter!(name, text);
-            } else if name.ends_with("_seconds") && !name.ends_with("_timestamp_seconds") {
-                describe_histogram!(name, text);
-            } else {
-                describe_gauge!(name, text);
-            }
-        }
-    });
+    for (name, text) in DESCRIPTIONS {
+        recorders::describe(name, text);
+    }
 }
 
 /// Updates the metrics for one event.
 pub(super) fn count(reporter: Reporter<'_>, event: &LockEventKind) {
+    let common = &labels(reporter);
     let result = |value| with(reporter, "result", value);
-    let count_call = |name, labels: Vec<Label>| counter!(name, labels).increment(1);
+    let count_call = |name, labels: &[Label]| increment_counter(name, labels, 1);
 
     // A call with several keys counts once for each key.
     let locks = u32::try_from(reporter.keys.len()).unwrap_or(u32::MAX);
-    let count_locks = |name, labels: Vec<Label>| counter!(name, labels).increment(locks.into());
-    let time_locks = |name, time: Duration| {
-        histogram!(name, labels(reporter)).record_many(time, reporter.keys.len());
-    };
+    let count_locks = |name, labels: &[Label]| increment_counter(name, labels, locks.into());
+    let time_locks = |name, time| record_time(name, common, time, reporter.keys.len());
 
-    record(|| match *event {
+    match *event {
         // These are about a call, and are counted once.
         LockEventKind::GaveUp { reason, waited, .. } => search_ended(reporter, reason, waited),
         LockEventKind::Cancelled { waited } => search_ended(reporter, "cancelled", waited),
         LockEventKind::Replayed { waited } => search_ended(reporter, "replayed", waited),
         LockEventKind::Nested => {}
-        LockEventKind::Dropped {} => count_call("distlock_calls_dropped_total", labels(reporter)),
-        LockEventKind::InDoubt { outcome } => count_call("distlock_doubts_total", result(outcome)),
-        LockEventKind::NotSaved { .. } => {
-            count_call("distlock_results_unsaved_total", labels(reporter));
-        }
+        LockEventKind::Dropped {} => count_call("distlock_calls_dropped_total", common),
+        LockEventKind::InDoubt { outcome } => count_call("distlock_doubts_total", &result(outcome)),
+        LockEventKind::NotSaved { .. } => count_call("distlock_results_unsaved_total", common),
 
-        LockEventKind::Acquired { .. } => {
-            gauge!("distlock_held", labels(reporter)).increment(locks);
-        }
+        LockEventKind::Acquired { .. } => increment_gauge("distlock_held", common, locks),
         LockEventKind::Refused { .. } => {
-            count_locks("distlock_attempts_failed_total", result("busy"));
+            count_locks("distlock_attempts_failed_total", &result("busy"));
         }
         LockEventKind::Failed { .. } => {
-            count_locks("distlock_attempts_failed_total", result("store"));
+            count_locks("distlock_attempts_failed_total", &result("store"));
         }
         LockEventKind::Renewed { late } => {
-            count_locks("distlock_renewals_total", result("extended"));
+            count_locks("distlock_renewals_total", &result("extended"));
             time_locks("distlock_renewal_lateness_seconds", late);
         }
         LockEventKind::RenewalFailed { .. } => {
-            count_locks("distlock_renewals_total", result("failed"));
+            count_locks("distlock_renewals_total", &result("failed"));
         }
         LockEventKind::Lost { reason, .. } => {
-            count_locks(
-                "distlock_losses_total",
-                with(reporter, "reason", reason_label(reason)),
-            );
+            let labels = with(reporter, "reason", reason_label(reason));
+            count_locks("distlock_losses_total", &labels);
         }
         LockEventKind::Ended { held_for } => {
             time_locks("distlock_held_seconds", held_for);
-            gauge!("distlock_held", labels(reporter)).decrement(locks);
+            decrement_gauge("distlock_held", common, locks);
         }
         LockEventKind::ReleaseFailed { .. } => {
-            count_locks("distlock_releases_failed_total", labels(reporter));
+            count_locks("distlock_releases_failed_total", common);
         }
         LockEventKind::Reclaimed { freed } => {
-            count_locks(
-                "distlock_reclaims_total",
-                result(if freed { "freed" } else { "nothing_there" }),
-            );
+            let labels = result(if freed { "freed" } else { "nothing_there" });
+            count_locks("distlock_reclaims_total", &labels);
         }
         LockEventKind::LeftToExpire => {
-            count_locks("distlock_reclaims_total", result("left_to_expire"));
+            count_locks("distlock_reclaims_total", &result("left_to_expire"));
         }
-    });
+    }
 }
 
 /// Records that a call has got its locks.
 pub(super) fn found(reporter: Reporter<'_>, nested: bool) {
     let result = if nested { "nested" } else { "acquired" };
-    record(|| search_ended(reporter, result, reporter.context.waited()));
-}
-
-/// Runs `work`, which calls the application's recorder. A panic is caught, so that it fails no call
-/// or renewal, and is logged once.
-pub(super) fn record(work: impl FnOnce()) {
-    static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
-    if let Err(panic) = contained(work)
-        && !HAS_PANICKED.swap(true, Ordering::Relaxed)
-    {
-        warn!(
-            target: "distlock",
-            panic,
-            "the recorder of metrics panicked; locks go on, and what they do may not be counted"
-        );
-    }
+    search_ended(reporter, result, reporter.context.waited());
 }
 
 /// Records the result and the duration of a call's attempt to get its locks.
 fn search_ended(reporter: Reporter<'_>, result: &'static str, waited: Duration) {
-    counter!("distlock_acquires_total", with(reporter, "result", result)).increment(1);
-    histogram!("distlock_wait_seconds", with(reporter, "result", result)).record(waited);
+    let labels = with(reporter, "result", result);
+    increment_counter("distlock_acquires_total", &labels, 1);
+    record_time("distlock_wait_seconds", &labels, waited, 1);
 }
 
 /// Returns the labels that all lock metrics have.
-fn labels(reporter: Reporter<'_>) -> Vec<Label> {
+fn labels(reporter: Reporter<'_>) -> [Label; 2] {
     let kind = reporter.kind().unwrap_or("exclusive");
     let function = reporter.context.function.unwrap_or("without attribute");
-    vec![
-        Label::from_static_parts("function", function),
-        Label::from_static_parts("kind", kind),
-    ]
+    [("function", function.into()), ("kind", kind.into())]
 }
 
 /// Returns the common labels and one more.
-fn with(reporter: Reporter<'_>, name: &'static str, value: &'static str) -> Vec<Label> {
-    let mut labels = labels(reporter);
-    labels.push(Label::from_static_parts(name, value));
-    labels
+fn with(reporter: Reporter<'_>, name: &'static str, value: &'static str) -> [Label; 3] {
+    let [function, kind] = labels(reporter);
+    [function, kind, (name, value.into())]
 }
 
 fn reason_label(reason: LostReason) -> &'static str {

@@ -409,8 +409,10 @@ impl LockManagerBuilder {
         let store = source.open(config.store(self.store)?)?;
         check_owner(&owner)?;
 
-        #[cfg(feature = "metrics")]
-        crate::events::meters::describe();
+        if crate::events::HAS_METRICS {
+            crate::events::meters::describe();
+        }
+
         let listener = self
             .listener
             .map(Listener::start)

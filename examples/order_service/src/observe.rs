@@ -48,7 +48,7 @@ async fn keep_up(handle: &'static PrometheusHandle) {
     }
 }
 
-/// Serves `GET /metrics`: the service's metrics, and those of distlock's feature `metrics`.
+/// Serves `GET /metrics`: the service's metrics, and those of distlock's feature `metrics-0_25`.
 pub async fn metrics() -> impl IntoResponse {
     let text = METRICS
         .get()

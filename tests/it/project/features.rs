@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-/// Returns the features that `crate_name` has if an application turns on these of distlock.
-fn features_of(crate_name: &str, features: &str) -> Vec<String> {
+/// Returns each crate with its version and features, if an application turns on these of distlock.
+fn tree(features: &str) -> String {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--locked", "--package=distlock", "--edges=normal"])
         .args(["--prefix=none", "--format={p} {f}", "--features", features])
@@ -11,7 +11,12 @@ fn features_of(crate_name: &str, features: &str) -> Vec<String> {
         .unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{error}");
-    let tree = String::from_utf8(output.stdout).unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Returns the features that `crate_name` has if an application turns on these of distlock.
+fn features_of(crate_name: &str, features: &str) -> Vec<String> {
+    let tree = tree(features);
     let line = tree
         .lines()
         .find_map(|it| it.strip_prefix(&format!("{crate_name} v")));
@@ -42,4 +47,13 @@ fn only_the_plain_features_choose_a_provider() {
     }
     // The ZooKeeper client turns on rustls's default provider.
     assert_eq!(providers("zookeeper-tls-no-provider"), ["aws_lc_rs"]);
+}
+
+#[test]
+fn each_feature_for_metrics_builds_only_its_version() {
+    for (feature, expected) in [("metrics", [true, false]), ("metrics-0_25", [false, true])] {
+        let tree = tree(feature);
+        let is_built = |version| tree.contains(&format!("\nmetrics v{version}."));
+        assert_eq!(["0.24", "0.25"].map(is_built), expected, "{feature}");
+    }
 }
