@@ -489,6 +489,7 @@ impl Config {
         store.empty_prefix = self.empty_prefix;
         store.schema = self.schema;
         store.connect_timeout = self.connect_timeout;
+        store.command_timeout = self.command_timeout;
         store.pool_size = self.pool_size;
         store.replica_acks = self.replica_acks.unwrap_or(0);
         Ok(store)

@@ -10,6 +10,7 @@ use super::net::credentials::{Credentials, CredentialsProvider};
 use super::net::url::take_parameters;
 use super::paste;
 use crate::error::{LockError, invalid};
+use crate::options::COMMAND_TIMEOUT;
 use crate::store::StoreError;
 
 /// The default prefix of keys on Redis and etcd.
@@ -33,6 +34,7 @@ pub struct StoreConfig {
     pub(crate) keys: Option<KeyLayout>,
     pub(crate) schema: Option<String>,
     pub(crate) connect_timeout: Option<Duration>,
+    pub(crate) command_timeout: Option<Duration>,
     pub(crate) certificates: Certificates,
     pub(crate) credentials: CredentialsProvider,
     pub(crate) pool_size: Option<usize>,
@@ -56,6 +58,11 @@ impl StoreConfig {
     /// Returns how long to wait for each answer while connecting.
     pub fn connect_timeout(&self) -> Duration {
         self.connect_timeout.unwrap_or(CONNECT_TIMEOUT)
+    }
+
+    /// Returns the lock manager's command timeout. The timeout of a single call may be shorter.
+    pub(crate) fn command_timeout(&self) -> Duration {
+        self.command_timeout.unwrap_or(COMMAND_TIMEOUT)
     }
 
     /// Asks the builder's [`credentials`](crate::LockManagerBuilder::credentials) callback, if

@@ -15,6 +15,7 @@
 pub(super) mod http2;
 pub(super) mod link;
 pub(super) mod reconnect;
+pub(super) mod silence;
 pub(super) mod target;
 pub(super) mod dial;
 pub(super) mod names;

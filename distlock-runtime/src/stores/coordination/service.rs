@@ -46,6 +46,10 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// Checks that the service accepts writes, without changing anything.
     fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Result<()>> + Send;
 
+    /// Replaces the connection if it was silent while a renewal, or a ping for one, has waited for
+    /// `time`.
+    fn retire_if_silent_for(&self, time: Duration);
+
     /// Reads the nodes of a key, and the result if the lock is idempotent.
     ///
     /// The result must not be read before the nodes. A holder could otherwise save its result and

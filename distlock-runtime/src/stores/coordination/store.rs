@@ -19,8 +19,8 @@ use crate::gauge::Gauge;
 
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock,
-    Pages, Released, Renewed, Replacement, Reply, Shard, Store, Unsupported, concurrently, pages,
-    replace_under_lock,
+    Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
+    concurrently, pages, replace_under_lock,
 };
 use crate::stores::Result;
 
@@ -187,7 +187,13 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
-        Box::pin(async move { repeat_if_interrupted(|| self.service.ping(&lock)).await })
+        Box::pin(async move {
+            let answer = repeat_if_interrupted(|| self.service.ping(&lock)).await;
+            if lock.is_of_holder && answer.as_ref().is_err_and(StoreError::is_unanswered) {
+                self.service.retire_if_silent_for(lock.timeout);
+            }
+            answer
+        })
     }
 
     fn may_overtake(&self) -> bool {
@@ -208,7 +214,13 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        concurrently(S::MAX_IN_FLIGHT, locks, answer, |lock| self.renew_one(lock))
+        concurrently(S::MAX_IN_FLIGHT, locks, answer, |lock| async move {
+            let renewed = self.renew_one(lock).await;
+            if renewed.as_ref().is_err_and(StoreError::is_unanswered) {
+                self.service.retire_if_silent_for(lock.timeout);
+            }
+            renewed
+        })
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {

@@ -170,8 +170,10 @@ impl Client {
             return shared.grant.clone();
         }
 
-        // Other callers share a pending grant for up to `SLOW_GRANT`, so it gets that long.
-        let grant = self.ask_for_lease(class, time.max(SLOW_GRANT));
+        // Other callers share a pending grant for up to `SLOW_GRANT`, and may be more patient than
+        // this one.
+        let time = time.max(self.target.command_timeout).max(SLOW_GRANT);
+        let grant = self.ask_for_lease(class, time);
 
         // Forget the classes whose newest lease has expired.
         latest.retain(|class, shared| now.saturating_since(shared.asked) < length(class.seconds));

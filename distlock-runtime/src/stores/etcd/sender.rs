@@ -45,10 +45,6 @@ const MAX_IN_FLIGHT: usize = 2;
 /// The time after the last send from which the next transaction may exceed [`MAX_IN_FLIGHT`].
 const HEAD_START: Duration = Duration::from_millis(100);
 
-/// The shortest timeout of a transaction. A caller may give up sooner, but a transaction that times
-/// out leaves all its callers unanswered.
-const MIN_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// One caller's part of a transaction.
 pub(super) struct TxnPart {
     operations: Vec<Op>,
@@ -284,10 +280,12 @@ impl Client {
 
     /// Sends the operations of `batch` as one transaction, under the terms of their leases.
     async fn send(&self, batch: &[TxnPart]) -> Result<TxnAnswer> {
+        // A caller may give up sooner, but a transaction that times out makes all callers without
+        // a reply repeat their releases.
         let time = batch
             .iter()
             .map(|request| request.timeout)
-            .fold(MIN_TIMEOUT, Duration::max);
+            .fold(self.target.command_timeout, Duration::max);
 
         let leases: BTreeMap<_, _> = batch
             .iter()

@@ -143,6 +143,10 @@ impl Service for Etcd {
         self.client.txn(&ping, lock.timeout).await.map(drop)
     }
 
+    fn retire_if_silent_for(&self, time: Duration) {
+        self.client.link.retire_if_silent_for(time);
+    }
+
     async fn read(&self, lock: &Lock<'_>) -> Result<View> {
         let answer = self
             .send(Scope::read(lock.key), self.reads(lock), lock.timeout)

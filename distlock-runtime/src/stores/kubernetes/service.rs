@@ -209,6 +209,10 @@ impl Service for Kubernetes {
         self.try_to_create(lock.timeout).await.map(drop)
     }
 
+    fn retire_if_silent_for(&self, time: Duration) {
+        self.link.retire_if_silent_for(time);
+    }
+
     async fn read(&self, lock: &Lock<'_>) -> Result<View> {
         let Some(found) = self.get(lock).await? else {
             return Ok(View::default());

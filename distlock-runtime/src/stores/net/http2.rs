@@ -25,6 +25,7 @@ use super::names::Trial;
 use super::target::Target;
 use super::tls::is_about_certificates;
 use super::url::Host;
+use crate::clock::Time;
 use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
 use crate::stores::Result;
@@ -119,7 +120,7 @@ impl Target {
         hosts.rotate_left(self.next_host.fetch_add(1, Ordering::Relaxed) % self.hosts.len());
 
         let open = |(index, host): (usize, Host)| async move {
-            let host = &host;
+            let (host, begin) = (&host, Time::now());
             let failed = |error| self.not_connected(host, &error);
             let greet_address = |tcp| async move {
                 let stream = self.secure(host, tcp).await?;
@@ -137,11 +138,10 @@ impl Target {
             // A silent server fails with `None`. `unreachable` adds one message for all of those.
             let ((client, driver), peer) = handshake(time, dialed).await.ok_or(None)??;
             self.next_host.store(index + 1, Ordering::Relaxed);
-            Ok::<_, Option<StoreError>>((
-                Connection::new(client, format!("{} at {host}", self.store)),
-                driver,
-                peer,
-            ))
+
+            let name = format!("{} at {host}", self.store);
+            let connection = Connection::new(client, name, self.tolerance(begin));
+            Ok::<_, Option<StoreError>>((connection, driver, peer))
         };
 
         match first_of(hosts, time, |_| false, open).await {

@@ -11,7 +11,7 @@
 //!    There is no backoff here: after a failure, the next `get` starts another attempt.
 //! 2. *Open.* Callers await their requests through [`Connection::within`], which applies a timeout
 //!    and tracks whether the server replies at all.
-//! 3. *Retired.* A request has timed out on a silent connection, the store has seen an error
+//! 3. *Retired.* The connection has been silent for too long, the store has seen an error
 //!    that suggests another server, or the host name has moved. New requests get a new connection.
 //!    Requests in flight go on, because they may have longer timeouts.
 //! 4. *Closed.* The connection has drained or broken, or the store has closed it. Requests that are
@@ -21,14 +21,12 @@
 //!
 //! - At most one attempt is in progress, and at most one connection is open.
 //! - The phase only moves forward.
-//! - A timeout alone doesn't retire a connection. While other requests get replies, the server is
-//!   only busy.
+//! - A timeout alone doesn't retire a connection. `silence` has the rules for that.
 
 use std::future::pending;
 use std::ops::Deref;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -39,14 +37,11 @@ use tokio::time::{sleep, timeout};
 
 use super::names::NameWatch;
 use super::reconnect::{Progress, Reconnect, Usable};
-use crate::clock::Time;
+use super::silence::{MIN_SILENCE, Silence, Tolerance};
 use crate::gauge::Gauge;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::sync::Mutex;
-
-/// The shortest silence that retires a connection, however short a request's timeout is.
-const MIN_SILENCE: Duration = Duration::from_millis(250);
 
 /// The longest time that requests may go on after their connection was retired.
 const MAX_DRAIN: Duration = Duration::from_secs(60);
@@ -73,9 +68,8 @@ pub(crate) struct Connection<C> {
     inner: C,
     /// The server, for messages. For example `etcd at host:2379`.
     pub(crate) name: String,
-    /// The send time of the first request since the last reply, in nanoseconds. `u64::MAX` if there
-    /// is no such request.
-    silent_since: AtomicU64,
+    silence: Silence,
+    tolerance: Tolerance,
     phase: watch::Sender<ConnectionPhase>,
     /// Counts the requests in flight.
     requests: Gauge,
@@ -138,6 +132,17 @@ impl<C> Link<C> {
         };
         timeout(time, self.get()).await.unwrap_or_else(late)
     }
+
+    /// Retires the open connection if it was silent while a renewal, or a ping for one, has waited
+    /// for `time`. A pin doesn't prevent this.
+    pub(crate) fn retire_if_silent_for(&self, time: Duration) {
+        let connection = self.attempt.lock().connection();
+        if let Some(connection) = connection
+            && connection.silence.length(time) >= time.max(MIN_SILENCE)
+        {
+            connection.retire();
+        }
+    }
 }
 
 impl<C> ConnectAttempt<C> {
@@ -181,11 +186,12 @@ impl<C> Usable for Connection<C> {
 }
 
 impl<C> Connection<C> {
-    pub(crate) fn new(inner: C, name: String) -> Arc<Connection<C>> {
+    pub(crate) fn new(inner: C, name: String, tolerance: Tolerance) -> Arc<Connection<C>> {
         Arc::new(Connection {
             inner,
             name,
-            silent_since: u64::MAX.into(),
+            silence: Silence::new(),
+            tolerance,
             phase: watch::Sender::default(),
             requests: Gauge::default(),
             pins: Gauge::default(),
@@ -194,20 +200,17 @@ impl<C> Connection<C> {
 
     /// Awaits `request` for at most `time`. Fails early if the connection is closed.
     ///
-    /// A timeout retires the connection if no request at all has had a reply for `time`, unless the
-    /// connection is pinned.
+    /// A timeout retires the connection if that has been silent for too long, unless it is pinned.
     pub(crate) async fn within<T>(
         &self,
         time: Duration,
         request: impl Future<Output = T>,
     ) -> Result<T> {
         let _counted = self.requests.count();
-        self.silent_since
-            .fetch_min(Time::now().as_nanos(), Ordering::Relaxed);
 
         match timeout(time, select(pin!(request), pin!(self.closed()))).await {
             Ok(Either::Left((answer, _))) => {
-                self.silent_since.store(u64::MAX, Ordering::Relaxed);
+                self.silence.end();
                 Ok(answer)
             }
             // Poll the request once more. Between its last poll and that of `closed`, the store's
@@ -216,7 +219,7 @@ impl<C> Connection<C> {
                 StoreError::interrupted(format!("the connection to {} was closed", self.name))
             }),
             Err(_) => {
-                if self.is_silent_for(time) && self.pins.get() == 0 {
+                if self.silence.is_too_long(time, self.tolerance) && self.pins.get() == 0 {
                     self.retire();
                 }
                 Err(StoreError::unanswered(format!(
@@ -225,11 +228,6 @@ impl<C> Connection<C> {
                 )))
             }
         }
-    }
-
-    /// Returns `true` if a request was sent at least `time` ago, and no reply has arrived since.
-    pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
-        Time::from_nanos(self.silent_since.load(Ordering::Relaxed)).age() >= time.max(MIN_SILENCE)
     }
 
     /// Makes new requests use a new connection, and lets those in flight finish.
@@ -304,7 +302,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_close_fails_only_unanswered_requests() {
-        let connection = Connection::new((), "a server".to_owned());
+        let tolerance = Tolerance {
+            command_timeout: MAX_DRAIN,
+            handshake: Duration::ZERO,
+        };
+        let connection = Connection::new((), "a server".to_owned(), tolerance);
         let answered_while_closing = async {
             connection.close();
             tokio::task::yield_now().await;

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use super::credentials::CredentialsProvider;
 use super::names::Names;
+use super::silence::Tolerance;
 use super::tls::{Tls, Trust};
 use super::url::{ENCODE, Host, Url, decoded};
+use crate::clock::Time;
 use crate::error::{LockError, invalid};
 use crate::store::{Finding, StoreError};
 use crate::stores::Result;
@@ -35,6 +37,8 @@ pub(crate) struct Target {
     pub(crate) next_host: AtomicUsize,
     pub(crate) tls: Option<Tls>,
     pub(crate) connect_timeout: Duration,
+    /// The lock manager's command timeout.
+    pub(crate) command_timeout: Duration,
     pub(crate) credentials: CredentialsProvider,
     /// Whether a server may check our rights, by a login or a client certificate.
     pub(crate) has_identity: bool,
@@ -118,6 +122,7 @@ impl Target {
             hosts,
             tls,
             connect_timeout: config.connect_timeout(),
+            command_timeout: config.command_timeout(),
             credentials: config.credentials.clone(),
             has_identity: url.login.is_some()
                 || config.credentials.0.is_some()
@@ -125,6 +130,15 @@ impl Target {
             names: Names::default(),
             has_line_break: false.into(),
             login: url.login.clone(),
+        }
+    }
+
+    /// Returns the tolerance of a connection whose handshake has begun at `begin`, and has just
+    /// ended.
+    pub(crate) fn tolerance(&self, begin: Time) -> Tolerance {
+        Tolerance {
+            command_timeout: self.command_timeout,
+            handshake: begin.age(),
         }
     }
 

@@ -53,6 +53,13 @@ pub(super) struct Health {
 }
 
 impl Health {
+    /// Makes all connections suspect, unless the request had too little `time` for this server.
+    fn timed_out(&self, time: Duration) {
+        if time >= (2 * *self.latency.lock()).min(COMMAND_TIMEOUT) {
+            self.timeouts.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     /// Returns how long a busy or suspect connection gets to reply before it is closed. A slow
     /// server gets more time, because a new connection would take several round trips.
     fn grace(&self) -> Duration {
@@ -314,7 +321,7 @@ impl Connection {
     ) -> Result<T> {
         self.is_busy.store(true, Ordering::Relaxed);
         let late = |_| {
-            self.health.timeouts.fetch_add(1, Ordering::Relaxed);
+            self.health.timed_out(time);
             StoreError::unanswered(format!("{} did not answer within {time:?}", self.address))
         };
 

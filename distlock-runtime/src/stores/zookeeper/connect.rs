@@ -210,7 +210,8 @@ impl Ensemble {
                             .ok_or_else(late)?
                             .map_err(|error| explain(error, &name))?;
                         let peer = self.watch(host, &address).await;
-                        return Ok((Connection::new(session, name), peer));
+                        let tolerance = self.target.tolerance(sent);
+                        return Ok((Connection::new(session, name, tolerance), peer));
                     }
                     Ok(Err(error)) if !error.is_transient() => return Err(error),
                     Ok(Err(error)) | Err(error) => errors.push(error),

@@ -202,13 +202,11 @@ impl Service for ZooKeeper {
             writer.add_check_version(&connection.layout.results(), -1)?;
             Ok(writer.commit().await.map(drop)?)
         };
-        let answer = call.send(check).await;
+        call.send(check).await
+    }
 
-        // A ping on behalf of a holder retires a silent connection even if it is pinned.
-        if answer.is_err() && lock.is_of_holder && connection.is_silent_for(lock.timeout) {
-            connection.retire();
-        }
-        answer
+    fn retire_if_silent_for(&self, time: Duration) {
+        self.link.retire_if_silent_for(time);
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Result<View> {

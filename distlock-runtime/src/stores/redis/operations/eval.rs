@@ -157,7 +157,11 @@ impl Connection {
             command("PTTL")
         };
 
-        self.request(&ping, lock.timeout).await.map(drop)
+        let answer = self.request(&ping, lock.timeout).await;
+        if lock.is_of_holder && answer.as_ref().is_err_and(StoreError::is_unanswered) {
+            self.retire_if_silent_for(lock.timeout);
+        }
+        answer.map(drop)
     }
 
     /// Runs a script for one lock, in a batch if possible.

@@ -6,7 +6,7 @@ use redis::Value;
 
 use super::eval::too_few;
 use crate::clock::Time;
-use crate::store::Lock;
+use crate::store::{Lock, StoreError};
 use crate::stores::Result;
 use crate::stores::redis::protocol::scripts::{RENEW_ALL, renew_all, renewal};
 use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
@@ -16,9 +16,21 @@ use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 type Replies = Vec<Result<i64>>;
 
 impl Connection {
+    /// Renews locks. If the connection stays silent meanwhile, the next try gets a new one.
+    pub(crate) async fn renew(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
+        let replies = self.send_renewals(locks, begin).await;
+
+        let is_unanswered =
+            |reply: &Result<_>| reply.as_ref().is_err_and(StoreError::is_unanswered);
+        if replies.iter().any(is_unanswered) {
+            self.retire_if_silent_for(timeout_of(locks));
+        }
+        replies
+    }
+
     /// Renews exclusive locks in one command. A shared lock, and a lock with a result to save, has
     /// a command of its own. So has each lock if there may be several shards.
-    pub(crate) async fn renew(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
+    async fn send_renewals(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
         if !self.link.capabilities.has_scripts {
             return self.renew_without_scripts(locks, begin).await;
         }

@@ -8,7 +8,7 @@
 use std::iter::from_fn;
 use std::slice::from_ref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use redis::{RedisError, Value};
@@ -22,14 +22,15 @@ use crate::store::{Lock, StoreError, WILL_QUEUE};
 use crate::stores::Result;
 use crate::stores::downloads::Downloads;
 use crate::stores::net::reconnect::Usable;
+use crate::stores::net::silence::Tolerance;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::{explain_with, is_demoted, spoils_connection};
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::scripts::Source;
 
-/// The time without any reply after which a timeout retires the connection. A command with a
-/// shorter timeout retires it sooner, because its lease is short.
-const MAX_SILENCE: Duration = Duration::from_millis(500);
+/// The time without any reply after which the timeout of a renewal retires the connection. A
+/// renewal with a shorter timeout retires it sooner, because its lease is short.
+const MAX_RENEWAL_SILENCE: Duration = Duration::from_millis(500);
 
 /// The age that a connection must have before it is retired because its server is a replica.
 const MIN_DEMOTED_AGE: Duration = Duration::from_millis(500);
@@ -56,9 +57,7 @@ pub(crate) struct Connection {
     /// Whether the server has rejected its compare-and-delete command, so that releases use a
     /// script.
     pub(crate) refuses_native: AtomicBool,
-    /// The send time of the first command that has timed out since the last reply, in nanoseconds.
-    /// 0 if there is none.
-    silent_since: AtomicU64,
+    tolerance: Tolerance,
     opened: Time,
     pub(crate) endpoint: Arc<Endpoint>,
     /// Whether `ASKING` goes before each command.
@@ -70,14 +69,18 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>) -> Connection {
+    /// Wraps a link whose opening has taken `handshake`.
+    pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>, handshake: Duration) -> Connection {
         if !link.capabilities.is_standalone {
             endpoint.setup.assume_shards();
         }
         Connection {
             link,
             refuses_native: false.into(),
-            silent_since: 0.into(),
+            tolerance: Tolerance {
+                command_timeout: endpoint.setup.config.command_timeout(),
+                handshake,
+            },
             opened: Time::now(),
             endpoint,
             asking: false,
@@ -92,7 +95,11 @@ impl Connection {
         Connection {
             opened: self.opened,
             asking: true,
-            ..Connection::new(self.link.clone(), self.endpoint.clone())
+            ..Connection::new(
+                self.link.clone(),
+                self.endpoint.clone(),
+                self.tolerance.handshake,
+            )
         }
     }
 
@@ -207,18 +214,13 @@ impl Connection {
     fn update_health(&self, error: Option<&RedisError>, timeout: Duration) {
         let broken = match error {
             Some(error) if error.is_timeout() => {
-                self.silent_for(timeout) >= MAX_SILENCE.min(timeout)
+                self.link.silence().is_too_long(timeout, self.tolerance)
             }
             Some(error) if spoils_connection(error) => true,
             // After a failover, a new connection may reach the new primary. Until there is one, the
             // minimum age prevents a tight loop of reconnects.
             Some(error) if is_demoted(error) => self.opened.age() >= MIN_DEMOTED_AGE,
-            _ => {
-                if self.silent_since.load(Ordering::Relaxed) != 0 {
-                    self.silent_since.store(0, Ordering::Relaxed);
-                }
-                false
-            }
+            _ => false,
         };
 
         if broken {
@@ -226,20 +228,12 @@ impl Connection {
         }
     }
 
-    /// Records that a command has timed out after `timeout`. Returns how long the connection has
-    /// been silent.
-    fn silent_for(&self, timeout: Duration) -> Duration {
-        let now = Time::now();
-        let sent = now.saturating_sub(timeout).as_nanos();
-        let since =
-            match self
-                .silent_since
-                .compare_exchange(0, sent, Ordering::Relaxed, Ordering::Relaxed)
-            {
-                Ok(_) => sent,
-                Err(earlier) => earlier.min(sent),
-            };
-        now.saturating_since(Time::from_nanos(since))
+    /// Marks the connection as broken if it was silent while a renewal, or a ping for one, has
+    /// waited for `time`.
+    pub(crate) fn retire_if_silent_for(&self, time: Duration) {
+        if self.link.silence().length(time) >= MAX_RENEWAL_SILENCE.min(time) {
+            self.link.broken.store(true, Ordering::Release);
+        }
     }
 }
 

@@ -235,6 +235,7 @@ impl Connector {
 
     /// Makes one attempt to connect.
     async fn open(&self, login: Option<&Credentials>) -> Result<Arc<Connection>> {
+        let begin = Instant::now();
         let (link, endpoint) = match &self.target {
             Target::Server(info) => {
                 let opening = open(info, &self.endpoint.setup, login);
@@ -250,7 +251,7 @@ impl Connector {
             }
         };
 
-        Ok(Arc::new(Connection::new(link, endpoint)))
+        Ok(Arc::new(Connection::new(link, endpoint, begin.elapsed())))
     }
 }
 

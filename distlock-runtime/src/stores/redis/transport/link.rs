@@ -12,6 +12,7 @@ use super::login::log_in;
 use super::socket::Socket;
 use super::stream::Stream;
 use crate::stores::net::names::NameWatch;
+use crate::stores::net::silence::Silence;
 use crate::stores::redis::protocol::capabilities::Capabilities;
 use crate::stores::redis::protocol::command::Command;
 
@@ -33,6 +34,7 @@ enum Transport {
     /// or the roots that are compiled in.
     Tls {
         redis: MultiplexedConnection,
+        silence: Arc<Silence>,
         /// The crate resolves the name itself, so a watch that outlives the socket leads no new
         /// connection to the old address.
         _peer: NameWatch,
@@ -71,6 +73,7 @@ pub(super) async fn establish(
             redis: Client::open(info.clone())?
                 .get_multiplexed_async_connection_with_config(&config)
                 .await?,
+            silence: Arc::new(Silence::new()),
             _peer: peer,
         }
     };
@@ -96,6 +99,13 @@ pub(super) async fn establish(
 }
 
 impl Link {
+    pub(crate) fn silence(&self) -> &Silence {
+        match &self.transport {
+            Transport::Socket(socket) => socket.silence(),
+            Transport::Tls { silence, .. } => silence,
+        }
+    }
+
     /// Keeps later commands from overtaking those that are deferred, or in an open batch.
     pub(crate) fn close_batches(&self) {
         if let Transport::Socket(socket) = &self.transport {
@@ -111,9 +121,10 @@ impl Link {
     ) -> Result<Value, RedisError> {
         let reply = match &self.transport {
             Transport::Socket(socket) => socket.send(command, timeout).await,
-            Transport::Tls { redis, .. } => {
+            Transport::Tls { redis, silence, .. } => {
                 Box::pin(with_timeout(redis, timeout).send_packed_command(&command.for_redis()))
                     .await
+                    .inspect(|_| silence.end())
             }
         };
         reply.and_then(Value::extract_error)
@@ -127,7 +138,7 @@ impl Link {
     ) -> Result<Vec<Value>, RedisError> {
         match &self.transport {
             Transport::Socket(socket) => socket.send_all(commands, timeout).await,
-            Transport::Tls { redis, .. } => {
+            Transport::Tls { redis, silence, .. } => {
                 let mut pipeline = redis::pipe();
                 for command in commands {
                     pipeline.add_command(command.for_redis());
@@ -135,6 +146,7 @@ impl Link {
                 with_timeout(redis, timeout)
                     .send_packed_commands(&pipeline, 0, commands.len())
                     .await
+                    .inspect(|_| silence.end())
             }
         }
     }

@@ -48,6 +48,7 @@ use tokio::task::JoinSet;
 use self::queue::Queue;
 use super::stream::Stream;
 use crate::stores::net::names::NameWatch;
+use crate::stores::net::silence::Silence;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::replies::{End, parse};
 use crate::sync::{Mutex, MutexGuard};
@@ -74,6 +75,8 @@ struct Shared {
     state: Mutex<SocketState>,
     /// Set when the connection ends.
     broken: Arc<AtomicBool>,
+    /// The reader ends the silence, so the reply to a caller that has given up counts, too.
+    silence: Silence,
 }
 
 /// The write side of the connection.
@@ -120,6 +123,7 @@ impl Socket {
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
             broken,
+            silence: Silence::new(),
         });
 
         let reader = Reader {
@@ -178,6 +182,10 @@ impl Socket {
         };
 
         in_time(timeout, try_join_all(replies)).await
+    }
+
+    pub(crate) fn silence(&self) -> &Silence {
+        &self.shared.silence
     }
 
     /// Keeps later commands from overtaking those that are deferred, or in an open batch.
@@ -324,6 +332,7 @@ impl Future for Reader {
             let read = ready!(Pin::new(&mut this.stream).poll_read(cx, &mut chunk));
             let has_ended = read.is_err() || chunk.filled().is_empty();
             this.received.extend_from_slice(chunk.filled());
+            this.shared.silence.end();
 
             // Dispatch first, so that replies which arrived before the end reach their callers.
             if this.dispatch().is_err() || has_ended {
