@@ -26,6 +26,8 @@ use crate::store::Store;
 /// The circuit breaker and the lanes of one lock manager.
 pub(crate) struct Admission {
     pub(crate) breaker: Arc<Breaker>,
+    /// The lock manager's command timeout. That of a call with a short ttl is shorter.
+    pub(crate) timeout: Duration,
     lanes: Arc<Lanes>,
     store: Arc<dyn Store>,
 }
@@ -43,6 +45,7 @@ impl Admission {
         let lanes = Arc::new(Lanes::new(timeout));
         Admission {
             breaker: Arc::new(Breaker::new(store.clone(), timeout, lanes.clone(), log)),
+            timeout,
             lanes,
             store,
         }

@@ -109,6 +109,7 @@ const SAMPLE: &[&str] = &[
     "jobs::triggers_and_pauses_reach_the_replicas",
     "names::a_process_follows_its_name",
     "needs::no_work_starts_that_cannot_end",
+    "bystanders::impatient_calls_harm_no_others",
     "outages::acquire_fails_closed",
     "outages::restart_keeps_locks_and_tokens",
     "status::holders_and_waiters",

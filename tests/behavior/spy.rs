@@ -74,6 +74,11 @@ impl Spy {
             .collect()
     }
 
+    /// Counts all requests so far, with each repeat of a release.
+    pub(crate) fn request_count(&self) -> usize {
+        self.requests.lock().unwrap().len()
+    }
+
     /// How often the waiters for a key, or for any, have asked by themselves.
     pub(crate) fn asks(&self, key: Option<&str>) -> usize {
         self.asks

@@ -6,12 +6,16 @@
 //! 3. Release the locks, unless a call still holds them.
 //! 4. Schedule a retry, or drop the cleanup.
 //!
+//! The requests have the lock manager's command timeout, and not the call's shorter one. On a slow
+//! store, they would otherwise never get a reply, and be repeated for as long as it stays slow.
+//!
 //! Step 4 ([`CleanupTask::finish`]) happens exactly once on every path, also after a panic. It
 //! decrements the count of releases in flight that a shutdown waits for.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use super::cleanup::{Cleanup, Next};
 use super::release::release;
@@ -91,6 +95,7 @@ impl CleanupTask {
         };
 
         let store = &*self.shared.store;
+        let timeout = self.shared.admission.timeout;
         let acquisition = cleanup.acquisition.clone();
         let Some(result) = acquisition.result() else {
             return ControlFlow::Continue(());
@@ -98,7 +103,7 @@ impl CleanupTask {
 
         let reporter = acquisition.reporter();
         let is_shutting_down = self.shared.lock().schedule.is_shutting_down;
-        let is_saved = match save_or_postpone(store, &acquisition).await {
+        let is_saved = match save_or_postpone(store, &acquisition, timeout).await {
             Ok(Saving::Over { is_saved }) => {
                 result.close_mark(SaveOutcome::saved_if(is_saved));
                 is_saved
@@ -126,7 +131,7 @@ impl CleanupTask {
                     return ControlFlow::Break(());
                 }
 
-                let has_tombstone = save_tombstone(store, &acquisition).await;
+                let has_tombstone = save_tombstone(store, &acquisition, timeout).await;
                 reporter.saving_refused(&error, has_tombstone);
                 result.close_mark(SaveOutcome::saved_if(has_tombstone));
                 // The result is given up, but the lock wasn't lost. So the caller keeps its value,
@@ -176,7 +181,7 @@ impl CleanupTask {
         let is_reported = cleanup.is_reported;
         let reporter = acquisition.reporter();
 
-        let timeout = acquisition.request.settings.command_timeout;
+        let timeout = self.shared.admission.timeout;
         let released = release(&*self.shared.store, &acquisition, timeout).await;
         let answer = released.map(|outcome| outcome.released);
         self.shared
@@ -244,8 +249,9 @@ enum Saving {
 async fn save_or_postpone(
     store: &dyn Store,
     acquisition: &Acquisition,
+    timeout: Duration,
 ) -> Result<Saving, StoreError> {
-    let is_saved = save(store, acquisition, None).await?;
+    let is_saved = save(store, acquisition, None, timeout).await?;
 
     let mark = acquisition.result().and_then(|result| result.mark.as_ref());
     if !is_saved

@@ -1,6 +1,8 @@
 //! Saves a result without a release, by sending it with a renewal. The watchdog does that if a
 //! call's own release couldn't save the result, or if the lock stays held.
 
+use std::time::Duration;
+
 use crate::request::Acquisition;
 use crate::store::{Lock, Renewed, Save, Store, StoreError, last_answer};
 
@@ -31,8 +33,9 @@ pub(crate) async fn save(
     store: &dyn Store,
     acquisition: &Acquisition,
     text: Option<&str>,
+    timeout: Duration,
 ) -> Result<bool, StoreError> {
-    let locks = acquisition.locks(acquisition.request.settings.command_timeout);
+    let locks = acquisition.locks(timeout);
     let Some((lock, save)) = locks.iter().find_map(|lock| Some((lock, lock.save?))) else {
         return Ok(true);
     };
@@ -51,13 +54,17 @@ pub(crate) async fn save(
 
 /// Tries once to save a tombstone in place of a refused result, so that later calls don't repeat the
 /// work. Returns whether that has worked.
-pub(super) async fn save_tombstone(store: &dyn Store, acquisition: &Acquisition) -> bool {
+pub(super) async fn save_tombstone(
+    store: &dyn Store,
+    acquisition: &Acquisition,
+    timeout: Duration,
+) -> bool {
     let mark = acquisition.result().and_then(|result| result.mark.as_ref());
     let with_identity = mark.map(|mark| mark.attempt.tombstone());
 
     // The plain tombstone is shorter, so the store may accept it after refusing the other one.
     for text in with_identity.as_deref().into_iter().chain([TOMBSTONE]) {
-        if let Ok(is_saved) = save(store, acquisition, Some(text)).await {
+        if let Ok(is_saved) = save(store, acquisition, Some(text), timeout).await {
             return is_saved;
         }
     }

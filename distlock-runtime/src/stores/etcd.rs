@@ -123,6 +123,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     Ok(Arc::new(CoordinatedStore::new(
         etcd.client.target.to_string(),
         etcd,
+        config.command_timeout(),
     )))
 }
 

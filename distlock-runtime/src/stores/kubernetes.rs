@@ -8,6 +8,7 @@ mod service;
 mod lease;
 mod rights;
 mod api;
+mod creations;
 mod client;
 mod connect;
 mod throttle;
@@ -58,6 +59,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     Ok(Arc::new(CoordinatedStore::new(
         name,
         Kubernetes::new(cluster)?,
+        config.command_timeout(),
     )))
 }
 

@@ -47,6 +47,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     Ok(Arc::new(CoordinatedStore::new(
         ensemble.target.to_string(),
         ZooKeeper::new(ensemble),
+        config.command_timeout(),
     )))
 }
 

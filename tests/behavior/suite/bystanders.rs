@@ -8,7 +8,7 @@ use distlock::LockGuard;
 use futures_util::StreamExt;
 use futures_util::future::FusedFuture;
 use futures_util::stream::FuturesUnordered;
-use harness::proxy::Way;
+use harness::proxy::{Proxy, Way};
 use tokio::time::timeout;
 
 use super::*;
@@ -19,7 +19,8 @@ tests![
     long_results_over_a_slow_link(Servers, Results),
     many_different_times(Servers, Results),
     blocked_key(Proxies),
-    slow_store_is_not_down(Proxies)
+    slow_store_is_not_down(Proxies),
+    impatient_calls_harm_no_others(Proxies)
 ];
 
 const BYSTANDER_TTL: Duration = Duration::from_secs(5);
@@ -301,4 +302,57 @@ async fn slow_store_is_not_down(cx: &Context) {
         leader.lease().ensure_held().unwrap();
     }
     tokio::join!(locks.shutdown(LONG), new_process.shutdown(LONG));
+}
+
+/// Replies take 0.9 s. Some calls give up sooner, by their `wait`, by their ttl, or by a timeout
+/// around them.
+async fn impatient_calls_harm_no_others(cx: &Context) {
+    const ROUNDS: u32 = 30;
+    const CALLS_PER_ROUND: u32 = 4;
+    let (locks, spy) = cx.spied().await;
+    let proxies = cx.servers().proxies();
+    let closed_connections = || -> u64 {
+        let closed = |proxy: &&Proxy| proxy.connections() - proxy.open_connections() as u64;
+        proxies.iter().map(closed).sum()
+    };
+
+    plain_call(&locks).await;
+    let (closed_before, requests_before) = (closed_connections(), spy.request_count());
+    for proxy in &proxies {
+        proxy.delay(Way::Replies, Duration::from_millis(900));
+    }
+
+    let locks = &locks;
+    let round = async |number: u32| {
+        // The rounds spread over ten seconds.
+        sleep(number * SECOND / 3).await;
+        let lock = |name: &str| locks.lock(format!("{name}-{number}"));
+        let (ordinary, ..) = tokio::join!(
+            lock("ordinary").run(returns(7)).boxed(),
+            lock("waits").wait(SECOND / 2).run(returns(7)).boxed(),
+            lock("short").ttl(SECOND).run(returns(7)).boxed(),
+            timeout(SECOND / 4, lock("dropped").run(returns(7)).boxed()),
+        );
+        ordinary.err()
+    };
+    let errors = join_all((0..ROUNDS).map(round)).await;
+    until("the releases on the slow store", async || {
+        cx.entries().await.is_empty()
+    })
+    .await;
+
+    let failures: Vec<_> = errors.into_iter().flatten().collect();
+    let closed = closed_connections().saturating_sub(closed_before);
+    let requests = spy.request_count() - requests_before;
+    println!(
+        "{:?}: {} failures, {closed} closed connections, {requests} requests",
+        locks.store(),
+        failures.len()
+    );
+    assert!(failures.is_empty(), "{failures:?}");
+    assert!(closed <= 2, "{closed} connections were closed");
+    let max_requests = (4 * CALLS_PER_ROUND * ROUNDS) as usize;
+    assert!(requests <= max_requests, "{requests} requests");
+
+    proxies.iter().for_each(|proxy| proxy.pass());
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::attempt::{AttemptPhase, MarkedAttempt};
 use super::format::{Write, mark_key};
-use super::slot::MAX_SWAPS;
+use super::slot::{MAX_SWAPS, MarkSlot};
 use crate::LostReason;
 use crate::call::values::MAX_BACKGROUND_PAUSE;
 use crate::call::{Purpose, Swap, saved};
@@ -198,16 +198,20 @@ impl MarkedAttempt {
 
     /// Tries once to make the last write of the mark.
     pub(crate) async fn close(&self) -> Result<(), StoreError> {
+        self.close_through(&self.slot).await
+    }
+
+    /// Implements [`close`](Self::close), with the timeout of `slot`.
+    async fn close_through(&self, slot: &MarkSlot) -> Result<(), StoreError> {
         match self.phase() {
             AttemptPhase::NoEffect => {
                 let stored = self.state.lock().stored.clone();
-                self.slot
-                    .replace_own(&self.mark, stored, || Some(Write::cleared()))
+                slot.replace_own(&self.mark, stored, || Some(Write::cleared()))
                     .await?;
             }
             // A transaction or a successor's `recover` may have saved a result.
-            AttemptPhase::Ended if self.slot.result().await?.is_none() => self.write_end().await?,
-            AttemptPhase::Ended | AttemptPhase::Saved => self.delete().await?,
+            AttemptPhase::Ended if slot.result().await?.is_none() => self.write_end(slot).await?,
+            AttemptPhase::Ended | AttemptPhase::Saved => self.delete(slot).await?,
             phase => debug_assert_eq!(phase, AttemptPhase::Closed, "the body must have ended"),
         }
 
@@ -217,7 +221,7 @@ impl MarkedAttempt {
     }
 
     /// Records the end of the attempt in its mark.
-    async fn write_end(&self) -> Result<(), StoreError> {
+    async fn write_end(&self, slot: &MarkSlot) -> Result<(), StoreError> {
         let (stored, error) = {
             let state = self.state.lock();
             (state.stored.clone(), state.error.clone())
@@ -226,13 +230,13 @@ impl MarkedAttempt {
         // Without a mark of this attempt, the result came from `recover`.
         if stored.is_some() {
             let ended = || Some(self.mark.ended(error.as_deref()));
-            self.slot.replace_own(&self.mark, stored, ended).await?;
+            slot.replace_own(&self.mark, stored, ended).await?;
         }
         Ok(())
     }
 
     /// Ends the mark of this attempt, or the earlier one that the result has made needless.
-    async fn delete(&self) -> Result<(), StoreError> {
+    async fn delete(&self, slot: &MarkSlot) -> Result<(), StoreError> {
         let (known, needs_tombstone, result_end) = {
             let state = self.state.lock();
             let result_end = if state.phase == AttemptPhase::Saved {
@@ -244,7 +248,7 @@ impl MarkedAttempt {
         };
 
         let needless = match known {
-            None if !needs_tombstone => self.unseen_mark().await?,
+            None if !needs_tombstone => self.unseen_mark(slot).await?,
             known => known,
         };
         if needless.is_none() && !needs_tombstone {
@@ -258,7 +262,7 @@ impl MarkedAttempt {
 
         for _ in 0..MAX_SWAPS {
             let expiring = match &stored {
-                Some(text) => self.slot.expiring_with_result(text, result_end).await?,
+                Some(text) => slot.expiring_with_result(text, result_end).await?,
                 None => None,
             };
             let write = match expiring {
@@ -267,7 +271,7 @@ impl MarkedAttempt {
                 None => Write::deleted(),
             };
 
-            let swap = self.slot.swap(stored.as_deref(), &write, Purpose::Deletion);
+            let swap = slot.swap(stored.as_deref(), &write, Purpose::Deletion);
             match swap.await? {
                 Swap::Found(Some(text)) if self.mark.is(&text) || is_earlier(&text) => {
                     stored = Some(text);
@@ -282,13 +286,13 @@ impl MarkedAttempt {
 
     /// Returns the mark of a key whose result came from another attribute, before this attempt's
     /// gate could look for one.
-    async fn unseen_mark(&self) -> Result<Option<String>, StoreError> {
-        let Some(text) = self.slot.read().await? else {
+    async fn unseen_mark(&self, slot: &MarkSlot) -> Result<Option<String>, StoreError> {
+        let Some(text) = slot.read().await? else {
             return Ok(None);
         };
 
         // Without the result, the mark may be that of a later attempt.
-        Ok(self.slot.result().await?.map(|_| text))
+        Ok(slot.result().await?.map(|_| text))
     }
 
     /// Closes the mark on the watchdog's runtime, and then drops `guard`.
@@ -313,10 +317,9 @@ impl MarkedAttempt {
         self.spawn(|attempt| async move {
             let start = Time::now();
 
+            let slot = attempt.slot.in_background();
             let close_for = |time| {
-                attempt
-                    .slot
-                    .retry_until(start.saturating_add(time), || attempt.close())
+                slot.retry_until(start.saturating_add(time), || attempt.close_through(&slot))
             };
             let mut closed = close_for(time).await;
             drop(locks);
@@ -353,7 +356,8 @@ impl Mark for MarkedAttempt {
         // The caller has a permit, so these reads must not wait for another one.
         Box::pin(async {
             let (engine, key) = (&self.slot.engine, self.slot.key());
-            let read = async |key: &str| engine.read_without_permit(key, self.slot.timeout()).await;
+            let timeout = engine.defaults.command_timeout;
+            let read = async |key: &str| engine.read_without_permit(key, timeout).await;
             let is_own = read(&mark_key(key))
                 .await?
                 .is_some_and(|text| self.mark.is(&text));

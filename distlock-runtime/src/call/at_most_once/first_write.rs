@@ -63,7 +63,7 @@ impl FirstWrite {
         };
 
         let expected = engine.watchdog.expect_release();
-        let slot = MarkSlot::of(engine, acquisition.request.clone());
+        let slot = MarkSlot::of(engine, acquisition.request.clone()).in_background();
         task::spawn_on(&runtime, async move {
             let start = Time::now();
             let clear = || async {

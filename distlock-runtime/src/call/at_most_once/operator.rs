@@ -262,7 +262,9 @@ pub(super) async fn save_resolved(
 
     let result_end = Time::after(keep);
     let saving = lease.root_of(key).acquisition().saving(Some(saved));
-    let is_saved = with_retries(slot, || save(&*slot.engine.store, &saving, None));
+    let is_saved = with_retries(slot, || {
+        save(&*slot.engine.store, &saving, None, slot.timeout())
+    });
     if !is_saved.await? {
         return Err(StoreError::transient(
             "the lock was lost before the result was saved",

@@ -71,6 +71,17 @@ impl MarkSlot {
         }
     }
 
+    /// Returns this slot for requests in the background. They have the lock manager's command
+    /// timeout, because with the call's shorter one, a slow store would get them again and again.
+    pub(super) fn in_background(&self) -> MarkSlot {
+        let settings = Settings {
+            command_timeout: self.engine.defaults.command_timeout,
+            ..self.call.settings
+        };
+        let call = self.call.part(self.call.keys.clone(), &settings);
+        MarkSlot::of(self.engine.clone(), Arc::new(call))
+    }
+
     /// Returns the key that the mark belongs to.
     pub(super) fn key(&self) -> &str {
         self.call.keys.given_first().as_str()

@@ -8,6 +8,8 @@
 //! Only the node that was granted counts as the lock. A delayed request can create another node
 //! with the same token. A release removes such a node, too, but saves no result with it.
 
+use std::time::Duration;
+
 use futures_util::future::try_join_all;
 
 use super::attempt::{MAX_ROUNDS, OnRefusal, lost_races};
@@ -16,6 +18,9 @@ use super::{CoordinatedStore, Node, Service};
 use crate::clock::Time;
 use crate::store::{Acquired, Lock, LockMode, Released, Renewed, StoreError};
 use crate::stores::Result;
+
+/// How long the background task leaves a caller alone whose release searches for its nodes.
+const MAX_SEARCH_TIME: Duration = Duration::from_secs(10);
 
 /// What a rewrite does with a node that an operator has revoked.
 #[derive(Clone, Copy)]
@@ -122,22 +127,16 @@ impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
         self.keep_for_result(lock);
         let caller = self.registry.get(lock).unwrap_or_default();
-        let held = match &caller.node {
-            None if caller.unanswered_since.is_none() => false,
-            Some(node)
-                if caller.unanswered_since.is_none()
-                    && self.remove_own(lock, node, &caller).await? =>
-            {
-                self.holds_by(node, &caller)
+        let (held, settled) = match (&caller.node, caller.unanswered_since) {
+            (_, Some(since)) => Box::pin(self.remove_unanswered(lock, &caller, since)).await?,
+            (None, None) => (false, true),
+            (Some(node), None) if self.remove_own(lock, node, &caller).await? => {
+                (self.holds_by(node, &caller), true)
             }
-            // The cached version is outdated, or an unanswered request may have created unknown
-            // nodes.
-            _ => Box::pin(self.remove_all(lock, &caller)).await?,
+            // The cached version is outdated.
+            (Some(_), None) => (Box::pin(self.remove_all(lock, &caller)).await?, true),
         };
 
-        let settled = caller
-            .unanswered_since
-            .is_none_or(|since| self.service.is_settled(since));
         // If a request can still create a node, the caller stays registered for up to one ttl. The
         // background task then looks for that node.
         self.registry.remove_if(lock, |caller| {
@@ -152,6 +151,37 @@ impl<S: Service> CoordinatedStore<S> {
         })
     }
 
+    /// Removes the nodes of a caller that has had no reply to a creation, the first of which was
+    /// sent at `since`. Returns whether the caller held the lock, and whether the release is settled.
+    async fn remove_unanswered(
+        &self,
+        lock: &Lock<'_>,
+        caller: &CallerState,
+        since: Time,
+    ) -> Result<(bool, bool)> {
+        // The caller's ttl may end meanwhile, and the background task would then search, too.
+        self.registry.change(lock, |caller| {
+            caller.keep_until = caller.keep_until.max(Time::after(MAX_SEARCH_TIME));
+        });
+
+        // A search that overtakes the creation finds nothing, and has to be repeated. But a known
+        // node keeps others out, so its removal doesn't wait.
+        let timeout = if caller.node.is_some() {
+            Duration::ZERO
+        } else {
+            lock.timeout
+        };
+        let waiting = Lock { timeout, ..*lock };
+        let is_answered = self.service.await_creations(&waiting, since).await;
+        let held = self.remove_all(lock, caller).await?;
+
+        let is_found = |caller: CallerState| caller.unanswered_since.is_none();
+        let settled = is_answered
+            || self.registry.get(lock).is_some_and(is_found)
+            || self.service.is_settled(since);
+        Ok((held, settled))
+    }
+
     /// Removes every node with the caller's token. Returns whether one of them was the granted
     /// node.
     async fn remove_all(&self, lock: &Lock<'_>, caller: &CallerState) -> Result<bool> {
@@ -159,6 +189,12 @@ impl<S: Service> CoordinatedStore<S> {
         for _ in 0..MAX_ROUNDS {
             let mut is_complete = true;
             for node in self.nodes_of(lock).await? {
+                // In a queue, the node may also be a reservation that the caller has taken over.
+                if !S::HAS_QUEUE {
+                    self.registry
+                        .change(lock, |caller| caller.found_created(&node));
+                }
+
                 let is_removed = self.remove_own(lock, &node, caller).await?;
                 held |= is_removed && self.holds_by(&node, caller);
                 is_complete &= is_removed;

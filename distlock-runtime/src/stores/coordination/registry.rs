@@ -50,8 +50,8 @@ pub(super) struct CallerState {
     /// The caller doesn't expire before this time, even if the node's ttl has passed. This covers
     /// writes in flight, and a result that is still unsaved.
     pub(super) keep_until: Time,
-    /// The caller's request timeout, for the requests of the background task.
-    timeout: Duration,
+    /// How many requests this caller has sent to create a node.
+    creations: usize,
     /// The ttl that the caller last asked for.
     ttl: Duration,
     /// The number of live [`AttemptGuard`]s.
@@ -111,6 +111,15 @@ impl CallerState {
         self.node = node.cloned();
     }
 
+    /// Records that a read has found `node`, which only a request of this caller can have created.
+    /// If there was only one such request, it can't take effect again.
+    pub(super) fn found_created(&mut self, node: &Node) {
+        if self.creations == 1 {
+            self.unanswered_since = None;
+            self.found(Some(node));
+        }
+    }
+
     /// Records the outcome of renewing `old`. `new` is `None` if the node is gone.
     ///
     /// Does nothing if a concurrent attempt has replaced `old` meanwhile. That happens when a call
@@ -149,7 +158,6 @@ impl Registry {
         let mut registry = self.0.lock();
         let caller = registry.callers.entry(id(lock)).or_default();
         caller.keep_until = Time::after(lock.ttl);
-        caller.timeout = lock.timeout;
         caller.ttl = lock.ttl;
         caller.attempts += 1;
 
@@ -195,7 +203,7 @@ impl Registry {
         }
 
         caller.keep_until = now.saturating_add(lock.ttl);
-        caller.timeout = lock.timeout;
+        caller.creations += 1;
         let before = caller.unanswered_since;
         caller.unanswered_since = before.or(Some(now));
         Ok(before)
@@ -225,28 +233,25 @@ impl Registry {
         }
     }
 
-    /// Returns the key, token and timeout of each matching caller, as a lock.
-    pub(super) fn select(&self, is_wanted: impl Fn(&CallerState) -> bool) -> Vec<OwnedLock> {
+    /// Returns the key and token of each matching caller, as a lock with this `timeout`.
+    pub(super) fn select(
+        &self,
+        timeout: Duration,
+        is_wanted: impl Fn(&CallerState) -> bool,
+    ) -> Vec<OwnedLock> {
         let registry = self.0.lock();
         let wanted = registry
             .callers
             .iter()
             .filter(|(_, caller)| is_wanted(caller));
         wanted
-            .map(|((key, token), caller)| OwnedLock::new(&bare_lock(key, token, caller.timeout)))
+            .map(|((key, token), _)| OwnedLock::new(&bare_lock(key, token, timeout)))
             .collect()
     }
 
-    /// Returns the request timeout of any caller with a waiting node, or `None` if there is none.
-    pub(super) fn timeout_of_a_waiter(&self) -> Option<Duration> {
-        let waits =
-            |caller: &&CallerState| caller.node.as_ref().is_some_and(|node| node.entry.waits());
-        self.0
-            .lock()
-            .callers
-            .values()
-            .find(waits)
-            .map(|caller| caller.timeout)
+    /// Returns whether any caller matches.
+    pub(super) fn any(&self, is_wanted: impl Fn(&CallerState) -> bool) -> bool {
+        self.0.lock().callers.values().any(is_wanted)
     }
 }
 

@@ -150,6 +150,14 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// of the key is deleted, and when a result is saved.
     fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) -> impl Future<Output = ()> + Send;
 
+    /// Waits, for at most the lock's timeout, until no request that creates a node with its token
+    /// is in flight. Returns `true` if all that were sent after `since` have had a reply.
+    ///
+    /// Only a service whose reads can overtake such a request needs this.
+    fn await_creations(&self, _lock: &Lock<'_>, _since: Time) -> impl Future<Output = bool> + Send {
+        async { false }
+    }
+
     /// Returns `true` if no request sent after `since` can still take effect. The caller must have
     /// had the reply to a later read.
     fn is_settled(&self, since: Time) -> bool;

@@ -36,6 +36,8 @@ pub(crate) struct CoordinatedStore<S> {
     /// The service and its servers, for messages.
     name: String,
     pub(super) service: S,
+    /// The lock manager's command timeout, for the requests of the background task.
+    timeout: Duration,
     /// The nodes of this store's callers.
     pub(super) registry: Registry,
     /// The nodes that stand ahead of this store's callers.
@@ -48,10 +50,11 @@ pub(crate) struct CoordinatedStore<S> {
 }
 
 impl<S: Service> CoordinatedStore<S> {
-    pub(crate) fn new(name: String, service: S) -> CoordinatedStore<S> {
+    pub(crate) fn new(name: String, service: S, timeout: Duration) -> CoordinatedStore<S> {
         CoordinatedStore {
             name,
             service,
+            timeout,
             registry: Registry::default(),
             observations: Observations::default(),
             waiters: Gauge::default(),
@@ -70,7 +73,7 @@ impl<S: Service> CoordinatedStore<S> {
                     .granted()
                     .is_some_and(|node| self.service.is_orphaned(node))
             };
-            for lock in self.registry.select(is_lost) {
+            for lock in self.registry.select(self.timeout, is_lost) {
                 // Check again: since `select`, a new attempt may have been granted another node.
                 self.registry
                     .change(&lock.get(), |caller| caller.is_granted &= !is_lost(caller));
@@ -87,7 +90,9 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Removes the nodes of all expired callers. Returns `false` after an error.
     async fn clean(&self, now: Time) -> bool {
-        let mut expired = self.registry.select(|caller| caller.is_expired(now));
+        let mut expired = self
+            .registry
+            .select(self.timeout, |caller| caller.is_expired(now));
         // In a fixed order, a caller that always fails could keep all others from their turn.
         fastrand::shuffle(&mut expired);
 
@@ -139,10 +144,12 @@ impl<S: Service> CoordinatedStore<S> {
     /// Sends a cheap read at intervals while callers wait. A watch doesn't notice a dead
     /// connection, but a read that times out gets the connection replaced.
     async fn probe_while_waiting(&self) {
+        let waits =
+            |caller: &CallerState| caller.node.as_ref().is_some_and(|node| node.entry.waits());
         loop {
             sleep(PROBE).await;
-            if let Some(timeout) = self.registry.timeout_of_a_waiter() {
-                let _ = self.service.base(timeout).await;
+            if self.registry.any(waits) {
+                let _ = self.service.base(self.timeout).await;
             }
         }
     }
@@ -175,9 +182,10 @@ impl<S: Service> Store for CoordinatedStore<S> {
         let remove = async |lock: OwnedLock| self.release_one(&lock.get()).await;
 
         Box::pin(async move {
-            let _ = try_join_all(self.registry.select(reserves).into_iter().map(remove)).await;
+            let reservations = self.registry.select(self.timeout, reserves);
+            let _ = try_join_all(reservations.into_iter().map(remove)).await;
 
-            let is_idle = || self.registry.select(|_| true).is_empty();
+            let is_idle = || !self.registry.any(|_| true);
             self.service.disconnect(is_idle).await;
         })
     }
@@ -214,7 +222,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        concurrently(S::MAX_IN_FLIGHT, locks, answer, |lock| async move {
+        concurrently(S::MAX_IN_FLIGHT, locks, answer, move |lock| async move {
             let renewed = self.renew_one(lock).await;
             if renewed.as_ref().is_err_and(StoreError::is_unanswered) {
                 self.service.retire_if_silent_for(lock.timeout);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use http::request::Builder;
 use http::{Method, StatusCode};
 use serde_json::Value;
 use tokio::sync::Notify;
@@ -12,13 +13,14 @@ use tokio::time::{sleep, timeout};
 
 use super::Cluster;
 use super::client::Client;
+use super::creations::Creations;
 use super::throttle::Throttle;
 use crate::LockError;
 use crate::clock::Time;
 use crate::store::{Cause, StoreError};
 use crate::stores::Result;
-use crate::stores::net::http2::Response;
-use crate::stores::net::link::Link;
+use crate::stores::net::http2::{Broken, Response};
+use crate::stores::net::link::{Connection, Link};
 use crate::stores::net::target::Target;
 use crate::stores::sweeping::Sweeping;
 use crate::sync::Mutex;
@@ -47,12 +49,13 @@ pub(super) struct Kubernetes {
     /// The bearer token, and when its last refresh has begun.
     token: Mutex<Option<(String, Time)>>,
     pub(super) link: Link<Client>,
+    pub(super) creations: Arc<Creations>,
     throttle: Throttle,
     /// The `Date` of the last successful reply, and when that has arrived.
     date: Mutex<Option<(SystemTime, Time)>>,
     pub(super) sweeping: Sweeping,
     /// The thread that drives the connections.
-    _thread: IoThread,
+    thread: IoThread,
 }
 
 /// What is known of our user's rights to renew and release a Lease.
@@ -85,6 +88,8 @@ pub(super) struct Call {
     time: Duration,
     /// Whether the request serves a renewal or release, which throttling may delay but not refuse.
     is_of_holder: bool,
+    /// The token of the caller that the request makes the holder.
+    new_holder: Option<String>,
 }
 
 impl Found {
@@ -107,12 +112,21 @@ impl Call {
         }
     }
 
+    /// Marks the request as one that makes the caller with `token` the holder, if there is one.
+    pub(super) fn acquiring(self, token: Option<&str>) -> Call {
+        Call {
+            new_holder: token.map(str::to_owned),
+            ..self
+        }
+    }
+
     pub(super) fn get(time: Duration) -> Call {
         Call {
             method: Method::GET,
             body: Bytes::new(),
             time,
             is_of_holder: false,
+            new_holder: None,
         }
     }
 
@@ -141,10 +155,11 @@ impl Kubernetes {
             rights: Mutex::default(),
             token: Mutex::default(),
             link,
+            creations: Arc::default(),
             throttle: Throttle::default(),
             date: Mutex::default(),
             sweeping: Sweeping::default(),
-            _thread: thread,
+            thread,
         })
     }
 
@@ -226,9 +241,7 @@ impl Kubernetes {
             let connection = self.link.get_within(time).await?;
             let token = self.token(time).await?;
             let request = self.cluster.request(&connection, &call.method, path, token);
-            let response = connection
-                .within(time, connection.call(request, call.body.clone()))
-                .await?;
+            let response = self.exchange(&connection, request, call, time).await?;
 
             // The server closes a connection after a 401. After a 5xx, another server may do
             // better.
@@ -253,6 +266,44 @@ impl Kubernetes {
             if !may_retry || time < MIN_RETRY_TIME {
                 return response.map_err(|broken| broken.explain(&connection.name));
             }
+        }
+    }
+
+    /// Sends a request once, and waits at most `time` for its reply.
+    ///
+    /// # Cancel safety
+    ///
+    /// An acquisition goes on after that time, and if this future is dropped. `creations` says why.
+    async fn exchange(
+        &self,
+        connection: &Arc<Connection<Client>>,
+        request: Builder,
+        call: &Call,
+        time: Duration,
+    ) -> Result<Result<Response, Broken>> {
+        let body = call.body.clone();
+        let Some(token) = &call.new_holder else {
+            return connection
+                .within(time, connection.call(request, body))
+                .await;
+        };
+
+        let creation = self.creations.begin(token);
+        let own_time = time.max(self.cluster.target.command_timeout);
+        let used = connection.clone();
+        let task = self.thread.runtime.spawn(async move {
+            let response = used.within(own_time, used.call(request, body)).await;
+            // After a 5xx, the server may still apply the request.
+            if matches!(&response, Ok(Ok(response)) if !response.status().is_server_error()) {
+                creation.answered();
+            }
+            response
+        });
+
+        match timeout(time, task).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(_)) => Err(StoreError::unanswered("the store's thread has ended")),
+            Err(_) => Err(connection.timed_out(time)),
         }
     }
 

@@ -12,7 +12,7 @@ use http::{Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::api::{Call, Found, Kubernetes};
@@ -43,9 +43,15 @@ const POLL: Duration = Duration::from_secs(2);
 const POLLS_WITHOUT_RIGHT: u32 = 300;
 
 impl Kubernetes {
-    /// Creates a Lease. Returns `None` if it exists already.
-    async fn create(&self, lease: &Value, time: Duration) -> Result<Option<View>> {
-        let create = Call::with_body(Method::POST, lease, time);
+    /// Creates a Lease, which `holder` holds, if there is one. Returns `None` if the Lease exists
+    /// already.
+    async fn create(
+        &self,
+        lease: &Value,
+        holder: Option<&str>,
+        time: Duration,
+    ) -> Result<Option<View>> {
+        let create = Call::with_body(Method::POST, lease, time).acquiring(holder);
         match self.view("", create).await {
             // The server checks its quota first, and a replay must work in a full namespace.
             Err(error) if error.is(Cause::Full) => {
@@ -60,14 +66,17 @@ impl Kubernetes {
         }
     }
 
-    /// Patches a Lease. Returns `None` if it has changed or is gone. A PUT won't do, because it
-    /// would create a deleted Lease again.
-    async fn patch(&self, name: &str, patch: &Value, time: Duration) -> Result<Option<View>> {
-        self.view(
-            &format!("/{name}"),
-            Call::with_body(Method::PATCH, patch, time),
-        )
-        .await
+    /// Patches a Lease, which `new_holder` then holds, if there is one. Returns `None` if the Lease
+    /// has changed or is gone. A PUT won't do, because it would create a deleted Lease again.
+    async fn patch(
+        &self,
+        name: &str,
+        patch: &Value,
+        new_holder: Option<&str>,
+        time: Duration,
+    ) -> Result<Option<View>> {
+        let call = Call::with_body(Method::PATCH, patch, time).acquiring(new_holder);
+        self.view(&format!("/{name}"), call).await
     }
 
     /// Sends a request that returns a Lease, and converts the Lease to a view.
@@ -236,7 +245,11 @@ impl Service for Kubernetes {
 
         if !lock.asked_before
             && let Some(mut view) = self
-                .create(&lease::created(&self.key(lock), entry), lock.timeout)
+                .create(
+                    &lease::created(&self.key(lock), entry),
+                    Some(lock.token),
+                    lock.timeout,
+                )
                 .await?
             && let Some(node) = view.nodes.pop()
         {
@@ -258,10 +271,11 @@ impl Service for Kubernetes {
                 transitions,
             }) => {
                 let patch = lease::held(&key, entry, version, Some(transitions + 1));
-                self.patch(&lease::name(&key), &patch, lock.timeout).await?
+                self.patch(&lease::name(&key), &patch, Some(lock.token), lock.timeout)
+                    .await?
             }
             None => {
-                self.create(&lease::created(&key, entry), lock.timeout)
+                self.create(&lease::created(&key, entry), Some(lock.token), lock.timeout)
                     .await?
             }
         };
@@ -340,7 +354,7 @@ impl Service for Kubernetes {
         let save = replacement.save();
         if replacement.old.is_none() && save.is_some() {
             let lease = lease::saving(lease::created_free(&key), save, self.latest_time());
-            if self.create(&lease, lock.timeout).await?.is_some() {
+            if self.create(&lease, None, lock.timeout).await?.is_some() {
                 return Ok(Replaced::Done);
             }
         }
@@ -403,9 +417,9 @@ impl Service for Kubernetes {
         });
 
         let written = if old.is_some() {
-            self.patch(TOKENS, &lease, time).await
+            self.patch(TOKENS, &lease, None, time).await
         } else {
-            self.create(&lease, time).await
+            self.create(&lease, None, time).await
         };
         Ok(written?.is_some())
     }
@@ -463,7 +477,12 @@ impl Service for Kubernetes {
         sleep(POLL.saturating_sub(begin.age())).await;
     }
 
-    /// Always `false`. The server may still apply a request whose stream was reset.
+    async fn await_creations(&self, lock: &Lock<'_>, since: Time) -> bool {
+        let answered = self.creations.are_answered(lock.token, since);
+        timeout(lock.timeout, answered).await == Ok(true)
+    }
+
+    /// Always `false`, because a read may overtake an earlier write.
     fn is_settled(&self, _: Time) -> bool {
         false
     }

@@ -199,8 +199,6 @@ impl<C> Connection<C> {
     }
 
     /// Awaits `request` for at most `time`. Fails early if the connection is closed.
-    ///
-    /// A timeout retires the connection if that has been silent for too long, unless it is pinned.
     pub(crate) async fn within<T>(
         &self,
         time: Duration,
@@ -218,16 +216,17 @@ impl<C> Connection<C> {
             Ok(Either::Right(((), request))) => request.now_or_never().ok_or_else(|| {
                 StoreError::interrupted(format!("the connection to {} was closed", self.name))
             }),
-            Err(_) => {
-                if self.silence.is_too_long(time, self.tolerance) && self.pins.get() == 0 {
-                    self.retire();
-                }
-                Err(StoreError::unanswered(format!(
-                    "{} did not answer within {time:?}",
-                    self.name
-                )))
-            }
+            Err(_) => Err(self.timed_out(time)),
         }
+    }
+
+    /// Records that a request has had no reply within `time`, and returns its error. Retires the
+    /// connection if that has been silent for too long, unless it is pinned.
+    pub(crate) fn timed_out(&self, time: Duration) -> StoreError {
+        if self.silence.is_too_long(time, self.tolerance) && self.pins.get() == 0 {
+            self.retire();
+        }
+        StoreError::unanswered(format!("{} did not answer within {time:?}", self.name))
     }
 
     /// Makes new requests use a new connection, and lets those in flight finish.

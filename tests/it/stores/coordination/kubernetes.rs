@@ -35,6 +35,7 @@ async fn on_one_server() {
         polite::a_standby_sends_few_requests(&cluster),
         Box::pin(polite::a_list_takes_one_request(&cluster)),
         Box::pin(polite::a_call_takes_few_requests(&cluster)),
+        Box::pin(polite::an_unanswered_call_takes_few_requests(&cluster)),
         polite::retry_after_is_kept(&cluster),
     );
 

@@ -2,6 +2,7 @@
 //! namespace gets one.
 
 use futures_util::future::join_all;
+use harness::proxy::Way;
 
 use super::*;
 
@@ -85,6 +86,87 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
         }
     }
     assert_eq!(excess, [], "requests for each call");
+}
+
+/// How a call ends before it has the reply to its acquisition.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Impatience {
+    /// A third of its ttl is shorter than the round trip.
+    TimesOut,
+    IsDropped,
+    IsDroppedAtAHeldKey,
+    /// The connection breaks after the server has created the Lease.
+    LosesItsReply,
+}
+
+pub(super) async fn an_unanswered_call_takes_few_requests(cluster: &Kubernetes) {
+    let cases = [
+        ("slow", Impatience::TimesOut),
+        ("dropped", Impatience::IsDropped),
+        ("dropped-held", Impatience::IsDroppedAtAHeldKey),
+        ("lost", Impatience::LosesItsReply),
+    ];
+    let measure = async |(namespace, case)| {
+        let per_call = requests_of_unanswered_calls(cluster, namespace, case).await;
+        (case, per_call)
+    };
+
+    let measured = join_all(cases.map(measure)).await;
+    println!("requests for each call: {measured:?}");
+    let is_polite = |(_, per_call): &(_, u64)| (1..=4).contains(per_call);
+    assert!(measured.iter().all(is_polite), "{measured:?}");
+}
+
+/// Returns the requests for each call while replies take 2 s.
+async fn requests_of_unanswered_calls(
+    cluster: &Kubernetes,
+    namespace: &str,
+    case: Impatience,
+) -> u64 {
+    const CALLS: u64 = 8;
+    const TTL: Duration = Duration::from_secs(5);
+    let direct = counted_manager(cluster, namespace).await;
+    let proxy = Proxy::start_before(cluster.address.clone(), free_port()).await;
+    let builder = LockManager::builder().url(cluster.url_at(namespace, &proxy.address()));
+    let builder = builder.command_timeout(LONG).connect_timeout(LONG);
+    let locks = builder.build().await.unwrap();
+    let leases = async || cluster.leases(namespace).await.len();
+
+    let keys: Vec<_> = (0..CALLS).map(|key| format!("job-{key}")).collect();
+    let mut holders = Vec::new();
+    if case == Impatience::IsDroppedAtAHeldKey {
+        for key in &keys {
+            holders.push(hold(direct.lock(key).ttl(FOR_EVER)).await);
+        }
+    }
+
+    let before = requests(cluster, namespace, "dispatched").await;
+    proxy.delay(Way::Replies, Duration::from_secs(2));
+    let mut calls = Box::pin(join_all(
+        keys.iter().map(|key| locks.lock(key).ttl(TTL).acquire()),
+    ));
+    match case {
+        Impatience::TimesOut => assert!(calls.await.iter().all(Result::is_err)),
+        Impatience::IsDropped | Impatience::IsDroppedAtAHeldKey => {
+            drop(tokio::time::timeout(Duration::from_millis(500), calls).await);
+        }
+        Impatience::LosesItsReply => {
+            proxy.hold(Way::Replies);
+            let created = eventually("the Leases", async || leases().await == keys.len());
+            tokio::join!(calls.as_mut(), created);
+            proxy.reset();
+            proxy.pass();
+        }
+    }
+
+    // The repeats of a release would fall into this time, and so would the sweep after the ttl.
+    tokio::time::sleep(3 * TTL).await;
+    let sent = requests(cluster, namespace, "dispatched").await - before;
+    println!("{case:?}: {sent} requests, {} Leases", leases().await);
+    eventually("the releases", async || leases().await == holders.len()).await;
+
+    // Rounding down leaves out the few pings of the circuit breaker.
+    sent / CALLS
 }
 
 /// The ttl outlasts the test, so only a watch or a poll can tell the standby of the release.
