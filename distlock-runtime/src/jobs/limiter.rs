@@ -63,7 +63,7 @@ pub(super) enum Priority {
     Woken,
     /// The start of a due time.
     Due {
-        /// The last due time for which this replica has got a permit. The job that has waited
+        /// The last due time for which this replica has got a permit in time. The job that has waited
         /// longest goes first, so none starves.
         last_turn: Seconds,
         /// Whether another replica had the job's last run. Each replica begins with its own jobs,

@@ -54,7 +54,10 @@ impl Job {
                 return Ok(None);
             };
 
-            match Box::pin(attempt.outcome(work)).await {
+            let outcome = Box::pin(attempt.outcome(work)).await;
+            self.count_turn(id, &outcome);
+
+            match outcome {
                 Ok(ended) => return Ok(Some(ended)),
                 Err(NoOutcome::After(earlier)) => {
                     Box::pin(self.finish_first(*earlier, work)).await?;
@@ -86,9 +89,9 @@ impl Job {
 
     /// Waits for the permit to start a run. Returns `None` if there is none within `time`.
     async fn turn_to_start(&self, id: RunId, time: Duration) -> Result<Option<Permit>, LockError> {
-        let Some(due) = id.due_time() else {
+        if id.is_trigger() {
             return self.limiter.enter(Priority::Urgent, time).await;
-        };
+        }
 
         let deadline = Time::after(time);
         let is_own = |state: &State| {
@@ -111,12 +114,26 @@ impl Job {
         }
 
         if permit.is_some() {
-            *self.last_turn.lock() = due;
             return Ok(permit);
         }
 
         // Only a skip is left. If it can't be recorded before the next due time, that one does it.
         self.enter_when_idle(self.look_patience(), deadline).await
+    }
+
+    /// Lets other jobs go first at the next due time, unless this job's turn has led to nothing. On a
+    /// slow store, the last turns of each period come too late, and the same jobs would get them
+    /// again and again.
+    fn count_turn(&self, id: RunId, outcome: &Result<Ended, NoOutcome>) {
+        let was_in_time = match outcome {
+            Ok(ended) => ended.run.skip_reason() != Some(SkipReason::TooLate),
+            Err(NoOutcome::Held | NoOutcome::After(_)) => true,
+            Err(NoOutcome::JobIsBusy | NoOutcome::Error(_)) => false,
+        };
+
+        if was_in_time && let Some(due) = id.due_time() {
+            *self.last_turn.lock() = due;
+        }
     }
 
     /// Waits for a permit. An announcement makes the wait urgent, because a trigger may wait behind

@@ -50,10 +50,14 @@ impl SkipReason {
         }
     }
 
-    /// Reads a saved reason that a rule depends on. These two texts are part of the format, and
+    /// Reads a saved reason that a rule depends on. These three texts are part of the format, and
     /// the others are only shown.
     fn parse(text: &str) -> Option<SkipReason> {
-        let reasons = [SkipReason::Paused, SkipReason::NotTaken];
+        let reasons = [
+            SkipReason::Paused,
+            SkipReason::NotTaken,
+            SkipReason::TooLate,
+        ];
         reasons.into_iter().find(|reason| reason.text() == text)
     }
 }

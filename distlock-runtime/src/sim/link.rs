@@ -61,6 +61,8 @@ pub(super) struct Server {
     /// The number of requests that the server has answered.
     answered: watch::Sender<usize>,
     pub(super) fault: OnceLock<PlannedFault>,
+    /// What each request and each answer takes in addition.
+    pub(super) latency: OnceLock<Duration>,
     /// Until when nothing reaches the server.
     cut: Mutex<Option<Instant>>,
     /// How many requests for each token are on their way.
@@ -110,6 +112,7 @@ impl Server {
             reads: Mutex::default(),
             answered: watch::Sender::default(),
             fault: OnceLock::new(),
+            latency: OnceLock::new(),
             cut: Mutex::default(),
             on_their_way: Mutex::default(),
         })
@@ -153,11 +156,8 @@ pub(super) fn now<T>(mut answer: Boxed<'_, T>) -> T {
 impl Link {
     fn delay(&self) -> Duration {
         let late = fastrand::f64() < self.late;
-        Duration::from_micros(fastrand::u64(if late {
-            1_000..900_000
-        } else {
-            100..2_000
-        }))
+        let micros = fastrand::u64(if late { 1_000..900_000 } else { 100..2_000 });
+        Duration::from_micros(micros) + self.server.latency.get().copied().unwrap_or_default()
     }
 
     /// Sends a request, and waits for the answer.

@@ -81,3 +81,30 @@ fn too_many_jobs_take_turns_and_spare_other_locks() {
         });
     }
 }
+
+/// Each request takes 0.9 s, so a job that gets its turn late in a period can't start.
+#[test]
+fn a_turn_that_comes_too_late_starves_no_job() {
+    const JOBS: usize = 24;
+    const PERIOD: Duration = Duration::from_secs(6);
+    run(0, async || {
+        let world = World::new();
+        world.server.latency.set(SECOND * 45 / 100).unwrap();
+        let Replica { process, locks } = world.process(0, 0).await;
+        let runs: Vec<_> = (0..JOBS).map(|_| Arc::new(AtomicU32::new(0))).collect();
+        for (number, runs) in runs.iter().cloned().enumerate() {
+            let work = move |_| {
+                runs.fetch_add(1, Relaxed);
+                async { Ok::<_, LockError>(()) }
+            };
+            let job = locks.lock(format!("job:{number}"));
+            process.spawn(job.schedule(Schedule::every(PERIOD), work));
+        }
+
+        until(30 * PERIOD).await;
+        let runs: Vec<_> = runs.iter().map(|runs| runs.load(Relaxed)).collect();
+        let (fewest, most) = (runs.iter().min().unwrap(), runs.iter().max().unwrap());
+        println!("{runs:?}");
+        assert!(*fewest > 0 && most - fewest <= 2, "{runs:?}");
+    });
+}
