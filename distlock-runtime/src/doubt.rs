@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 #[non_exhaustive]
 pub struct Doubt {
     /// The key of the call. The attribute percent-encodes some characters of its arguments, so
-    /// compare this with `distlock::key!` unless they are numbers or UUIDs.
+    /// decode an id that you take from it, and check the id with `distlock::key!`.
     pub key: String,
     /// The process that began the attempt: `host/pid`, or the name that it has set.
     pub owner: String,
@@ -35,7 +35,8 @@ pub struct Doubt {
 pub enum Recovery<T> {
     /// The work was done. Its result is saved, and later calls get it.
     Found(T),
-    /// The work wasn't done. The doubt has ended, so the next call runs the function.
+    /// The look-up has found nothing, so the doubt has ended. The next call runs the function,
+    /// unless its own `recover` finds a result.
     NotDone,
     /// The look-up has found nothing, but it began before `settle` had passed. The doubt stays.
     TooEarly {

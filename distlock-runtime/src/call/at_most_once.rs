@@ -13,6 +13,9 @@
 //! `settle` is how long such an effect can take to appear, so "none found" counts only after that
 //! time. A *definite* error is one by which the application proves that there was no effect.
 //!
+//! A mark is *checked* once `LockManager::recover` has found no effect (`recovery.rs`). It is then
+//! no doubt any more, but a call that has its own `recover` asks that once before it runs.
+//!
 //! # Steps
 //!
 //! 1. The call acquires its lock like any idempotent call. So a saved result wins over a mark, and

@@ -61,16 +61,12 @@ impl LockManager {
     /// that nobody retries.
     ///
     /// `lookup` searches for the effect of the interrupted attempt. It runs under the key's lock, so
-    /// give it a timeout. [`Lease::doubt`] tells it when the attempt began. **Nothing checks that
-    /// `lookup` fits the attempt's function**, so if several functions share keys, choose it by
-    /// [`Doubt::name`].
-    ///
-    /// If you take an id from [`Doubt::key`], undo its percent-encoding first. A search for the wrong id
-    /// finds nothing, and then the work runs again.
+    /// give it a timeout. [`Lease::doubt`] tells it when the attempt began.
     ///
     /// - `Some` is saved as the function's result, so it must have the type of that `Ok` value.
     /// - `None` ends the doubt only if `lookup` began after the attempt's `settle` had passed. If the
-    ///   attempt's call had no `settle`, that time is 24 hours.
+    ///   attempt's call had no `settle`, that time is 24 hours. In case `lookup` has searched for the
+    ///   wrong id, a retry still asks its own `recover` once, for as long as a result would be kept.
     /// - An `Err` is returned, and keeps the doubt.
     ///
     /// If the key is no longer in doubt about this very attempt, `lookup` isn't polled. Don't start
@@ -78,6 +74,8 @@ impl LockManager {
     ///
     /// Kubernetes doesn't report a mark's age. So there a lock manager first watches the mark for
     /// `settle`, for up to 15 minutes.
+    ///
+    /// `docs/guides/payments.md` has a complete job, which also works for ids that are texts.
     ///
     /// # Errors
     ///
@@ -91,19 +89,25 @@ impl LockManager {
     /// # Examples
     ///
     /// ```
-    /// use distlock::{LockError, LockManager, Recovery};
-    /// use std::time::Duration;
+    /// use distlock::{LockError, LockManager};
+    /// # use std::time::Duration;
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// # let locks = LockManager::in_memory();
     /// # let pay = locks.lock("order:42").idempotent(Duration::from_secs(86_400)).at_most_once();
     /// # let _: Result<u32, Box<dyn std::error::Error>> = pay.run(async { Err("".into()) }).await;
-    /// # async fn find_charge(key: &str) -> Result<Option<u32>, LockError> { Ok(Some(7)) }
+    /// # async fn find_charge(id: u64) -> Result<Option<u32>, LockError> { Ok((id == 42).then_some(7)) }
+    /// // The payments have `key = "order:<id>"`, with a number as the id.
     /// for doubt in locks.doubts("order:").await? {
-    ///     match locks.recover(&doubt, find_charge(&doubt.key)).await {
-    ///         Ok(Recovery::Found(receipt)) => println!("{} was paid: {receipt}", doubt.key),
-    ///         Ok(other) => println!("{}: {other:?}", doubt.key),
-    ///         Err(error) => println!("{} stays in doubt: {error}", doubt.key),
+    ///     let id = doubt.key.strip_prefix("order:").unwrap_or_default();
+    ///     let Ok(id) = id.parse::<u64>() else {
+    ///         println!("{} is no payment's key", doubt.key);
+    ///         continue;
+    ///     };
+    ///
+    ///     match locks.recover(&doubt, find_charge(id)).await {
+    ///         Ok(outcome) => println!("order {id}: {outcome:?}"),
+    ///         Err(error) => println!("order {id} stays in doubt: {error}"),
     ///     }
     /// }
     /// assert!(locks.doubts("order:").await?.is_empty());

@@ -181,6 +181,29 @@ fn recover_allows_the_first_charge_after_settle() {
     });
 }
 
+/// The job searches for another order's charge. Only the retry knows its own order.
+#[test]
+fn recover_allows_no_second_charge_after_a_wrong_lookup() {
+    for body in [Body::TimesOutAfterCharge, Body::CrashesAfterCharge] {
+        sweep(LateMark::MayStay, async |world| {
+            let doubt = world.leave_in_doubt(body).await?;
+            recover(world, &doubt, Recovery::NotDone).await?;
+            world.expect_receipt(Payer::Recovers, 1).await?;
+            Ok(1)
+        });
+    }
+}
+
+#[test]
+fn recover_allows_a_retry_that_finds_nothing_either() {
+    sweep(LateMark::MayStay, async |world| {
+        let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
+        recover(world, &doubt, Recovery::NotDone).await?;
+        world.expect_receipt(Payer::Recovers, 1).await?;
+        Ok(1)
+    });
+}
+
 /// The operator gives up, but a request of the command may still change the mark.
 #[test]
 fn a_retry_recovers_after_a_failed_lookup() {
@@ -203,10 +226,15 @@ async fn resolve(world: &World, receipt: u32) -> Checked<()> {
     resolve.await?.expect("`resolve`", true, true)
 }
 
-/// Calls `LockManager::recover` until it is no longer too early.
+/// Calls `LockManager::recover` until it is no longer too early. If `NotDone` is expected, the
+/// look-up finds nothing, whatever was charged.
 async fn recover(world: &World, doubt: &Doubt, expected: Recovery<u32>) -> Checked<()> {
+    let found = match expected {
+        Recovery::NotDone => None,
+        _ => world.last_charge(),
+    };
     let recover = world.operate(async |locks| {
-        let lookup = || async { Ok::<_, LockError>(world.last_charge()) };
+        let lookup = || async { Ok::<_, LockError>(found) };
         match locks.recover(doubt, lookup()).await? {
             Recovery::TooEarly { .. } => sleep(TTL + SETTLE + Duration::from_millis(100)).await,
             recovery => return Ok(recovery),

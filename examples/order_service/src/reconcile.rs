@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use distlock::{LockError, Recovery, distributed_lock, scheduled};
 use serde::Serialize;
+use uuid::Uuid;
 
 use crate::app::App;
 use crate::error::Error;
@@ -22,7 +23,8 @@ pub struct Report {
     pub ran: bool,
     /// The number of payments in doubt that this run has resolved.
     pub settled: usize,
-    /// The number of payments that stay in doubt, because they are too recent or recovery failed.
+    /// The number of payments that stay in doubt, because they are too recent, recovery failed, or
+    /// their key is unknown.
     pub unsettled: usize,
     /// Orders that were charged more than once, and need a refund.
     pub charged_twice: Vec<String>,
@@ -68,18 +70,13 @@ pub async fn reconcile(app: &Arc<App>) -> Result<Report, Error> {
     report.compare(paid, app.provider.charges().await?);
 
     for doubt in app.locks.doubts("order:").await? {
-        // Other functions may use the same keys, but `find_charge` can only resolve a payment.
-        let name = doubt.name.as_deref().unwrap_or_default();
-        if !name.ends_with("::charge_once") {
-            continue;
-        }
-
-        // Our ids are UUIDs. Other texts may be percent-encoded in a key, and have to be decoded.
-        let Some(order) = doubt.key.strip_prefix("order:") else {
+        let Some(order) = order_of(&doubt.key) else {
+            tracing::warn!(doubt.key, "this is no payment's key, so it stays in doubt");
+            report.unsettled += 1;
             continue;
         };
 
-        match app.recover_payment(order, &doubt).await {
+        match app.recover_payment(&order, &doubt).await {
             Ok(Recovery::Found(_) | Recovery::NotDone) => report.settled += 1,
             Ok(Recovery::TooEarly { .. }) => report.unsettled += 1,
             // A retry or an operator has resolved the order since it was listed.
@@ -92,6 +89,15 @@ pub async fn reconcile(app: &Arc<App>) -> Result<Report, Error> {
     }
 
     Ok(report)
+}
+
+/// Returns the order whose payment has this key.
+fn order_of(key: &str) -> Option<String> {
+    let order: Uuid = key.strip_prefix("order:")?.parse().ok()?;
+
+    // With the same template as `charge_once`, the right id gives the same key again.
+    let rebuilt = distlock::key!("order:<order>").ok()?;
+    (rebuilt.as_str() == key).then(|| order.to_string())
 }
 
 impl Report {

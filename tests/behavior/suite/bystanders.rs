@@ -344,14 +344,12 @@ async fn impatient_calls_harm_no_others(cx: &Context) {
     let failures: Vec<_> = errors.into_iter().flatten().collect();
     let closed = closed_connections().saturating_sub(closed_before);
     let requests = spy.request_count() - requests_before;
-    println!(
-        "{:?}: {} failures, {closed} closed connections, {requests} requests",
-        locks.store(),
-        failures.len()
-    );
     assert!(failures.is_empty(), "{failures:?}");
     assert!(closed <= 2, "{closed} connections were closed");
-    let max_requests = (4 * CALLS_PER_ROUND * ROUNDS) as usize;
+
+    // Redlock, the one store without results, answers a release at its quorum, and so gets it again.
+    let per_call = if cx.has(Capability::Results) { 4 } else { 8 };
+    let max_requests = (per_call * CALLS_PER_ROUND * ROUNDS) as usize;
     assert!(requests <= max_requests, "{requests} requests");
 
     proxies.iter().for_each(|proxy| proxy.pass());

@@ -11,6 +11,8 @@ tests![
     a_found_result_is_replayed(Results),
     none_counts_only_after_settle(Results),
     none_needs_a_day_without_settle(Results),
+    a_wrong_lookup_causes_no_repeat(Results),
+    a_retry_after_none_asks_once_and_runs(Results),
     a_changed_doubt_is_left_alone(Results),
     a_failed_lookup_keeps_the_doubt(Results),
     a_lookup_excludes_retries(Results),
@@ -86,6 +88,47 @@ async fn none_needs_a_day_without_settle(cx: &Context) {
         "{recovered:?}"
     );
     assert!(is_in_doubt(cx).await);
+}
+
+async fn a_wrong_lookup_causes_no_repeat(cx: &Context) {
+    let doubt = doubt_with(cx, Duration::ZERO).await;
+    assert_eq!(finds(&cx.other, &doubt, None).await, Recovery::NotDone);
+
+    // For an operator, the doubt has ended.
+    assert!(!is_in_doubt(cx).await);
+    assert_eq!(cx.other.doubts("").await.unwrap(), []);
+    assert_eq!(finds(&cx.other, &doubt, Some(9)).await, Recovery::Changed);
+    assert!(!cx.other.forget_doubt(&doubt).await.unwrap());
+    assert!(!cx.other.resolve("k", &9).await.unwrap());
+
+    // A look-up that fails doesn't use up the retry's question.
+    let retry = || once(cx.locks.lock("k"));
+    let failing = retry().recover(TTL, || async { Err(LockError::AlreadyInstalled) });
+    failing.run(must_not_run()).await.unwrap_err();
+
+    let finding = retry().recover(TTL, || async { Ok(Some(5)) });
+    assert_eq!(finding.run(must_not_run()).await.unwrap(), 5);
+    assert_mark_ends_with_result(cx, "after the retry").await;
+}
+
+/// The retry has other parameters than the first call, and a `settle` that outlasts the test.
+async fn a_retry_after_none_asks_once_and_runs(cx: &Context) {
+    let request = |cents: u64| {
+        let request = cx.locks.lock("k").idempotent(TTL);
+        request.fingerprint(&cents).at_most_once()
+    };
+    let first = request(100).recover(Duration::ZERO, || async { Ok(None) });
+    first.run(fails(LockError::NotInstalled)).await.unwrap_err();
+    let doubt = cx.other.doubt("k").await.unwrap().unwrap();
+    assert_eq!(finds(&cx.other, &doubt, None).await, Recovery::NotDone);
+
+    let mut questions = 0;
+    let retry = request(200).recover(TTL, || {
+        questions += 1;
+        async { Ok(None) }
+    });
+    assert_eq!(retry.run(returns(2)).await.unwrap(), 2);
+    assert_eq!(questions, 1);
 }
 
 async fn a_changed_doubt_is_left_alone(cx: &Context) {

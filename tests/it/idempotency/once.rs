@@ -4,6 +4,7 @@ mod advice;
 mod borrowing;
 mod crashes;
 mod fingerprints;
+mod hourly_job;
 mod recovery;
 
 use std::sync::Arc;

@@ -156,7 +156,7 @@ impl MarkedAttempt {
     }
 
     /// Writes the mark of this attempt, and returns `None`. If an earlier attempt has left a mark,
-    /// returns that instead.
+    /// returns that instead, unless it is checked and this call has no `recover` to ask.
     ///
     /// `replaceable` is the text of an earlier mark that may be replaced, because `recover` has
     /// found nothing after `settle`.
@@ -164,6 +164,7 @@ impl MarkedAttempt {
         &self,
         replaceable: Option<&str>,
     ) -> Result<Option<StoredMark>, StoreError> {
+        let has_recover = self.lease.settings().settle.is_some();
         let earlier = self.state.lock().earlier.clone();
         let mut stored = match replaceable {
             Some(text) => Some(text.to_owned()),
@@ -183,7 +184,9 @@ impl MarkedAttempt {
             let other = stored
                 .clone()
                 .filter(|text| !self.mark.is(text) && Some(text.as_str()) != replaceable);
-            if let Some(other) = other.and_then(StoredMark::parse) {
+            if let Some(other) = other.and_then(StoredMark::parse)
+                && (has_recover || !other.is_checked)
+            {
                 return Ok(Some(self.note_earlier(other)));
             }
 

@@ -124,11 +124,16 @@ impl MarkedAttempt {
         state.phase = AttemptPhase::Saving;
 
         if std::mem::take(&mut state.is_recovering) {
+            let was_checked = state.earlier.as_ref().is_some_and(|mark| mark.is_checked);
             drop(state);
-            self.report(
-                "recovered",
-                "the key was in doubt, and `recover` has found the result",
-            );
+
+            let text = if was_checked {
+                "the function's `recover` has found a result that `LockManager::recover` has \
+                 missed; check the id that you pass to the look-up there"
+            } else {
+                "the key was in doubt, and `recover` has found the result"
+            };
+            self.report("recovered", text);
         }
     }
 

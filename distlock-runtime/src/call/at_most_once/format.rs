@@ -244,6 +244,11 @@ pub(super) struct StoredMark {
     pub(super) settle: Option<Duration>,
     /// How long the attempt's result would have been kept.
     pub(super) idempotent: Duration,
+    /// Whether `LockManager::recover` has found no effect of the attempt. Such a mark is no doubt,
+    /// but a call that has its own `recover` asks that once more.
+    pub(super) is_checked: bool,
+    /// Whether the text has the members that change from write to write.
+    has_tail: bool,
     ended: Option<SystemTime>,
     error: Option<String>,
     write: u64,
@@ -278,6 +283,8 @@ impl StoredMark {
             lease: millis("lease"),
             settle: millis("settle"),
             idempotent: millis("idempotent").unwrap_or(keep),
+            is_checked: has_ended && time("checked").is_some(),
+            has_tail: millis("ttl").is_some(),
             ended: time("ended"),
             error: get(record, "error"),
             write: get(record, "write").unwrap_or_default(),
@@ -285,9 +292,10 @@ impl StoredMark {
         })
     }
 
-    /// Returns whether this is a write of the attempt that `doubt` describes.
+    /// Returns whether this mark still stands for `doubt`: it is a write of the same attempt, and
+    /// isn't checked.
     pub(super) fn is_of(&self, doubt: &Doubt) -> bool {
-        self.token == doubt.token && self.since == doubt.since
+        self.token == doubt.token && self.since == doubt.since && !self.is_checked
     }
 
     /// Returns whether `text` is another write of this mark's attempt.
@@ -318,6 +326,29 @@ impl StoredMark {
         member(&mut text, "write", Some(self.write));
         member(&mut text, "state", Some("running"));
         Some(Write::of(text, keep))
+    }
+
+    /// Returns the write that records that a look-up has found no effect of the attempt. It is kept
+    /// for as long as the attempt's result would have been.
+    pub(super) fn checked(&self) -> Write {
+        let keep = self.idempotent.clamp(Options::MIN_KEEP, Options::MAX_KEEP);
+        let ended = self
+            .ended
+            .and_then(|end| end.duration_since(UNIX_EPOCH).ok());
+
+        let mut text = match self.text.rsplit_once(TAIL) {
+            // The author of the mark still recognizes the text, and can write it again if it runs on.
+            Some((head, _)) if self.has_tail => head.as_bytes().to_vec(),
+            _ => br#"{"mark":1"#.to_vec(),
+        };
+        member(&mut text, "ttl", Some(0));
+        member(&mut text, "keep", Some(keep.as_millis()));
+        member(&mut text, "write", Some(self.write));
+        member(&mut text, "state", Some("ended"));
+        member(&mut text, "ended", ended.map(|ended| ended.as_millis()));
+        member(&mut text, "error", self.error.as_ref());
+        member(&mut text, "checked", Some(unix_millis()));
+        Write::of(text, keep)
     }
 
     /// Estimates by the wall clock how long it takes until `settle` has passed. The store deletes

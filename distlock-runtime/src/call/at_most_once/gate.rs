@@ -357,11 +357,28 @@ async fn decide(
 /// Prepares a call of `recover`. Fails if the call has no `recover`, or if the mark belongs to
 /// another request.
 async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Question>, LockError> {
-    let request = attempt.lease.request();
     let earlier = with_retries(attempt, || attempt.slot.date(mark.clone(), Purpose::Start)).await?;
     let at = Time::now();
     attempt.note_earlier(earlier.mark.clone());
 
+    let left = if earlier.mark.is_checked {
+        // `settle` has passed. The attempt is believed to have had no effect, so a call with other
+        // parameters may go on, too.
+        Duration::ZERO
+    } else {
+        earlier.until_over_for(settle_for(attempt, &earlier)?)
+    };
+
+    attempt.lease.ensure_held()?;
+    attempt
+        .lease
+        .set_doubt(earlier.mark.doubt(attempt.lease.key(), earlier.expires));
+    Ok(Box::new(Question { earlier, left, at }))
+}
+
+/// Returns the call's `settle`. Fails if the call can't end the doubt that `earlier` stands for.
+fn settle_for(attempt: &MarkedAttempt, earlier: &DatedMark) -> Result<Duration, LockError> {
+    let request = attempt.lease.request();
     let difference =
         Record::parse(&earlier.mark.text).and_then(|record| record.difference(request));
     if let Ok(Some(reason)) = difference {
@@ -381,15 +398,7 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Quest
         return Err(earlier.in_doubt(attempt.lease.key(), None));
     };
 
-    attempt.lease.ensure_held()?;
-    attempt
-        .lease
-        .set_doubt(earlier.mark.doubt(attempt.lease.key(), earlier.expires));
-    Ok(Box::new(Question {
-        left: earlier.until_over_for(settle),
-        earlier,
-        at,
-    }))
+    Ok(settle)
 }
 
 /// Waits until `recover` is to be called again. Fails if the call's `wait` ends before `settle` has

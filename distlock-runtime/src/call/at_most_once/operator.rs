@@ -78,14 +78,15 @@ impl Engine {
         self.doubt_at(&mark_key(key.as_str()), timeout).await
     }
 
-    /// Returns the doubt that a mark stands for. There is none if the key has a result, or if the
-    /// mark's attempt is running under the lock.
+    /// Returns the doubt that a mark stands for. There is none if the key has a result, if the mark
+    /// is checked, or if its attempt is running under the lock.
     async fn doubt_at(
         &self,
         mark_key: &str,
         timeout: Duration,
     ) -> Result<Option<Doubt>, StoreError> {
-        let Some(mark) = self.mark_at(mark_key, timeout).await? else {
+        let mark = self.mark_at(mark_key, timeout).await?;
+        let Some(mark) = mark.filter(|mark| !mark.is_checked) else {
             return Ok(None);
         };
 
@@ -111,7 +112,7 @@ impl Engine {
         let mark = self
             .mark_at(mark_key, timeout)
             .await?
-            .filter(|again| again.token == mark.token);
+            .filter(|again| again.token == mark.token && !again.is_checked);
         Ok(mark.map(|mark| mark.doubt(&key, expires)))
     }
 
@@ -363,7 +364,7 @@ async fn mark_to_resolve(slot: &MarkSlot) -> Result<Option<StoredMark>, StoreErr
     let mut mark = stored.clone().and_then(StoredMark::parse);
 
     let Some(result) = slot.result().await? else {
-        return Ok(mark);
+        return Ok(mark.filter(|mark| !mark.is_checked));
     };
     let Some(saved) = Record::parse(&result)
         .ok()

@@ -3,8 +3,11 @@
 //! 1. [`PendingRecovery::begin`] finds the doubt's mark under the key's lock, and measures how much
 //!    of `settle` is left.
 //! 2. The application looks for the attempt's effect.
-//! 3. [`PendingRecovery::found`] saves its result. [`PendingRecovery::found_nothing`] clears the
-//!    mark, but only if nothing of `settle` was left in step 1.
+//! 3. [`PendingRecovery::found`] saves its result. [`PendingRecovery::found_nothing`] records
+//!    the mark as checked, but only if nothing of `settle` was left in step 1.
+//!
+//! The mark isn't cleared, because the application has taken the look-up's parameters from the key,
+//! and may have searched for the wrong thing. Only a retry has the true parameters.
 //!
 //! The futures of the store's requests are boxed as `dyn Future`. Inside a job, their nested types
 //! would take the compiler past its recursion limit when it checks `Send`.
@@ -16,7 +19,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use serde::Serialize;
 
-use super::format::{StoredMark, Write};
+use super::format::StoredMark;
 use super::operator::{MAX_SETTLE_WAIT, may_still_run, save_resolved};
 use super::slot::{DatedMark, MarkSlot};
 use crate::call::engine::Engine;
@@ -102,14 +105,15 @@ impl PendingRecovery {
         // An attempt that runs on without its lock may have written the mark during the look-up.
         // The compare-and-swap then fails.
         self.lease.ensure_held()?;
-        let (old, cleared) = (Some(self.mark.text.as_str()), Write::cleared());
-        match self
-            .slot
-            .swap(old, &cleared, Purpose::Operator)
-            .boxed()
-            .await
-        {
-            Ok(Swap::Done) => Ok(Recovery::NotDone),
+        let (old, checked) = (Some(self.mark.text.as_str()), self.mark.checked());
+        let swap = self.slot.swap(old, &checked, Purpose::Operator);
+        match swap.boxed().await {
+            Ok(Swap::Done) => {
+                let text = "`LockManager::recover` has found nothing after `settle`, so the key is \
+                            no longer in doubt; a retry still asks its own `recover`, if it has one";
+                self.lease.reporter().doubt("not_done", text);
+                Ok(Recovery::NotDone)
+            }
             Ok(Swap::Found(_)) => Ok(Recovery::Changed),
             Err(source) => Err(failed(&self.slot, source)),
         }

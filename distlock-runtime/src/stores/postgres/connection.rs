@@ -9,7 +9,8 @@
 //!
 //! - The connection stays *busy*, and is reused only after a round trip has shown that the request
 //!   is over.
-//! - After a timeout on any connection, the idle ones are pinged before their next use.
+//! - After a timeout on any connection, the idle ones are pinged before their next use. A timeout
+//!   that is too short for the server's usual latency doesn't count.
 //! - If a busy connection is closed, the next direct connection to that host terminates its backend
 //!   process, unless that process was saving a result.
 

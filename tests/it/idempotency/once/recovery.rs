@@ -1,7 +1,6 @@
 //! A `recover` that is slow, or that stands in for a result.
 
 use distlock::track_replay;
-use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
 use super::*;
@@ -164,22 +163,4 @@ async fn only_an_answer_in_place_of_a_result_counts_as_a_replay() {
     assert_eq!(retry(2, Err(())).await, (None, false));
     assert_eq!(retry(2, Ok(None)).await, (None, false));
     assert_eq!(retry(2, Ok(Some(7))).await, (Some(7), true));
-}
-
-/// The payments guide gives this advice.
-#[tokio::test(start_paused = true)]
-async fn the_key_of_a_doubt_decodes_to_its_id() {
-    #[once(key = "order:<id>")]
-    async fn pay(id: String) -> Result<(), LockError> {
-        Err(LockError::NotInstalled)
-    }
-
-    let (_, locks, _) = start().await;
-    let id = "a%3D\n/é:+";
-    locks.scope(pay(id.to_owned())).await.unwrap_err();
-
-    let doubts = locks.doubts("order:").await.unwrap();
-    let encoded = doubts[0].key.strip_prefix("order:").unwrap();
-    assert_ne!(encoded, id);
-    assert_eq!(percent_decode_str(encoded).decode_utf8_lossy(), id);
 }

@@ -162,7 +162,6 @@ async fn requests_of_unanswered_calls(
     // The repeats of a release would fall into this time, and so would the sweep after the ttl.
     tokio::time::sleep(3 * TTL).await;
     let sent = requests(cluster, namespace, "dispatched").await - before;
-    println!("{case:?}: {sent} requests, {} Leases", leases().await);
     eventually("the releases", async || leases().await == holders.len()).await;
 
     // Rounding down leaves out the few pings of the circuit breaker.

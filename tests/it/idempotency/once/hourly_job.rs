@@ -1,0 +1,195 @@
+//! The job that the payments guide has for orders that nobody retries, with several kinds of
+//! functions and ids.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
+
+use super::*;
+use crate::events;
+
+/// A payment provider that charges, but whose answers never arrive.
+#[derive(Default)]
+struct Provider(Mutex<BTreeMap<String, u32>>);
+
+impl Provider {
+    async fn charge(&self, order: impl ToString) -> Result<String, LockError> {
+        *self.0.lock().unwrap().entry(order.to_string()).or_default() += 1;
+        std::future::ready(Err(LockError::NotInstalled)).await
+    }
+
+    async fn find(&self, order: impl ToString) -> Result<Option<String>, LockError> {
+        let order = order.to_string();
+        let receipt = (self.charges(&order) > 0).then(|| format!("receipt of {order}"));
+        std::future::ready(Ok(receipt)).await
+    }
+
+    fn charges(&self, order: &str) -> u32 {
+        self.0.lock().unwrap().get(order).copied().unwrap_or(0)
+    }
+}
+
+/// Keeps the warnings that the job's own code logs.
+#[derive(Clone, Default)]
+struct Warnings(Arc<Mutex<Vec<String>>>);
+
+impl<S: Subscriber> Layer<S> for Warnings {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let metadata = event.metadata();
+        if *metadata.level() == Level::WARN && metadata.target().starts_with(module_path!()) {
+            self.0.lock().unwrap().push(format!("{event:?}"));
+        }
+    }
+}
+
+/// Defines a `Shop` with the guide's job, and with functions that leave doubts.
+macro_rules! shop {
+    ($id:ty) => {
+        type OrderId = $id;
+
+        struct Shop {
+            locks: LockManager,
+            provider: Provider,
+        }
+
+        include!("hourly_job/recipe.rs");
+
+        #[async_trait::async_trait]
+        trait Pay {
+            async fn pay(&self, order: OrderId) -> Result<String, LockError>;
+        }
+
+        #[async_trait::async_trait]
+        impl Pay for Shop {
+            #[once(key = "order:<order>", recover = self.find_charge(order.clone()), settle = "20s", manager = self.locks)]
+            async fn pay(&self, order: OrderId) -> Result<String, LockError> {
+                self.provider.charge(order).await
+            }
+        }
+
+        impl Shop {
+            async fn new() -> Shop {
+                Shop {
+                    locks: start().await.1,
+                    provider: Provider::default(),
+                }
+            }
+
+            #[once(key = "order:<order>", skip(_card), recover = self.find_charge(order.clone()), settle = "20s", manager = self.locks)]
+            async fn pay_by<C>(&self, order: OrderId, _card: C) -> Result<String, LockError> {
+                self.provider.charge(order).await
+            }
+
+            #[once(key = "order:<order>:refund", manager = self.locks)]
+            async fn refund(&self, order: OrderId) -> Result<String, LockError> {
+                self.provider.charge(format!("refund {order}")).await
+            }
+
+            async fn find_charge(&self, order: OrderId) -> Result<Option<String>, LockError> {
+                self.provider.find(order).await
+            }
+
+            /// Lets the job have two due times, and returns the keys that stay in doubt.
+            async fn doubts_after_the_job(&self) -> Vec<String> {
+                let job = timeout(DAY / 12, self.recover_payments()).await;
+                assert!(job.is_err(), "the job has ended: {job:?}");
+
+                let doubts = self.locks.doubts("order:").await.unwrap();
+                doubts.into_iter().map(|doubt| doubt.key).collect()
+            }
+        }
+
+        #[tokio::test(start_paused = true)]
+        async fn another_kind_of_key_is_logged_and_stays_in_doubt() {
+            let warnings = Warnings::default();
+            let subscriber = tracing_subscriber::registry().with(warnings.clone());
+            let _default = tracing::subscriber::set_default(subscriber);
+
+            // After a day, a look-up that finds nothing would end this doubt.
+            let shop = Shop::new().await;
+            shop.refund("4".parse().unwrap()).await.unwrap_err();
+            sleep(DAY).await;
+
+            assert_eq!(shop.doubts_after_the_job().await, ["order:4:refund"]);
+            let warnings = warnings.0.lock().unwrap().concat();
+            assert!(warnings.contains("order:4:refund"), "{warnings}");
+        }
+    };
+}
+
+#[test]
+fn the_recipe_is_that_of_the_guide() {
+    let guide = include_str!("../../../../docs/guides/payments.md");
+    assert!(guide.contains(include_str!("hourly_job/recipe.rs")));
+}
+
+#[allow(
+    clippy::clone_on_copy,
+    reason = "the same code serves ids that are texts"
+)]
+mod numbers {
+    use super::*;
+
+    shop!(u64);
+
+    #[tokio::test(start_paused = true)]
+    async fn trait_methods_and_generic_functions_are_recovered() {
+        let shop = Shop::new().await;
+        shop.pay(1).await.unwrap_err();
+        shop.pay_by(2, 0_i32).await.unwrap_err();
+
+        assert_eq!(shop.doubts_after_the_job().await, [""; 0]);
+        for key in ["order:1", "order:2"] {
+            assert!(shop.locks.status(key).await.unwrap().result.is_some());
+        }
+        assert_eq!(shop.pay(1).await.unwrap(), "receipt of 1");
+        assert_eq!(shop.pay_by(2, 0_i32).await.unwrap(), "receipt of 2");
+    }
+}
+
+mod texts {
+    use super::*;
+
+    shop!(String);
+
+    #[tokio::test(start_paused = true)]
+    async fn encoded_ids_are_recovered() {
+        let shop = Shop::new().await;
+        let (first, second) = ("a%3D\n/é+", "0f8fad5b-d9cb");
+        shop.pay(first.to_owned()).await.unwrap_err();
+        shop.pay_by(second.to_owned(), ()).await.unwrap_err();
+
+        assert_eq!(shop.doubts_after_the_job().await, [""; 0]);
+        for order in [first, second] {
+            let key = distlock::key!("order:<order>").unwrap();
+            assert!(shop.locks.status(key).await.unwrap().result.is_some());
+        }
+    }
+
+    /// This job passes the whole key to the look-up, in place of the id.
+    #[tokio::test(start_paused = true)]
+    async fn a_wrong_job_is_reported_and_charges_nothing() {
+        events::listen();
+        let shop = Shop::new().await;
+        shop.pay("4712".to_owned()).await.unwrap_err();
+        sleep(60 * SECOND).await;
+
+        let doubt = shop.locks.doubt("order:4712").await.unwrap().unwrap();
+        let lookup = shop.find_charge(doubt.key.clone());
+        let outcome = shop.locks.recover(&doubt, lookup).await.unwrap();
+        assert_eq!(outcome, distlock::Recovery::NotDone);
+
+        // The mark lasts as long as a result would.
+        sleep(DAY.saturating_sub(SECOND)).await;
+        let receipt = shop.pay("4712".to_owned()).await.unwrap();
+        assert_eq!(receipt, "receipt of 4712");
+        assert_eq!(shop.provider.charges("4712"), 1);
+
+        let warnings = events::seen_with(Level::WARN, "order:4712").concat();
+        for expected in ["has found nothing after `settle`", "has missed"] {
+            assert!(warnings.contains(expected), "{warnings}");
+        }
+    }
+}
