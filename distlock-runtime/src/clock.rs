@@ -7,6 +7,10 @@ pub(crate) mod paused;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+/// The longest time for one timer. Before Tokio 1.54, a timer of more than about two years can keep
+/// all other timers of its runtime from firing.
+pub(crate) const MAX_TIMER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
 /// A point in nanoseconds on a monotonic clock that keeps running while the machine is suspended.
 ///
 /// The store counts a lease down while this machine sleeps. With a clock that stops, as

@@ -253,7 +253,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Returns whether other programs take the same locks by their own keys.
     #[doc(hidden)]
     fn has_bare_keys(&self) -> bool {
-        false
+        self.shard("").is_some_and(|shard| shard.has_bare_keys)
     }
 
     /// Returns the store itself, if it is the one of `test_util`.
@@ -475,6 +475,8 @@ pub struct Shard {
     /// The replication stream of the key's writes, or `None` if a proxy hides it. It is part of the
     /// shard, because wrappers forward [`Store::shard`] and no hidden method.
     pub(crate) stream: Option<u64>,
+    /// Whether other programs take the same locks by their own keys. It is here for the same reason.
+    pub(crate) has_bare_keys: bool,
 }
 
 impl Shard {
@@ -484,6 +486,7 @@ impl Shard {
             id,
             max_in_flight,
             stream: Some(id),
+            has_bare_keys: false,
         }
     }
 }

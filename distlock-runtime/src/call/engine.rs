@@ -32,7 +32,7 @@ use self::holders::Guards;
 use super::acquire::own_transaction::KeptLocks;
 use super::nested::order::LockOrder;
 use crate::admission::{Admission, Lane};
-use crate::clock::Time;
+use crate::clock::{MAX_TIMER, Time};
 use crate::error::invalid;
 use crate::events::{CallContext, FailureLog, Listener, ShownKeys};
 use crate::gauge::{Counted, Gauge};
@@ -320,12 +320,13 @@ impl Engine {
             .map_or(Ok(()), Err)
     }
 
-    /// Records a holder's failed request in the circuit breaker, and pauses before the retry.
-    /// During an outage, waits until the store is back or `until` has passed.
+    /// Records a holder's failed request in the circuit breaker, and sleeps for `pause` before the
+    /// retry. During an outage, waits until the store is back instead. Neither outlasts `until`.
     pub(crate) async fn pause_after(
         &self,
         error: &StoreError,
         request: &Request,
+        pause: Duration,
         until: Time,
     ) -> Result<(), LockError> {
         self.admission().breaker.record(&request.keys, Some(error));
@@ -334,7 +335,7 @@ impl Engine {
                 .until_or_closed(until, outage.ended(&request.settings, Lane::Backlog))
                 .await
                 .map(drop),
-            None => self.pause(RETRY_PAUSE).await,
+            None => self.pause(pause.min(until.remaining())).await,
         }
     }
 
@@ -358,8 +359,7 @@ impl Engine {
             .await
         };
 
-        let time = until.remaining();
-        self.watchdog.timeout(time, first)?.await.ok().transpose()
+        self.until(until, first).await?.transpose()
     }
 
     /// Waits like [`until_or_closed`](Self::until_or_closed), but a shutdown doesn't interrupt it.
@@ -368,7 +368,14 @@ impl Engine {
         until: Time,
         event: F,
     ) -> Result<Option<F::Output>, LockError> {
-        Ok(self.watchdog.timeout(until.remaining(), event)?.await.ok())
+        let mut event = pin!(event);
+        loop {
+            let time = until.remaining();
+            let happened = self.watchdog.timeout(time, event.as_mut())?.await.ok();
+            if happened.is_some() || time <= MAX_TIMER {
+                return Ok(happened);
+            }
+        }
     }
 
     /// Waits until a shutdown refuses the caller, and returns that error.

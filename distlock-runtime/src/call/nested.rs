@@ -214,6 +214,7 @@ impl<'a> NestedCall<'a> {
             return Err(NoLock::Done(result));
         }
 
+        let mut pauses = request.settings.backoff.pauses();
         loop {
             let error = match engine
                 .store
@@ -228,7 +229,10 @@ impl<'a> NestedCall<'a> {
             if !error.is_transient() || Time::now() >= self.until {
                 return Err(Refused::Failed(error).into_no_lock(request, self.started));
             }
-            engine.pause_after(&error, request, self.until).await?;
+            let pause = pauses.next(None);
+            engine
+                .pause_after(&error, request, pause, self.until)
+                .await?;
         }
     }
 }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::engine::Engine;
+use super::engine::{Engine, RETRY_PAUSE};
 use crate::admission::{Lane, Permit};
 use crate::clock::Time;
 use crate::request::{Acquisition, Request, key_only};
@@ -179,14 +179,17 @@ impl Engine {
             // The deadline comes first, so that a caller without time left gets its error at once.
             Retry::Foreground => {
                 Time::now() < until
-                    && self.pause_after(error, request, until).await.is_ok()
+                    && self
+                        .pause_after(error, request, RETRY_PAUSE, until)
+                        .await
+                        .is_ok()
                     && self.pause(pause).await.is_ok()
             }
             Retry::Background => {
                 // A shutdown cuts the engine's pauses short. Without a sleep of its own, this task
                 // would then retry in a busy loop.
                 tokio::time::sleep(pause).await;
-                let _ = self.pause_after(error, request, until).await;
+                let _ = self.pause_after(error, request, RETRY_PAUSE, until).await;
                 Time::now() < until
             }
         }

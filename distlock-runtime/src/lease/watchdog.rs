@@ -24,7 +24,7 @@ use super::shared::Shared;
 use super::unsaved::UnsavedResults;
 use super::{Lease, Phase, Progress, thread};
 use crate::admission::Admission;
-use crate::clock::Time;
+use crate::clock::{MAX_TIMER, Time};
 use crate::request::{Acquisition, CallResult, Request};
 use crate::store::{Store, StoreError};
 use crate::sync::when;
@@ -95,14 +95,14 @@ impl Watchdog {
     }
 
     /// Bounds `future` with a timer of the watchdog's runtime. The caller may have no runtime, or
-    /// one without timers.
+    /// one without timers. A longer time than [`MAX_TIMER`] is cut to that.
     pub(crate) fn timeout<F: Future>(
         &self,
         time: Duration,
         future: F,
     ) -> Result<Timeout<F>, LockError> {
         let _entered = self.ensure_running()?.enter();
-        Ok(tokio::time::timeout(time, future))
+        Ok(tokio::time::timeout(time.min(MAX_TIMER), future))
     }
 
     /// Returns the watchdog's runtime, or an error if its thread couldn't start.

@@ -456,23 +456,21 @@ fn deadline(attempt: &MarkedAttempt) -> Time {
     end_of_wait.min(Time::after(spare))
 }
 
-/// Retries a request after transient errors, within the call's `wait`, and for at least one command
-/// timeout. A call without `wait` then retries as often as its `retry` says.
+/// Retries a request with the call's backoff after transient errors, within its `wait`, and for at
+/// least one command timeout. A call without `wait` then retries as often as its `retry` says.
 async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
     attempt: &MarkedAttempt,
     request: impl Fn() -> F,
 ) -> Result<T, LockError> {
     let slot = &attempt.slot;
     let settings = attempt.lease.settings();
-    let retries = if settings.wait.is_some() {
+    let mut retries = if settings.wait.is_some() {
         0
     } else {
         settings.retry
     };
 
-    let mut backoff = settings.backoff.pauses();
-    let mut pauses = (0..retries).map(|_| backoff.next(None));
-
+    let mut pauses = settings.backoff.pauses();
     let start = Time::now();
     let mut attempts = 0;
     loop {
@@ -484,10 +482,14 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
         attempt.lease.reporter().failed(&source);
 
         let end = deadline(attempt).max(start.saturating_add(slot.timeout()));
+        let pause = pauses.next(None);
         let until = if Time::now() < end {
             Some(end)
+        } else if retries > 0 {
+            retries -= 1;
+            Some(Time::after(pause))
         } else {
-            pauses.next().map(Time::after)
+            None
         };
         let until = match until {
             Some(until) if source.is_transient() => until,
@@ -501,7 +503,11 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
             }
         };
 
-        Box::pin(slot.engine.pause_after(&source, slot.request(), until)).await?;
+        Box::pin(
+            slot.engine
+                .pause_after(&source, slot.request(), pause, until),
+        )
+        .await?;
         attempt.lease.ensure_held()?;
     }
 }

@@ -59,6 +59,7 @@ struct HeldLock<'a> {
 impl HeldLock<'_> {
     /// Has the store issue a new token for this lock. Retries transient errors until `until`.
     async fn next_token(&self, engine: &Engine, until: Time) -> Result<FencingToken, LockError> {
+        let mut pauses = self.root.settings().backoff.pauses();
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -70,7 +71,7 @@ impl HeldLock<'_> {
                 }
                 Err(error) if error.is_transient() && Time::now() < until => {
                     engine
-                        .pause_after(&error, self.root.request(), until)
+                        .pause_after(&error, self.root.request(), pauses.next(None), until)
                         .await?;
                 }
                 Err(error) => return Err(self.error(attempts, error)),

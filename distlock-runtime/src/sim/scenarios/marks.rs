@@ -99,3 +99,38 @@ fn a_call_stops_before_a_horizon_that_it_cannot_move() {
         );
     });
 }
+
+/// Each write of the mark times out after a second. The retries then pause as the call says.
+#[test]
+fn the_retries_of_a_mark_follow_the_backoff() {
+    with_slow_store(async |locks, store| {
+        store.lose_all(|method, _| method == "replace_result");
+        let backoff = crate::Backoff::new(ms(8_000), ms(8_000)).unwrap();
+        let request = locks.lock("k").ttl(ms(3_000)).retry(2).backoff(backoff);
+        let call = request.idempotent(ms(3_600_000)).at_most_once();
+
+        call.run(hang()).await.unwrap_err();
+        assert!(age() >= ms(3 * 1_000 + 2 * 4_000), "{:?}", age());
+    });
+}
+
+/// The store becomes slower than the call's timeout, which is a third of its ttl.
+#[test]
+fn a_slow_store_gets_no_repeats_from_the_background() {
+    with_slow_store(async |locks, store| {
+        let request = locks.lock("k").ttl(ms(5_000)).idempotent(ms(3_600_000));
+        let slow_down = async {
+            store.delay(ms(2_000));
+            Ok::<_, LockError>(())
+        };
+        request.at_most_once().run(slow_down).await.unwrap();
+
+        sleep(ms(30_000)).await;
+        store.take_requests();
+        sleep(ms(30_000)).await;
+        assert_eq!(store.take_requests(), []);
+
+        store.delay(ms(0));
+        assert!(!has_mark(&locks, "k").await);
+    });
+}

@@ -193,3 +193,18 @@ fn a_holder_does_not_campaign() {
         assert_eq!((outcome.unwrap().is_none(), ended), (true, ms(100)));
     });
 }
+
+#[test]
+fn a_sleep_may_outlast_the_longest_timer() {
+    run(0, async || {
+        let time = crate::clock::MAX_TIMER * 5 / 2;
+        let process = async {
+            let locks = manager(&TestStore::new()).await;
+            locks.sleep(time).await.unwrap();
+        };
+        Process::new(0, 0.0)
+            .enter(APPLICATION, || beside(process))
+            .await;
+        assert_eq!(age().as_secs(), time.as_secs());
+    });
+}

@@ -17,6 +17,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::clock::MAX_TIMER;
 use crate::store::StoreError;
 
 /// The longest time that an attempt runs before the next one starts beside it.
@@ -106,7 +107,7 @@ pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
         let limit = if has_more || errors.iter().any(&is_final) {
             HEAD_START.min(time / 4)
         } else {
-            Duration::MAX
+            MAX_TIMER
         };
 
         match timeout(limit, pending.next()).await {

@@ -1,5 +1,8 @@
 //! `keys=bare`: locks that other programs share, beside the application's own data.
 
+use distlock::store::{
+    Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, Unsupported,
+};
 use distlock::{Config, KeyLayout, Schedule, Severity};
 
 use super::*;
@@ -291,6 +294,55 @@ async fn the_first_key_that_escaping_changes_gets_a_warning() {
         panic!("there should be one warning");
     };
     assert!(warning.contains("key = format!"), "{warning}");
+}
+
+#[tokio::test]
+async fn a_wrapper_keeps_the_warning_of_an_escaped_key() {
+    #[distlock::distributed_lock(key = "queue:<name>:lock")]
+    async fn behind_a_wrapper(name: &str) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    /// Forwards only documented methods, as an application's wrapper does.
+    #[derive(Debug)]
+    struct Wrapper {
+        inner: Arc<dyn Store>,
+    }
+    impl Store for Wrapper {
+        harness::forward_store!(inner: check, shard);
+
+        fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+            self.inner.acquire(locks)
+        }
+
+        fn renew<'a>(
+            &'a self,
+            locks: &'a [Lock<'a>],
+            answer: Answer<'a, Renewed>,
+        ) -> Boxed<'a, ()> {
+            self.inner.renew(locks, answer)
+        }
+
+        fn release<'a>(
+            &'a self,
+            locks: &'a [Lock<'a>],
+            answer: Answer<'a, Released>,
+        ) -> Boxed<'a, ()> {
+            self.inner.release(locks, answer)
+        }
+    }
+
+    events::listen();
+    let server = Server::start().await;
+    let inner = connect(&format!("{}?keys=bare", server.url()))
+        .await
+        .store();
+    let builder = LockManager::builder().store(Wrapper { inner });
+    let locks = builder.command_timeout(LONG).build().await.unwrap();
+
+    locks.scope(behind_a_wrapper("mail:high")).await.unwrap();
+    let warnings = events::seen_with(Level::WARN, "::behind_a_wrapper");
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
 }
 
 /// This pins the stored format.

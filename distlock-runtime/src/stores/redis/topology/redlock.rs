@@ -78,10 +78,6 @@ impl fmt::Debug for Redlock {
 }
 
 impl Store for Redlock {
-    fn has_bare_keys(&self) -> bool {
-        self.setup.identity.is_bare()
-    }
-
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let only_exclusive = "over several independent servers there are none but exclusive locks, \
                               since no server knows of all holders; leave `mode` and `permits` \
@@ -123,7 +119,10 @@ impl Store for Redlock {
     }
 
     fn shard(&self, _: &str) -> Option<Shard> {
-        Some(Shard::new(0, MAX_IN_FLIGHT))
+        Some(Shard {
+            has_bare_keys: self.setup.identity.is_bare(),
+            ..Shard::new(0, MAX_IN_FLIGHT)
+        })
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {

@@ -247,10 +247,6 @@ impl<S: Servers> Store for RedisStore<S> {
         self.setup.identity.check(lock)
     }
 
-    fn has_bare_keys(&self) -> bool {
-        self.setup.identity.is_bare()
-    }
-
     fn carries_marks(&self) -> bool {
         true
     }
@@ -270,6 +266,7 @@ impl<S: Servers> Store for RedisStore<S> {
 
         Some(Shard {
             stream,
+            has_bare_keys: self.setup.identity.is_bare(),
             ..Shard::new(node, MAX_IN_FLIGHT)
         })
     }

@@ -11,6 +11,7 @@ use redis::{AsyncConnectionConfig, Client, ConnectionInfo, PushInfo, PushKind, R
 use super::login::log_in;
 use super::socket::Socket;
 use super::stream::Stream;
+use crate::clock::MAX_TIMER;
 use crate::stores::net::names::NameWatch;
 use crate::stores::net::silence::Silence;
 use crate::stores::redis::protocol::capabilities::Capabilities;
@@ -87,7 +88,7 @@ pub(super) async fn establish(
     // `HELLO` needs no ACL right. But only RESP3 guarantees that the server knows the command: a
     // proxy might close the connection instead.
     if settings.protocol().supports_resp3() {
-        match link.send(&Command::new("HELLO"), Duration::MAX).await {
+        match link.send(&Command::new("HELLO"), MAX_TIMER).await {
             Ok(hello) => link.capabilities = Capabilities::of(&hello),
             // A lost reply must not make the server count as a proxy from now on.
             Err(error) if error.is_io_error() => return Err(error),

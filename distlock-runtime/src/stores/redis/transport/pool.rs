@@ -17,6 +17,7 @@ use tokio::task::AbortHandle;
 
 use super::connection::Connection;
 use super::connector::Connector;
+use crate::clock::MAX_TIMER;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::reconnect::{Reconnect, runtime};
@@ -112,7 +113,7 @@ impl Pool {
         let limit = if timeout < self.connector.connect_timeout() {
             timeout
         } else {
-            Duration::MAX
+            MAX_TIMER
         };
         match tokio::time::timeout(limit, attempt.wait_for(Option::is_some)).await {
             Ok(Ok(outcome)) => outcome.clone().ok_or_else(ended)?,

@@ -10,6 +10,7 @@ use redis::{ConnectionInfo, RedisError};
 use super::client::{Setup, with_login};
 use super::link::{Link, establish};
 use super::stream::{connect, over_tcp};
+use crate::clock::MAX_TIMER;
 use crate::store::{Cause, Lock};
 use crate::stores::net::dial;
 use crate::stores::net::names::{NameWatch, Trial};
@@ -46,7 +47,7 @@ pub(super) fn of_sentinel(info: &ConnectionInfo, setup: &Arc<Setup>, service: &s
         Box::pin(async move {
             let failed = |error| explain_connect(error, &address.to_string());
             let link = open_at(&info, &setup, address).await.map_err(failed)?;
-            match link.send(&query, Duration::MAX).await {
+            match link.send(&query, MAX_TIMER).await {
                 // A proxy that imitates a sentinel may lack this command.
                 Err(error) if !is_unsupported(&error) => Err(failed(error)),
                 _ => Ok(()),
@@ -71,7 +72,7 @@ async fn try_to_write(info: ConnectionInfo, setup: Arc<Setup>, address: SocketAd
         Command::new("DELIFEQ").name(&name, ":ping").arg("")
     };
 
-    match link.send(&write, Duration::MAX).await {
+    match link.send(&write, MAX_TIMER).await {
         Ok(_) => Ok(()),
         // Any node of a working cluster leads to the others.
         Err(error) if setup.in_cluster && error.redirect_node().is_some() => Ok(()),

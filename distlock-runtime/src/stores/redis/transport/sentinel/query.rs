@@ -1,12 +1,11 @@
 //! The two queries of a search: which server does a sentinel name, and does that server report the
 //! role of a primary?
 
-use std::time::Duration;
-
 use redis::{ConnectionInfo, ErrorKind, RedisError, Value};
 
 use super::Service;
 use super::election::Vote;
+use crate::clock::MAX_TIMER;
 use crate::store::StoreError;
 use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::address::{elements, text};
@@ -37,7 +36,7 @@ pub(super) async fn vote(sentinel: &Link, service: &str) -> Result<Vote, RedisEr
     let queries = ["GET-MASTER-ADDR-BY-NAME", "MASTER"]
         .map(|name| Command::new("SENTINEL").arg(name).arg(service));
     let mut replies = sentinel
-        .send_all(&queries, Duration::MAX)
+        .send_all(&queries, MAX_TIMER)
         .await?
         .into_iter()
         .map(Value::extract_error);
@@ -84,7 +83,7 @@ pub(super) async fn primary(
     .map_err(failed)?;
 
     let reply = link
-        .send(&Command::new("ROLE"), Duration::MAX)
+        .send(&Command::new("ROLE"), MAX_TIMER)
         .await
         .map_err(failed)?;
 
