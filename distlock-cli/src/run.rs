@@ -58,9 +58,9 @@ use distlock::{
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
-use self::job::{Job, Phase};
+use self::job::{Exit, Job, Phase};
 pub(crate) use self::schedule::schedule;
-use self::signals::{Signals, code_of, end_by, exit_code};
+use self::signals::{Interruption, Signals, code_of, end_by, exit_code};
 use crate::arguments::{Run, Store, unquoted};
 use crate::failure::{Failure, Outcome, note};
 
@@ -241,7 +241,8 @@ impl Invocation<'_> {
         }
     }
 
-    /// Runs the command. Any exit code but 0 is an error, so that only a success is saved.
+    /// Runs the command. An interruption or any exit code but 0 is an error, so that only a success
+    /// is saved.
     ///
     /// The result is a `Value`, so that the saved result of any function with the same `--name` can
     /// be deserialized.
@@ -253,10 +254,15 @@ impl Invocation<'_> {
         };
 
         // A failure before the supervisor has started proves that the command had no effect.
-        let status = job
+        let exit = job
             .run(&self.phase)
             .await
             .map_err(|failure| failure.definite_if(self.phase.get() == Phase::Waiting))?;
+        let status = match exit {
+            Exit::Status(status) => status,
+            Exit::Interrupted(interruption) => return Err(self.interrupted(interruption)),
+        };
+
         if let Some(signal) = status.signal() {
             self.signal.set(Some(signal));
         }
@@ -275,6 +281,24 @@ impl Invocation<'_> {
         } else {
             Err(Failure::silent(code_of(status)).definite_if(is_definite))
         }
+    }
+
+    /// Returns the failure for a command that exited with 0 after an interruption. It keeps that
+    /// exit code.
+    fn interrupted(&self, interruption: Interruption) -> Failure {
+        if self.run.idempotent.is_none() {
+            return Failure::silent(0);
+        }
+
+        let consequence = if self.run.at_most_once {
+            "its key is in doubt"
+        } else {
+            "the next run repeats it"
+        };
+        Failure::with(
+            0,
+            format!("{interruption}, so its exit code 0 isn't saved as a success; {consequence}"),
+        )
     }
 
     /// Builds the lock request from the options.

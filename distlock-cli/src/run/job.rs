@@ -23,7 +23,7 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::sleep;
 
 use super::descendants::{Descendants, KILL_INTERVAL, reap};
-use super::signals::TIMED_OUT;
+use super::signals::{Interruption, Signals, TIMED_OUT};
 use super::supervisor::{Report, Start, Supervisor, now};
 use crate::arguments::Program;
 use crate::failure::{Failure, LOST, note};
@@ -52,6 +52,14 @@ pub(super) enum Phase {
     Ended,
 }
 
+/// How a command has ended that didn't have to be stopped.
+pub(super) enum Exit {
+    /// The status tells whether the command has succeeded.
+    Status(ExitStatus),
+    /// The command exited with 0, but its work may be unfinished.
+    Interrupted(Interruption),
+}
+
 /// The reason for stopping a command.
 #[derive(Clone, Copy)]
 enum StopCause {
@@ -67,11 +75,12 @@ impl Job<'_> {
     /// Runs the command, and waits until it and its background processes have ended.
     ///
     /// Fails if the command can't be started, or had to be stopped.
-    pub(super) async fn run(&self, phase: &Cell<Phase>) -> Result<ExitStatus, Failure> {
-        // Both come before the spawn: no SIGCHLD is missed, and if the supervisor is killed, its
+    pub(super) async fn run(&self, phase: &Cell<Phase>) -> Result<Exit, Failure> {
+        // These come before the spawn: no signal is missed, and if the supervisor is killed, its
         // orphans become children of this process.
         let children = signal(SignalKind::child())?;
         let descendants = Descendants::adopt();
+        let signals = Signals::listen()?;
         let mut pauses = PauseDetector {
             threshold: self.program.ttl / 3,
             last_sample: now(),
@@ -97,8 +106,15 @@ impl Job<'_> {
             .await;
         phase.set(Phase::Ended);
 
-        let status = match supervisor.report() {
-            Some(Report::Ended(status)) => status,
+        let exit = match supervisor.report() {
+            // `pkill -f` signals this process and the command, which may exit before the supervisor
+            // hears of that. This misses a signal that another thread is still handling.
+            Some(Report::Ended(0)) => match signals.into_interruption().await {
+                Some(interruption) => Exit::Interrupted(interruption),
+                None => Exit::Status(ExitStatus::default()),
+            },
+            Some(Report::Ended(status)) => Exit::Status(ExitStatus::from_raw(status)),
+            Some(Report::Interrupted(interruption)) => Exit::Interrupted(interruption),
             Some(Report::Killed) => {
                 return Err(self.stopped(cause.unwrap_or_else(|| pauses.cause()), "killed"));
             }
@@ -113,12 +129,13 @@ impl Job<'_> {
                     reap(id);
                 }
                 note("the supervisor was killed, and the command with it");
-                supervisor_status
+                Exit::Status(ExitStatus::from_raw(supervisor_status))
             }
         };
+
         match cause {
             Some(cause) => Err(self.stopped(cause, "stopped")),
-            None => Ok(ExitStatus::from_raw(status)),
+            None => Ok(exit),
         }
     }
 

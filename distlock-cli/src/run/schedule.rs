@@ -15,7 +15,7 @@ use rustix::process::{getpid, kill_process};
 use tokio::signal::unix::{self, SignalKind};
 
 use super::descendants::reap;
-use super::job::{Job, Phase};
+use super::job::{Exit, Job, Phase};
 use super::signals::{ENDING, Signals, code_of};
 use crate::arguments::{self, Interval, Store, unquoted};
 use crate::failure::{Outcome, note};
@@ -169,9 +169,17 @@ async fn run(
     };
 
     loop {
-        let failure = match job.run(phase).await.map(code_of) {
-            Ok(0) => return Ok(()),
-            Ok(code) => return Err(format!("the command exited with {code}")),
+        let failure = match job.run(phase).await {
+            Ok(Exit::Status(status)) if status.success() => return Ok(()),
+            Ok(Exit::Status(status)) => {
+                return Err(format!("the command exited with {}", code_of(status)));
+            }
+            Ok(Exit::Interrupted(interruption)) => {
+                note(&format!(
+                    "{interruption}, so its exit code 0 isn't saved as a success"
+                ));
+                return Err(interruption.to_string());
+            }
             Err(failure) if failure.is_lost() => failure.into_text(),
             Err(failure) => return Err(failure.into_text()),
         };

@@ -4,8 +4,8 @@ use std::future::poll_fn;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Poll;
-use std::{io, mem, ptr};
+use std::task::{Context, Poll, Waker};
+use std::{fmt, io, mem, ptr};
 
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use tokio::signal::unix::{self, SignalKind};
@@ -28,8 +28,39 @@ pub(super) const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, 
 /// The exit code of `timeout` after it has stopped its command.
 pub(super) const TIMED_OUT: u8 = 124;
 
+/// A signal that cuts the work short. A shell script with a trap goes on after the signal has killed
+/// its running step, so the exit code 0 no longer proves a success.
+#[derive(Clone, Copy)]
+pub(super) struct Interruption {
+    pub(super) number: i32,
+    name: &'static str,
+}
+
+impl Interruption {
+    /// Returns `None` for any other signal. That includes SIGHUP, which may only ask for a reload.
+    pub(super) fn of(number: i32) -> Option<Interruption> {
+        let name = match number {
+            libc::SIGINT => "SIGINT",
+            libc::SIGQUIT => "SIGQUIT",
+            libc::SIGTERM => "SIGTERM",
+            _ => return None,
+        };
+        Some(Interruption { number, name })
+    }
+}
+
+impl fmt::Display for Interruption {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the command was interrupted by {}", self.name)
+    }
+}
+
 /// A merged stream of the [`FORWARDED`] signals.
-pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
+pub(super) struct Signals {
+    streams: Vec<(Signal, unix::Signal)>,
+    /// The first interruption that the streams have returned.
+    interruption: Option<Interruption>,
+}
 
 impl Signals {
     /// Installs the handlers. An ignored signal, as under `nohup`, gets none, so the command
@@ -37,24 +68,41 @@ impl Signals {
     pub(super) fn listen() -> io::Result<Signals> {
         let listen =
             |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
-        FORWARDED
+        let streams = FORWARDED
             .into_iter()
             .filter(|signal| !is_ignored(*signal))
             .map(listen)
-            .collect::<io::Result<_>>()
-            .map(Signals)
+            .collect::<io::Result<_>>()?;
+
+        Ok(Signals {
+            streams,
+            interruption: None,
+        })
     }
 
     /// Waits for the next signal. This is cancel safe.
     pub(super) async fn next(&mut self) -> Signal {
-        poll_fn(|cx| {
-            let arrived = self
-                .0
-                .iter_mut()
-                .find_map(|(signal, stream)| stream.poll_recv(cx).is_ready().then_some(*signal));
-            arrived.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await
+        poll_fn(|cx| self.poll_next(cx)).await
+    }
+
+    /// Returns the first interruption since [`Signals::listen`], whether it has been read or not.
+    pub(super) async fn into_interruption(mut self) -> Option<Interruption> {
+        // Tokio hands a signal to its streams only between two polls of this task.
+        tokio::task::yield_now().await;
+
+        let mut cx = Context::from_waker(Waker::noop());
+        while self.poll_next(&mut cx).is_ready() {}
+        self.interruption
+    }
+
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Signal> {
+        for (signal, stream) in &mut self.streams {
+            if stream.poll_recv(cx).is_ready() {
+                self.interruption = self.interruption.or(Interruption::of(signal.as_raw()));
+                return Poll::Ready(*signal);
+            }
+        }
+        Poll::Pending
     }
 }
 

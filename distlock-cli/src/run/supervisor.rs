@@ -35,7 +35,7 @@ use rustix::process::Pid;
 use rustix::time::{ClockId, clock_gettime};
 
 pub(crate) use self::process::main;
-use super::signals::pass_on_sigpipe;
+use super::signals::{Interruption, pass_on_sigpipe};
 
 /// The first argument that makes this executable a supervisor. The socket's descriptor follows.
 const ARGUMENT: &str = "--supervise";
@@ -56,6 +56,8 @@ pub(super) struct Start {
 pub(super) enum Report {
     /// The command ended before the deadline, with this wait status.
     Ended(i32),
+    /// The command exited with 0 before the deadline, but it had been interrupted.
+    Interrupted(Interruption),
     /// The deadline passed, and the command was killed or never started.
     Killed,
     /// The command couldn't be started. Has the exit code and the message for `distlock`.
@@ -213,6 +215,7 @@ impl Report {
     fn encode(&self) -> String {
         match self {
             Report::Ended(status) => status.to_string(),
+            Report::Interrupted(signal) => format!("interrupted {}", signal.number),
             Report::Killed => "killed".to_owned(),
             Report::Failed(code, text) => format!("{code} {text}"),
         }
@@ -220,6 +223,9 @@ impl Report {
 
     fn decode(text: &str) -> Option<Report> {
         Some(match text.split_once(' ') {
+            Some(("interrupted", number)) => {
+                Report::Interrupted(Interruption::of(number.parse().ok()?)?)
+            }
             Some((code, text)) => Report::Failed(code.parse().ok()?, text.to_owned()),
             None if text == "killed" => Report::Killed,
             None => Report::Ended(text.parse().ok()?),

@@ -12,6 +12,7 @@
 mod doctor;
 mod folders;
 mod input;
+mod interrupted;
 mod operating;
 mod options;
 mod output;

@@ -104,10 +104,17 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
     // fails harmlessly if this process leads a session already.
     let _ = setsid();
 
-    Ok(tokio::select! {
+    let report = tokio::select! {
         report = watch(&program, &mut control, &mut children) => report,
         never = relay.forward_to(&program) => match never {},
-    })
+    };
+
+    if matches!(report, Report::Ended(0))
+        && let Some(interruption) = relay.into_interruption().await
+    {
+        return Ok(Report::Interrupted(interruption));
+    }
+    Ok(report)
 }
 
 /// Waits until the work has ended, or kills it at the deadline.

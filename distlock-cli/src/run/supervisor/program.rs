@@ -14,20 +14,21 @@
 //! A list of processes may have gaps, so it can only prove that work is left. The end of the work
 //! is always confirmed with `waitid`.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Command, ExitStatus};
 use std::time::Instant;
 
 use rustix::process::{Pid, Signal, WaitId, getpid, kill_process, kill_process_group};
 
+use super::relay::Shell;
 use super::{Report, Start};
 use crate::run::descendants::{Descendants, Process, has_child, reap};
-use crate::run::signals::{ENDING, TIMED_OUT, code_of, exit_code, pass_on_sigpipe};
+use crate::run::signals::{ENDING, Interruption, TIMED_OUT, code_of, exit_code, pass_on_sigpipe};
 
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
@@ -42,14 +43,25 @@ pub(super) struct Program {
     first_group: i32,
     /// The command's wait status, once it is reaped.
     status: Cell<Option<i32>>,
+    /// What was left at the last look after the command's exit.
+    remains: Cell<Remains>,
     /// Whether the supervisor has received SIGINT, SIGQUIT or SIGTERM.
     was_interrupted: Cell<bool>,
     /// When the descendants in other process groups were sent SIGTERM. From then on, none counts as
     /// a daemon.
     terminated_at: Cell<Option<Instant>>,
-    /// The witness. It is a child, too, so it must be killed before `waitid` can tell whether other
+    /// The witness. It is a child, too, so it must have exited before `waitid` can tell whether other
     /// children are left.
-    witness: Cell<Option<Shell>>,
+    witness: RefCell<Option<Shell>>,
+}
+
+/// What the supervisor has to wait for after the command has exited.
+#[derive(Clone, Copy, PartialEq)]
+enum Remains {
+    Nothing,
+    BackgroundWork,
+    /// The list shows no work, and the witness is about to exit.
+    Witness,
 }
 
 impl Program {
@@ -59,8 +71,8 @@ impl Program {
         mut descendants: Descendants,
         witness: Option<Shell>,
     ) -> Result<Program, Report> {
-        if let Some(Shell(shell)) = &witness {
-            descendants.exclude(Pid::from_child(shell));
+        if let Some(shell) = &witness {
+            descendants.exclude(shell.id());
         }
 
         let Start {
@@ -101,9 +113,10 @@ impl Program {
             id,
             first_group,
             status: Cell::new(None),
+            remains: Cell::new(Remains::Nothing),
             was_interrupted: Cell::new(false),
             terminated_at: Cell::new(None),
-            witness: Cell::new(witness),
+            witness: RefCell::new(witness),
         })
     }
 
@@ -131,25 +144,25 @@ impl Program {
             self.terminated_at.set(Some(Instant::now()));
         }
 
-        (!self.has_background_processes()).then_some(status)
+        self.remains.set(self.find_remains());
+        (self.remains.get() == Remains::Nothing).then_some(status)
     }
 
     /// Records that `signal` has arrived for the command, before it is forwarded.
     pub(super) fn record(&self, signal: Signal) {
-        // SIGHUP may only ask for a reload.
-        if ENDING.contains(&signal) && signal != Signal::HUP {
+        if Interruption::of(signal.as_raw()).is_some() {
             self.was_interrupted.set(true);
 
-            // The command has succeeded, but its background processes are interrupted. The work
-            // must not count as done. The wait status of a death by signal is the signal's number.
-            if self.status.get() == Some(0) {
+            // The command has succeeded, but its background processes are interrupted. The caller
+            // must not see a success. The wait status of a death by signal is the signal's number.
+            if self.status.get() == Some(0) && self.remains.get() == Remains::BackgroundWork {
                 self.status.set(Some(signal.as_raw()));
             }
         }
     }
 
-    /// Returns whether work is left after the command has exited.
-    fn has_background_processes(&self) -> bool {
+    /// Returns what is left after the command has exited.
+    fn find_remains(&self) -> Remains {
         let all = self.descendants.list();
         let awaits_all = self.terminated_at.get().is_some();
         let is_own =
@@ -159,7 +172,7 @@ impl Program {
             .flatten()
             .any(|process| awaits_all || is_own(process))
         {
-            return true;
+            return Remains::BackgroundWork;
         }
 
         // After SIGKILL there is no need to wait for these processes: the supervisor kills them.
@@ -170,17 +183,29 @@ impl Program {
             self.descendants.warn(format!(
                 "process {id} keeps the lock; if it is a daemon, redirect its output and errors"
             ));
-            return true;
+            return Remains::BackgroundWork;
+        }
+
+        if let Some(witness) = self.witness.borrow_mut().as_mut()
+            && !witness.try_finish()
+        {
+            return Remains::Witness;
         }
 
         // The list shows no work, but may have gaps, so ask the kernel. Without a list, daemons
         // can't be told apart, and are waited for, too.
-        self.witness.set(None);
         let mut groups = Pid::from_raw(self.first_group).into_iter().chain([self.id]);
-        if all.is_none() || awaits_all {
-            return has_child(WaitId::All);
+        let has_work = if all.is_none() || awaits_all {
+            has_child(WaitId::All)
+        } else {
+            groups.any(|group| has_child(WaitId::Pgid(Some(group))))
+        };
+
+        if has_work {
+            Remains::BackgroundWork
+        } else {
+            Remains::Nothing
         }
-        groups.any(|group| has_child(WaitId::Pgid(Some(group))))
     }
 
     /// Forwards `signal` to the members, except for those that have received it directly. Other
@@ -222,6 +247,9 @@ impl Program {
 
     /// Sends one round of SIGKILL. Returns whether it reached any process, or may have missed one.
     pub(super) fn kill(&self) -> bool {
+        // Killed work is no success, so the witness's last reports aren't needed.
+        self.witness.take();
+
         // List before killing the command: without a subreaper, its children then leave the tree.
         let must_repeat = self.descendants.signal(Signal::KILL);
         self.signal_command(Signal::KILL);
@@ -302,17 +330,4 @@ fn interpreter(name: &OsStr) -> Option<String> {
         .split([' ', '\t', '\n'])
         .next()
         .map(str::to_owned)
-}
-
-/// The witness's process. Dropping it kills and reaps the process.
-pub(super) struct Shell(pub(super) Child);
-
-impl Drop for Shell {
-    fn drop(&mut self) {
-        // `try_wait` fails if the shell was reaped with the other children. Its pid may have been
-        // reused by now, so it must not be killed then.
-        if matches!(self.0.try_wait(), Ok(None)) && self.0.kill().is_ok() {
-            let _ = self.0.wait();
-        }
-    }
 }

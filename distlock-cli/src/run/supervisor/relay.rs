@@ -14,26 +14,32 @@
 //! 2. It sends the witness a line, and reads up to the echo. Earlier reports come before that.
 //! 3. It forwards each signal. If the witness has reported the same one within
 //!    [`DUPLICATE_WINDOW`], the command's initial process group is left out.
+//!
+//! The witness also tells whether the command was interrupted. A signal to the process group misses
+//! the supervisor, and the command may exit before `distlock` has forwarded that signal.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::OwnedFd;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::program::{Program, Shell};
-use crate::run::signals::{FORWARDED, Signals};
+use super::program::Program;
+use crate::run::signals::{FORWARDED, Interruption, Signals};
 
 /// The witness's script. It prints the number of each signal, and echoes each line of input. A
-/// signal makes `read` fail, so the loop ends only when `echo` does, on a closed socket.
-const WITNESS: &str =
-    r#"for s; do trap "echo $s" "$s"; done; while read -r line; echo "$line"; do :; done"#;
+/// signal makes `read` fail, so the loop ends only at the line `.`, or when `echo` fails on a closed
+/// socket.
+const WITNESS: &str = concat!(
+    r#"for s; do trap "echo $s" "$s"; done; "#,
+    r#"while read -r line; echo "$line"; do case $line in .) exit; esac; done"#
+);
 
 /// The time that a sender gets to reach the other processes.
 const SETTLE_TIME: Duration = Duration::from_millis(100);
@@ -94,6 +100,15 @@ impl Relay {
         }
     }
 
+    /// Returns the interruption that the supervisor or the witness has received, if any. Waits until
+    /// the witness has exited.
+    pub(super) async fn into_interruption(mut self) -> Option<Interruption> {
+        while self.witness.next_line().await.is_some() {}
+
+        let received = self.signals.into_interruption().await;
+        received.or(self.witness.interruption)
+    }
+
     /// Adds arriving signals to `batch`, without duplicates. A signal to all processes arrives
     /// twice: from its sender, and from `distlock`.
     async fn collect(&mut self, batch: &mut Vec<Signal>) {
@@ -111,12 +126,15 @@ struct Witness {
     lines: Lines<BufReader<UnixStream>>,
     /// When each signal was last reported.
     seen: HashMap<i32, Instant>,
+    /// The first interruption that was reported.
+    interruption: Option<Interruption>,
 }
 
 impl Witness {
     fn start() -> io::Result<(Witness, Option<Shell>)> {
         let (socket, theirs) = std::os::unix::net::UnixStream::pair()?;
         socket.set_nonblocking(true)?;
+        let input = socket.try_clone()?;
         let lines = BufReader::new(UnixStream::from_std(socket)?).lines();
 
         let mut shell = Command::new("/bin/sh");
@@ -131,8 +149,10 @@ impl Witness {
         let witness = Witness {
             lines,
             seen: HashMap::new(),
+            interruption: None,
         };
-        Ok((witness, shell.spawn().ok().map(Shell)))
+        let shell = shell.spawn().ok().map(|process| Shell { process, input });
+        Ok((witness, shell))
     }
 
     /// Reads the reports of all signals that the witness has received so far.
@@ -147,6 +167,7 @@ impl Witness {
         let line = self.lines.next_line().await.ok()??;
         if let Ok(signal) = line.parse() {
             self.seen.insert(signal, Instant::now());
+            self.interruption = self.interruption.or(Interruption::of(signal));
         }
         Some(line)
     }
@@ -156,5 +177,44 @@ impl Witness {
         self.seen
             .get(&signal.as_raw())
             .is_some_and(|seen| around.saturating_duration_since(*seen) < DUPLICATE_WINDOW)
+    }
+}
+
+/// The witness's process. Dropping it kills and reaps the process.
+pub(super) struct Shell {
+    process: Child,
+    input: std::os::unix::net::UnixStream,
+}
+
+impl Shell {
+    pub(super) fn id(&self) -> Pid {
+        Pid::from_child(&self.process)
+    }
+
+    /// Asks the shell to exit, and returns whether it has done so. Unlike SIGKILL, this lets it
+    /// report the signals that it hasn't handled yet.
+    pub(super) fn try_finish(&mut self) -> bool {
+        if !self.is_running() {
+            return true;
+        }
+
+        // Ctrl-Z may have paused the shell. If the write fails, the next call repeats it.
+        let _ = self.input.write_all(b".\n");
+        let _ = kill_process(self.id(), Signal::CONT);
+        false
+    }
+
+    /// `try_wait` fails if the shell was reaped with the other children. Its pid may have been
+    /// reused by now, so it must not be signalled then.
+    fn is_running(&mut self) -> bool {
+        matches!(self.process.try_wait(), Ok(None))
+    }
+}
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        if self.is_running() && self.process.kill().is_ok() {
+            let _ = self.process.wait();
+        }
     }
 }

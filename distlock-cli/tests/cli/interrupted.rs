@@ -1,0 +1,232 @@
+//! An interrupted run is never saved as a success, although its script exits with 0.
+
+use std::time::Duration;
+
+use distlock::{JobOutcome, LockManager};
+use harness::proxy::{Proxy, Trip, Way};
+
+use super::*;
+
+/// A signal kills the running step. The trap lets the script go on, and exit with 0.
+const TIDY: &str = "ulimit -c 0; trap : EXIT INT QUIT TERM; sh -c 'echo; exec sleep 600'; true";
+
+const INTERRUPTIONS: [(Signal, &str); 3] = [
+    (Signal::INT, "SIGINT"),
+    (Signal::QUIT, "SIGQUIT"),
+    (Signal::TERM, "SIGTERM"),
+];
+
+const IDEMPOTENT: &str = "--ttl 1h --idempotent 1h";
+
+const SCHEDULE: &str = "schedule job --every 1s --ttl 1h sh -c";
+
+#[tokio::test]
+async fn interrupted_work_is_repeated() {
+    let server = Server::start().await;
+    for (signal, name) in INTERRUPTIONS {
+        for target in ["distlock", "supervisor", "group"] {
+            let key = format!("{name}:{target}");
+            let (child, _) = script(&server.url(), &format!("{key} {IDEMPOTENT}"), TIDY).await;
+            let supervisor = supervisor(&child).await;
+
+            match target {
+                "distlock" => kill_process(pid(&child), signal).unwrap(),
+                "supervisor" => kill_process(supervisor, signal).unwrap(),
+                _ => kill_process_group(pid(&child), signal).unwrap(),
+            }
+
+            let Ended { code, stderr, .. } = ended(child).await;
+            let said = format!(
+                "distlock: the command was interrupted by {name}, so its exit code 0 isn't saved \
+                 as a success; the next run repeats it\n"
+            );
+            assert!(stderr.contains(&said), "{key}: {stderr}");
+            // Ctrl-C ends `distlock` by the signal if it arrives during the release.
+            let may_end_by_signal = signal == Signal::INT && target == "group";
+            assert!(code == Some(0) || may_end_by_signal, "{key}: {code:?}");
+            assert!(!is_done(&server, &key).await, "{key}");
+        }
+    }
+}
+
+/// On a busy machine, the script exits before `distlock` has handled a signal to their group. Here
+/// only `distlock` is left out, so that it never handles the signal.
+#[tokio::test]
+async fn a_signal_that_distlock_has_not_handled_yet_is_an_interruption() {
+    let server = Server::start().await;
+    let (child, _) = script(&server.url(), &format!("k {IDEMPOTENT}"), TIDY).await;
+    let [witness, shell] = children(supervisor(&child).await)[..] else {
+        panic!("the supervisor has a witness and a command");
+    };
+
+    // The paused witness can't report the signal before the script has exited.
+    kill_process(witness, Signal::STOP).unwrap();
+    until_state(&witness.to_string(), 'T').await;
+    for id in [witness, shell, children(shell)[0]] {
+        kill_process(id, Signal::TERM).unwrap();
+    }
+
+    assert_eq!(ended(child).await.code, Some(0));
+    assert!(!is_done(&server, "k").await);
+}
+
+/// `pkill -f` misses the supervisor and the witness, and the script may exit before they hear of it.
+/// Only `distlock` can notice that signal, and it may miss one that another of its threads is still
+/// handling. So this test requires that most of these runs aren't saved, and not all.
+#[tokio::test]
+async fn distlock_notices_a_signal_that_the_supervisor_has_missed() {
+    let server = Server::start().await;
+    let mut saved = 0;
+    for key in 0..20 {
+        let (child, _) = script(&server.url(), &format!("{key} {IDEMPOTENT}"), TIDY).await;
+        let supervisor = supervisor(&child).await;
+        let shell = children(supervisor)[1];
+
+        signal(&child, Signal::STOP);
+        until_state(&pid(&child).to_string(), 'T').await;
+        for id in [pid(&child), shell, children(shell)[0]] {
+            kill_process(id, Signal::TERM).unwrap();
+        }
+        until_state(&supervisor.to_string(), 'Z').await;
+        signal(&child, Signal::CONT);
+
+        assert_eq!(ended(child).await.code, Some(0));
+        saved += u32::from(is_done(&server, &key.to_string()).await);
+    }
+
+    assert!(saved < 10, "{saved} of 20 interrupted runs were saved");
+}
+
+#[tokio::test]
+async fn interrupted_work_is_in_doubt_with_at_most_once() {
+    let server = Server::start().await;
+    let options = format!("k {IDEMPOTENT} --at-most-once");
+    let (child, _) = script(&server.url(), &options, TIDY).await;
+
+    signal(&child, Signal::TERM);
+
+    let Ended { code, stderr, .. } = ended(child).await;
+    assert!(
+        code == Some(0) && stderr.contains("isn't saved as a success; its key is in doubt"),
+        "{code:?}: {stderr}"
+    );
+    let again = output(&mut distlock(&server.url(), &format!("run {options} true"))).await;
+    assert_eq!(again.code, Some(77));
+    let shown = output(&mut distlock(&server.url(), "show k")).await.stdout;
+    assert!(shown.contains("interrupted by SIGTERM"), "{shown}");
+}
+
+#[tokio::test]
+async fn a_run_that_saves_nothing_keeps_its_exit_code_and_is_silent() {
+    let server = Server::start().await;
+    let (child, _) = script(&server.url(), "k --ttl 1h", TIDY).await;
+
+    signal(&child, Signal::TERM);
+
+    let Ended { code, stderr, .. } = ended(child).await;
+    assert!(
+        code == Some(0) && !stderr.contains("distlock"),
+        "{code:?}: {stderr}"
+    );
+}
+
+#[tokio::test]
+async fn a_reload_is_no_interruption() {
+    let server = Server::start().await;
+    let text = "trap 'exit 0' HUP USR1; echo; while :; do sleep 0.1; done";
+    for (reload, key) in [(Signal::HUP, "hup"), (Signal::USR1, "usr1")] {
+        let (child, _) = script(&server.url(), &format!("{key} {IDEMPOTENT}"), text).await;
+
+        signal(&child, reload);
+
+        assert_eq!(ended(child).await.code, Some(0), "{key}");
+        assert!(is_done(&server, key).await, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn work_that_has_ended_before_the_signal_is_saved() {
+    let server = Server::start().await;
+    let proxy = Proxy::start(&server).await;
+    let (mut child, _) = script(&proxy.url(), &format!("k {IDEMPOTENT}"), "echo; cat").await;
+    proxy.hold(Way::Requests);
+    drop(child.stdin.take());
+    eventually("the end of the supervisor", async || {
+        children(pid(&child)).is_empty()
+    })
+    .await;
+
+    signal(&child, Signal::TERM);
+    proxy.pass();
+
+    assert_eq!(ended(child).await.code, Some(0));
+    assert!(is_done(&server, "k").await);
+}
+
+#[tokio::test]
+async fn a_scheduled_run_is_left_to_the_next_machine() {
+    for (interruption, name) in INTERRUPTIONS {
+        let server = Server::start().await;
+        let text = format!("echo $DISTLOCK_DUE; {TIDY}");
+        let mut child = distlock(&server.url(), SCHEDULE).arg(text).spawn().unwrap();
+        let due = next_line(&mut child).await;
+        next_line(&mut child).await;
+
+        signal(&child, interruption);
+
+        let Ended { code, stderr, .. } = ended(child).await;
+        let said = format!("interrupted by {name}, so its exit code 0 isn't saved as a success");
+        assert!(
+            code == Some(0) && stderr.contains(&said),
+            "{code:?}: {stderr}"
+        );
+        let mut next = distlock(&server.url(), SCHEDULE);
+        let mut next = next.arg("echo $DISTLOCK_DUE").spawn().unwrap();
+        assert_eq!(next_line(&mut next).await, due, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_scheduled_run_that_survives_a_hang_up_succeeds() {
+    let server = Server::start().await;
+    let text = "trap 'exit 0' HUP; echo; while :; do sleep 0.1; done";
+    let mut child = distlock(&server.url(), SCHEDULE).arg(text).spawn().unwrap();
+    next_line(&mut child).await;
+
+    signal(&child, Signal::HUP);
+
+    assert_eq!(ended(child).await.code, Some(0));
+    assert_eq!(outcomes(&server).await, [JobOutcome::Succeeded]);
+}
+
+/// The signal arrives while the store records the start, so the command never gets it.
+#[tokio::test]
+async fn a_scheduled_run_that_starts_during_the_shutdown_succeeds() {
+    let server = Server::start().await;
+    let proxy = Proxy::start(&server).await;
+    // Nothing releases a late reply, so the delay is the time that this test has for its signal.
+    proxy.arm("running", 0, Trip::LateReply(Duration::from_secs(5)));
+    let mut command = distlock(&proxy.url(), SCHEDULE);
+    let child = command.arg("echo ran").spawn().unwrap();
+    proxy.tripped(1).await;
+
+    signal(&child, Signal::TERM);
+
+    let Ended { code, stdout, .. } = ended(child).await;
+    assert_eq!((code, stdout.as_str()), (Some(0), "ran\n"));
+    assert_eq!(outcomes(&server).await, [JobOutcome::Succeeded]);
+}
+
+/// Returns whether a further run with this key skips its command.
+async fn is_done(server: &Server, key: &str) -> bool {
+    let line = format!("run {key} {IDEMPOTENT} echo ran");
+    let again = output(&mut distlock(&server.url(), &line)).await;
+    assert_eq!(again.code, Some(0), "{}", again.stderr);
+    again.stdout.is_empty()
+}
+
+async fn outcomes(server: &Server) -> Vec<JobOutcome> {
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let job = locks.job_status("job").await.unwrap().unwrap();
+    job.history.iter().map(|run| run.outcome).collect()
+}
