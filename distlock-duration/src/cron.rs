@@ -6,6 +6,7 @@
 
 mod seconds;
 mod weekdays;
+mod portable;
 mod names;
 mod mistakes;
 #[cfg(test)]
@@ -117,10 +118,7 @@ fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
              write `+` before the weekday"
                 .to_owned(),
         )
-    } else if weekday
-        .split(',')
-        .any(|entry| entry.contains('/') && !entry.contains(['*', '-']))
-    {
+    } else if weekdays::has_open_step(weekday) {
         Some(
             "a step from one weekday counts up to Sunday, as 7; write a list such as `MON,WED,FRI`"
                 .to_owned(),
@@ -199,7 +197,7 @@ fn read(text: &str, date_match: DateMatch) -> Option<Cron> {
         .fixed_time_rule(rule)
         .dom_and_dow(date_match == DateMatch::DayAndWeekday)
         .build()
-        .parse(text)
+        .parse(&portable::rewrite(text)?)
         .ok()
 }
 

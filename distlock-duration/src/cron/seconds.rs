@@ -8,7 +8,7 @@
 //! one meaning: names, after `+` for both or `|` for either. The expression is accepted if all
 //! readings are the same. Otherwise the error has the whole expression for each reading.
 
-use super::weekdays::Dialect;
+use super::weekdays::{Dialect, has_open_step};
 use super::{Expression, crontab, matches_a_date, mistakes, read_field};
 
 /// The valid fields of an expression with seconds.
@@ -158,6 +158,9 @@ impl<'a> Fields<'a> {
                 Dialect::Cron if self.day == "?" => names.extend(["the crate `cron`", "Quartz"]),
                 Dialect::Cron => names.push("the crate `cron`"),
                 Dialect::Spring => names.push("Spring"),
+                Dialect::Croner if has_open_step(self.weekday) => {
+                    names.push("`croner` before 5.1.3");
+                }
                 Dialect::Croner => names.push("`croner`"),
             }
         }

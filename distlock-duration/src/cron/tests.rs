@@ -15,7 +15,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
 use super::names::WEEKDAYS;
-use super::parse;
+use super::{parse, portable};
 
 /// The last second of 2026.
 const START: i64 = 1_798_761_599;
@@ -171,6 +171,55 @@ fn an_ambiguous_weekday_gets_a_form_for_each_scheduler() {
     }
 }
 
+/// Some version of `croner` reads each of these in another way, or refuses it.
+#[test]
+fn a_weekday_means_the_same_with_each_version_of_croner() {
+    for (weekday, days) in [
+        ("MON/2", "MON,WED,FRI,SUN"),
+        ("1/1", "0-6"),
+        ("4/3", "THU,SUN"),
+        ("+SAT/1", "SAT,SUN"),
+        ("TUE,FRI/2", "TUE,FRI,SUN"),
+        ("5/2#1", "FRI#1,SUN#1"),
+        ("5/2#L", "FRI#L,SUN#L"),
+        ("5/2L", "FRI#L,SUN#L"),
+        ("FRI-SATL", "FRI#L,SAT#L"),
+        ("*/3L", "SUN#L,WED#L,SAT#L"),
+        ("FRI#2L", "FRI#L"),
+        ("5LL", "FRI#L"),
+    ] {
+        let text = format!("0 9 * * {weekday}");
+        let expected = due_times(&format!("0 9 * * {days}"), START).take(COMPARED);
+        assert!(
+            due_times(&text, START).take(COMPARED).eq(expected),
+            "{weekday}"
+        );
+        assert_eq!(parse(&text).unwrap().text, text);
+    }
+}
+
+/// Unlike the due times, this shows a missing rewrite with the version in our lock file, too.
+#[test]
+fn croner_gets_no_weekday_that_its_versions_read_differently() {
+    for (weekday, rewritten) in [
+        ("MON/2,5/2#1", "MON-7/2,5-7/2#1"),
+        ("+1/1", "+1-7/1"),
+        ("5L,5-6L,5#2L", "5#L,5-6#L,5#L"),
+        ("+*/2,?/2,/2,1-5/2,FRI#2", "+*/2,?/2,/2,1-5/2,FRI#2"),
+    ] {
+        let found = portable::rewrite(&format!("1/5 1/5 1/5 L 1/5 {weekday}"));
+        assert_eq!(found, Some(format!("1/5 1/5 1/5 L 1/5 {rewritten}")));
+    }
+}
+
+#[test]
+fn a_misplaced_l_is_refused() {
+    for weekday in ["L", "*L", "5L-6L", "1-5L/2", "5L#2", "5#-L", "1-5#2-3L"] {
+        let error = parse(&format!("0 9 * * {weekday}")).unwrap_err();
+        assert!(error.contains("as its weekday"), "`{weekday}` {error}");
+    }
+}
+
 #[test]
 fn the_advice_for_a_bare_l_is_accepted() {
     for weekday in ["SAT", "FRIL"] {
@@ -320,7 +369,12 @@ fn due_times_are_those_of_the_crate_cron() {
 fn due_times_are_those_of_croner() {
     let parser = CronParser::builder().sloppy_ranges(true).build();
     compare("`croner`", [&[], &WEEKDAYS], |text, after| {
-        let times = times(parser.parse(text).unwrap(), after);
+        // The versions of `croner` differ on a step from one weekday, so its end is spelled out.
+        let mut fields: Vec<_> = text.split(' ').collect();
+        let year = fields.split_off(6).concat();
+        let text = portable::rewrite(&fields.join(" ")).unwrap();
+
+        let times = times(parser.parse(&format!("{text} {year}")).unwrap(), after);
         times.take(COMPARED).collect()
     });
 }

@@ -6,6 +6,8 @@
 //! | Spring | Monday | Sunday | Monday | Sunday | each day |
 //! | `croner` | Monday | Sunday | Sunday | Sunday | Sunday |
 //!
+//! From 5.1.3 on, `croner` ends `MON/2` on Saturday.
+//!
 //! This module counts from Sunday as 0, and 7 is the next Sunday.
 
 use std::collections::BTreeSet;
@@ -93,6 +95,13 @@ impl Dialect {
             (_, None) => text.parse().ok(),
         }
     }
+}
+
+/// Returns whether a field has a step from one weekday, as in `MON/2`.
+pub(super) fn has_open_step(field: &str) -> bool {
+    field
+        .split(',')
+        .any(|entry| entry.contains('/') && !entry.contains(['*', '-']))
 }
 
 impl Weekdays<'_> {

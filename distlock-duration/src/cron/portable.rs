@@ -1,0 +1,43 @@
+//! Rewrites a weekday field so that all versions of `croner` read it alike.
+//!
+//! Each application's lock file chooses the version, and the replicas of a job must agree on its
+//! due times. Only `croner` gets the rewritten text. Jobs save the text that the user wrote.
+//!
+//! | Entry | In 5.1.0 | In 5.1.3 | Rewritten |
+//! |---|---|---|---|
+//! | `MON/2` | ends on Sunday | ends on Saturday | `MON-7/2` |
+//! | `MON-FRIL` | invalid | `MON-FRI#L` | `MON-FRI#L` |
+//! | `FRI#2L`, `FRILL` | `FRI#L` | invalid | `FRI#L` |
+
+/// Rewrites the last of several fields. Returns `None` if an entry has an invalid suffix.
+pub(super) fn rewrite(text: &str) -> Option<String> {
+    let Some((other_fields, weekday)) = text.rsplit_once(' ') else {
+        return Some(text.to_owned());
+    };
+
+    let entries: Option<Vec<_>> = weekday.split(',').map(rewrite_entry).collect();
+    Some(format!("{other_fields} {}", entries?.join(",")))
+}
+
+fn rewrite_entry(entry: &str) -> Option<String> {
+    // The name of no weekday has an `L`.
+    let start_of_suffix = entry.find('#').or_else(|| entry.find('L'));
+    let (days, mut suffix) = entry.split_at(start_of_suffix.unwrap_or(entry.len()));
+
+    // 5.1.0 ignores these characters before a final `L`.
+    if !suffix.chars().all(|c| "#L*?0123456789".contains(c)) {
+        return None;
+    }
+    if suffix.ends_with('L') {
+        suffix = "#L";
+    }
+
+    Some(match days.split_once('/') {
+        Some((first, step)) if is_single_day(first) => format!("{first}-7/{step}{suffix}"),
+        _ => format!("{days}{suffix}"),
+    })
+}
+
+fn is_single_day(text: &str) -> bool {
+    text.ends_with(char::is_alphanumeric) && !text.contains('-')
+}
