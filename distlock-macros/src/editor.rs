@@ -82,11 +82,12 @@ pub(crate) fn expand(
         .iter()
         .map(|argument| value(attribute, argument, &function, &private));
 
-    // The `compile_error!` ensures that this function, which takes no lock, is never built.
+    // This function takes no lock, so the constant ensures that no compiler accepts it. RustRover
+    // loads macros as rust-analyzer does, but without its `cfg`, and would show a `compile_error!`.
     let body = &function.body;
     function.body = quote_mixed! {
         #[cfg(not(rust_analyzer))]
-        ::core::compile_error!("distlock took the compiler for rust-analyzer, because of its file name");
+        const _: () = ::core::panic!("distlock took the compiler for rust-analyzer, because of its file name");
         #names
         #(#variables)*
         let _ = async { #patterns #(#values)* };

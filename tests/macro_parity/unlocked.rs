@@ -18,11 +18,14 @@ fn a_compiler_that_is_named_like_rust_analyzer_builds_nothing() {
     std::os::unix::fs::symlink(libraries, folder.path().join("lib")).unwrap();
 
     let program = copy.to_str().unwrap();
-    let code = "#[distlock::distributed_lock(key = id)] pub async fn pay(id: u64) {}";
-    let errors = Compiler { program, ..RUSTC }.library(code).rendered();
+    for code in [
+        "#[distlock::distributed_lock(key = id)] pub async fn pay(id: u64) {}",
+        // The constant is evaluated even in a generic function that nothing calls.
+        "#[distlock::distributed_lock(key = id)] async fn pay<T>(id: u64, _: T) {}",
+    ] {
+        let errors = Compiler { program, ..RUSTC }.library(code).rendered();
 
-    assert!(
-        errors.contains("error: distlock took the compiler for rust-analyzer"),
-        "{errors}"
-    );
+        let expected = "error[E0080]: evaluation panicked: distlock took the compiler for";
+        assert!(errors.contains(expected), "{errors}");
+    }
 }
