@@ -37,11 +37,13 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ github.event_name == 'schedule' && 'nightly' || 'ci' }}
-      # Pushes have fixed seeds. The nightly run has new ones.
+      # Pushes have fixed seeds and the lock file's versions. The nightly run has new seeds, and the newest versions.
       - if: github.event_name != 'schedule'
         run: CARGO_BUILD_BUILD_DIR="$PWD/target" .ci/run
       - if: github.event_name == 'schedule'
         run: cargo xtask new-seeds
+      - if: ${{ github.event_name == 'schedule' && !cancelled() }}
+        run: cargo xtask full newest
 
   portable:
     name: ${{ matrix.system }}

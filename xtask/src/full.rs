@@ -7,7 +7,7 @@ use crate::needs::{self, STORES};
 use crate::programs::{self, test_selection};
 use crate::run::Run;
 use crate::tiers::{self, ALL_FEATURES, DEFAULT_FEATURES, Suite};
-use crate::{lints, oldest, plant, promises, robustness, setups, skips, windows};
+use crate::{lints, newest, oldest, plant, promises, robustness, setups, skips, windows};
 
 type Part = fn(&Run);
 
@@ -21,6 +21,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("coverage", |run| with_tool(run, "coverage")),
     ("editor", |run| with_tool(run, "editor")),
     ("oldest", oldest::test),
+    ("newest", newest::test),
     ("setups", |run| {
         setups::record_and_compare(run, &[promises::RELEASED]);
     }),

@@ -9,6 +9,7 @@ mod skips;
 
 mod full;
 mod oldest;
+mod newest;
 mod plant;
 mod setups;
 mod windows;
@@ -17,6 +18,7 @@ mod programs;
 mod run;
 mod journal;
 mod command;
+mod copy;
 mod needs;
 mod debian;
 

@@ -2,11 +2,11 @@
 //! test to fail.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::{fs, io};
 
-use crate::command::{BUILD_DIR, ROOT, TARGET, captured, command, succeed};
+use crate::command::captured;
+use crate::copy;
 use crate::needs::{self, STORES};
 use crate::run::Run;
 
@@ -57,22 +57,7 @@ fn prepare(filter: &str) -> Result<(Vec<Fault>, PathBuf), String> {
         .any(|[.., test]| test.contains("--all-features"));
     needs::install(if needs_all { STORES } else { &["quick"] })?;
 
-    let copy = Path::new(TARGET).join("planted");
-    mirror(Path::new(ROOT), &copy).map_err(|why| format!("can't copy the repository: {why}"))?;
-
-    // The harness finds the servers from conda-forge below the copy's own folder.
-    let tools = copy.join("target/tools");
-    if tools.symlink_metadata().is_err() {
-        fs::create_dir_all(copy.join("target"))
-            .map_err(|why| format!("{}: {why}", copy.display()))?;
-        succeed(
-            Command::new("ln")
-                .arg("-s")
-                .arg(Path::new(TARGET).join("tools"))
-                .arg(tools),
-        )?;
-    }
-    Ok((faults, copy))
+    Ok((faults, copy::of_repository("planted")?))
 }
 
 fn plant(copy: &Path, [file, correct, faulty, test]: &Fault) -> Result<(), String> {
@@ -103,9 +88,9 @@ fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
         .rsplit_once(' ')
         .ok_or_else(|| format!("`{selection}` names no test program"))?;
     let line = format!(
-        "CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=false cargo test --features api --target-dir target {target} -- --exact {test}"
+        "CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=false cargo test --features api {target} -- --exact {test}"
     );
-    let (_, output) = captured(command(&line).current_dir(copy).env_remove(BUILD_DIR))?;
+    let (_, output) = captured(&mut copy::command_in(copy, &line))?;
     if output.contains(&format!("test {test} ... {outcome}")) {
         Ok(())
     } else {
@@ -113,30 +98,10 @@ fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
     }
 }
 
-/// Writes only files that differ, so that the next run builds little.
-fn mirror(from: &Path, to: &Path) -> io::Result<()> {
-    if from.is_file() {
-        let content = fs::read(from)?;
-        return if fs::read(to).is_ok_and(|old| old == content) {
-            Ok(())
-        } else {
-            fs::write(to, content)
-        };
-    }
-    fs::create_dir_all(to)?;
-    for entry in fs::read_dir(from)? {
-        let name = entry?.file_name();
-        if name != "target" && name != ".git" {
-            mirror(&from.join(&name), &to.join(&name))?;
-        }
-    }
-    Ok(())
-}
-
 #[test]
 fn each_fault_has_one_place() -> Result<(), Box<dyn std::error::Error>> {
     for [file, text, ..] in faults()? {
-        let code = fs::read_to_string(format!("{ROOT}/{file}"))?;
+        let code = fs::read_to_string(Path::new(crate::command::ROOT).join(file))?;
         assert_eq!(
             code.matches(text).count(),
             1,

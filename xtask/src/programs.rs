@@ -67,8 +67,13 @@ pub(crate) fn build(
 
 /// Runs a line of `cargo test`. Unlike Cargo, it fails if the line selects no test.
 pub(crate) fn test_selection(run: &Run, name: &str, line: &str) {
-    run.detailed_step(name, line, |step| {
-        let (has_passed, output) = logged(&mut command(line), name)?;
+    test_selection_in(run, name, line, command(line));
+}
+
+/// Like [`test_selection`], for a command that runs in another folder. The line `repeat` repeats it.
+pub(crate) fn test_selection_in(run: &Run, name: &str, repeat: &str, mut cargo_test: Command) {
+    run.detailed_step(name, repeat, |step| {
+        let (has_passed, output) = logged(&mut cargo_test, name)?;
         let tested = results(name.to_owned(), &output);
         let is_empty = tested.passed.is_empty();
         step.tested.push(tested);

@@ -11,7 +11,7 @@ use crate::command::{BUILD_DIR, build_variables, command, quietly, succeed};
 use crate::journal::{self, Step, Tested};
 
 /// Names the journal through which several commands form one run.
-const JOURNAL: &str = "XTASK_JOURNAL";
+pub(crate) const JOURNAL: &str = "XTASK_JOURNAL";
 
 #[derive(Default)]
 pub(crate) struct Run {

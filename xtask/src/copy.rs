@@ -1,0 +1,81 @@
+//! Copies of the repository, for checks that change its files.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{fs, io};
+
+use crate::command::{BUILD_DIR, ROOT, TARGET, command, succeed};
+
+/// These aren't copied, and a copy keeps its own.
+const LEFT_OUT: [&str; 2] = ["target", ".git"];
+
+/// Makes `target/<name>` a copy of the repository, and returns its path.
+pub(crate) fn of_repository(name: &str) -> Result<PathBuf, String> {
+    let copy = Path::new(TARGET).join(name);
+    mirror(Path::new(ROOT), &copy).map_err(|why| format!("can't copy the repository: {why}"))?;
+
+    // The harness finds the servers from conda-forge below the copy's own folder.
+    let tools = copy.join("target/tools");
+    if tools.symlink_metadata().is_err() {
+        fs::create_dir_all(copy.join("target"))
+            .map_err(|why| format!("{}: {why}", copy.display()))?;
+        succeed(
+            Command::new("ln")
+                .arg("-s")
+                .arg(Path::new(TARGET).join("tools"))
+                .arg(tools),
+        )?;
+    }
+    Ok(copy)
+}
+
+/// Returns a command that runs in the copy, and builds there. In a shared build folder, Cargo could
+/// take the copy's crates for those of the repository.
+pub(crate) fn command_in(copy: &Path, line: &str) -> Command {
+    let mut command = command(line);
+    command
+        .current_dir(copy)
+        .env("CARGO_TARGET_DIR", copy.join("target"))
+        .env_remove(BUILD_DIR);
+    command
+}
+
+/// Writes only files that differ, so that the next run builds little.
+fn mirror(from: &Path, to: &Path) -> io::Result<()> {
+    if from.is_file() {
+        let content = fs::read(from)?;
+        return if fs::read(to).is_ok_and(|old| old == content) {
+            Ok(())
+        } else {
+            fs::write(to, content)
+        };
+    }
+
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
+        let name = entry?.file_name();
+        if !LEFT_OUT.iter().any(|left_out| name == *left_out) {
+            mirror(&from.join(&name), &to.join(&name))?;
+        }
+    }
+    remove_deleted(from, to)
+}
+
+/// Removes what an earlier run has copied and the repository no longer has. Some tests read all
+/// files of a folder.
+fn remove_deleted(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(to)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        if LEFT_OUT.iter().any(|left_out| name == *left_out) || from.join(&name).exists() {
+            continue;
+        }
+
+        if entry.file_type()?.is_dir() {
+            fs::remove_dir_all(entry.path())?;
+        } else {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
