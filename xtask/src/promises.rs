@@ -12,7 +12,7 @@ use crate::run::Run;
 use crate::tiers::DEFAULT_FEATURES;
 
 /// The last commit that counts as released.
-pub(crate) const RELEASED: &str = "82ecc60";
+pub(crate) const RELEASED: &str = "904ad93";
 
 const CHECK: &str = "check --package distlock --package distlock-cli --all-features";
 
