@@ -1,9 +1,9 @@
 //! The one rule that says whether a job needs a person. `JobStatus::problem` and the gauges behind
 //! the alerts both come from here.
 //!
-//! The rule looks at the first due time after the last success that no pause excuses. The job's
-//! state tells the [`Standing`] of that due time, and [`Health::alarm`] tells from when it is a
-//! problem. So only a success ends an alarm.
+//! The rule looks at the first due time that the last success doesn't make up for, and that no pause
+//! excuses. The job's state tells the [`Standing`] of that due time, and [`Health::alarm`] tells
+//! from when it is a problem. So only a success ends an alarm.
 //!
 //! During a rolling deployment a job has several schedules, and has a problem only by all that may
 //! be in use.
@@ -125,7 +125,7 @@ impl Health<'_> {
 
         // That no replica has come to a due time since a failure says more than the failure.
         let Some(failure) = self.failure() else {
-            return self.problem_after(self.last_success());
+            return self.problem_after(self.covered_until());
         };
         self.problem_after(failure).or(Some(JobProblem::Failed))
     }
@@ -143,7 +143,7 @@ impl Health<'_> {
         // One failed due time has its own alert. A second one makes the job overdue.
         let after = match self.failure() {
             Some(_) => self.first_open_due_time()?,
-            None => self.last_success(),
+            None => self.covered_until(),
         };
         Some(self.alarm_after(after)?.from)
     }
@@ -172,14 +172,47 @@ impl Health<'_> {
         Some((text, schedule))
     }
 
-    fn last_success(&self) -> Seconds {
-        self.state.success.as_ref().map_or(Seconds(0), end_of)
+    /// Returns the time up to which the last success makes up for due times. That is its end, but
+    /// the latest due time that came while it ran needs a run of its own.
+    ///
+    /// For example, a trigger runs from 1:50 to 2:10. The run of 2:00 follows it, and may be lost.
+    fn covered_until(&self) -> Seconds {
+        let Some(success) = &self.state.success else {
+            return Seconds(0);
+        };
+        let (begin, end) = (self.begin_of(success), end_of(success));
+
+        let latest_meanwhile = |(_, schedule, since): &(&str, Schedule, Seconds)| {
+            let first = schedule.next(begin.max(*since)).filter(|due| *due <= end)?;
+            Some(schedule.latest(first, end))
+        };
+        let waiting = self.schedules.iter().filter_map(latest_meanwhile).max();
+        waiting.map_or(end, Seconds::before)
+    }
+
+    /// Returns the time after which due times have had to wait for `run`.
+    fn begin_of(&self, run: &Run) -> Seconds {
+        if let Some(due) = run.id.due_time() {
+            return due;
+        }
+
+        // A trigger is dated by the operator's clock. If that is fast, the run's start shows it.
+        let asked = run.id.time();
+        let begin = run.start.map_or(asked, |start| start.min(asked)).seconds();
+
+        // If that clock is slow, a later due time may have run before the trigger.
+        let history = self.state.history.iter().rev();
+        let earlier = history.skip_while(|later| later.id != run.id);
+        earlier
+            .filter(|earlier| earlier.has_finished())
+            .filter_map(|earlier| earlier.id.due_time())
+            .fold(begin, Seconds::max)
     }
 
     /// Returns the first due time without a success. That is the last run's at the latest, which
     /// may be of a schedule that has been replaced since.
     fn first_open_due_time(&self) -> Option<Seconds> {
-        let first = self.next_due_time(self.after_pauses(self.last_success()));
+        let first = self.next_due_time(self.after_pauses(self.covered_until()));
         let failed = self.failed_run().and_then(|run| run.id.due_time());
         first.into_iter().chain(failed).min()
     }

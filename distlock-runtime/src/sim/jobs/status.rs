@@ -12,6 +12,13 @@ impl World {
         old.shut_down(MINUTE).await;
     }
 
+    /// Triggers the job from a process whose clock is `ahead` by some seconds.
+    async fn trigger_by_clock(&self, ahead: i64) {
+        let Replica { process, locks } = self.process(8, ahead).await;
+        let trigger = process.spawn(async move { locks.trigger_job("job").await.map(drop) });
+        trigger.await.unwrap().unwrap();
+    }
+
     /// Checks the job's problem at each of some minutes.
     async fn assert_problems(&self, expected: &[(u32, Option<JobProblem>)]) {
         for &(minute, problem) in expected {
@@ -60,6 +67,108 @@ fn a_monthly_job_without_a_replica_is_overdue_after_minutes() {
             (28 * 24 * 60, Some(Overdue)),
         ];
         world.assert_problems(&problems).await;
+    });
+}
+
+#[cfg(feature = "cron")]
+#[test]
+fn a_trigger_hides_no_monthly_run_that_is_lost_after_it() {
+    script(async |world| {
+        let monthly = Schedule::cron("0 2 1 * *", "UTC").unwrap();
+        let replica = world.join(0, monthly, 10 * MINUTE).await;
+        until(115 * MINUTE).await;
+        world.trigger().await.unwrap();
+        world.assert_problems(&[(124, None), (127, None)]).await;
+        replica.process.crash();
+
+        let problems = [(131, Some(Overdue)), (28 * 24 * 60, Some(Overdue))];
+        world.assert_problems(&problems).await;
+        assert_eq!(
+            world.history().await,
+            [(115, Succeeded), (120, Interrupted)]
+        );
+    });
+}
+
+#[test]
+fn a_trigger_hides_no_run_that_a_shutdown_prevents() {
+    script(async |world| {
+        let replica = world.join(0, hourly(), 10 * MINUTE).await;
+        until(55 * MINUTE).await;
+        world.trigger().await.unwrap();
+        replica.shut_down(HOUR).await;
+
+        world
+            .assert_problems(&[(69, None), (71, Some(Overdue))])
+            .await;
+    });
+}
+
+#[test]
+fn a_trigger_hides_no_due_time_that_it_makes_too_late() {
+    script(async |world| {
+        world
+            .join(0, hourly().start_within(MINUTE), 10 * MINUTE)
+            .await;
+        until(55 * MINUTE).await;
+        world.trigger().await.unwrap();
+
+        world
+            .assert_problems(&[(66, Some(Overdue)), (131, None)])
+            .await;
+    });
+}
+
+#[test]
+fn a_redo_hides_no_run_that_is_lost_after_it() {
+    script(async |world| {
+        let replica = world.join(0, hourly(), 10 * MINUTE).await;
+        until(115 * MINUTE).await;
+        let due = UNIX_EPOCH + BEGINNING + HOUR;
+        let redo = async move |locks: LockManager| locks.trigger_job_for("job", due).await;
+        world.operate(redo).await.unwrap();
+        until(127 * MINUTE).await;
+        replica.process.crash();
+
+        world.assert_problems(&[(131, Some(Overdue))]).await;
+    });
+}
+
+#[test]
+fn a_late_run_hides_no_run_that_is_lost_after_it() {
+    script(async |world| {
+        world.run_once().await;
+        until(175 * MINUTE).await;
+        let replica = world.join(1, hourly(), 10 * MINUTE).await;
+        until(187 * MINUTE).await;
+        replica.process.crash();
+
+        world.assert_problems(&[(191, Some(Overdue))]).await;
+    });
+}
+
+#[test]
+fn a_trigger_from_a_fast_clock_hides_no_later_due_time() {
+    script(async |world| {
+        let replica = world.join(0, hourly(), 5 * MINUTE).await;
+        until(HOUR.saturating_sub(20 * SECOND)).await;
+        world.trigger_by_clock(40).await;
+        until(67 * MINUTE).await;
+        replica.process.crash();
+
+        world.assert_problems(&[(71, Some(Overdue))]).await;
+    });
+}
+
+#[test]
+fn a_trigger_from_a_slow_clock_reopens_no_due_time() {
+    script(async |world| {
+        world.join(0, hourly(), SECOND).await;
+        until(HOUR + 10 * SECOND).await;
+        world.trigger_by_clock(-20).await;
+
+        world.assert_problems(&[(61, None), (110, None)]).await;
+        assert_eq!(world.history().await, [(60, Succeeded), (59, Succeeded)]);
     });
 }
 
