@@ -3,6 +3,8 @@
 #[cfg(feature = "metrics")]
 pub(crate) mod broken;
 mod exported;
+#[cfg(feature = "metrics")]
+mod gauges;
 mod logs;
 #[cfg(feature = "loggers")]
 pub(crate) mod service;

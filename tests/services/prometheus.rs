@@ -319,6 +319,11 @@ fn the_alert_rules_pass_their_tests() {
         ["check", "rules", "alerts.yml"],
         ["test", "rules", "alerts_test.yml"],
         ["test", "rules", "../../../tests/fixtures/job-alerts.json"],
+        [
+            "test",
+            "rules",
+            "../../../tests/fixtures/monthly-job-alerts.yml",
+        ],
         ["check", "config", "prometheus.yml"],
     ] {
         let mut promtool = Command::new("promtool");

@@ -149,11 +149,29 @@ groups:
             It is left to expire, and whoever wants that key waits for the rest of the time to live. The server did not answer for
             long, or the process was ended before it did.
 
-      - alert: DistlockJobFailed
+      # A job needs its alerts most when no replica has it any more, but then its gauges are gone or NaN. So these two rules record
+      # the gauges, and repeat their own last sample while no replica reports one. That holds for a job of any period. The range
+      # only has to outlast an outage of Prometheus.
+      #
+      # An overdue time of 0 says that the job was removed. See docs/guides/monitoring.md#end-the-alerts-of-a-removed-job.
+      - record: job_key:distlock_job_overdue_timestamp_seconds:last
         expr: |
-          max by (job, key) (distlock_job_failure_timestamp_seconds > 0)
-            unless max by (job, key) (distlock_job_failure_timestamp_seconds)
-              <= max by (job, key) (distlock_job_last_success_timestamp_seconds)
+          max by (job, key) (distlock_job_overdue_timestamp_seconds >= 0)
+            or last_over_time(job_key:distlock_job_overdue_timestamp_seconds:last[6h]) > 0
+
+      # In this order: a failure without a later success, 0 for a job that is reported without one, and the last sample.
+      - record: job_key:distlock_job_failure_timestamp_seconds:last
+        expr: |
+          (
+            max by (job, key) (distlock_job_failure_timestamp_seconds > 0)
+              unless max by (job, key) (distlock_job_failure_timestamp_seconds)
+                <= max by (job, key) (distlock_job_last_success_timestamp_seconds)
+          )
+            or 0 * max by (job, key) (distlock_job_overdue_timestamp_seconds >= 0)
+            or last_over_time(job_key:distlock_job_failure_timestamp_seconds:last[6h]) > 0
+
+      - alert: DistlockJobFailed
+        expr: job_key:distlock_job_failure_timestamp_seconds:last > 0
         labels:
           severity: ticket
         annotations:
@@ -161,7 +179,7 @@ groups:
           description: It gets no further attempt. The log has the due time and the error.
 
       - alert: DistlockJobOverdue
-        expr: time() > max by (job, key) (distlock_job_overdue_timestamp_seconds)
+        expr: time() > (job_key:distlock_job_overdue_timestamp_seconds:last > 0)
         for: 5m
         labels:
           severity: page
@@ -169,6 +187,7 @@ groups:
           summary: "{{ $labels.key }} has stopped running"
           description: A due time has passed without a success.
 
+      # This ends with the replica, because its run ends, too. `DistlockJobOverdue` goes on.
       - alert: DistlockJobHangs
         expr: time() > max by (job, key, instance) (distlock_job_overrun_timestamp_seconds > 0)
         for: 5m

@@ -291,3 +291,64 @@ tests:
               summary: A run of report hangs on a
               description: It has been running for longer than a period, and holds up later runs.
       - { eval_time: 25m, alertname: DistlockJobHangs }
+
+  - name: the alerts of a job hold when its last replica goes or stops the job
+    interval: 1m
+    input_series:
+      - series: distlock_job_overdue_timestamp_seconds{job="shop", key="gone", instance="a"}
+        values: 60x10 stale
+      - series: distlock_job_failure_timestamp_seconds{job="shop", key="gone", instance="a"}
+        values: 30x10 stale
+      - series: distlock_job_overdue_timestamp_seconds{job="shop", key="stopped", instance="a"}
+        values: 60x10 NaN+0x30
+      - series: distlock_job_failure_timestamp_seconds{job="shop", key="stopped", instance="a"}
+        values: 30x10 0x30
+    promql_expr_test:
+      # Each has fired at all 80 evaluations.
+      - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[20m]) >= 80)
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="DistlockJobFailed"}', value: 2 }
+          - { labels: '{alertname="DistlockJobOverdue"}', value: 2 }
+
+  - name: a new replica with a success ends the alerts that have outlasted the old one
+    interval: 1m
+    input_series:
+      - series: distlock_job_overdue_timestamp_seconds{job="shop", key="report", instance="a"}
+        values: 60x10 stale
+      - series: distlock_job_failure_timestamp_seconds{job="shop", key="report", instance="a"}
+        values: 30x10 stale
+      - series: distlock_job_overdue_timestamp_seconds{job="shop", key="report", instance="b"}
+        values: _x20 3600x5 stale
+      - series: distlock_job_failure_timestamp_seconds{job="shop", key="report", instance="b"}
+        values: _x20 0x5 stale
+    promql_expr_test:
+      - { eval_time: 19m, expr: count(ALERTS), exp_samples: [{ labels: "{}", value: 2 }] }
+      - { eval_time: 21m, expr: ALERTS }
+      - { eval_time: 40m, expr: ALERTS }
+
+  - name: an overdue time that gets earlier counts at once, as after a resumption
+    interval: 1m
+    input_series:
+      - series: distlock_job_overdue_timestamp_seconds{job="shop", key="report", instance="a"}
+        values: 86400x5 600x5 stale
+    promql_expr_test:
+      - { eval_time: 20m, expr: 'count(ALERTS{alertstate="firing"})', exp_samples: [{ labels: "{}", value: 1 }] }
+
+  - name: an overdue time of 0 ends the alerts of a removed job for good, unless a replica still has the job
+    interval: 1m
+    input_series:
+      - series: distlock_job_overdue_timestamp_seconds{job="shop", key="removed", instance="a"}
+        values: 60x10 stale
+      - series: distlock_job_failure_timestamp_seconds{job="shop", key="removed", instance="a"}
+        values: 30x10 stale
+      - series: distlock_job_overdue_timestamp_seconds{job="shop", key="removed"}
+        values: _x20 0 stale
+      - series: distlock_job_overdue_timestamp_seconds{job="shop", key="kept", instance="a"}
+        values: 60x40
+      - series: distlock_job_overdue_timestamp_seconds{job="shop", key="kept"}
+        values: 0x40
+    promql_expr_test:
+      - { eval_time: 19m, expr: 'count(ALERTS{key="removed"})', exp_samples: [{ labels: "{}", value: 2 }] }
+      - { eval_time: 40m, expr: count by (key) (ALERTS), exp_samples: [{ labels: '{key="kept"}', value: 1 }] }
+      - { eval_time: 40m, expr: 'job_key:distlock_job_overdue_timestamp_seconds:last{key="removed"}' }

@@ -4,16 +4,18 @@
 //! shows. The job's gauges at that moment go into `tests/fixtures/job-alerts.json`, with the alert
 //! that has to fire. `tests/services/prometheus.rs` checks the real alert rules against that file.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use distlock::JobProblem::{self, Failed, Hanging, Overdue};
 use distlock::test_util::{TestStore, follow_tokio_clock};
 use distlock::{LockManager, Schedule};
-use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
+
+use super::gauges::Gauges;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/job-alerts.json");
 
@@ -23,7 +25,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Each case with the second at which it is judged, and its problem.
-const CASES: [(&str, u32, Option<JobProblem>); 15] = [
+const CASES: [(&str, u32, Option<JobProblem>); 18] = [
     ("each run succeeds", 130 * 60, None),
     ("the run has failed for good", 70 * 60, Some(Failed)),
     ("a further attempt is seconds away", 60 * 60 + 5, None),
@@ -40,14 +42,27 @@ const CASES: [(&str, u32, Option<JobProblem>); 15] = [
     ("a run hangs", 130 * 60, Some(Hanging)),
     ("each repeat is interrupted", 130 * 60, Some(Overdue)),
     ("an old schedule has had the last run", 40 * 60, None),
+    ("no replica: a run has succeeded", 100 * 60, None),
+    ("no replica: a due time was missed", 135 * 60, Some(Overdue)),
+    (
+        "no replica: the job has just failed",
+        100 * 60,
+        Some(Failed),
+    ),
     ("no replica: the job has failed", 200 * 60, Some(Overdue)),
-    ("no replica: a run was interrupted", 90 * 60, Some(Overdue)),
+    ("no replica: a run was interrupted", 130 * 60, Some(Overdue)),
     ("no replica: a trigger was interrupted", 30 * 60, None),
 ];
+
+/// The job's gauges by their names, in seconds since the start.
+type Times = BTreeMap<String, f64>;
 
 struct World {
     locks: LockManager,
     begin: Instant,
+    gauges: Gauges,
+    /// The minute in which a replica was last stopped, and the gauges just before.
+    before_stop: RefCell<(u32, Times)>,
 }
 
 impl World {
@@ -72,7 +87,41 @@ impl World {
     /// Has a replica run until `minute`, and then stops it.
     async fn stop_at(&self, minute: u32, replica: JoinHandle<()>) {
         self.until(minute).await;
+        self.before_stop.replace((minute, self.times()));
         replica.abort();
+    }
+
+    fn times(&self) -> Times {
+        let mut times = self.gauges.of_job();
+        for time in times.values_mut() {
+            // Unlike `max`, `clamp` keeps a NaN.
+            *time = (*time - f64::from(START)).clamp(0.0, f64::MAX);
+        }
+        times
+    }
+
+    /// Returns the series for `promtool`, with a sample a minute. They have today's values from
+    /// the start, or from the stop of the last replica.
+    fn series(&self, minutes: u32) -> Value {
+        let times = self.times();
+        let has_replica = !times["distlock_job_overdue_timestamp_seconds"].is_nan();
+        let (stop, before_stop) = &*self.before_stop.borrow();
+
+        let series = times.iter().map(|(name, value)| {
+            // `promtool` would read `NaNx9` as one word.
+            let step = if value.is_nan() { "+0" } else { "" };
+            let values = if has_replica {
+                format!("{value}x{minutes}")
+            } else {
+                format!(
+                    "{}x{stop} {value}{step}x{}",
+                    before_stop[name],
+                    minutes - stop
+                )
+            };
+            json!({ "series": format!("{name}{{job=\"shop\",key=\"job\"}}"), "values": values })
+        });
+        series.collect()
     }
 
     /// Plays a case up to its last event.
@@ -89,7 +138,12 @@ impl World {
                 works(SECOND);
                 self.locks.trigger_job("job").await.unwrap();
             }
-            "no replica: the job has failed" => self.stop_at(65, fails(hourly())).await,
+            "no replica: a run has succeeded" | "no replica: a due time was missed" => {
+                self.stop_at(65, works(SECOND)).await;
+            }
+            "no replica: the job has just failed" | "no replica: the job has failed" => {
+                self.stop_at(65, fails(hourly())).await;
+            }
             "the job is paused after a failure" => {
                 fails(hourly());
                 self.until(65).await;
@@ -142,43 +196,29 @@ impl World {
     }
 }
 
-/// Returns the problem of a case at `second`, and the gauges in seconds since the start.
-async fn judge(case: &str, second: u32) -> (Option<JobProblem>, BTreeMap<String, f64>) {
+/// Returns the problem of a case at `second`, and the series of its gauges.
+async fn judge(case: &str, second: u32) -> (Option<JobProblem>, Value) {
     follow_tokio_clock(UNIX_EPOCH + START * SECOND);
-    let recorder = DebuggingRecorder::new();
-    let _local = metrics::set_default_local_recorder(&recorder);
+    let gauges = Gauges::default();
+    let _local = metrics::set_default_local_recorder(&gauges);
     let locks = LockManager::builder().store(TestStore::new()).build().await;
-    let (locks, begin) = (locks.unwrap(), Instant::now());
-    let world = World { locks, begin };
+    let world = World {
+        locks: locks.unwrap(),
+        begin: Instant::now(),
+        gauges: gauges.clone(),
+        before_stop: RefCell::default(),
+    };
+
     world.play(case).await;
-    sleep_until(begin + second * SECOND).await;
+    sleep_until(world.begin + second * SECOND).await;
+
     let status = world.locks.job_status("job").await.unwrap().unwrap();
     assert_eq!(status.schedule, "every 3600s", "{case}");
-    let values = recorder.snapshotter().snapshot().into_vec().into_iter();
-    let gauges = values.filter_map(|(key, _, _, value)| match value {
-        DebugValue::Gauge(time) if key.key().name().starts_with("distlock_job_") => {
-            // Unlike `max`, `clamp` keeps a NaN.
-            let since_start = (time.0 - f64::from(START)).clamp(0.0, f64::MAX);
-            Some((key.key().name().to_owned(), since_start))
-        }
-        _ => None,
-    });
-    (status.problem, gauges.collect())
+    (status.problem, world.series(second / 60 + 1))
 }
 
-/// Returns a test for `promtool`: with these gauges, the alert of `problem` fires, or else none.
-fn alert_test(
-    case: &str,
-    second: u32,
-    problem: Option<JobProblem>,
-    gauges: &BTreeMap<String, f64>,
-) -> Value {
-    let series = gauges.iter().map(|(name, value)| {
-        // `promtool` would read `NaNx9` as one word.
-        let step = if value.is_nan() { "+0" } else { "" };
-        let values = format!("{value}{step}x{}", second / 60 + 1);
-        json!({ "series": format!("{name}{{job=\"shop\",key=\"job\"}}"), "values": values })
-    });
+/// Returns a test for `promtool`: with these series, the alert of `problem` fires, or else none.
+fn alert_test(case: &str, second: u32, problem: Option<JobProblem>, series: &Value) -> Value {
     let alert = problem.map_or("DistlockJob.*", |problem| match problem {
         Failed => "DistlockJobFailed",
         Hanging => "DistlockJobHangs",
@@ -189,7 +229,7 @@ fn alert_test(
     json!({
         "name": case,
         "interval": "1m",
-        "input_series": series.collect::<Value>(),
+        "input_series": series,
         "promql_expr_test": [{ "expr": firing, "eval_time": format!("{second}s"), "exp_samples": expected }],
     })
 }
@@ -200,16 +240,9 @@ fn the_status_and_the_alerts_judge_alike() {
     for (case, second, expected) in CASES {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_time().start_paused(true).build().unwrap();
-        let (problem, gauges) = runtime.block_on(judge(case, second));
+        let (problem, series) = runtime.block_on(judge(case, second));
         assert_eq!(problem, expected, "{case}");
-
-        // A job whose task was stopped fires no alert.
-        let alert = if case.starts_with("no replica") {
-            None
-        } else {
-            expected
-        };
-        tests.push(format!("  {}", alert_test(case, second, alert, &gauges)));
+        tests.push(format!("  {}", alert_test(case, second, expected, &series)));
     }
     let rules = "../../docs/observability/prometheus/alerts.yml";
     let tests = tests.join(",\n");

@@ -3,18 +3,17 @@
 //! A real job runs on virtual time. After each event, `JobStatus::problem`, which the command shows,
 //! and the job's gauges have to agree with [`Model`].
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use distlock::test_util::{TestStore, follow_tokio_clock};
 use distlock::{JobOutcome, JobProblem, LockManager, Schedule};
-use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::Ending::{Failure, Success};
+use super::gauges::Gauges;
 
 const START: Duration = Duration::from_secs(1_798_761_600);
 const SECOND: Duration = Duration::from_secs(1);
@@ -38,6 +37,8 @@ enum Event {
     /// The next due time comes, and no replica is up. One comes back for the next run.
     Missed,
     Trigger(Ending),
+    /// A triggered run starts before the next due time, and succeeds when it is too late to start that.
+    LongTrigger,
     /// An operator redoes the latest period outside a pause.
     RedoLatest(Ending),
     /// An operator redoes the period before that.
@@ -45,12 +46,13 @@ enum Event {
     PauseOrResume,
 }
 
-const EVENTS: [Event; 10] = [
+const EVENTS: [Event; 11] = [
     Event::Due(Success),
     Event::Due(Failure),
     Event::Missed,
     Event::Trigger(Success),
     Event::Trigger(Failure),
+    Event::LongTrigger,
     Event::RedoLatest(Success),
     Event::RedoLatest(Failure),
     Event::RedoOlder(Success),
@@ -69,11 +71,12 @@ impl Model {
     fn after(&mut self, event: Event) -> Option<JobProblem> {
         match event {
             Event::Due(_) | Event::Missed if self.is_paused => {}
+            Event::LongTrigger if self.is_paused => self.alarm = None,
             Event::Due(Success) | Event::Trigger(Success) | Event::RedoLatest(Success) => {
                 self.alarm = None;
             }
             Event::Due(Failure) => self.alarm = Some(JobProblem::Failed),
-            Event::Missed => self.alarm = Some(JobProblem::Overdue),
+            Event::Missed | Event::LongTrigger => self.alarm = Some(JobProblem::Overdue),
             Event::Trigger(Failure) | Event::RedoLatest(Failure) | Event::RedoOlder(_) => {}
             Event::PauseOrResume => self.is_paused = !self.is_paused,
         }
@@ -87,6 +90,7 @@ struct World {
     begin: Instant,
     replica: Option<JoinHandle<()>>,
     fails: Arc<AtomicBool>,
+    is_slow: Arc<AtomicBool>,
     is_paused: bool,
     /// The number of the last due time, and of the last one outside a pause.
     period: u32,
@@ -103,6 +107,7 @@ impl World {
             begin: Instant::now(),
             replica: None,
             fails: Arc::default(),
+            is_slow: Arc::default(),
             is_paused: false,
             period: 0,
             unpaused_period: 0,
@@ -122,6 +127,13 @@ impl World {
                 self.pass_due_time().await;
             }
             Event::Trigger(ending) => self.trigger(None, ending).await,
+            Event::LongTrigger => {
+                self.prepare_run(Success).await;
+                sleep_until(self.begin + (self.period + 1) * PERIOD - 30 * SECOND).await;
+                self.is_slow.store(true, Ordering::Relaxed);
+                self.trigger(None, Success).await;
+                self.pass_due_time().await;
+            }
             Event::RedoLatest(ending) => self.trigger(Some(self.unpaused_period), ending).await,
             Event::RedoOlder(ending) => self.trigger(Some(self.unpaused_period - 1), ending).await,
             Event::PauseOrResume if self.is_paused => {
@@ -145,10 +157,16 @@ impl World {
         }
         sleep_until(self.begin + self.period * PERIOD + START_WITHIN + MINUTE).await;
 
-        let fails = self.fails.clone();
+        let (fails, is_slow) = (self.fails.clone(), self.is_slow.clone());
         let work = move |_| {
             let fails = fails.load(Ordering::Relaxed);
-            async move { if fails { Err("no paper") } else { Ok(()) } }
+            let is_slow = is_slow.swap(false, Ordering::Relaxed);
+            async move {
+                if is_slow {
+                    sleep(START_WITHIN + MINUTE).await;
+                }
+                if fails { Err("no paper") } else { Ok(()) }
+            }
         };
         let schedule = Schedule::every(PERIOD).start_within(START_WITHIN);
         let job = self.locks.lock("job").schedule(schedule, work);
@@ -179,43 +197,22 @@ impl World {
     }
 }
 
-/// A recorder that keeps the value of each gauge.
+/// What the recording rules of the alerts have last recorded.
 #[derive(Default)]
-struct Gauges(Mutex<HashMap<String, Arc<AtomicU64>>>);
-
-impl Gauges {
-    /// Returns whether the expressions of `DistlockJobFailed` and `DistlockJobOverdue` hold.
-    fn alerts(&self, now: Duration) -> (bool, bool) {
-        let gauges = self.0.lock().unwrap();
-        let time = |name: &str| {
-            let bits = &gauges[&format!("distlock_job_{name}_timestamp_seconds")];
-            f64::from_bits(bits.load(Ordering::Relaxed))
-        };
-        (
-            time("failure") > time("last_success"),
-            now.as_secs_f64() > time("overdue"),
-        )
-    }
+struct Recorded {
+    has_failed: bool,
+    overdue: f64,
 }
 
-impl Recorder for Gauges {
-    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-
-    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-
-    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-
-    fn register_counter(&self, _: &Key, _: &Metadata<'_>) -> Counter {
-        Counter::noop()
-    }
-
-    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        let mut gauges = self.0.lock().unwrap();
-        Gauge::from_arc(gauges.entry(key.name().to_owned()).or_default().clone())
-    }
-
-    fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
-        Histogram::noop()
+impl Recorded {
+    /// Takes the gauges of the replica. Without one, the last values stay.
+    fn update(&mut self, gauges: &Gauges) {
+        let gauges = gauges.of_job();
+        let time = |name: &str| gauges[&format!("distlock_job_{name}_timestamp_seconds")];
+        if !time("overdue").is_nan() {
+            self.has_failed = time("failure") > time("last_success");
+            self.overdue = time("overdue");
+        }
     }
 }
 
@@ -223,6 +220,8 @@ async fn compare(events: &[Event]) {
     let gauges = Gauges::default();
     let _local = metrics::set_default_local_recorder(&gauges);
     let (mut world, mut model) = (World::new().await, Model::default());
+    let mut recorded = Recorded::default();
+    recorded.update(&gauges);
 
     for (index, &event) in events.iter().enumerate() {
         world.play(event).await;
@@ -231,12 +230,17 @@ async fn compare(events: &[Event]) {
         let status = world.locks.job_status("job").await.unwrap().unwrap();
         assert_eq!(status.problem, expected, "after {played:?}");
 
-        // A job may fire both alerts. One whose task is stopped fires none.
-        let (has_failed, is_overdue) = gauges.alerts(START + world.begin.elapsed());
+        recorded.update(&gauges);
+        let has_failed = recorded.has_failed;
+        let is_overdue = (START + world.begin.elapsed()).as_secs_f64() > recorded.overdue;
+
+        // A job may fire both alerts. Once a due time has found no replica, the job is overdue for
+        // them even in a pause, whose end nobody would report.
         let agrees = match expected {
-            Some(JobProblem::Failed) if world.replica.is_some() => has_failed,
-            Some(_) if world.replica.is_some() => is_overdue,
-            _ => !has_failed && !is_overdue,
+            _ if world.replica.is_none() => is_overdue,
+            Some(JobProblem::Failed) => has_failed,
+            Some(_) => is_overdue,
+            None => !has_failed && !is_overdue,
         };
         assert!(
             agrees,
