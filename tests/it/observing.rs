@@ -5,6 +5,8 @@ pub(crate) mod broken;
 mod exported;
 #[cfg(feature = "metrics")]
 mod gauges;
+#[cfg(feature = "loggers")]
+pub(crate) mod hang_up;
 mod logs;
 #[cfg(feature = "loggers")]
 pub(crate) mod service;

@@ -25,6 +25,8 @@ const ROLES: &[(&str, Role)] = &[
     ("misuse: fork", misuse::fork_and_install),
     ("misuse: from env", misuse::from_env),
     ("misuse: install twice", misuse::install_twice),
+    #[cfg(feature = "loggers")]
+    ("observing: hang up", crate::observing::hang_up::serve),
     #[cfg(feature = "metrics")]
     (
         "observing: lock with a broken recorder",

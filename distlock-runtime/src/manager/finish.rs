@@ -21,8 +21,8 @@ use std::task::{Context, Poll};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
-use tracing::dispatcher::with_default;
-use tracing::instrument::WithSubscriber;
+use tracing::dispatcher::{get_default, with_default};
+use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, Instrument, Span};
 
 use super::{LockManager, scope};
@@ -155,7 +155,8 @@ impl Caller {
                 None => call.await,
             }
         };
-        let call = call.instrument(self.span).with_subscriber(self.subscriber);
+        let mut call = Box::pin(call.instrument(self.span));
+        let call = poll_fn(move |cx| with_subscriber(&self.subscriber, || call.as_mut().poll(cx)));
 
         if let Some(runtime) = self.runtime {
             task::spawn_on(&runtime, call);
@@ -190,6 +191,17 @@ impl Drop for Interruption {
 
         // The body is a closure within the function.
         let function = body.replace("::{{closure}}", "");
-        with_default(&self.subscriber, || events::runtime_ended(&function));
+        with_subscriber(&self.subscriber, || events::runtime_ended(&function));
     }
+}
+
+/// Runs `work` with `subscriber` as the default of this thread.
+fn with_subscriber<T>(subscriber: &Dispatch, work: impl FnOnce() -> T) -> T {
+    // `tracing` forwards its events to the crate `log` only until any thread sets a default, even
+    // an empty one. So a program without a subscriber must never get one from here.
+    if subscriber.is::<NoSubscriber>() && get_default(Dispatch::is::<NoSubscriber>) {
+        return work();
+    }
+
+    with_default(subscriber, work)
 }

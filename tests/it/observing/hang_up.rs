@@ -1,0 +1,112 @@
+//! Where the events of a request go after its client has hung up, and those of the program.
+
+use distlock::http::FinishLayer;
+use distlock::{LockError, LockManager, once};
+use harness::eventually::eventually;
+use harness::process::Child;
+use rstest::rstest;
+use tower::{Layer, ServiceExt, service_fn};
+use tracing::dispatcher::{set_default, set_global_default};
+use tracing::{Dispatch, info};
+use tracing_bunyan_formatter::{BunyanFormattingLayer, JsonStorageLayer};
+use tracing_subscriber::layer::SubscriberExt;
+
+use crate::calls::{Body, subscribers_are_asked};
+use crate::fixture::LONG;
+
+const OF_REQUEST: &str = "the card is charged";
+const OF_PROGRAM: &str = "the program goes on";
+const OF_INTERRUPTION: &str = "its Tokio runtime has ended";
+const END: &str = "the end of the log";
+
+#[once(key = "order", global, skip(body))]
+async fn pay(body: &Body) -> Result<(), LockError> {
+    body.clone().future(Ok::<_, LockError>(())).await?;
+    info!("{OF_REQUEST}");
+    Ok(())
+}
+
+/// A role: a client hangs up during its payment. The arguments are the logger, and what ends first:
+/// the `payment` or the `runtime`.
+pub(crate) fn serve(arguments: &[&str]) {
+    let scoped = set_up(arguments[0]);
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().build().unwrap();
+
+    runtime.block_on(async {
+        let (locks, body) = (LockManager::in_memory(), Body::default());
+        let handler = service_fn(|body: Body| async move { pay(&body).await });
+        let request = FinishLayer::new().layer(handler).oneshot(body.clone());
+
+        let scope = scoped.as_ref().map(set_default);
+        body.drop_midway(locks.scope(request)).await;
+        drop(scope);
+
+        if arguments[1] == "payment" {
+            body.finish();
+            locks.shutdown(LONG).await;
+        }
+    });
+    drop(runtime);
+
+    info!("{OF_PROGRAM}");
+    // This is the stream of the log, so the test has read the whole log when it sees this line.
+    eprintln!("{END}");
+}
+
+/// Installs the logger of the process. Returns the subscriber that only the request has.
+fn set_up(logger: &str) -> Option<Dispatch> {
+    let subscriber = || {
+        let bunyan = BunyanFormattingLayer::new("shop".to_owned(), std::io::stderr);
+        Dispatch::new(
+            tracing_subscriber::registry()
+                .with(JsonStorageLayer)
+                .with(bunyan),
+        )
+    };
+
+    match logger {
+        "env_logger" => {
+            env_logger::builder().parse_filters("info").init();
+            None
+        }
+        "global" => {
+            set_global_default(subscriber()).unwrap();
+            None
+        }
+        "scoped" => {
+            subscribers_are_asked();
+            Some(subscriber())
+        }
+        "global, and a muted request" => {
+            subscribers_are_asked();
+            set_global_default(subscriber()).unwrap();
+            Some(Dispatch::none())
+        }
+        _ => panic!("no logger `{logger}`"),
+    }
+}
+
+#[rstest]
+#[case("env_logger", "payment", &[OF_REQUEST, OF_PROGRAM])]
+#[case("env_logger", "runtime", &[OF_INTERRUPTION, OF_PROGRAM])]
+#[case("global", "payment", &[OF_REQUEST, OF_PROGRAM])]
+#[case("global", "runtime", &[OF_INTERRUPTION, OF_PROGRAM])]
+#[case("scoped", "payment", &[OF_REQUEST])]
+#[case("scoped", "runtime", &[OF_INTERRUPTION])]
+#[case("global, and a muted request", "payment", &[OF_PROGRAM])]
+#[tokio::test]
+async fn a_hang_up_changes_nobodys_logger(
+    #[case] logger: &str,
+    #[case] ends_first: &str,
+    #[case] expected: &[&str],
+) {
+    let child = Child::spawn("observing: hang up", &[logger, ends_first]).await;
+    assert!(child.wait().await.status.success(), "{}", child.output());
+    eventually(END, async || child.output().contains(END)).await;
+
+    let output = child.output();
+    let mut logged = vec![OF_REQUEST, OF_INTERRUPTION, OF_PROGRAM];
+    logged.retain(|text| output.contains(text));
+    assert_eq!(logged, expected, "{output}");
+}
