@@ -20,6 +20,7 @@
 mod process;
 mod program;
 mod relay;
+mod shell;
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};

@@ -25,7 +25,7 @@ use std::time::Instant;
 
 use rustix::process::{Pid, Signal, WaitId, getpid, kill_process, kill_process_group};
 
-use super::relay::Shell;
+use super::shell::Shell;
 use super::{Report, Start};
 use crate::run::descendants::{Descendants, Process, has_child, reap};
 use crate::run::signals::{ENDING, Interruption, TIMED_OUT, code_of, exit_code, pass_on_sigpipe};

@@ -20,17 +20,18 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::io::{self, Write};
+use std::io;
 use std::os::fd::OwnedFd;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::program::Program;
+use super::shell::Shell;
 use crate::run::signals::{FORWARDED, Interruption, Signals};
 
 /// The witness's script. It prints the number of each signal, and echoes each line of input. A
@@ -177,44 +178,5 @@ impl Witness {
         self.seen
             .get(&signal.as_raw())
             .is_some_and(|seen| around.saturating_duration_since(*seen) < DUPLICATE_WINDOW)
-    }
-}
-
-/// The witness's process. Dropping it kills and reaps the process.
-pub(super) struct Shell {
-    process: Child,
-    input: std::os::unix::net::UnixStream,
-}
-
-impl Shell {
-    pub(super) fn id(&self) -> Pid {
-        Pid::from_child(&self.process)
-    }
-
-    /// Asks the shell to exit, and returns whether it has done so. Unlike SIGKILL, this lets it
-    /// report the signals that it hasn't handled yet.
-    pub(super) fn try_finish(&mut self) -> bool {
-        if !self.is_running() {
-            return true;
-        }
-
-        // Ctrl-Z may have paused the shell. If the write fails, the next call repeats it.
-        let _ = self.input.write_all(b".\n");
-        let _ = kill_process(self.id(), Signal::CONT);
-        false
-    }
-
-    /// `try_wait` fails if the shell was reaped with the other children. Its pid may have been
-    /// reused by now, so it must not be signalled then.
-    fn is_running(&mut self) -> bool {
-        matches!(self.process.try_wait(), Ok(None))
-    }
-}
-
-impl Drop for Shell {
-    fn drop(&mut self) {
-        if self.is_running() && self.process.kill().is_ok() {
-            let _ = self.process.wait();
-        }
     }
 }

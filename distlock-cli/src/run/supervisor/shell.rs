@@ -1,0 +1,47 @@
+//! The process of the witness. `relay` reads its reports, and `program` ends it.
+
+use std::io::Write;
+use std::os::unix::net::UnixStream;
+use std::process::Child;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+/// The witness's process. Dropping it kills and reaps the process.
+pub(super) struct Shell {
+    pub(super) process: Child,
+    /// The socket that the shell reads its lines from.
+    pub(super) input: UnixStream,
+}
+
+impl Shell {
+    pub(super) fn id(&self) -> Pid {
+        Pid::from_child(&self.process)
+    }
+
+    /// Asks the shell to exit, and returns whether it has done so. Unlike SIGKILL, this lets it
+    /// report the signals that it hasn't handled yet.
+    pub(super) fn try_finish(&mut self) -> bool {
+        if !self.is_running() {
+            return true;
+        }
+
+        // Ctrl-Z may have paused the shell. If the write fails, the next call repeats it.
+        let _ = self.input.write_all(b".\n");
+        let _ = kill_process(self.id(), Signal::CONT);
+        false
+    }
+
+    /// `try_wait` fails if the shell was reaped with the other children. Its pid may have been
+    /// reused by now, so it must not be signalled then.
+    fn is_running(&mut self) -> bool {
+        matches!(self.process.try_wait(), Ok(None))
+    }
+}
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        if self.is_running() && self.process.kill().is_ok() {
+            let _ = self.process.wait();
+        }
+    }
+}
