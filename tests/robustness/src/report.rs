@@ -28,7 +28,8 @@ pub(crate) struct Report {
     pub(crate) requests: Option<u64>,
     /// The total time in which the machine stalled, as the probe thread measured it.
     pub(crate) stalled: Duration,
-    /// Whether those stalls explain all violations and all `timeouts`.
+    /// Whether the measured stalls explain all violations, all `timeouts`, and the slow releases
+    /// beyond their limit.
     pub(crate) stalls_explain_failures: bool,
     pub(crate) checked: Checked,
     /// The failures at the end of the run that no stall excuses: errors that clients have reported,
@@ -46,24 +47,19 @@ pub(crate) enum Verdict {
     Good,
     /// The run proves nothing, because too little happened or too much was excused.
     TooLittle,
-    /// The run missed time limits during stalls, or had too many slow releases or requests. It fails
-    /// unless it passes with a longer lease.
+    /// The run missed time limits during measured stalls. It fails unless it passes with a longer
+    /// lease.
     TooSlow,
-    /// A guarantee was violated. With a planted fault: the checks have missed it.
+    /// A guarantee was violated, or the store got too many requests. With a planted fault: the checks have missed it.
     Broken,
 }
-
-/// A slow release may excuse at most one in this many locks. A stall of the machine delays only the
-/// few releases in flight. A bug in the release hits the same share of the locks at any time scale.
-const LOCKS_PER_SLOW_RELEASE: usize = 100;
 
 /// The share of charges that may be repeated where no fault loses data. Only a pause of a client
 /// right before its effect excuses that.
 const MAX_REPEATED_WITHOUT_LOSS: f64 = 0.01;
 
 /// The limit of the requests for each call, on average. They include retries, renewals, the job and
-/// the watcher's lists. A stall adds retries, which a longer lease avoids. A change that floods the
-/// store exceeds the limit at any time scale.
+/// the watcher's lists. No stall excuses more, because a flood of requests can cause the stall.
 const MAX_REQUESTS_PER_CALL: u64 = 12;
 
 impl Report {
@@ -83,22 +79,25 @@ impl Report {
         if limit == 0.0 && self.checked.exempt.is_above(limit) {
             return Verdict::Broken;
         }
-        if !is_good {
-            let is_slow =
-                plant.is_none() && self.stalls_explain_failures && self.leftovers.is_empty();
-            return if is_slow {
+        if plant.is_none() && self.has_too_many_requests() {
+            return Verdict::Broken;
+        }
+
+        let is_explained =
+            plant.is_none() && self.stalls_explain_failures && self.leftovers.is_empty();
+        if !is_good || plant.is_none() && self.checked.has_too_many_slow_releases() {
+            return if is_explained {
                 Verdict::TooSlow
             } else {
                 Verdict::Broken
             };
         }
+
         // A store that hides its marks causes no doubt, so that part of the coverage can't be met.
         if matches!(plant, Some(Plant::MarkNotRead)) {
             return Verdict::Good;
         }
-        if self.has_too_many_slow_releases() || self.has_too_many_requests() {
-            Verdict::TooSlow
-        } else if self.missing().is_empty() {
+        if self.missing().is_empty() {
             Verdict::Good
         } else {
             Verdict::TooLittle
@@ -127,7 +126,7 @@ impl Report {
                 self.timeouts.len()
             ));
         }
-        if self.has_too_many_slow_releases() {
+        if checked.has_too_many_slow_releases() {
             reasons.push(format!(
                 "{} slow releases among {} locks",
                 checked.slow, checked.seen
@@ -287,10 +286,6 @@ impl Report {
 
     fn max_requests(&self) -> u64 {
         MAX_REQUESTS_PER_CALL * self.calls()
-    }
-
-    fn has_too_many_slow_releases(&self) -> bool {
-        self.checked.slow * LOCKS_PER_SLOW_RELEASE > self.checked.seen
     }
 
     fn coverage(&self) -> Coverage {
@@ -455,7 +450,12 @@ mod tests {
     #[test]
     fn slow_releases_are_counted_and_bounded() {
         assert_eq!(with_locks(99, 1).verdict(None), Verdict::Good);
-        assert_eq!(with_locks(98, 2).verdict(None), Verdict::TooSlow);
+        assert_eq!(with_locks(98, 2).verdict(None), Verdict::Broken);
+        let stalled = Report {
+            stalls_explain_failures: true,
+            ..with_locks(98, 2)
+        };
+        assert_eq!(stalled.verdict(None), Verdict::TooSlow);
         assert!(
             with_locks(98, 2)
                 .to_string()
@@ -480,11 +480,12 @@ mod tests {
     fn a_flood_of_requests_never_passes() {
         let with_requests = |requests| Report {
             requests: Some(requests),
+            stalls_explain_failures: true,
             ..with_locks(100, 0)
         };
         let limit = 2 * MAX_REQUESTS_PER_CALL;
         assert_eq!(with_requests(limit).verdict(None), Verdict::Good);
-        assert_eq!(with_requests(limit + 1).verdict(None), Verdict::TooSlow);
+        assert_eq!(with_requests(limit + 1).verdict(None), Verdict::Broken);
     }
 
     #[test]

@@ -89,7 +89,7 @@ async fn repeat_until_conclusive(
     seed: u64,
     time: Duration,
 ) -> Report {
-    scale::set(settings.time_scale);
+    scale::set(settings.time_scale.unwrap_or(topology.time_scale()));
     let mut length = 1;
     let mut repeats = 0;
     loop {
@@ -163,7 +163,7 @@ async fn one(
     let (journal, holders, stall_lines) = (read("journal"), read("holders"), lines_of(&stalls));
     let checked = check(&journal, &holders);
     let explain_violations =
-        checked.violations.is_empty() || passes_with_stalls(&journal, &holders, &stall_lines);
+        checked.passes() || passes_with_stalls(&journal, &holders, &stall_lines);
     let report = Report {
         topology,
         seed,

@@ -25,10 +25,10 @@ pub(crate) struct Settings {
     /// How many client processes there are, with up to ten tasks each.
     #[arg(long, default_value_t = 5, value_parser = clients)]
     pub(crate) clients: usize,
-    /// The factor by which the lease of 800 ms and all other times are stretched at first. A run on
-    /// a slow machine raises it by itself.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SCALE)))]
-    pub(crate) time_scale: u32,
+    /// The factor by which the lease of 800 ms and all other times are stretched at first. Each
+    /// topology has its own default. After a stall of the machine, a run raises it by itself.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SCALE)))]
+    pub(crate) time_scale: Option<u32>,
     /// Leaves out the faults that set a clock, so that the run needs no libfaketime.
     #[arg(long)]
     pub(crate) no_clock_faults: bool,
@@ -155,6 +155,15 @@ impl Topology {
             Topology::Zookeeper => "zookeeper",
             Topology::Kubernetes => "kubernetes",
             Topology::File => "file",
+        }
+    }
+
+    /// Returns the time scale at which two cores keep up with the servers and the clients.
+    pub(crate) fn time_scale(self) -> u32 {
+        match self {
+            // At 1, the clients saturate the API server. At 2, little room is left.
+            Topology::Kubernetes => 3,
+            _ => 1,
         }
     }
 

@@ -221,9 +221,21 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
 /// A stall extends time limits by its own length: those for a release, for saving an outcome and
 /// for noticing a loss. It never excuses two holders of a lock that the store has kept.
 pub(crate) fn passes_with_stalls(journal: &str, holders: &str, stalls: &str) -> bool {
-    check(&[journal, stalls].concat(), holders)
-        .violations
-        .is_empty()
+    check(&[journal, stalls].concat(), holders).passes()
+}
+
+impl Checked {
+    /// Returns whether there is no violation, and few releases were slow.
+    pub(crate) fn passes(&self) -> bool {
+        self.violations.is_empty() && !self.has_too_many_slow_releases()
+    }
+
+    pub(crate) fn has_too_many_slow_releases(&self) -> bool {
+        /// A slow release may excuse at most one in this many locks.
+        const LOCKS_PER_SLOW_RELEASE: usize = 100;
+
+        self.slow * LOCKS_PER_SLOW_RELEASE > self.seen
+    }
 }
 
 /// Returns the number of the client that a hold belongs to.
