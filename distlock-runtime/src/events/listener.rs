@@ -138,7 +138,8 @@ pub enum LockEventKind {
     #[non_exhaustive]
     InDoubt {
         /// The outcome: the call `left` the doubt, was `refused`, found it still `settling`,
-        /// `recovered` a result, `failed` in `recover`, or `reran` its function.
+        /// `recovered` a result, `failed` in `recover`, or `reran` its function. `not_done`
+        /// means that `LockManager::recover` has found nothing.
         outcome: &'static str,
     },
     /// The function of an idempotent call has succeeded, but later calls won't get its result.

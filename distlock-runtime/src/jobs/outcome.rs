@@ -128,7 +128,9 @@ impl Job {
         let was_in_time = match outcome {
             Ok(ended) => ended.run.skip_reason() != Some(SkipReason::TooLate),
             Err(NoOutcome::Held | NoOutcome::After(_)) => true,
-            Err(NoOutcome::JobIsBusy | NoOutcome::Error(_)) => false,
+            Err(NoOutcome::JobIsBusy) => false,
+            // An earlier turn wouldn't help a job that the store refuses.
+            Err(NoOutcome::Error(error)) => !error.is_transient(),
         };
 
         if was_in_time && let Some(due) = id.due_time() {

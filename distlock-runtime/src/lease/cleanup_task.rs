@@ -115,7 +115,7 @@ impl CleanupTask {
                 return ControlFlow::Break(());
             }
             Err(error) => {
-                let is_refusal = renew_unsaved(store, &acquisition, &error).await;
+                let is_refusal = renew_unsaved(store, &acquisition, &error, timeout).await;
                 let gives_up =
                     is_refusal && (is_shutting_down || cleanup.is_refused_for_a_ttl(Time::now()));
 

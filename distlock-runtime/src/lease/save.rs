@@ -18,8 +18,8 @@ pub(super) async fn renew_unsaved(
     store: &dyn Store,
     acquisition: &Acquisition,
     error: &StoreError,
+    timeout: Duration,
 ) -> bool {
-    let timeout = acquisition.request.settings.command_timeout;
     renew(store, &acquisition.saving(None).locks(timeout))
         .await
         .is_ok()

@@ -61,7 +61,8 @@ impl LockManager {
     /// that nobody retries.
     ///
     /// `lookup` searches for the effect of the interrupted attempt. It runs under the key's lock, so
-    /// give it a timeout. [`Lease::doubt`] tells it when the attempt began.
+    /// give it a timeout. [`Lease::doubt`] tells it when the attempt began. If several functions
+    /// share a key, choose the look-up by [`Doubt::name`].
     ///
     /// - `Some` is saved as the function's result, so it must have the type of that `Ok` value.
     /// - `None` ends the doubt only if `lookup` began after the attempt's `settle` had passed. If the

@@ -263,7 +263,7 @@ impl MarkedAttempt {
 
     /// Writes the mark again with a new horizon. Returns `false` if it needs no further writes: the
     /// body has ended, or the mark is another attempt's.
-    async fn rewrite(&self, length: Duration) -> Result<bool, StoreError> {
+    async fn rewrite(&self, slot: &MarkSlot, length: Duration) -> Result<bool, StoreError> {
         let from = Time::now();
         let stored = self.state.lock().stored.clone();
 
@@ -274,7 +274,7 @@ impl MarkedAttempt {
                 .may_run()
                 .then(|| self.mark.running(length))
         };
-        let Some(text) = self.slot.replace_own(&self.mark, stored, next).await? else {
+        let Some(text) = slot.replace_own(&self.mark, stored, next).await? else {
             return Ok(false);
         };
 
@@ -317,8 +317,9 @@ impl MarkedAttempt {
         // Most bodies are cancelled within this pause, and then nothing is sent.
         tokio::time::sleep(Duration::from_millis(10)).await;
 
+        // These writes keep the call's timeout, because a lost one has to be repeated within a lease.
         while self.phase() == AttemptPhase::Running
-            && !matches!(self.rewrite(lease).await, Ok(false))
+            && !matches!(self.rewrite(&self.slot, lease).await, Ok(false))
         {
             tokio::time::sleep(lease / 3).await;
         }
@@ -329,7 +330,10 @@ impl MarkedAttempt {
         let length = (2 * last.length).min(Options::MAX_TTL).max(last.length);
         let until = last.from.saturating_add(last.length);
 
-        let moved = self.slot.retry_until(until, || self.rewrite(length)).await;
+        let slot = self.slot.in_background();
+        let moved = slot
+            .retry_until(until, || self.rewrite(&slot, length))
+            .await;
         match moved {
             // The function's transaction has deleted the mark, or keeps it locked.
             _ if self.lease.is_saved_in_transaction() => {}

@@ -80,10 +80,11 @@ impl MarkedAttempt {
         self.spawn(|attempt| async move {
             let until = Time::after(MAX_COMMIT_TIME);
             let keep = attempt.result_retention();
+            let slot = attempt.slot.in_background();
             let mut pause = Duration::from_millis(10);
 
             while Time::now() < until {
-                let is_open = attempt.slot.retry_until(until, || attempt.is_committing());
+                let is_open = slot.retry_until(until, || attempt.is_committing(&slot));
                 if is_open.await.is_ok_and(|is_open| !is_open) {
                     // This deletes the mark after a commit, and records the end after a rollback.
                     return attempt.close_after(SaveOutcome::Unknown);
@@ -99,10 +100,10 @@ impl MarkedAttempt {
 
     /// Returns whether the transaction that saves the result may still commit. Until it ends, it
     /// keeps the call's lock.
-    async fn is_committing(&self) -> Result<bool, StoreError> {
+    async fn is_committing(&self, slot: &MarkSlot) -> Result<bool, StoreError> {
         let locks = self.root().acquisition();
         let is_ours = |token: &String| locks.has_token(token);
-        Ok(self.slot.key_status().await?.is_some_and(|status| {
+        Ok(slot.key_status().await?.is_some_and(|status| {
             let mut tokens = status.holders.iter().filter_map(|it| it.token.as_ref());
             status.result.is_none() && tokens.any(is_ours)
         }))

@@ -354,8 +354,8 @@ async fn decide(
     }
 }
 
-/// Prepares a call of `recover`. Fails if the call has no `recover`, or if the mark belongs to
-/// another request.
+/// Prepares a call of `recover`. Unless the mark is checked, this fails if the call has no
+/// `recover`, or if the mark belongs to another request.
 async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Question>, LockError> {
     let earlier = with_retries(attempt, || attempt.slot.date(mark.clone(), Purpose::Start)).await?;
     let at = Time::now();
@@ -482,7 +482,12 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
         attempt.lease.reporter().failed(&source);
 
         let end = deadline(attempt).max(start.saturating_add(slot.timeout()));
-        let pause = pauses.next(None);
+        // A long backoff must leave time for the retry while the lock is still held.
+        let hold_left = hold_limit(settings).map_or(Duration::MAX, |limit| {
+            limit.saturating_sub(attempt.lease.held_for())
+        });
+        let pause = pauses.next(None).min(hold_left / 4);
+
         let until = if Time::now() < end {
             Some(end)
         } else if retries > 0 {

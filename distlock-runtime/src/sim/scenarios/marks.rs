@@ -134,3 +134,16 @@ fn a_slow_store_gets_no_repeats_from_the_background() {
         assert!(!has_mark(&locks, "k").await);
     });
 }
+
+/// The body outlasts the first horizon of its mark, on a store that is slower than the call's timeout.
+#[test]
+fn a_slow_store_still_moves_the_horizon() {
+    with_slow_store(async |locks, store| {
+        let request = locks.lock("k").ttl(ms(7_000)).idempotent(ms(3_600_000));
+        let slow_down = async {
+            store.delay(ms(2_400));
+            work(ms(90_000)).await
+        };
+        request.at_most_once().run(slow_down).await.unwrap();
+    });
+}

@@ -45,6 +45,9 @@ const MAX_IN_FLIGHT: usize = 2;
 /// The time after the last send from which the next transaction may exceed [`MAX_IN_FLIGHT`].
 const HEAD_START: Duration = Duration::from_millis(100);
 
+/// The shortest timeout of a transaction, however short the lock manager's command timeout is.
+const MIN_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// One caller's part of a transaction.
 pub(super) struct TxnPart {
     operations: Vec<Op>,
@@ -285,7 +288,7 @@ impl Client {
         let time = batch
             .iter()
             .map(|request| request.timeout)
-            .fold(self.target.command_timeout, Duration::max);
+            .fold(self.target.command_timeout.max(MIN_TIMEOUT), Duration::max);
 
         let leases: BTreeMap<_, _> = batch
             .iter()

@@ -137,8 +137,9 @@ impl<C> Link<C> {
     /// for `time`. A pin doesn't prevent this.
     pub(crate) fn retire_if_silent_for(&self, time: Duration) {
         let connection = self.attempt.lock().connection();
+        // A ping is sent when its renewal has waited for as long again, so half the minimum is enough.
         if let Some(connection) = connection
-            && connection.silence.length(time) >= time.max(MIN_SILENCE)
+            && connection.silence.record_timeout(time) >= time.max(MIN_SILENCE / 2)
         {
             connection.retire();
         }
@@ -223,7 +224,8 @@ impl<C> Connection<C> {
     /// Records that a request has had no reply within `time`, and returns its error. Retires the
     /// connection if that has been silent for too long, unless it is pinned.
     pub(crate) fn timed_out(&self, time: Duration) -> StoreError {
-        if self.silence.is_too_long(time, self.tolerance) && self.pins.get() == 0 {
+        self.silence.record_timeout(time);
+        if self.silence.is_too_long(self.tolerance, time) && self.pins.get() == 0 {
             self.retire();
         }
         StoreError::unanswered(format!("{} did not answer within {time:?}", self.name))

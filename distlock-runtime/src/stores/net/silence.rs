@@ -11,6 +11,9 @@
 //!
 //! [`Silence::is_too_long`] has the first two rules. The stores apply the third in their renewals
 //! and pings.
+//!
+//! Only Redis's own socket notices the reply to a request whose caller has given up. Elsewhere, the
+//! release that follows such a request ends the silence.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -52,10 +55,17 @@ impl Silence {
         self.first_unanswered.store(u64::MAX, Ordering::Relaxed);
     }
 
-    /// Records that a request has had no reply within `timeout`. Returns whether the connection
-    /// should be replaced.
-    pub(crate) fn is_too_long(&self, timeout: Duration, tolerance: Tolerance) -> bool {
-        let begin = self.begin(timeout);
+    /// Records that a request has had no reply within `timeout`. Returns how long requests have
+    /// been waiting without any reply.
+    pub(crate) fn record_timeout(&self, timeout: Duration) -> Duration {
+        let sent = Time::now().saturating_sub(timeout).as_nanos();
+        self.first_unanswered.fetch_min(sent, Ordering::Relaxed);
+        self.begin().age()
+    }
+
+    /// Returns whether the connection should be replaced, after a request's `timeout` was recorded.
+    pub(crate) fn is_too_long(&self, tolerance: Tolerance, timeout: Duration) -> bool {
+        let begin = self.begin();
 
         // A request may have spent a little of its timeout before it was sent.
         let mut limit = tolerance.command_timeout * 9 / 10;
@@ -67,17 +77,10 @@ impl Silence {
         begin.age() >= limit.max(MIN_SILENCE)
     }
 
-    /// Records that a request has had no reply within `timeout`. Returns how long requests have
-    /// been waiting without any reply.
-    pub(crate) fn length(&self, timeout: Duration) -> Duration {
-        self.begin(timeout).age()
-    }
-
-    /// Records a timeout, and returns when the silence has begun.
-    fn begin(&self, timeout: Duration) -> Time {
-        let sent = Time::now().saturating_sub(timeout).as_nanos();
-        let earlier = self.first_unanswered.fetch_min(sent, Ordering::Relaxed);
-        Time::from_nanos(earlier.min(sent)).max(self.last_reply())
+    /// Returns when the silence has begun, or the far future if there is none.
+    fn begin(&self) -> Time {
+        let first_unanswered = self.first_unanswered.load(Ordering::Relaxed);
+        Time::from_nanos(first_unanswered).max(self.last_reply())
     }
 
     fn last_reply(&self) -> Time {
@@ -101,7 +104,9 @@ mod tests {
             command_timeout: Duration::from_secs(3),
             handshake: Duration::from_millis(handshake),
         };
-        silence.is_too_long(Duration::from_millis(timeout), tolerance)
+        let timeout = Duration::from_millis(timeout);
+        silence.record_timeout(timeout);
+        silence.is_too_long(tolerance, timeout)
     }
 
     #[test]

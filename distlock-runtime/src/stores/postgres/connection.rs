@@ -49,14 +49,25 @@ pub(super) struct Health {
     timeouts: AtomicU64,
     /// The round-trip time of the latest reply.
     latency: Mutex<Duration>,
+    /// When the latest reply has arrived.
+    last_reply: Mutex<Time>,
     /// The backend processes of connections that were closed while busy, each with its host.
     abandoned: Mutex<Vec<(String, BackendId)>>,
 }
 
 impl Health {
-    /// Makes all connections suspect, unless the request had too little `time` for this server.
+    /// Records the reply to a request that was sent at `sent`.
+    fn replied(&self, sent: Time) {
+        let now = Time::now();
+        *self.latency.lock() = now.saturating_since(sent);
+        *self.last_reply.lock() = now;
+    }
+
+    /// Makes all connections suspect, unless the request had too little `time` for this server, and
+    /// other requests still get replies.
     fn timed_out(&self, time: Duration) {
-        if time >= (2 * *self.latency.lock()).min(COMMAND_TIMEOUT) {
+        let expected = (2 * *self.latency.lock()).min(COMMAND_TIMEOUT);
+        if time.max(self.last_reply.lock().age()) >= expected {
             self.timeouts.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -138,7 +149,7 @@ impl Connection {
             .query_typed(include_str!("sql/look.sql"), &[])
             .await
             .map_err(explained)?;
-        *connection.health.latency.lock() = sent.age();
+        connection.health.replied(sent);
         let Ok([row]) = <[Row; 1]>::try_from(rows) else {
             let text = format!("{address} didn't describe the session in one row");
             return Err(StoreError::unanswered(text).nothing_done());
@@ -329,7 +340,7 @@ impl Connection {
         let sent = Time::now();
         let reply = timeout(time, request).await.map_err(late)?;
 
-        *self.health.latency.lock() = sent.age();
+        self.health.replied(sent);
         self.survived.store(
             self.health.timeouts.load(Ordering::Relaxed),
             Ordering::Relaxed,

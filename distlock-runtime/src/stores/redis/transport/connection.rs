@@ -214,7 +214,9 @@ impl Connection {
     fn update_health(&self, error: Option<&RedisError>, timeout: Duration) {
         let broken = match error {
             Some(error) if error.is_timeout() => {
-                self.link.silence().is_too_long(timeout, self.tolerance)
+                let silence = self.link.silence();
+                silence.record_timeout(timeout);
+                silence.is_too_long(self.tolerance, timeout)
             }
             Some(error) if spoils_connection(error) => true,
             // After a failover, a new connection may reach the new primary. Until there is one, the
@@ -231,7 +233,7 @@ impl Connection {
     /// Marks the connection as broken if it was silent while a renewal, or a ping for one, has
     /// waited for `time`.
     pub(crate) fn retire_if_silent_for(&self, time: Duration) {
-        if self.link.silence().length(time) >= MAX_RENEWAL_SILENCE.min(time) {
+        if self.link.silence().record_timeout(time) >= MAX_RENEWAL_SILENCE.min(time) {
             self.link.broken.store(true, Ordering::Release);
         }
     }
