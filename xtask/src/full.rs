@@ -40,6 +40,8 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
 const FEATURES: &[&str] = &[
     "file",
     "tower",
+    "metrics",
+    "metrics-0_25",
     "postgres",
     "postgres-no-provider",
     "mysql",
