@@ -352,5 +352,7 @@ async fn impatient_calls_harm_no_others(cx: &Context) {
     let max_requests = (per_call * CALLS_PER_ROUND * ROUNDS) as usize;
     assert!(requests <= max_requests, "{requests} requests");
 
-    proxies.iter().for_each(|proxy| proxy.pass());
+    for proxy in proxies {
+        proxy.pass();
+    }
 }

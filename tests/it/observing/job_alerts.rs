@@ -109,12 +109,12 @@ impl World {
 
         let series = times.iter().map(|(name, value)| {
             // `promtool` would read `NaNx9` as one word.
-            let step = if value.is_nan() { "+0" } else { "" };
+            let increment = if value.is_nan() { "+0" } else { "" };
             let values = if has_replica {
                 format!("{value}x{minutes}")
             } else {
                 format!(
-                    "{}x{stop} {value}{step}x{}",
+                    "{}x{stop} {value}{increment}x{}",
                     before_stop[name],
                     minutes - stop
                 )
