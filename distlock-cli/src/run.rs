@@ -254,24 +254,26 @@ impl Invocation<'_> {
         };
 
         // A failure before the supervisor has started proves that the command had no effect.
-        let exit = job
+        let Exit {
+            status,
+            interruption,
+        } = job
             .run(&self.phase)
             .await
             .map_err(|failure| failure.definite_if(self.phase.get() == Phase::Waiting))?;
-        let status = match exit {
-            Exit::Status(status) => status,
-            Exit::Interrupted(interruption) => return Err(self.interrupted(interruption)),
-        };
+        if let Some(interruption) = interruption
+            && status.success()
+        {
+            return Err(self.interrupted(interruption));
+        }
 
         if let Some(signal) = status.signal() {
             self.signal.set(Some(signal));
         }
 
-        let is_definite = self
-            .run
-            .definite
-            .iter()
-            .any(|code| status.code() == Some(i32::from(*code)));
+        // After an interruption, the code may come from a step that the signal has killed.
+        let is_exit_code = |code: &u8| status.code() == Some(i32::from(*code));
+        let is_definite = interruption.is_none() && self.run.definite.iter().any(is_exit_code);
         if self.run.at_most_once && !status.success() && !is_definite {
             note("the command has failed, so its key is in doubt");
         }

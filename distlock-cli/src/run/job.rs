@@ -53,11 +53,11 @@ pub(super) enum Phase {
 }
 
 /// How a command has ended that didn't have to be stopped.
-pub(super) enum Exit {
-    /// The status tells whether the command has succeeded.
-    Status(ExitStatus),
-    /// The command exited with 0, but its work may be unfinished.
-    Interrupted(Interruption),
+pub(super) struct Exit {
+    pub(super) status: ExitStatus,
+    /// The signal that has cut the work short, if any. The exit code then proves neither a success,
+    /// nor that the command had no effect.
+    pub(super) interruption: Option<Interruption>,
 }
 
 /// The reason for stopping a command.
@@ -106,15 +106,11 @@ impl Job<'_> {
             .await;
         phase.set(Phase::Ended);
 
-        let exit = match supervisor.report() {
+        let (status, interruption) = match supervisor.report() {
             // `pkill -f` signals this process and the command, which may exit before the supervisor
             // hears of that. This misses a signal that another thread is still handling.
-            Some(Report::Ended(0)) => match signals.into_interruption().await {
-                Some(interruption) => Exit::Interrupted(interruption),
-                None => Exit::Status(ExitStatus::default()),
-            },
-            Some(Report::Ended(status)) => Exit::Status(ExitStatus::from_raw(status)),
-            Some(Report::Interrupted(interruption)) => Exit::Interrupted(interruption),
+            Some(Report::Ended(status)) => (status, signals.into_interruption().await),
+            Some(Report::Interrupted(status, interruption)) => (status, Some(interruption)),
             Some(Report::Killed) => {
                 return Err(self.stopped(cause.unwrap_or_else(|| pauses.cause()), "killed"));
             }
@@ -129,13 +125,16 @@ impl Job<'_> {
                     reap(id);
                 }
                 note("the supervisor was killed, and the command with it");
-                Exit::Status(ExitStatus::from_raw(supervisor_status))
+                (supervisor_status, None)
             }
         };
 
         match cause {
             Some(cause) => Err(self.stopped(cause, "stopped")),
-            None => Ok(exit),
+            None => Ok(Exit {
+                status: ExitStatus::from_raw(status),
+                interruption,
+            }),
         }
     }
 

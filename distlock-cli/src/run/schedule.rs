@@ -170,11 +170,16 @@ async fn run(
 
     loop {
         let failure = match job.run(phase).await {
-            Ok(Exit::Status(status)) if status.success() => return Ok(()),
-            Ok(Exit::Status(status)) => {
+            Ok(Exit { status, .. }) if !status.success() => {
                 return Err(format!("the command exited with {}", code_of(status)));
             }
-            Ok(Exit::Interrupted(interruption)) => {
+            Ok(Exit {
+                interruption: None, ..
+            }) => return Ok(()),
+            Ok(Exit {
+                interruption: Some(interruption),
+                ..
+            }) => {
                 note(&format!(
                     "{interruption}, so its exit code 0 isn't saved as a success"
                 ));

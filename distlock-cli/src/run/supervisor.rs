@@ -57,8 +57,8 @@ pub(super) struct Start {
 pub(super) enum Report {
     /// The command ended before the deadline, with this wait status.
     Ended(i32),
-    /// The command exited with 0 before the deadline, but it had been interrupted.
-    Interrupted(Interruption),
+    /// The same, for a command that had been interrupted.
+    Interrupted(i32, Interruption),
     /// The deadline passed, and the command was killed or never started.
     Killed,
     /// The command couldn't be started. Has the exit code and the message for `distlock`.
@@ -216,7 +216,9 @@ impl Report {
     fn encode(&self) -> String {
         match self {
             Report::Ended(status) => status.to_string(),
-            Report::Interrupted(signal) => format!("interrupted {}", signal.number),
+            Report::Interrupted(status, signal) => {
+                format!("interrupted {status} {}", signal.number)
+            }
             Report::Killed => "killed".to_owned(),
             Report::Failed(code, text) => format!("{code} {text}"),
         }
@@ -224,8 +226,12 @@ impl Report {
 
     fn decode(text: &str) -> Option<Report> {
         Some(match text.split_once(' ') {
-            Some(("interrupted", number)) => {
-                Report::Interrupted(Interruption::of(number.parse().ok()?)?)
+            Some(("interrupted", numbers)) => {
+                let (status, signal) = numbers.split_once(' ')?;
+                Report::Interrupted(
+                    status.parse().ok()?,
+                    Interruption::of(signal.parse().ok()?)?,
+                )
             }
             Some((code, text)) => Report::Failed(code.parse().ok()?, text.to_owned()),
             None if text == "killed" => Report::Killed,

@@ -98,6 +98,21 @@ async fn distlock_notices_a_signal_that_the_supervisor_has_missed() {
 }
 
 #[tokio::test]
+async fn an_interrupted_exit_code_is_not_definite() {
+    let server = Server::start().await;
+    let options = format!("k {IDEMPOTENT} --at-most-once --definite 1");
+    let failing = "trap : TERM; sh -c 'echo; exec sleep 600' || exit 1";
+    let (child, _) = script(&server.url(), &options, failing).await;
+
+    signal(&child, Signal::TERM);
+
+    let Ended { code, stderr, .. } = ended(child).await;
+    assert_eq!(code, Some(1), "{stderr}");
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    assert!(locks.doubt("k").await.unwrap().is_some(), "{stderr}");
+}
+
+#[tokio::test]
 async fn interrupted_work_is_in_doubt_with_at_most_once() {
     let server = Server::start().await;
     let options = format!("k {IDEMPOTENT} --at-most-once");

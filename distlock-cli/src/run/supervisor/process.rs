@@ -109,10 +109,10 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
         never = relay.forward_to(&program) => match never {},
     };
 
-    if matches!(report, Report::Ended(0))
+    if let Report::Ended(status) = report
         && let Some(interruption) = relay.into_interruption().await
     {
-        return Ok(Report::Interrupted(interruption));
+        return Ok(Report::Interrupted(status, interruption));
     }
     Ok(report)
 }
