@@ -77,6 +77,14 @@ impl Silence {
         begin.age() >= limit.max(MIN_SILENCE)
     }
 
+    /// Returns whether a request has timed out, and no reply has come for the whole command timeout.
+    /// The next call then needn't try the connection.
+    pub(crate) fn has_lasted(&self, tolerance: Tolerance) -> bool {
+        let begin = self.begin();
+        // The first check spares a healthy connection the read of the clock.
+        begin != Time::FAR_FUTURE && begin.age() >= tolerance.command_timeout.max(MIN_SILENCE)
+    }
+
     /// Returns when the silence has begun, or the far future if there is none.
     fn begin(&self) -> Time {
         let first_unanswered = self.first_unanswered.load(Ordering::Relaxed);

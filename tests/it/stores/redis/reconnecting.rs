@@ -24,6 +24,29 @@ async fn a_closed_idle_connection_costs_no_request(
     }
 }
 
+/// Only a call with a short timeout has met the silence, and then nobody has used the connection.
+#[tokio::test]
+async fn a_connection_that_has_stayed_silent_fails_no_further_call() {
+    const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    let manager = builder(link.url()).command_timeout(COMMAND_TIMEOUT);
+    let manager = manager.build().await.unwrap();
+
+    // A slow machine may time out on the new connection, too.
+    eventually("a call right after the silence", async || {
+        drop(hold(manager.lock("before").wait(LONG)).await);
+        link.forget();
+        let impatient = manager.lock("short").ttl(COMMAND_TIMEOUT / 2);
+        impatient.acquire().await.unwrap_err();
+
+        // The watchdog replaces its own connection, and the circuit breaker closes.
+        sleep(3 * COMMAND_TIMEOUT).await;
+        manager.lock("after").acquire().await.is_ok()
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn a_stuck_handshake_costs_no_lease() {
     let server = Server::start().await;

@@ -242,6 +242,7 @@ impl Connection {
 impl Usable for Connection {
     fn is_usable(&self) -> bool {
         !self.link.broken.load(Ordering::Acquire)
+            && !self.link.silence().has_lasted(self.tolerance)
             && self
                 .endpoint
                 .primary
