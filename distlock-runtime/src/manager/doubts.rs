@@ -144,6 +144,9 @@ impl LockManager {
     /// function had returned it in an `Ok`. Returns `false`, and saves nothing, if the key isn't in
     /// doubt. If the work wasn't done, call [`forget_doubt`](Self::forget_doubt) instead.
     ///
+    /// This also corrects a [`recover`](Self::recover) that has missed the result, unless a call has
+    /// run since.
+    ///
     /// Nothing checks that `result` has the function's type. If it doesn't, calls ask
     /// `recover`, or get [`LockError::UnreadableResult`]. Call this again to correct it.
     ///

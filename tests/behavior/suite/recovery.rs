@@ -12,6 +12,7 @@ tests![
     none_counts_only_after_settle(Results),
     none_needs_a_day_without_settle(Results),
     a_wrong_lookup_causes_no_repeat(Results),
+    resolve_corrects_a_wrong_lookup(Results),
     a_retry_after_none_asks_once_and_runs(Results),
     a_changed_doubt_is_left_alone(Results),
     a_failed_lookup_keeps_the_doubt(Results),
@@ -99,7 +100,6 @@ async fn a_wrong_lookup_causes_no_repeat(cx: &Context) {
     assert_eq!(cx.other.doubts("").await.unwrap(), []);
     assert_eq!(finds(&cx.other, &doubt, Some(9)).await, Recovery::Changed);
     assert!(!cx.other.forget_doubt(&doubt).await.unwrap());
-    assert!(!cx.other.resolve("k", &9).await.unwrap());
 
     // A look-up that fails doesn't use up the retry's question.
     let retry = || once(cx.locks.lock("k"));
@@ -109,6 +109,14 @@ async fn a_wrong_lookup_causes_no_repeat(cx: &Context) {
     let finding = retry().recover(TTL, || async { Ok(Some(5)) });
     assert_eq!(finding.run(must_not_run()).await.unwrap(), 5);
     assert_mark_ends_with_result(cx, "after the retry").await;
+}
+
+async fn resolve_corrects_a_wrong_lookup(cx: &Context) {
+    let doubt = doubt_with(cx, Duration::ZERO).await;
+    assert_eq!(finds(&cx.other, &doubt, None).await, Recovery::NotDone);
+
+    assert!(cx.other.resolve("k", &9).await.unwrap());
+    assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 9);
 }
 
 /// The retry has other parameters than the first call, and a `settle` that outlasts the test.

@@ -391,6 +391,11 @@ impl State {
         self.stored.as_ref().or(earlier).cloned()
     }
 
+    /// Returns whether the earlier attempt's mark is one that `LockManager::recover` has checked.
+    pub(super) fn has_found_checked_mark(&self) -> bool {
+        self.earlier.as_ref().is_some_and(|mark| mark.is_checked)
+    }
+
     /// Returns whether the body is running, or may still start.
     fn may_run(&self) -> bool {
         self.phase == AttemptPhase::Running

@@ -114,8 +114,15 @@ impl MarkedAttempt {
         let mut state = self.state.lock();
         state.has_returned = true;
         if std::mem::take(&mut state.is_recovering) {
+            let was_checked = state.has_found_checked_mark();
             drop(state);
-            self.report("failed", "`recover` has failed, so the key stays in doubt");
+
+            let text = if was_checked {
+                "`recover` has failed, so the function didn't run; the next call asks again"
+            } else {
+                "`recover` has failed, so the key stays in doubt"
+            };
+            self.report("failed", text);
         }
     }
 
@@ -125,7 +132,7 @@ impl MarkedAttempt {
         state.phase = AttemptPhase::Saving;
 
         if std::mem::take(&mut state.is_recovering) {
-            let was_checked = state.earlier.as_ref().is_some_and(|mark| mark.is_checked);
+            let was_checked = state.has_found_checked_mark();
             drop(state);
 
             let text = if was_checked {

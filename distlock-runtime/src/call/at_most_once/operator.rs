@@ -357,14 +357,14 @@ pub(super) fn may_still_run(key: &str, mark: &StoredMark, remaining: Duration) -
     }
 }
 
-/// Returns the mark of a key in doubt. If an operator has resolved the key before, deletes that
-/// result, and puts the key in doubt again. The result of a function is never replaced.
+/// Returns the mark of a key in doubt, or a checked one. If an operator has resolved the key before,
+/// deletes that result, and puts the key in doubt again. The result of a function is never replaced.
 async fn mark_to_resolve(slot: &MarkSlot) -> Result<Option<StoredMark>, StoreError> {
     let stored = slot.read().await?;
     let mut mark = stored.clone().and_then(StoredMark::parse);
 
     let Some(result) = slot.result().await? else {
-        return Ok(mark.filter(|mark| !mark.is_checked));
+        return Ok(mark);
     };
     let Some(saved) = Record::parse(&result)
         .ok()

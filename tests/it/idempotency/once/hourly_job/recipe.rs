@@ -3,7 +3,7 @@ impl Shop {
     async fn recover_payments(&self) -> Result<(), LockError> {
         for doubt in self.locks.doubts("order:").await? {
             let Some(order) = order_of(&doubt.key) else {
-                tracing::warn!(doubt.key, "this is no payment's key, so it stays in doubt");
+                tracing::warn!(doubt.key, "this key has no known form, and stays in doubt");
                 continue;
             };
 
@@ -19,7 +19,8 @@ impl Shop {
 
 /// Returns the order whose payment has this key.
 fn order_of(key: &str) -> Option<OrderId> {
-    // A longer key, such as `order:4:refund`, belongs to another function.
+    // A longer key, such as `order:4:refund`, belongs to another function. If your ids may
+    // contain `:`, remove this filter, and give the other functions another prefix.
     let id = key.strip_prefix("order:").filter(|id| !id.contains(':'))?;
 
     // A key percent-encodes some characters of an id.
