@@ -236,9 +236,9 @@ async fn an_unanswered_redlock_vote_does_not_block_the_next_attempt() {
     warm_up(&manager).await;
     join_all(servers.iter().map(nothing_is_left)).await;
     links[0].refuse().await;
-    // The server sets the value. Its answer and its connection are lost, and so is the repeated
-    // request.
+    // The server sets the value. Its answer and its connection are lost, and so is the rollback.
     links[1].hold(Way::Replies);
+    links[1].arm(&redis_key("k"), 1, Trip::Reset);
     assert!(store.acquire(&[hasty()]).await.unwrap_err().is_unanswered());
     assert!(servers[1].exists(&redis_key("k")).await);
     links[1].reset();
