@@ -61,7 +61,7 @@ pub(super) struct Server {
     /// The number of requests that the server has answered.
     answered: watch::Sender<usize>,
     pub(super) fault: OnceLock<PlannedFault>,
-    /// What each request and each answer takes in addition.
+    /// The time that each request and each answer takes in addition.
     pub(super) latency: OnceLock<Duration>,
     /// Until when nothing reaches the server.
     cut: Mutex<Option<Instant>>,

@@ -43,7 +43,7 @@ pub(super) struct Program {
     first_group: i32,
     /// The command's wait status, once it is reaped.
     status: Cell<Option<i32>>,
-    /// What was left at the last look after the command's exit.
+    /// The processes that were left at the last look after the command's exit.
     remains: Cell<Remains>,
     /// Whether the supervisor has received SIGINT, SIGQUIT or SIGTERM.
     was_interrupted: Cell<bool>,
@@ -55,7 +55,7 @@ pub(super) struct Program {
     witness: RefCell<Option<Shell>>,
 }
 
-/// What the supervisor has to wait for after the command has exited.
+/// The processes that the supervisor has to wait for after the command has exited.
 #[derive(Clone, Copy, PartialEq)]
 enum Remains {
     Nothing,

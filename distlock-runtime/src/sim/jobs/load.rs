@@ -104,7 +104,6 @@ fn a_turn_that_comes_too_late_starves_no_job() {
         until(30 * PERIOD).await;
         let runs: Vec<_> = runs.iter().map(|runs| runs.load(Relaxed)).collect();
         let (fewest, most) = (runs.iter().min().unwrap(), runs.iter().max().unwrap());
-        println!("{runs:?}");
         assert!(*fewest > 0 && most - fewest <= 2, "{runs:?}");
     });
 }
