@@ -29,7 +29,7 @@ pub(crate) use self::context::{CallContext, CallSpans, ShownKeys};
 use self::failures::MAX_WARNINGS;
 pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
 #[cfg(feature = "idempotent")]
-pub(crate) use self::jobs::{JobLog, LoggedRun, jobs_overloaded, triggers_not_read};
+pub(crate) use self::jobs::{JobLog, LoggedRun, job_not_scheduled, triggers_not_read};
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
 pub(crate) use self::meters::recorders::HAS_METRICS;
@@ -200,13 +200,32 @@ impl Reporter<'_> {
     /// Reports that an idempotent call was dropped while its function ran.
     pub(crate) fn dropped(self) {
         self.emit(|| LockEventKind::Dropped {});
+
+        // The only idempotent call that is quiet is the one around a job's run.
+        let text = if self.context.is_quiet {
+            "a job's future was dropped during a run, so the run is cut off, and may be repeated; \
+             end a job with `stop_job` or `shutdown`, which let the run finish"
+        } else {
+            "an idempotent call was dropped while its function ran, so the next call may repeat \
+             the work; set `on_drop = finish`, and call `shutdown` before the runtime ends"
+        };
+        event!(warn, self, "dropped", {}, "{text}");
+    }
+
+    /// Reports that an at-most-once function was dropped by code inside the future that was to
+    /// finish it.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn dropped_inside_finisher(self) {
         event!(
             warn,
             self,
             "dropped",
             {},
-            "an idempotent call was dropped while its function ran, so the next call may repeat \
-             the work; set `on_drop = finish`, and call `shutdown` before the runtime ends"
+            "the function was cut off midway, so its key is in doubt: a timeout, a `select!`, a \
+             `try_join!` or a lost outer lock has dropped it inside `FinishLayer`, `finish_on_drop` \
+             or a job; put timeouts outside of the layer, which is after it with `Router::layer`, \
+             and before it in a `ServiceBuilder` or a tuple; or wrap the call itself in \
+             `distlock::finish_on_drop(async move {{ .. }})`"
         );
     }
 
@@ -278,9 +297,12 @@ impl Reporter<'_> {
             });
         }
 
-        // A refusal on the result's key is a duplicate of a running call, which is no warning.
+        // All replicas of a job but one are refused at each due time. And a refusal on the result's
+        // key is a duplicate of a running call. Neither is a warning.
         let is_last = finality == Finality::Last;
-        if is_last
+        if is_last && self.context.is_quiet {
+            event!(debug, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
+        } else if is_last
             && self.result_key.is_some()
             && self.result_key == self.keys.iter().nth(refusal.index)
         {

@@ -42,6 +42,7 @@ mod triggers;
 mod status;
 mod operator;
 mod running;
+mod stop;
 
 use std::any::type_name_of_val;
 use std::collections::BTreeMap;
@@ -49,7 +50,7 @@ use std::fmt::Display;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
-use self::limiter::StepLimiter;
+use self::limiter::{Permit, Priority, StepLimiter};
 pub use self::operator::TriggeredRun;
 pub(crate) use self::operator::note_revocation;
 use self::order::FutureRun;
@@ -57,14 +58,15 @@ pub use self::run::JobOutcome;
 use self::run::{Run, RunId, SkipReason};
 pub use self::schedule::Schedule;
 pub use self::state::JobProblem;
-use self::state::{State, StateRecord, Wait};
+use self::state::{Repair, State, StateRecord, Wait};
 pub use self::status::{JobPause, JobRunStatus, JobStatus};
+use self::stop::StopSignal;
 use self::time::{Millis, Seconds};
 use self::triggers::{Announcements, Subscription};
 use crate::call::Purpose;
 use crate::clock::Time;
 use crate::error::invalid;
-use crate::events::{HAS_METRICS, JobLog, LoggedRun};
+use crate::events::{self, HAS_METRICS, JobLog, LoggedRun};
 use crate::manager::scope;
 use crate::options::Options;
 use crate::request::Identity;
@@ -96,7 +98,8 @@ pub struct JobRun {
 
 impl LockRequest {
     /// Runs `job` at each due time of `schedule`, until the lock manager [shuts
-    /// down](crate::LockManager::shutdown). Of all processes that call this with the same key, one
+    /// down](crate::LockManager::shutdown) or [stops the job](crate::LockManager::stop_job).
+    /// Of all processes that call this with the same key, one
     /// runs each due time. Each run holds the key's lock, and no run follows a run with a later due
     /// time, unless a clock is set back. The attribute `scheduled` does the same for a function.
     ///
@@ -132,12 +135,12 @@ impl LockRequest {
     /// Only those that each run would repeat: [`LockError::InvalidKey`],
     /// [`LockError::InvalidOption`] (also for `wait`, `retry`, `min_hold`, `watchdog(false)`,
     /// shared locks and Redlock), and errors that show that something else uses the job's keys.
-    /// Failures of the store are logged.
+    /// They are logged, too. Failures of the store are only logged.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, a running job is dropped, too, and another process runs its due
-    /// time.
+    /// time. To let the run finish, call [`stop_job`](crate::LockManager::stop_job) instead.
     ///
     /// # Examples
     ///
@@ -182,10 +185,12 @@ impl LockRequest {
             ..self
         };
 
-        match Box::pin(Job::new(request, schedule, traced_as)?.run(work)).await {
-            Err(LockError::ShuttingDown) => Ok(()),
-            ended => ended,
-        }
+        let (function, shown) = (request.options.job(), request.engine.shown_keys);
+        let key = request.keys.first().cloned();
+        let log = |error: &_| events::job_not_scheduled(function, key.as_deref(), shown, error);
+
+        let job = Job::new(request, schedule, traced_as).inspect_err(log)?;
+        Box::pin(job.run(work)).await.inspect_err(log)
     }
 }
 
@@ -211,6 +216,7 @@ struct Job {
     schedule: Schedule,
     state: StateRecord,
     triggers: Subscription,
+    stop: Arc<StopSignal>,
     limiter: Arc<StepLimiter>,
     /// The last due time for which this replica has got a permit in time.
     last_turn: Mutex<Seconds>,
@@ -253,6 +259,7 @@ impl Job {
             state: StateRecord::new(&locks, &name, REPLICA_PATIENCE)?,
             triggers: Announcements::of(&locks).subscribe(&name),
             limiter: StepLimiter::of(&locks, &name),
+            stop: Arc::default(),
             last_turn: Mutex::default(),
             listed: Mutex::default(),
             log: JobLog::new(options.job(), &name, locks.engine.shown_keys),
@@ -291,12 +298,33 @@ impl Job {
         self.schedule.next(time).unwrap_or(Seconds::NEVER)
     }
 
+    /// Sleeps for `time`, unless the job is stopped or the lock manager shuts down.
+    async fn sleep(&self, time: Duration) -> Result<(), LockError> {
+        self.stop.unless_stopped(self.locks.sleep(time)).await
+    }
+
+    /// Waits for a permit, as [`StepLimiter::enter`] does, unless the job is stopped.
+    async fn enter(&self, priority: Priority, time: Duration) -> Result<Option<Permit>, LockError> {
+        self.stop
+            .unless_stopped(self.limiter.enter(priority, time))
+            .await
+    }
+
     /// Changes the job's state, and reports the skips and interruptions that the change records.
     async fn change<T>(
         &self,
         purpose: Purpose,
-        change: impl FnMut(&mut State) -> Result<T, LockError>,
+        mut change: impl FnMut(&mut State) -> Result<T, LockError>,
     ) -> Result<T, LockError> {
+        let _in_flight = self.stop.begin_change();
+        let change = |state: &mut State| {
+            let output = change(state)?;
+            if self.stop.is_stopped() {
+                state.withdraw(&self.schedule);
+            }
+            Ok(output)
+        };
+
         let begin = Time::now();
         let changed = self.state.change(purpose, change).await?;
         if purpose == Purpose::Start {
@@ -310,11 +338,15 @@ impl Job {
 
         self.set_gauges(Wait::None);
 
-        if changed.was_restored {
-            self.log.state_was_restored();
-            if let Err(error) = Box::pin(self.list()).await {
-                self.log.state_not_saved(&error);
-            }
+        match changed.repair {
+            Some(Repair::LostWrites) => self.log.state_was_restored(),
+            Some(Repair::Removal) => self.log.put_back(),
+            None => {}
+        }
+        if changed.repair.is_some()
+            && let Err(error) = Box::pin(self.list()).await
+        {
+            self.log.state_not_saved(&error);
         }
 
         Ok(changed.output)
@@ -328,7 +360,7 @@ impl Job {
 
     /// Sets the gauges by which the alerts tell whether the job needs a person.
     fn set_gauges(&self, wait: Wait) {
-        if !HAS_METRICS {
+        if !HAS_METRICS || self.stop.is_stopped() {
             return;
         }
 

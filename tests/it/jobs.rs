@@ -1,5 +1,7 @@
 //! The forms of `#[scheduled]`, and what a job logs.
 
+mod stopping;
+
 use std::cell::Cell;
 use std::future::pending;
 use std::sync::Arc;

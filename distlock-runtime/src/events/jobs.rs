@@ -72,6 +72,10 @@ impl JobLog {
             key = self.key, schedule, next_due, "job is scheduled");
     }
 
+    pub(crate) fn stopped(&self) {
+        info!(target: "distlock", function = self.function, key = self.key, "job is stopped");
+    }
+
     /// Warns of a mistake that doesn't stop the job.
     pub(crate) fn advise(&self, problem: &str, advice: &str) {
         warn!(target: "distlock", function = self.function,
@@ -184,9 +188,25 @@ impl JobLog {
 
     pub(crate) fn state_was_restored(&self) {
         self.advise(
-            "the store has lost the state of a job, or its latest changes, or an operator has \
-             removed the job; this replica has restored what it has seen",
+            "the store has lost the state of a job, or its latest changes; this replica has \
+             restored what it has seen",
             "check the store's persistence, and whether the job is paused or resumed as it should be",
+        );
+    }
+
+    /// Logs that `forget` has removed a job that this replica still has. That is no warning, because
+    /// the replicas of a service never stop a job at the same moment.
+    pub(crate) fn put_back(&self) {
+        info!(target: "distlock", function = self.function, key = self.key,
+            "job was removed with `forget`, but goes on until this replica calls `stop_job` or ends");
+    }
+
+    /// Warns that the job's due time has passed while it waited for its turn.
+    pub(crate) fn overloaded(&self) {
+        self.advise(
+            "more jobs are due than this replica can start in time; they take turns, and the due \
+             times that no replica starts are skipped",
+            "add replicas, spread the due times, or use a faster store",
         );
     }
 
@@ -215,6 +235,20 @@ impl JobLog {
         }
     }
 
+    /// Withdraws this replica's view of the job, because a series can't be removed. The alerts
+    /// then go by the other replicas, or by the last values that they have recorded.
+    pub(crate) fn withdraw_gauges(&self) {
+        // The NaN comes first, so that the alerts don't take the 0 for the end of a failure.
+        recorders::set_gauge(OVERDUE, &[self.label()], f64::NAN);
+        self.set_gauge(FAILURE, 0);
+    }
+
+    /// Tells the alerts that the job was stopped on purpose. They end unless another replica has it.
+    pub(crate) fn end_alerts(&self) {
+        self.set_gauge(OVERDUE, 0);
+        self.set_gauge(FAILURE, 0);
+    }
+
     fn set_gauge(&self, name: &'static str, time: u64) {
         let time = Duration::from_secs(time).as_secs_f64();
         recorders::set_gauge(name, &[self.label()], time);
@@ -227,16 +261,6 @@ impl JobLog {
 
     fn label(&self) -> recorders::Label {
         ("key", self.key.clone().into())
-    }
-}
-
-impl Drop for JobLog {
-    /// Withdraws this replica's view of the job, because a series can't be removed. The alerts
-    /// then go by the other replicas, or by the last values that they have recorded.
-    fn drop(&mut self) {
-        // The NaN comes first, so that the alerts don't take the 0 for the end of a failure.
-        recorders::set_gauge(OVERDUE, &[self.label()], f64::NAN);
-        self.set_gauge(FAILURE, 0);
     }
 }
 
@@ -284,12 +308,26 @@ pub(crate) fn triggers_not_read(error: &LockError) {
     );
 }
 
-/// Warns that a job's due time has passed while it waited for its turn.
-pub(crate) fn jobs_overloaded() {
-    warn!(
+/// Logs the error that has ended a job, because a job's task is rarely awaited.
+pub(crate) fn job_not_scheduled(
+    function: Option<&str>,
+    key: Option<&str>,
+    shown: ShownKeys,
+    error: &LockError,
+) {
+    // The text of any other error may quote the key.
+    let may_show = shown.in_events
+        || matches!(
+            error,
+            LockError::InvalidOption { .. } | LockError::NotInstalled
+        );
+
+    error!(
         target: "distlock",
-        advice = "add replicas, spread the due times, or use a faster store",
-        "more jobs are due than this replica can start in time; they take turns, and the due \
-         times that no replica starts are skipped"
+        function,
+        key = key.map(|key| OneLine(&shown.in_event(key)).to_string()),
+        kind = error.label(),
+        error = may_show.then_some(tracing::field::display(error)),
+        "job can't be scheduled"
     );
 }

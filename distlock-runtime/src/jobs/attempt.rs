@@ -78,8 +78,10 @@ impl From<LockError> for NoOutcome {
     }
 }
 
-/// How far the holder of the outer lock has come.
+/// How far a call has come.
 enum Stage {
+    /// It doesn't have the outer lock yet.
+    Acquiring,
     /// It waits for the job's lock.
     Waiting,
     /// It has the job's lock, and asks the state.
@@ -119,7 +121,7 @@ impl Attempt<'_> {
             id,
             deadline: Time::after(wait),
             waits: true,
-            stage: Mutex::new(Stage::Waiting),
+            stage: Mutex::new(Stage::Acquiring),
             permit: Mutex::default(),
         }
     }
@@ -135,6 +137,8 @@ impl Attempt<'_> {
         // is written.
         let mut decided = None;
         let decide = async {
+            *self.stage.lock() = Stage::Waiting;
+
             // Boxed, so that a job that only sleeps, or leaves at once, has a small future.
             let outcome = Box::pin(self.run_locked(work)).await?;
             decided = Some(job.locks.delay_shutdown());
@@ -143,7 +147,17 @@ impl Attempt<'_> {
 
         let keep = job.schedule.keep(id.time().seconds());
         let request = self.outer_lock().idempotent(keep).name(RESULT_NAME);
-        let run = match request.run(decide).await {
+        let saved = match select(
+            pin!(self.stopped_while_acquiring()),
+            pin!(request.run(decide)),
+        )
+        .await
+        {
+            Either::Left(_) => Err(LockError::ShuttingDown.into()),
+            Either::Right((saved, _)) => saved,
+        };
+
+        let run = match saved {
             Ok(saved) => Run::parse_outcome(id, &saved),
             Err(NoOutcome::Error(LockError::Busy { .. })) => return Err(NoOutcome::Held),
             // The store has refused to save the outcome, and keeps a tombstone in its place.
@@ -170,6 +184,17 @@ impl Attempt<'_> {
             Source::State
         };
         Ok(Ended { run, source })
+    }
+
+    /// Returns when the job is stopped, unless the call has the outer lock by then. Its wait for
+    /// that lock may last as long as another replica's run.
+    async fn stopped_while_acquiring(&self) {
+        self.job.stop.stopped().await;
+
+        let has_lock = !matches!(*self.stage.lock(), Stage::Acquiring);
+        if has_lock {
+            pending::<()>().await;
+        }
     }
 
     fn outer_lock(&self) -> LockRequest {
@@ -248,10 +273,16 @@ impl Attempt<'_> {
         Box::pin(job.look(skip)).await?.ok_or(NoOutcome::JobIsBusy)
     }
 
-    /// Returns when the call under the job's lock has to stop because of the `outer` lock.
+    /// Returns when the call under the job's lock has to stop because of the `outer` lock, or
+    /// because the job was stopped before its run.
     async fn stopped(&self, outer: &Lease) {
         // A shutdown lets a holder wait for further locks, so end the wait for the job's lock here.
-        select(pin!(outer.stopping()), pin!(self.take_triggers())).await;
+        let (stopping, stopped) = (outer.stopping(), self.job.stop.stopped());
+        select(
+            select(pin!(stopping), pin!(stopped)),
+            pin!(self.take_triggers()),
+        )
+        .await;
         if self.is_waiting() {
             return;
         }
@@ -301,9 +332,14 @@ impl Attempt<'_> {
             ..Run::new(self.id, JobOutcome::Running)
         };
 
-        let decide = |state: &mut _| {
+        let decide = |state: &mut State| {
             // `OnLost::Finish` doesn't cancel this, and another replica may have taken over.
             lease.ensure_held()?;
+
+            // A start that the store has recorded is a run in progress.
+            if state.running.as_ref() != Some(&run) {
+                job.stop.ensure_not_stopped()?;
+            }
             Ok(job.decide(state, &run, Millis::now()))
         };
         match job.change(Purpose::Start, decide).await? {

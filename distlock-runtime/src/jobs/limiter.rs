@@ -31,8 +31,9 @@ use tokio::sync::oneshot;
 use super::per_manager;
 use super::time::Seconds;
 use crate::clock::Time;
+use crate::events::JobLog;
 use crate::sync::Mutex;
-use crate::{LockError, LockManager, events, task};
+use crate::{LockError, LockManager, task};
 
 /// The upper limit for a store without admission control.
 const DEFAULT_MAX_STEPS: usize = 128;
@@ -185,7 +186,7 @@ impl StepLimiter {
     }
 
     /// Warns, once in a while, that a due time has passed in the queue.
-    pub(super) fn warn_of_overload(&self) {
+    pub(super) fn warn_of_overload(&self, job: &JobLog) {
         let mut steps = self.steps.lock();
         if steps
             .last_warning
@@ -195,7 +196,7 @@ impl StepLimiter {
 
             // The application's log subscriber must not run under the mutex.
             drop(steps);
-            events::jobs_overloaded();
+            job.overloaded();
         }
     }
 

@@ -221,9 +221,25 @@ impl LockManager {
             Ok(None) | Err(_) => return Ok(false),
         }
 
-        // The entry in the list of jobs expires by itself, and `jobs` ignores it until then.
-        self.change_and_announce(key, State::unregister).await?;
+        match self.change_job(key, State::unregister).await {
+            // Another replica has removed the job at the same time.
+            Ok(()) | Err(LockError::UnknownJob { .. }) => {}
+            Err(error) => return Err(error),
+        }
+
+        self.publish_removal(key).await;
         Ok(true)
+    }
+
+    /// Takes a removed job off the list of jobs, and tells the replicas that may still have it.
+    ///
+    /// Errors are harmless: `jobs` ignores the entry until it expires, and a replica reads the state
+    /// at its next due time.
+    pub(super) async fn publish_removal(&self, key: &str) {
+        if let Ok(record) = StateRecord::new(self, key, PATIENCE) {
+            let _ = record.unlist().await;
+        }
+        let _ = Announcements::of(self).announce(key, PATIENCE).await;
     }
 
     /// Changes the state of a job, and has its replicas read it. They then raise no alert during a

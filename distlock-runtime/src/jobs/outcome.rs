@@ -90,7 +90,7 @@ impl Job {
     /// Waits for the permit to start a run. Returns `None` if there is none within `time`.
     async fn turn_to_start(&self, id: RunId, time: Duration) -> Result<Option<Permit>, LockError> {
         if id.is_trigger() {
-            return self.limiter.enter(Priority::Urgent, time).await;
+            return self.enter(Priority::Urgent, time).await;
         }
 
         let deadline = Time::after(time);
@@ -109,7 +109,7 @@ impl Job {
         if !in_time.is_zero() {
             permit = self.enter_unless_woken(priority, in_time).await?;
             if permit.is_none() {
-                self.limiter.warn_of_overload();
+                self.limiter.warn_of_overload(&self.log);
             }
         }
 
@@ -146,20 +146,13 @@ impl Job {
         time: Duration,
     ) -> Result<Option<Permit>, LockError> {
         let (deadline, wake) = (Time::after(time), &self.triggers.wake);
-        match select(
-            pin!(self.limiter.enter(priority, time)),
-            pin!(wake.notified()),
-        )
-        .await
-        {
+        match select(pin!(self.enter(priority, time)), pin!(wake.notified())).await {
             Either::Left((entered, _)) => return entered,
             // The wait has consumed the wake-up, which the job's loop still has to see.
             Either::Right(_) => wake.notify_one(),
         }
 
-        self.limiter
-            .enter(Priority::Woken, deadline.remaining())
-            .await
+        self.enter(Priority::Woken, deadline.remaining()).await
     }
 
     /// Waits until no start and no end needs a permit, and becomes urgent after `patience`. Returns
@@ -193,7 +186,7 @@ impl Job {
         time: Duration,
     ) -> Result<Option<Run>, LockError> {
         let (deadline, wake) = (Time::after(time), &self.triggers.wake);
-        let sleep = self.locks.sleep(self.look_delay(id).min(time / 2));
+        let sleep = self.sleep(self.look_delay(id).min(time / 2));
         match select(pin!(sleep), pin!(wake.notified())).await {
             Either::Left((slept, _)) => slept?,
             // The wait has consumed the wake-up, which the job's loop still has to see.

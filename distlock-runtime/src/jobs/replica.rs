@@ -9,6 +9,7 @@
 //! A trigger wakes the replica from both sleeps (`triggers`). It then does step 3 for the run that
 //! is next in line.
 
+use std::convert::Infallible;
 use std::ops::Range;
 use std::pin::pin;
 use std::time::Duration;
@@ -42,12 +43,42 @@ const REGISTRATION_PATIENCE: Range<u64> = 60..600;
 const LISTING_INTERVAL: Duration = Duration::from_secs(3_600);
 
 impl Job {
-    /// Runs the loop. It ends only with an error, which is `ShuttingDown` in the normal case.
-    pub(super) async fn run<F: Work>(
-        self,
-        mut work: impl FnMut(JobRun) -> F,
-    ) -> Result<(), LockError> {
+    /// Runs the loop. It ends with a shutdown, with `stop_job`, or with an error that each run would
+    /// repeat.
+    pub(super) async fn run<F: Work>(self, work: impl FnMut(JobRun) -> F) -> Result<(), LockError> {
         let _running = RunningGuard::enter(&self);
+        let Err(error) = self.run_due_times(work).await;
+
+        if self.stop.is_stopped() {
+            if let Err(error) = Box::pin(self.remove_if_forgotten()).await {
+                self.log.state_not_saved(&error);
+            }
+            self.log.stopped();
+        }
+
+        match error {
+            LockError::ShuttingDown => Ok(()),
+            error => Err(error),
+        }
+    }
+
+    /// Completes a `forget` that came while replicas still had the job, and so put it back.
+    async fn remove_if_forgotten(&self) -> Result<(), LockError> {
+        if self.state.with_latest(State::is_forgotten) != Some(true) {
+            return Ok(());
+        }
+
+        // A stopped job withdraws from the state with each change, also with this empty one.
+        if self.look(State::is_forgotten).await? {
+            self.locks.publish_removal(&self.name).await;
+        }
+        Ok(())
+    }
+
+    async fn run_due_times<F: Work>(
+        &self,
+        mut work: impl FnMut(JobRun) -> F,
+    ) -> Result<Infallible, LockError> {
         let mut registered = era();
         let mut after = Box::pin(self.register()).await?;
         self.triggers.start_polling()?;
@@ -87,8 +118,14 @@ impl Job {
     async fn try_to_register(&self, start: Seconds) -> Result<Option<Seconds>, LockError> {
         let _permit = self.turn_to_register(start).await?;
 
+        // `stop_job` waits for the listing, too, because a `forget` has to find the entry.
+        let _in_flight = self.stop.begin_change();
+        self.stop.ensure_not_stopped()?;
+
         let trigger_poll = self.locks.engine.defaults.trigger_poll;
+        let mut was_removed = false;
         let add_schedule = |state: &mut State| {
+            was_removed = state.is_removed();
             state.register(&self.schedule, start, era(), trigger_poll);
             let missed = state.missed_due_time(&self.schedule, start);
             Ok((missed, state.started, state.next_in_line().is_some()))
@@ -104,6 +141,11 @@ impl Job {
         let (changed, listed) = join(self.change(Purpose::Progress, add_schedule), list).await;
         let (missed, started, has_work) = changed?;
         listed?;
+
+        // Whoever has removed the job may have deleted the entry that `list` has just seen.
+        if was_removed {
+            Box::pin(self.list()).await?;
+        }
 
         self.track_run(started, Seconds::now());
         if has_work {
@@ -196,7 +238,7 @@ impl Job {
     ) -> Result<(), LockError> {
         let deadline = Time::after(time);
         let wake = &self.triggers.wake;
-        let sleep = self.locks.sleep(time.min(MAX_SLEEP));
+        let sleep = self.sleep(time.min(MAX_SLEEP));
         if let Either::Left((slept, _)) = select(pin!(sleep), pin!(wake.notified())).await {
             return slept;
         }
@@ -218,7 +260,7 @@ impl Job {
         let next_in_line = |state: &State| state.next_in_line().map(|run| run.id);
 
         // The permit covers only the read. The run waits for a permit of its own.
-        let permit = self.limiter.enter(Priority::Woken, Duration::MAX).await?;
+        let permit = self.enter(Priority::Woken, Duration::MAX).await?;
         let next = self.look(next_in_line).await?;
         drop(permit);
 
@@ -298,7 +340,7 @@ impl Job {
     /// Now and then, puts the job back on the list, from which an operator may have removed it.
     async fn keep_listed(&self) {
         let is_due = self.listed.lock().age() >= LISTING_INTERVAL;
-        if is_due && !self.locks.engine.is_closing() {
+        if is_due && !self.locks.engine.is_closing() && !self.stop.is_stopped() {
             let _permit = self
                 .limiter
                 .enter_soon(Priority::Idle, self.look_patience())
@@ -321,6 +363,6 @@ impl Job {
             return Err(error);
         };
 
-        self.locks.sleep(pause).await
+        self.sleep(pause).await
     }
 }

@@ -1,33 +1,109 @@
-//! A registry of the jobs in this process, used to warn of mistakes when a job starts.
+//! The registry of the jobs in this process. `stop_job` finds a job here, and a job that starts is
+//! checked against the others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Job;
-use crate::Lease;
+use super::status::PATIENCE;
+use super::stop::StopSignal;
+use crate::clock::Time;
 use crate::sync::Mutex;
+use crate::{Lease, LockManager};
 
-/// The address of a lock manager's store, and the key of a job.
-type JobId = (usize, String);
+/// The jobs whose futures haven't ended, by their key. A key has several while a stopped job
+/// finishes its run beside its successor, or if several lock managers have the job.
+static RUNNING: Mutex<BTreeMap<String, Vec<Instance>>> = Mutex::new(BTreeMap::new());
 
-/// The number of running instances of each job.
-static RUNNING: Mutex<BTreeMap<JobId, usize>> = Mutex::new(BTreeMap::new());
+/// One future of a job.
+#[derive(Clone)]
+struct Instance {
+    locks: LockManager,
+    stop: Arc<StopSignal>,
+}
 
-/// Counts a job as running until this is dropped.
-pub(super) struct RunningGuard(JobId);
+impl LockManager {
+    /// Stops scheduling the [job](crate::LockRequest::schedule) with this key in this process.
+    /// Returns whether this lock manager had the job. It has a job from the first poll of the job's
+    /// future, so a task that was spawned a moment ago may not count yet.
+    ///
+    /// A run in progress finishes, and then the job's future returns `Ok(())`. This method doesn't
+    /// wait for that run, so a job can stop itself. The key can be scheduled again at once, also with
+    /// another schedule, and the new job's runs wait for the old one's.
+    ///
+    /// Other replicas go on. To remove the job for good, call this and [`forget`](Self::forget) on
+    /// each replica, in any order. `examples/tenant_jobs.rs` keeps a job for each row of a table.
+    ///
+    /// # Cancel safety
+    ///
+    /// The job is stopped at the first poll. The future then waits for up to 5 seconds if the job is
+    /// writing its state, so that the write can't undo a `forget` that follows.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{LockError, LockManager, scheduled};
+    ///
+    /// #[scheduled(key = "report:<tenant>", every = "1h", manager = locks)]
+    /// async fn report(locks: LockManager, tenant: u64) -> Result<(), LockError> {
+    ///     Ok(())
+    /// }
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = LockManager::in_memory();
+    /// let job = tokio::spawn(report(locks.clone(), 7));
+    /// # while locks.job_status("report:7").await?.is_none() { tokio::task::yield_now().await }
+    ///
+    /// // Later, the tenant leaves.
+    /// assert!(locks.stop_job("report:7").await);
+    /// locks.forget("report:7").await?;
+    /// job.await??; // waits for a run in progress
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("unschedule", "cancel_job", "remove_job"))]
+    pub async fn stop_job(&self, key: impl Into<String>) -> bool {
+        let key = key.into();
+        let mut jobs = RUNNING.lock().get(&key).cloned().unwrap_or_default();
+        jobs.retain(|job| job.locks.engine.number == self.engine.number);
 
-impl RunningGuard {
+        let mut had_job = false;
+        for job in &jobs {
+            had_job |= job.stop.stop();
+        }
+
+        // The wait is bounded, because the store may be down, or the caller may be the very task
+        // that polls the job.
+        let deadline = Time::after(PATIENCE);
+        for job in &jobs {
+            let _ = self.engine.until(deadline, job.stop.changes_ended()).await;
+        }
+
+        had_job
+    }
+}
+
+/// Keeps a job in the registry until this is dropped.
+pub(super) struct RunningGuard<'a>(&'a Job);
+
+impl RunningGuard<'_> {
     /// Registers `job`. Warns if its key is in use, if it starts under a lock, or if its cron
     /// expression is ambiguous.
-    pub(super) fn enter(job: &Job) -> RunningGuard {
-        let id = (Arc::as_ptr(&job.locks.store()).addr(), job.name.clone());
-        let count = *RUNNING
-            .lock()
-            .entry(id.clone())
-            .and_modify(|count| *count += 1)
-            .or_insert(1);
+    pub(super) fn enter(job: &Job) -> RunningGuard<'_> {
+        let is_duplicate = |other: &Instance| {
+            Arc::ptr_eq(&other.locks.store(), &job.locks.store()) && !other.stop.is_stopped()
+        };
 
-        if count > 1 {
+        let mut running = RUNNING.lock();
+        let instances = running.entry(job.name.clone()).or_default();
+        let has_duplicate = instances.iter().any(is_duplicate);
+        instances.push(Instance {
+            locks: job.locks.clone(),
+            stop: job.stop.clone(),
+        });
+        drop(running);
+
+        if has_duplicate {
             job.log.advise(
                 "another job of this process has the same key, so only one of them runs at a due \
                  time of both",
@@ -49,15 +125,33 @@ impl RunningGuard {
                 .advise("the cron expression may not mean what it seems to", advice);
         }
 
-        RunningGuard(id)
+        RunningGuard(job)
     }
 }
 
-impl Drop for RunningGuard {
+impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
+        let job = self.0;
+        let is_of_same_manager = |it: &Instance| it.locks.engine.number == job.locks.engine.number;
+
         let mut running = RUNNING.lock();
-        if let Some(count) = running.remove(&self.0).filter(|count| *count > 1) {
-            running.insert(self.0.clone(), count - 1);
+        let mut others = running.remove(&job.name).unwrap_or_default();
+        others.retain(|other| !Arc::ptr_eq(&other.stop, &job.stop));
+        let has_successor = others.iter().any(is_of_same_manager);
+        if !others.is_empty() {
+            running.insert(job.name.clone(), others);
+        }
+        drop(running);
+
+        // A successor has the same gauges, and keeps them up to date.
+        if has_successor {
+            return;
+        }
+
+        if job.stop.is_stopped() {
+            job.log.end_alerts();
+        } else {
+            job.log.withdraw_gauges();
         }
     }
 }

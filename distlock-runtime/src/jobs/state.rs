@@ -20,6 +20,7 @@ use std::time::Duration;
 
 pub use self::health::JobProblem;
 pub(super) use self::health::Wait;
+pub(super) use self::restore::Repair;
 pub(super) use self::stored::{LISTED, StateRecord, era};
 use super::Schedule;
 use super::run::{JobOutcome, Run, RunId, SkipReason};
@@ -45,7 +46,8 @@ pub(super) struct State {
     pub(super) schedule: String,
     /// All active schedules, each with the time after which its due times count.
     schedules: BTreeMap<String, Seconds>,
-    /// The schedule of the replica that has last started. Older versions don't write it.
+    /// The schedule of the replica that has last started. Older versions don't write it. It is
+    /// empty from the job's removal until a replica starts with the job again.
     deployed: String,
     /// The `start_within` of `schedule`.
     start_within: Option<Duration>,

@@ -41,6 +41,11 @@ pub(super) trait Format: Clone + PartialEq {
 
     /// Is called on a changed value before it is written.
     fn count_write(&mut self) {}
+
+    /// Returns how long the store keeps this value.
+    fn retention(&self) -> Duration {
+        Options::MAX_KEEP
+    }
 }
 
 impl Format for Value {
@@ -105,6 +110,10 @@ impl<T: Format> SharedValue<T> {
 
     pub(super) async fn read(&self) -> Result<Arc<Seen<T>>, LockError> {
         self.adopt(self.read_text(&self.request).await?).await
+    }
+
+    pub(super) async fn delete(&self) -> Result<bool, LockError> {
+        self.locks.engine.forget(self.request.keys.first()).await
     }
 
     async fn read_text(&self, request: &Request) -> Result<Option<String>, LockError> {
@@ -207,14 +216,14 @@ impl<T: Format> SharedValue<T> {
         let replacement = Replacement {
             old: old.text.as_deref(),
             new: &new,
-            keep: Options::MAX_KEEP,
+            keep: value.retention(),
         };
 
         let engine = &self.locks.engine;
         let replace = || engine.replace_value(&self.request, replacement, purpose);
         let swap = match self.retry(replace).await {
             Err(error) if error.is(Cause::NotImplemented) => {
-                return Box::pin(self.delete_and_save(old, &new)).await;
+                return Box::pin(self.delete_and_save(old, replacement)).await;
             }
             swap => swap.map_err(|source| self.failed("save", source))?,
         };
@@ -236,7 +245,7 @@ impl<T: Format> SharedValue<T> {
     async fn delete_and_save(
         &self,
         old: &Seen<T>,
-        new: &str,
+        Replacement { new, keep, .. }: Replacement<'_>,
     ) -> Result<Option<Arc<Seen<T>>>, LockError> {
         let lock = || {
             let request = self.locks.lock(self.key()).release(Release::Confirmed);
@@ -249,8 +258,8 @@ impl<T: Format> SharedValue<T> {
                 return Ok(Some(found));
             }
 
-            self.locks.engine.forget(self.request.keys.first()).await?;
-            let save = lock().idempotent(Options::MAX_KEEP).name(RESULT_NAME);
+            self.delete().await?;
+            let save = lock().idempotent(keep).name(RESULT_NAME);
             save.run(async { parse(self.key(), Some(new)) }).await?;
             self.read().await.map(|_| None)
         };

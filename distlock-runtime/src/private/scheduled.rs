@@ -21,7 +21,7 @@ pub trait JobOutput {
     /// The text of the function's error.
     fn of_run(self) -> Result<(), String>;
 
-    /// Returns the function's value after a shutdown.
+    /// Returns the function's value after a shutdown or `stop_job`.
     fn at_shutdown() -> Self;
 }
 
@@ -162,58 +162,51 @@ pub fn every(period: Duration) -> Result<Schedule, LockError> {
     Ok(Schedule::every(period))
 }
 
-/// Runs the body at each due time. An error is also logged, because a job's task is rarely awaited.
+/// Runs the body at each due time.
 pub async fn schedule<F: Future, G>(
-    Call {
-        manager,
-        keys,
-        options,
-        site,
-        ..
-    }: Call,
+    call: Call,
     schedule: Result<Schedule, LockError>,
     functions: JobFunctions<F::Output, G>,
     mut body: impl FnMut(JobRun) -> F,
 ) -> F::Output {
     let of_run = functions.of_run;
-    let job = async {
-        let engine = scope::engine_for(manager)?;
-        let keys = keys?;
-        engine.warn_of_escaping(&keys, site);
-
-        // `#[scheduled]` has no argument `keys`, so there is exactly one key.
-        let keys = vec![keys.first().to_string()];
-
-        let work = |run| {
-            let body = body(run);
-            async move { of_run(body.await) }
-        };
-        LockRequest {
-            engine,
-            keys,
-            options: options.in_job(site.function),
-        }
-        .schedule(schedule?, work)
-        .await
+    let work = |run| {
+        let body = body(run);
+        async move { of_run(body.await) }
     };
 
-    let ended = job.await;
-    match &ended {
-        // `not_run` would only warn, because an ordinary call's option may come from an end user.
-        Err(error @ LockError::InvalidOption { .. }) => {
-            tracing::error!(
-                target: "distlock",
-                function = site.function,
-                %error,
-                "job can't be scheduled"
-            );
-        }
-        Err(error) => events::not_run(Some(site.function), error),
-        Ok(()) => {}
-    }
+    let ended = match prepare(call, schedule) {
+        Ok((request, schedule)) => request.schedule(schedule, work).await,
+        Err(error) => Err(error),
+    };
 
     match ended {
         Ok(()) => (functions.at_shutdown)(),
         Err(error) => (functions.not_started)(functions.or_else, error),
     }
+}
+
+/// Builds the job's request. Logs an error, as `LockRequest::schedule` does with its own.
+fn prepare(
+    call: Call,
+    schedule: Result<Schedule, LockError>,
+) -> Result<(LockRequest, Schedule), LockError> {
+    let (function, engine) = (call.site.function, scope::engine_for(call.manager));
+    let shown = engine.as_ref().map(|it| it.shown_keys).unwrap_or_default();
+
+    // `#[scheduled]` has no argument `keys`, so there is exactly one key.
+    let key = call.keys.as_ref().ok().map(|keys| keys.first().to_string());
+    let log = |error: &_| events::job_not_scheduled(Some(function), key.as_deref(), shown, error);
+
+    let engine = engine.inspect_err(log)?;
+    let keys = call.keys.inspect_err(log)?;
+    let schedule = schedule.inspect_err(log)?;
+    engine.warn_of_escaping(&keys, call.site);
+
+    let request = LockRequest {
+        engine,
+        keys: vec![keys.first().to_string()],
+        options: call.options.in_job(function),
+    };
+    Ok((request, schedule))
 }

@@ -17,6 +17,7 @@ tests![
     idle_jobs_share_one_request_a_second,
     triggers_and_pauses_reach_the_replicas,
     jobs_are_listed,
+    a_stopped_job_finishes_its_run_and_disappears,
     min_hold_keeps_others_out,
     min_hold_outlasts_a_shutdown
 ];
@@ -30,6 +31,41 @@ fn has_jobs(cx: &Context) -> bool {
     cx.fixture
         .address("")
         .is_none_or(|(url, _)| !url.starts_with("redlock"))
+}
+
+async fn a_stopped_job_finishes_its_run_and_disappears(cx: &Context) {
+    if !has_jobs(cx) {
+        return assert!(!cx.locks.stop_job("job").await);
+    }
+
+    let (starts, ends) = (&AtomicU32::new(0), &AtomicU32::new(0));
+    let may_end = &tokio::sync::Notify::new();
+    let work = |_| async move {
+        starts.fetch_add(1, Ordering::Relaxed);
+        may_end.notified().await;
+        ends.fetch_add(1, Ordering::Relaxed);
+        Ok::<_, String>(())
+    };
+    let replicas = [&cx.locks, &cx.other];
+    let jobs = replicas.map(|locks| {
+        locks
+            .lock("job")
+            .schedule(Schedule::every(2 * SECOND), work)
+    });
+
+    let remove = async {
+        until("a run", async || starts.load(Ordering::Relaxed) > 0).await;
+        for locks in replicas {
+            assert!(locks.stop_job("job").await);
+            locks.forget("job").await.unwrap();
+        }
+        may_end.notify_one();
+    };
+    let (ended, ()) = tokio::join!(join_all(jobs), remove);
+
+    assert!(ended.iter().all(Result::is_ok), "{ended:?}");
+    assert_eq!([starts, ends].map(|it| it.load(Ordering::Relaxed)), [1, 1]);
+    assert_eq!(cx.locks.job_status("job").await.unwrap(), None);
 }
 
 /// One is killed during a run, and one is shut down during a run.

@@ -13,7 +13,11 @@ use crate::call::member;
 use crate::jobs::run::Run;
 use crate::jobs::time::{Millis, Seconds};
 use crate::jobs::value::{Format, number, text};
-use crate::options::TRIGGER_POLL;
+use crate::options::{Options, TRIGGER_POLL};
+
+/// How long the state of a removed job stays. It tells the replicas that still have the job that
+/// the store hasn't lost it.
+const REMOVED_RETENTION: Duration = Duration::from_secs(24 * 3_600);
 
 impl Format for State {
     fn parse(saved: Value) -> State {
@@ -123,6 +127,15 @@ impl Format for State {
 
     fn count_write(&mut self) {
         self.writes = self.writes.wrapping_add(1);
+    }
+
+    fn retention(&self) -> Duration {
+        // A pause stays in force if the job is deployed again, however late.
+        if self.is_job() || self.pause_at(Millis::now()).is_some() {
+            Options::MAX_KEEP
+        } else {
+            REMOVED_RETENTION
+        }
     }
 }
 

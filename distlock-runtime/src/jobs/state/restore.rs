@@ -8,16 +8,41 @@
 use super::{HISTORY, State};
 use crate::jobs::run::Run;
 
+/// The reason why a replica has written back the state that it knows.
+#[derive(Clone, Copy)]
+pub(in crate::jobs) enum Repair {
+    LostWrites,
+    /// Somebody has removed the job, and this replica still has it.
+    Removal,
+}
+
 impl State {
+    /// Restores what this state lacks of `known`, the last one that the replica has seen.
+    pub(super) fn repair(&mut self, known: &State) -> Option<Repair> {
+        if !self.is_older_than(known) {
+            return None;
+        }
+
+        let is_removal = self.is_removed() && self.writes > known.writes;
+        self.restore(known);
+        if !is_removal {
+            return Some(Repair::LostWrites);
+        }
+
+        // The job stays forgotten, so that it disappears when its last replica stops it.
+        self.deployed.clear();
+        Some(Repair::Removal)
+    }
+
     /// Returns whether this state lacks writes that `known` has.
-    pub(super) fn is_older_than(&self, known: &State) -> bool {
+    fn is_older_than(&self, known: &State) -> bool {
         // Older versions of distlock leave `writes` as it is.
         known.is_job()
             && (!self.is_job() || (self.writes, self.started) < (known.writes, known.started))
     }
 
     /// Adds what `later` has, and keeps what others have written since the loss.
-    pub(super) fn restore(&mut self, later: &State) {
+    fn restore(&mut self, later: &State) {
         let stored = std::mem::replace(self, later.clone());
 
         let is_open = |run: &Run| !later.is_past(run) && !stored.is_past(run);

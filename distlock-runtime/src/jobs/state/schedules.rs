@@ -46,8 +46,35 @@ impl State {
         self.deployed.clear();
 
         // The history keeps these runs. They must cause no repeat and no alarm.
+        let reported = self.added.len();
         self.interrupt();
+        self.added.truncate(reported);
         self.last.take_if(|run| run.outcome == JobOutcome::Failed);
+    }
+
+    /// Returns whether the job has been [removed](Self::unregister), and no replica has put it back.
+    pub(in crate::jobs) fn is_removed(&self) -> bool {
+        !self.is_job() && self.writes > 0
+    }
+
+    /// Returns whether the job has been removed since a replica last registered it. A replica that
+    /// still has the job may have put it back.
+    pub(in crate::jobs) fn is_forgotten(&self) -> bool {
+        self.deployed.is_empty()
+    }
+
+    /// Ensures that the last writes of a stopped job neither put a forgotten job back, nor make
+    /// its `schedule` the current one in place of its successor's.
+    pub(in crate::jobs) fn withdraw(&mut self, schedule: &Schedule) {
+        if self.is_forgotten() {
+            return self.unregister();
+        }
+
+        let own = schedule.to_string();
+        if own != self.deployed && self.schedules.contains_key(&self.deployed) {
+            self.schedules.remove(&own);
+            self.schedule.clone_from(&self.deployed);
+        }
     }
 
     /// Makes `schedule` the current one. If it is new, its due times count after `start`. A start

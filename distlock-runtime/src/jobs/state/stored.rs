@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::State;
+use super::{Repair, State};
 use crate::call::Purpose;
 use crate::jobs::run::Run;
 use crate::jobs::time::Seconds;
@@ -32,8 +32,8 @@ pub(in crate::jobs) struct Changed<T> {
     pub(in crate::jobs) output: T,
     /// The new entries of the history. No other process gets these, so each is reported once.
     pub(in crate::jobs) added: Vec<Run>,
-    /// Whether the store had lost writes, which the change has [restored](State::restore).
-    pub(in crate::jobs) was_restored: bool,
+    /// Set if the change has also [repaired](State::repair) the state.
+    pub(in crate::jobs) repair: Option<Repair>,
 }
 
 impl StateRecord {
@@ -74,16 +74,15 @@ impl StateRecord {
         // Taken before the first request, so no reply can be older unless the store has lost writes.
         let latest = self.latest.lock().clone();
         let change = |state: &mut State| {
-            let later = latest.as_ref().filter(|it| state.is_older_than(&it.value));
-            if let Some(later) = later {
-                state.restore(&later.value);
-            }
-
+            let repair = latest.as_ref().and_then(|it| state.repair(&it.value));
             state.apply_time(Seconds::now());
+            let output = change(state)?;
+
             Ok(Changed {
-                output: change(state)?,
+                output,
                 added: std::mem::take(&mut state.added),
-                was_restored: later.is_some(),
+                // A stopped job has removed again what the repair has put back.
+                repair: if state.is_job() { repair } else { None },
             })
         };
 
@@ -99,6 +98,17 @@ impl StateRecord {
             Ok(())
         };
         self.listed.change(Purpose::Progress, write_era).await
+    }
+
+    /// Takes a removed job off the list of jobs.
+    pub(in crate::jobs) async fn unlist(&self) -> Result<(), LockError> {
+        self.listed.delete().await?;
+
+        // A replica that has put the job back meanwhile may have found the old entry.
+        if self.read().await?.is_job() {
+            self.list().await?;
+        }
+        Ok(())
     }
 }
 

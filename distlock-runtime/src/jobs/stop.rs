@@ -1,0 +1,83 @@
+//! The signal by which `LockManager::stop_job` ends the loop of a job.
+//!
+//! The loop isn't cancelled, because it may be in a run or in a write. It ends as it does in a
+//! shutdown: each of its waits returns [`LockError::ShuttingDown`], and so does the start of a run.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use futures_util::future::{Either, select};
+use tokio::sync::Notify;
+
+use crate::LockError;
+use crate::sync::when;
+
+/// The state that a job shares with `stop_job`.
+#[derive(Default)]
+pub(super) struct StopSignal {
+    is_stopped: AtomicBool,
+    /// The number of changes of the job's state that are in flight.
+    changes: AtomicUsize,
+    /// Notified when the job is stopped, and when a change ends.
+    changed: Notify,
+}
+
+/// Counts a change of the job's state as in flight until it is dropped.
+pub(super) struct ChangeGuard<'a>(&'a StopSignal);
+
+impl StopSignal {
+    /// Stops the job. Returns `false` if it was stopped already.
+    pub(super) fn stop(&self) -> bool {
+        let was_stopped = self.is_stopped.swap(true, Ordering::SeqCst);
+        self.changed.notify_waiters();
+        !was_stopped
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.is_stopped.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn ensure_not_stopped(&self) -> Result<(), LockError> {
+        if self.is_stopped() {
+            return Err(LockError::ShuttingDown);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn stopped(&self) {
+        when(&self.changed, || self.is_stopped().then_some(())).await;
+    }
+
+    /// Awaits `wait`, and cancels it when the job is stopped.
+    pub(super) async fn unless_stopped<T>(
+        &self,
+        wait: impl Future<Output = Result<T, LockError>>,
+    ) -> Result<T, LockError> {
+        match select(pin!(self.stopped()), pin!(wait)).await {
+            Either::Left(_) => Err(LockError::ShuttingDown),
+            Either::Right((output, _)) => output,
+        }
+    }
+
+    /// Counts a change before it reads the signal. So either the change sees the stop, or
+    /// [`changes_ended`](Self::changes_ended) waits for it.
+    pub(super) fn begin_change(&self) -> ChangeGuard<'_> {
+        self.changes.fetch_add(1, Ordering::SeqCst);
+        ChangeGuard(self)
+    }
+
+    /// Waits until no change of the job's state is in flight.
+    pub(super) async fn changes_ended(&self) {
+        let has_ended = || self.changes.load(Ordering::SeqCst) == 0;
+        when(&self.changed, || has_ended().then_some(())).await;
+    }
+}
+
+impl Drop for ChangeGuard<'_> {
+    fn drop(&mut self) {
+        self.0.changes.fetch_sub(1, Ordering::SeqCst);
+        if self.0.is_stopped() {
+            self.0.changed.notify_waiters();
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! `LockManager::stop_job`, on virtual time. Each test begins a second after a due time.
+
+use std::sync::Mutex;
+
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use super::*;
+use crate::events::{listen, seen_with};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// A midnight of UTC.
+const BEGINNING: Duration = Duration::from_secs(1_798_761_600);
+
+/// Two replicas, and the runs of their job. A run takes 20 s.
+struct World {
+    key: String,
+    store: TestStore,
+    replicas: [LockManager; 2],
+    /// The due time of each run in minutes, at its start and again at its end.
+    runs: Arc<Mutex<Vec<u64>>>,
+}
+
+impl World {
+    /// `key` has to be unique, because all tests share one log.
+    fn new(key: &str) -> World {
+        listen();
+        follow_tokio_clock(UNIX_EPOCH + BEGINNING + SECOND);
+
+        let store = TestStore::new();
+        let replica = |owner| LockManager::builder().store(store.clone()).owner(owner);
+        World {
+            key: key.to_owned(),
+            replicas: ["first", "second"].map(|owner| replica(owner).build_lazy().unwrap()),
+            store,
+            runs: Arc::default(),
+        }
+    }
+
+    fn start(&self, replica: usize, period: Duration) -> JoinHandle<Result<(), LockError>> {
+        let runs = self.runs.clone();
+        let request = self.replicas[replica].lock(&self.key);
+
+        tokio::spawn(request.schedule(Schedule::every(period), move |run| {
+            let runs = runs.clone();
+            let due = run.due.duration_since(UNIX_EPOCH + BEGINNING).unwrap();
+            async move {
+                runs.lock().unwrap().push(due.as_secs() / 60);
+                sleep(20 * SECOND).await;
+                runs.lock().unwrap().push(due.as_secs() / 60);
+                Ok::<_, LockError>(())
+            }
+        }))
+    }
+
+    async fn stop(&self, replica: usize) -> bool {
+        self.replicas[replica].stop_job(&self.key).await
+    }
+
+    fn runs(&self) -> Vec<u64> {
+        self.runs.lock().unwrap().clone()
+    }
+
+    fn assert_no_warning(&self) {
+        for level in [Level::WARN, Level::ERROR] {
+            assert_eq!(seen_with(level, &self.key), [""; 0]);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_finishes_beside_the_job_with_the_new_schedule() {
+    let world = World::new("stopping:changed");
+    let old = world.start(0, MINUTE);
+    sleep(65 * SECOND).await;
+
+    assert!(!world.stop(1).await, "another lock manager has no such job");
+    assert!(world.stop(0).await && !world.stop(0).await);
+    world.start(0, 30 * MINUTE);
+    assert_eq!(world.runs(), [1]);
+    old.await.unwrap().unwrap();
+
+    for _ in 0..31 {
+        let status = world.replicas[1].job_status(&world.key).await;
+        let status = status.unwrap().unwrap();
+        assert_eq!((&*status.schedule, status.problem), ("every 1800s", None));
+        sleep(MINUTE).await;
+    }
+    assert_eq!(world.runs(), [1, 1, 30, 30]);
+    world.assert_no_warning();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_stops_and_forgets_itself() {
+    #[scheduled(key = "stopping:itself", every = "1m", manager = locks)]
+    async fn job(locks: &LockManager, runs: &Cell<u32>) -> Result<(), LockError> {
+        assert!(locks.stop_job("stopping:itself").await);
+        assert!(locks.forget("stopping:itself").await?);
+        sleep(SECOND).await;
+        runs.set(runs.get() + 1);
+        Ok(())
+    }
+
+    let (world, runs) = (World::new("stopping:itself"), Cell::new(0));
+    job(&world.replicas[0], &runs).await.unwrap();
+
+    assert_eq!(runs.get(), 1);
+    assert_eq!(
+        world.replicas[1].job_status(&world.key).await.unwrap(),
+        None
+    );
+    world.assert_no_warning();
+}
+
+/// One replica waits for the job's lock, and the other one for the lock of the due time.
+#[tokio::test(start_paused = true)]
+async fn a_job_that_waits_for_a_lock_ends_at_once() {
+    let world = World::new("stopping:waiting");
+    let _held = world.replicas[0].lock(&world.key).acquire().await.unwrap();
+    let first = world.start(0, MINUTE);
+    sleep(61 * SECOND).await;
+    let second = world.start(1, MINUTE);
+    sleep(10 * SECOND).await;
+
+    let begin = Instant::now();
+    for (replica, job) in [(1, second), (0, first)] {
+        assert!(world.stop(replica).await);
+        job.await.unwrap().unwrap();
+    }
+
+    assert!(begin.elapsed() < SECOND && world.runs().is_empty());
+    world.assert_no_warning();
+}
+
+/// Each of two replicas stops and forgets the job: in all 24 orders, beginning at each stage of the
+/// job, with and without pauses between the four calls, on a fast and on a slow store.
+#[test]
+fn stopping_and_forgetting_in_any_order_leaves_nothing() {
+    let orders = (0..256).map(|code| [0, 2, 4, 6].map(|shift| code >> shift & 3));
+    for order in orders.filter(|order| (0..4).all(|step| order.contains(&step))) {
+        for begin in [100, 30_000, 59_500, 65_000, 79_500] {
+            for (pause, delay) in [(0, 0), (3_000, 0), (50_000, 0), (0, 300), (3_000, 300)] {
+                // Until a slow store has registered the job, `forget` finds none.
+                if begin < delay && order[3] < 2 {
+                    continue;
+                }
+
+                let mut runtime = tokio::runtime::Builder::new_current_thread();
+                let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+                runtime.block_on(remove(
+                    order,
+                    [begin, pause, delay].map(Duration::from_millis),
+                ));
+            }
+        }
+    }
+}
+
+/// The steps 0 and 1 stop the job on that replica, and 2 and 3 forget it.
+async fn remove(order: [usize; 4], times: [Duration; 3]) {
+    let [begin, pause, delay] = times;
+    let key = format!("stopping:{order:?}{times:?}");
+    let world = World::new(&key);
+    world.store.delay(delay);
+    let jobs = [0, 1].map(|replica| world.start(replica, MINUTE));
+
+    sleep(begin).await;
+    for step in order {
+        match step {
+            0 | 1 => assert!(world.stop(step).await),
+            _ => _ = world.replicas[step - 2].forget(&key).await.unwrap(),
+        }
+        sleep(pause).await;
+    }
+    for job in jobs {
+        job.await.unwrap().unwrap();
+    }
+
+    let runs = world.runs();
+    let each_once: Vec<_> = (1..).flat_map(|due| [due, due]).take(runs.len()).collect();
+    assert!(
+        runs == each_once && runs.len().is_multiple_of(2),
+        "{key}: {runs:?}"
+    );
+    world.assert_no_warning();
+
+    let locks = &world.replicas[0];
+    assert_eq!(locks.job_status(&key).await.unwrap(), None);
+    sleep(25 * 60 * MINUTE).await;
+    for record in ["@status", "%distlock.job"] {
+        let status = locks.status(format!("{key}{record}")).await.unwrap();
+        assert!(status.result.is_none(), "{key}{record} is left");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_replica_of_a_run_logs_it() {
+    let world = World::new("stopping:quiet");
+    let _jobs = [0, 1].map(|replica| world.start(replica, MINUTE));
+    sleep(150 * SECOND).await;
+
+    // Both replicas log their schedule. Each of the two runs logs its start, its end, and a long hold.
+    let mut lines = seen_with(Level::INFO, &world.key);
+    lines.retain(|line| !line.contains("held_for"));
+    assert_eq!(lines.len(), 2 + 2 * 2, "{lines:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_aborted_run_and_a_wrong_schedule_name_the_job() {
+    let world = World::new("stopping:aborted");
+    let job = world.start(0, MINUTE);
+    sleep(65 * SECOND).await;
+    job.abort();
+    job.await.unwrap_err();
+    assert!(seen_with(Level::WARN, &world.key)[0].contains("end a job with `stop_job`"));
+
+    world.start(0, Duration::ZERO).await.unwrap().unwrap_err();
+    assert!(seen_with(Level::ERROR, &world.key)[0].contains("job can't be scheduled"));
+}
