@@ -16,8 +16,9 @@
 //!     Ok(()) // at most one call for each `id` is here at a time
 //! }
 //!
-//! // For 24 hours, retries get the first receipt.
-//! #[once(key = "order:<id>", recover = find_charge(id), settle = "20s", max_hold = "2m")]
+//! // For 24 hours, retries get the first receipt. With a short `wait`, a server answers
+//! // promptly while the store is down.
+//! #[once(key = "order:<id>", recover = find_charge(id), settle = "20s", wait = "2s", max_hold = "2m")]
 //! async fn pay(id: u64, cents: u64) -> Result<String, LockError> {
 //!     todo!("charge the card, and return the receipt")
 //! }
@@ -103,7 +104,7 @@
 //! | find interrupted work, and decide what has happened | [`LockManager::doubts`], [`Doubt`], [`LockManager::recover`], [`LockManager::resolve`] |
 //! | let finished work run again | [`LockManager::forget`] |
 //! | inspect a job | [`LockManager::job_status`], [`JobStatus`] |
-//! | trigger or pause a job | [`LockManager::trigger_job`], [`LockManager::pause_job`] |
+//! | trigger, pause or stop a job | [`LockManager::trigger_job`], [`LockManager::pause_job`], [`LockManager::stop_job`] |
 //! | check the store's settings | [`LockManager::diagnose`], [`Finding`] |
 //! | receive an event for all that happens to locks | [`LockManagerBuilder::listener`], [`LockEvent`] |
 //!

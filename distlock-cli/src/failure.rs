@@ -20,13 +20,19 @@ const IN_DOUBT: u8 = 77;
 pub(crate) const FAILED: u8 = 125;
 
 /// Phrases in the library's messages that name its API, each with its command-line equivalent.
-const CLI_TERMS: [(&str, &str); 19] = [
+const CLI_TERMS: [(&str, &str); 21] = [
     ("use `every`", "use `--every`"),
     ("with `tz`", "with `--tz`"),
     (
         "call `resolve` or `forget_doubt`",
         "run `distlock resolve` or `distlock forget --in-doubt`",
     ),
+    (
+        "as a webhook often is, replace `#[once]` or `at_most_once` by \
+         `#[distributed_lock(.., idempotent = \"24h\")]`",
+        "use `--idempotent` without `--at-most-once`",
+    ),
+    ("calls `stop_job` or ends", "ends"),
     ("`client_key`", "`--cert-key`"),
     ("call `LockManager::migrate`", "run `distlock migrate`"),
     ("with `.schema()`", "with `?schema=` in the URL"),

@@ -11,6 +11,7 @@
 
 mod arguments;
 mod choice;
+mod hover;
 
 use std::sync::LazyLock;
 
@@ -21,6 +22,7 @@ use syn::parse::Parser;
 
 use self::arguments::Argument;
 use self::choice::{blank, choice};
+use self::hover::{JOB_PAGE, LOCK_PAGE, describe};
 use crate::expand::returned;
 use crate::kind::Kind;
 use crate::parse::function::Function;
@@ -98,16 +100,16 @@ pub(crate) fn expand(
 
 /// Generates the code in which the arguments' names are completed.
 fn names(attribute: Attribute, arguments: &[Argument]) -> TokenStream {
-    let mut offered: Vec<_> = match attribute {
-        Attribute::Lock(_) => LOCK.all().collect(),
-        Attribute::Scheduled => JOB.all().collect(),
+    let (mut offered, page): (Vec<_>, _) = match attribute {
+        Attribute::Lock(_) => (LOCK.all().collect(), LOCK_PAGE),
+        Attribute::Scheduled => (JOB.all().collect(), JOB_PAGE),
     };
     if attribute == Attribute::Lock(Kind::Once) {
         offered.retain(|name| !matches!(*name, "permits" | "min_hold"));
     }
 
     let written = arguments.iter().map(|argument| argument.name.clone());
-    choice(&offered, written)
+    choice(&offered, written, |name| describe(name, page))
 }
 
 /// Generates the variable that an argument such as `lease = lease` declares for the body.
@@ -152,7 +154,9 @@ fn value(
         }
 
         let written = Ident::parse_any.parse2(value.clone());
-        return choice(&offered, [written.unwrap_or_else(|_| blank())]);
+        return choice(&offered, [written.unwrap_or_else(|_| blank())], |_| {
+            describe(words.option, LOCK_PAGE)
+        });
     }
 
     let output = returned(function).map_or_else(|| quote!(()), ToTokens::into_token_stream);

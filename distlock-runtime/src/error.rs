@@ -22,9 +22,7 @@ use crate::store::StoreError;
 /// let _guard = locks.lock("order:42").acquire().await?;
 ///
 /// match locks.lock("order:42").acquire().await {
-///     Err(LockError::Busy { holder, remaining, .. }) => {
-///         println!("{holder} has it for another {remaining:?}");
-///     }
+///     Err(LockError::Busy { holder, .. }) => println!("{holder} has it"),
 ///     other => panic!("held twice: {other:?}"),
 /// }
 /// # Ok(()) }
@@ -43,8 +41,10 @@ pub enum LockError {
         /// `web-1/3121, which waits for it`. If `wait` was over before the store had named anybody,
         /// this is `another caller`.
         holder: String,
-        /// The time until the lock is free if its holder has crashed. A living holder renews the
-        /// lock. With several readers this is the longest time, and with several permits the
+        /// The time until the lock is free if its holder has crashed. A living holder may release
+        /// it at any moment, so take the pause before a retry from [`LockError::retry_after`].
+        ///
+        /// With several readers this is the longest time, and with several permits the
         /// shortest. It is 24 hours for another program's lock without an expiry.
         remaining: Duration,
         /// How often distlock asked for the lock.
@@ -269,7 +269,8 @@ impl LockError {
         }
     }
 
-    /// Returns `true` if a client should send its request again, as after `Retry-After`. Beyond the
+    /// Returns `true` if a client should send its request again, after [`retry_after`](Self::retry_after).
+    /// Beyond the
     /// [transient](Self::is_transient) errors, these are a lost lock, a shutdown, and any failure of
     /// the store: the request was valid, and another replica or a later attempt may serve it.
     ///
@@ -278,6 +279,39 @@ impl LockError {
     /// [once]: https://docs.rs/distlock/latest/distlock/attr.once.html
     pub fn is_retryable(&self) -> bool {
         self.is_transient() || self.is_lost() || self.http_status() == 503
+    }
+
+    /// Returns how long to pause before a retry, or `None` if the error isn't
+    /// [retryable](Self::is_retryable). The pause is in whole seconds, so `as_secs` gives the value
+    /// of the header `Retry-After`.
+    ///
+    /// For a key in doubt, it is the rest of `settle`. Otherwise it is one second, because nobody
+    /// knows when a holder will finish, or when an outage will end.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), distlock::LockError> {
+    /// let locks = distlock::LockManager::in_memory();
+    /// let _guard = locks.lock("order:42").acquire().await?;
+    ///
+    /// let busy = locks.lock("order:42").acquire().await.unwrap_err();
+    /// let header = busy.retry_after().map(|pause| ("Retry-After", pause.as_secs()));
+    /// assert_eq!(header, Some(("Retry-After", 1)));
+    /// # Ok(()) }
+    /// ```
+    pub fn retry_after(&self) -> Option<Duration> {
+        let pause = match self {
+            LockError::InDoubt { retry_after, .. } => (*retry_after)?,
+            _ if self.is_retryable() => Duration::ZERO,
+            _ => return None,
+        };
+
+        // Round up, so that the retry doesn't come a moment too early.
+        let seconds = pause
+            .as_secs()
+            .saturating_add(u64::from(pause.subsec_nanos() > 0));
+        Some(Duration::from_secs(seconds.max(1)))
     }
 
     /// Returns the HTTP status for this error. Don't send its text along: that names hosts and
@@ -361,7 +395,12 @@ mod tests {
             (LockError::NotInstalled, false),
         ] {
             assert_eq!(error.is_retryable(), is_retryable, "{error}");
+            let pause = is_retryable.then_some(Duration::from_secs(1));
+            assert_eq!(error.retry_after(), pause, "{error}");
         }
+
+        let settling = in_doubt(Some(Duration::from_millis(19_001)));
+        assert_eq!(settling.retry_after(), Some(Duration::from_secs(20)));
     }
 
     /// `clippy::result_large_err` would otherwise fire in every crate that returns one.

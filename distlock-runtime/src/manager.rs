@@ -221,6 +221,7 @@ impl LockManager {
     ///
     /// All callers take the locks in the same order, so that no two wait for each other. With
     /// [`wait`](LockRequest::wait), a call holds its first locks while it waits for the rest.
+    #[doc(alias("multi_lock"))]
     pub fn lock_all<K: Into<String>>(&self, keys: impl IntoIterator<Item = K>) -> LockRequest {
         LockRequest {
             engine: scope::intercepted(self.engine.clone()),
@@ -286,6 +287,7 @@ impl LockManager {
     ///
     /// If the future is dropped, the lock manager stays closed. Locks that are still held are
     /// released when their functions end.
+    #[doc(alias("close", "graceful_shutdown"))]
     pub async fn shutdown(&self, deadline: Duration) {
         self.engine.shutdown(deadline).await;
     }

@@ -42,6 +42,7 @@ impl LockManager {
     /// assert_eq!(guard.lease().lost().await, LostReason::Revoked);
     /// # Ok(()) }
     /// ```
+    #[doc(alias("force_unlock", "break_lock"))]
     pub async fn revoke(&self, key: impl Into<String>) -> Result<Vec<Holder>, LockError> {
         let key = key.into();
         let holders = self.revoke_holders(key.clone()).await?;

@@ -15,15 +15,15 @@ use crate::{FinishOnDrop, finish_on_drop};
 /// [`finish_on_drop`] has the details.
 ///
 /// - **Put timeouts outside of this layer.** A timeout inside still drops the handler, so use one
-///   there only as the last limit for a request that hangs, longer than `max_hold`. In axum, a
-///   later call of `layer` is further outside. In tonic, it is further inside, but
-///   `Server::timeout` and the client's deadline are always outside.
+///   there only as the last limit for a request that hangs, longer than `max_hold`. A later call
+///   of `Router::layer` is further outside. In a `ServiceBuilder`, a tuple and tonic, a later layer
+///   is further inside. tonic's `Server::timeout` and the client's deadline are always outside.
 /// - **Put concurrency limits, and middleware that sets task-local values, inside.** Whatever is
 ///   outside ends at the hang-up, and the request goes on in a new task.
 /// - **End your program with [`LockManager::shutdown`](crate::LockManager::shutdown).** The
 ///   server's graceful shutdown doesn't wait for requests whose clients have left.
 /// - The layer covers a request until its handler returns. It doesn't cover a streamed response
-///   body, a WebSocket, or a task that the handler spawns.
+///   body, a WebSocket, or a task that the handler spawns. Use [`finish_on_drop`] there.
 ///
 /// # Examples
 ///

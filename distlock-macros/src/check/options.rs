@@ -51,7 +51,7 @@ pub(crate) fn parse(name: &str, value: &Expr) -> Result<Value, String> {
             MIN_TTL_MILLIS..=DAY_MILLIS,
             "a lease lasts from 100ms to 24h",
         ),
-        ("wait", _) => within(1..=DAY_MILLIS, "a call waits for 1ms to 24h"),
+        ("wait", _) => within(0..=DAY_MILLIS, "a call waits for at most 24h"),
         ("settle", _) => within(0..=DAY_MILLIS, "it is at most 24h"),
         ("min_hold", _) => within(
             0..=DAY_MILLIS / 2,

@@ -7,7 +7,6 @@ use quote::ToTokens;
 use syn::ext::IdentExt;
 
 use super::any_value;
-use crate::parse::names::example;
 
 // Input:
 //     ["cancel", "finish"], fi
@@ -19,8 +18,12 @@ use crate::parse::names::example;
 //     };
 //
 /// Generates a struct literal, in which rust-analyzer completes the `offered` names that aren't
-/// `written` yet, and nothing else.
-pub(super) fn choice(offered: &[&str], written: impl IntoIterator<Item = Ident>) -> TokenStream {
+/// `written` yet, and nothing else. `describe` returns the hover of a name.
+pub(super) fn choice(
+    offered: &[&str],
+    written: impl IntoIterator<Item = Ident>,
+    describe: impl Fn(&str) -> Option<String>,
+) -> TokenStream {
     let written = written.into_iter();
     let written: Vec<_> = written
         .filter_map(|name| field(&name.unraw().to_string(), name.span()))
@@ -33,7 +36,7 @@ pub(super) fn choice(offered: &[&str], written: impl IntoIterator<Item = Ident>)
     let fields: BTreeSet<Ident> = written.iter().cloned().chain(offered).collect();
     let fields = fields.into_iter().map(|mut name| {
         name.set_span(Span::mixed_site());
-        let docs = example_docs(&name.to_string());
+        let docs = describe(&name.to_string()).map(|text| quote_mixed!(#[doc = #text]));
         quote_mixed!(#docs #name: ())
     });
 
@@ -60,11 +63,4 @@ fn field(name: &str, span: Span) -> Option<Ident> {
 
     let plain = Ident::new(name, span);
     Some(syn::parse2(plain.to_token_stream()).unwrap_or_else(|_| Ident::new_raw(name, span)))
-}
-
-/// Generates the documentation that the editor shows beside an argument's name.
-fn example_docs(name: &str) -> Option<TokenStream> {
-    let example = example(name);
-    let text = format!("For example: `{name} = {example}`");
-    (!matches!(example, "" | "..")).then(|| quote_mixed!(#[doc = #text]))
 }

@@ -317,11 +317,20 @@ fn ungrouped(value: Expr) -> Expr {
 
 /// Checks that no value follows the flag `name`.
 fn flag(name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
-    if input.peek(Token![=]) || input.peek(token::Paren) {
-        let message = format!("`{name}` has no value; write `{name}` alone, or leave it out");
-        return Err(Error::new_spanned(name, message));
+    if !input.peek(Token![=]) && !input.peek(token::Paren) {
+        return Ok(());
     }
-    Ok(())
+
+    // Leaving `at_most_once` out doesn't turn it off in `#[once]`.
+    let message = if name == "at_most_once" {
+        "`at_most_once` has no value, and is always on in `#[once]`; to turn it on, write \
+         `at_most_once` alone; for work that is safe to repeat after a failure, write \
+         `#[distributed_lock(.., idempotent = \"24h\")]` without it"
+            .to_owned()
+    } else {
+        format!("`{name}` has no value; write `{name}` alone, or leave it out")
+    };
+    Err(Error::new_spanned(name, message))
 }
 
 fn end_of_argument(input: ParseStream<'_>) -> syn::Result<()> {

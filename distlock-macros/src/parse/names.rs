@@ -229,9 +229,9 @@ const ADVICE: &[(&[&str], &str)] = &[
         "to compare no parameter of a retry, write `fingerprint = ()`",
     ),
     (
-        &["skip_if_busy", "on_busy"],
-        "to skip a call when the lock is busy, write `or_else = |error| ..`, and check \
-         `error.is_busy()` in it",
+        &["skip_if_busy", "on_busy", "try_lock", "nowait"],
+        "to skip a call when the lock is busy, write `wait = \"0s\"` and \
+         `or_else = |error| if error.is_busy() { Ok(()) } else { Err(error.into()) }`",
     ),
 ];
 

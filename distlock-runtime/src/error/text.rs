@@ -218,14 +218,18 @@ fn advise(
     }
 
     f.write_str("find out whether the work was done, and then call `resolve` or `forget_doubt`")?;
-    let Some(expires) = expires else {
-        return Ok(());
-    };
+    if let Some(expires) = expires {
+        let left = coarse(expires.duration_since(wall_time()).unwrap_or_default());
+        write!(
+            f,
+            "; otherwise the doubt expires in {left}, and the work runs again"
+        )?;
+    }
 
-    let left = coarse(expires.duration_since(wall_time()).unwrap_or_default());
-    write!(
-        f,
-        "; otherwise the doubt expires in {left}, and the work runs again"
+    f.write_str(
+        "; if the work is safe to repeat, as a webhook often is, replace `#[once]` or \
+         `at_most_once` by `#[distributed_lock(.., idempotent = \"24h\")]`, which runs again after a \
+         failure",
     )
 }
 
@@ -262,7 +266,7 @@ fn held_by(holder: &str, remaining: Duration) -> String {
             format!("held by {}", OneLine(holder))
         }
         _ => format!(
-            "held by {} for another {}",
+            "held by {}, and expires in {} if its holder has crashed",
             OneLine(holder),
             brief(remaining)
         ),
@@ -313,7 +317,8 @@ mod tests {
         };
         assert_eq!(
             error.to_string(),
-            "lock `order:42` is held by web-1/3121 for another 21.4s; gave up after 4 attempts in 512ms"
+            "lock `order:42` is held by web-1/3121, and expires in 21.4s if its holder has \
+             crashed; gave up after 4 attempts in 512ms"
         );
         assert!(error.is_busy() && error.is_transient() && !error.is_lost());
     }

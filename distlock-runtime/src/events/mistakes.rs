@@ -67,8 +67,9 @@ pub(crate) fn nothing_would_finish(function: &'static str) {
         function,
         "this `#[once]` function borrows, so it is stopped midway if its caller is dropped, as when \
          a client hangs up, and its key is then in doubt; add `distlock::http::FinishLayer` to the \
-         server, or wrap the caller in `distlock::finish_on_drop`; to accept that, write \
-         `on_drop = cancel`"
+         server; the layer doesn't cover a streamed response, a WebSocket or a spawned task, so \
+         there and outside of a server, wrap the call in \
+         `distlock::finish_on_drop(async move {{ .. }})`; to accept a drop, write `on_drop = cancel`"
     );
 }
 

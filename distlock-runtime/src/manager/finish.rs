@@ -16,7 +16,7 @@ use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -85,23 +85,39 @@ impl<T> Detachable<T> {
     #[inline(never)]
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<T> {
         // Taken out for the poll, so that a call that panics is dropped and not detached.
-        let Some(mut call) = self.call.take() else {
-            events::polled_after_its_end();
-            return Poll::Pending;
-        };
-
-        let polled = finishers::poll_in(&self.started, || call.as_mut().poll(cx));
+        let mut call = self.call.take();
+        let polled = poll_as_finisher(&self.started, &mut call, cx);
         if polled.is_ready() {
             self.started.end();
             return polled;
         }
 
-        self.call = Some(call);
+        self.call = call;
         if self.started.must_finish() {
             self.caller.get_or_insert_with(Caller::current);
         }
         Poll::Pending
     }
+}
+
+/// Polls `call` with `started` on the stack of finishers, and also drops it there when it is ready.
+/// A timeout's future keeps the function that it has cut off until that drop, and the function's
+/// warning depends on the stack.
+fn poll_as_finisher<T>(
+    started: &Started,
+    call: &mut Option<BoxFuture<'static, T>>,
+    cx: &mut Context<'_>,
+) -> Poll<T> {
+    finishers::poll_in(started, || {
+        let Some(future) = call else {
+            events::polled_after_its_end();
+            return Poll::Pending;
+        };
+
+        let output = ready!(future.as_mut().poll(cx));
+        *call = None;
+        Poll::Ready(output)
+    })
 }
 
 impl<T> Drop for Detachable<T> {
@@ -136,13 +152,14 @@ impl Caller {
     }
 
     /// Spawns `call`, and discards its output.
-    fn detach<T: 'static>(self, mut call: BoxFuture<'static, T>, started: Started) {
+    fn detach<T: 'static>(self, call: BoxFuture<'static, T>, started: Started) {
         let interruption = Interruption {
             started: started.clone(),
             subscriber: self.subscriber.clone(),
         };
 
-        let call = poll_fn(move |cx| finishers::poll_in(&started, || call.as_mut().poll(cx)));
+        let mut call = Some(call);
+        let call = poll_fn(move |cx| poll_as_finisher(&started, &mut call, cx));
         self.spawn(Box::pin(call.map(move |_| interruption.disarm())));
     }
 

@@ -43,6 +43,7 @@ impl LockRequest {
     /// assert_eq!(pay(2).await?, 1, "the order is paid");
     /// # Ok(()) }
     /// ```
+    #[doc(alias("dedup", "deduplicate", "webhook"))]
     pub fn idempotent(self, keep: Duration) -> IdempotentRequest {
         let request = self.with(|options| options.idempotent(keep));
         IdempotentRequest {

@@ -64,6 +64,7 @@ impl LockRequest {
     /// leader.await??;
     /// # Ok(()) }
     /// ```
+    #[doc(alias("leader_election", "campaign"))]
     pub async fn lead<F: Future>(
         self,
         mut task: impl FnMut(Lease) -> F,

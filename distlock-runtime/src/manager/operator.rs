@@ -43,6 +43,7 @@ impl LockManager {
     /// assert_eq!(locks.status("order:42").await?.holders[0].owner, "web-1");
     /// # Ok(()) }
     /// ```
+    #[doc(alias("is_locked", "holder", "owner"))]
     pub async fn status(&self, key: impl Into<String>) -> Result<LockStatus, LockError> {
         let key = Key::new(key.into())?;
         self.engine

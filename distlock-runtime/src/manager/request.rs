@@ -40,6 +40,7 @@ pub struct LockRequest {
 impl LockRequest {
     /// Sets the length of the lease, which is renewed while the lock is held. After a crash, the
     /// lock is free after about this time. Range: 100 ms to 24 h.
+    #[doc(alias("lease_time", "expire", "expiry"))]
     pub fn ttl(self, ttl: Duration) -> Self {
         self.with(|options| options.ttl(ttl))
     }
@@ -63,6 +64,7 @@ impl LockRequest {
     /// Over several independent servers
     /// ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)) there is no queue. The
     /// call asks again after random pauses.
+    #[doc(alias("timeout", "wait_time", "try_lock_for"))]
     pub fn wait(self, wait: Duration) -> Self {
         self.with(|options| options.wait(wait))
     }
@@ -81,6 +83,7 @@ impl LockRequest {
 
     /// Sets whether the lock is renewed while it is held. Default: `true`. Without renewals, the
     /// work has to end within the `ttl`.
+    #[doc(alias("extend", "renew", "keep_alive"))]
     pub fn watchdog(self, watchdog: bool) -> Self {
         self.with(|options| options.watchdog(watchdog))
     }
@@ -113,12 +116,14 @@ impl LockRequest {
     /// assert!(remind().await.is_err_and(|error| error.is_busy()));
     /// # Ok(()) }
     /// ```
+    #[doc(alias("rate_limit", "lock_at_least_for"))]
     pub fn min_hold(self, min_hold: Duration) -> Self {
         self.with(|options| options.min_hold(min_hold))
     }
 
     /// Stops the work after this time, even if it isn't finished. Default: no limit. Must not be
     /// shorter than [`ttl`](Self::ttl). It counts anew for a rerun after `recover`.
+    #[doc(alias("lock_at_most_for"))]
     pub fn max_hold(self, max_hold: Duration) -> Self {
         self.with(|options| options.max_hold(max_hold))
     }
@@ -161,6 +166,7 @@ impl LockRequest {
     /// # one.release().await?;
     /// # other.release().await }
     /// ```
+    #[doc(alias("rwlock", "read_lock", "write_lock"))]
     pub fn mode(self, mode: Mode) -> Self {
         self.with(|options| options.mode(mode))
     }
@@ -188,6 +194,7 @@ impl LockRequest {
     /// # one.release().await?;
     /// # other.release().await }
     /// ```
+    #[doc(alias("semaphore", "concurrency_limit"))]
     pub fn permits(self, permits: u32) -> Self {
         self.with(|options| options.permits(permits))
     }
@@ -211,6 +218,7 @@ impl LockRequest {
     ///
     /// If the future is dropped, nothing stays locked. A request that is in flight is undone when
     /// it arrives.
+    #[doc(alias("try_lock", "try_acquire", "obtain"))]
     pub async fn acquire(self) -> Result<LockGuard, LockError> {
         let Prepared {
             engine,

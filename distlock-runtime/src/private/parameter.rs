@@ -19,7 +19,9 @@ use crate::call::Argument;
             Json<T>`",
     note = "if it says what work to do, add `#[derive(serde::Serialize)]` to its type",
     note = "only if it says nothing about the work, as a pool or a client, add it to `skip(..)` in \
-            the attribute"
+            the attribute",
+    note = "if you skip a connection or an executor, begin and commit the transaction inside this \
+            function: after a rollback by the caller, retries would get `Ok` for work that was undone"
 )]
 pub trait InFingerprint {}
 

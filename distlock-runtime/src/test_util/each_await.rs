@@ -1,9 +1,13 @@
 //! `crash_at_each_await`: repeats a scenario with a crash at each point of its call.
 
+use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt;
+use tokio::time::Instant;
 
 use super::TestStore;
 use super::crash_points::Round;
@@ -11,6 +15,18 @@ use crate::events::panic_text;
 
 /// A call with more points than this is probably endless.
 const MAX_POINTS: u32 = 2_000;
+
+/// While distlock waits for `settle`, it wakes the call each second. A longer wait is the function's.
+const MAX_OWN_WAIT: Duration = Duration::from_millis(1_100);
+
+const SOCKET_ADVICE: &str =
+    "\nThe paused clock has jumped while the scenario waited. If it waited \
+    for a socket, such as that of a mock HTTP server, the jump has caused this failure. Remove \
+    `start_paused`, keep `follow_tokio_clock`, and write this between the crash and the retry:
+    tokio::time::sleep(Duration::from_millis(200)).await; // a request that was sent arrives
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(600)).await; // more than 2 × `ttl` + `settle`
+    tokio::time::resume();";
 
 /// Runs `scenario` once for each point at which its call can crash, with a new [`TestStore`] each
 /// time.
@@ -25,7 +41,9 @@ const MAX_POINTS: u32 = 2_000;
 /// doesn't crash.
 ///
 /// A retry waits for the crashed call's `ttl` and `settle`, so pause the clock, and call
-/// [`follow_tokio_clock`](super::follow_tokio_clock).
+/// [`follow_tokio_clock`](super::follow_tokio_clock). A paused clock also jumps while a socket waits
+/// for its reply. So with a mock HTTP server, let the clock run, and advance it between the crash
+/// and the retry. `docs/guides/testing.md` has a sample.
 ///
 /// # Panics
 ///
@@ -71,11 +89,16 @@ pub async fn crash_at_each_await(mut scenario: impl AsyncFnMut(TestStore)) {
         let mut store = TestStore::new();
         store.round = Some(round.clone());
 
-        if let Err(panic) = AssertUnwindSafe(scenario(store)).catch_unwind().await {
+        let mut longest_wait = Duration::ZERO;
+        let run = measure_waits(scenario(store), &mut longest_wait);
+        if let Err(panic) = AssertUnwindSafe(run).catch_unwind().await {
+            let has_jumped = longest_wait > MAX_OWN_WAIT && is_clock_paused();
+            let advice = if has_jumped { SOCKET_ADVICE } else { "" };
+
             let text = panic_text(&*panic).unwrap_or("it has panicked");
             match round.crash() {
-                Some(point) => panic!("the scenario fails after a crash {point}: {text}"),
-                None => panic!("the scenario fails without a crash: {text}"),
+                Some(point) => panic!("the scenario fails after a crash {point}: {text}{advice}"),
+                None => panic!("the scenario fails without a crash: {text}{advice}"),
             }
         }
 
@@ -88,4 +111,24 @@ pub async fn crash_at_each_await(mut scenario: impl AsyncFnMut(TestStore)) {
         }
     }
     panic!("the call has more than {MAX_POINTS} points at which it can crash; does it ever end?");
+}
+
+/// Runs `scenario`, and records the longest time between two of its polls, by Tokio's clock.
+async fn measure_waits(scenario: impl Future<Output = ()>, longest: &mut Duration) {
+    let mut scenario = pin!(scenario);
+    let mut last_poll = Instant::now();
+
+    poll_fn(|cx| {
+        *longest = last_poll.elapsed().max(*longest);
+        last_poll = Instant::now();
+        scenario.as_mut().poll(cx)
+    })
+    .await;
+}
+
+/// Returns whether Tokio's clock stands still while real time passes. Tokio has no method for that.
+fn is_clock_paused() -> bool {
+    let before = Instant::now();
+    std::thread::sleep(Duration::from_millis(1));
+    Instant::now() == before
 }

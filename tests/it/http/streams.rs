@@ -238,3 +238,30 @@ async fn a_problem_links_to_the_documentation() {
         r#"<https://shop.example/retries>; rel="describedby""#
     );
 }
+
+/// The recipe of `docs/guides/lock-modes.md`.
+#[tokio::test]
+async fn a_permit_in_a_body_lasts_until_that_ends_or_is_dropped() {
+    use futures_util::StreamExt as _;
+
+    let locks = LockManager::in_memory();
+    let export = async |wait| {
+        let permit = locks
+            .lock("exports")
+            .permits(2)
+            .wait(wait)
+            .acquire()
+            .await?;
+        let rows = stream::iter(["a", "b"]);
+        let rows = rows.map(move |row| permit.lease().ensure_held().map(|()| row));
+        Ok::<_, distlock::LockError>(Body::from_stream(rows))
+    };
+    let (at_once, patient) = (Duration::ZERO, LONG);
+
+    let [read, abandoned] = [export(at_once).await, export(at_once).await].map(Result::unwrap);
+    assert!(export(at_once).await.unwrap_err().is_busy());
+
+    assert_eq!(to_bytes(read, 2).await.unwrap(), "ab");
+    drop(abandoned);
+    let _both = [export(patient).await, export(patient).await].map(Result::unwrap);
+}

@@ -12,15 +12,15 @@ use std::time::Duration;
 use super::attempt::{AttemptPhase, MarkedAttempt};
 use super::format::{Write, mark_key};
 use super::slot::{MAX_SWAPS, MarkSlot};
-use crate::LostReason;
 use crate::call::values::MAX_BACKGROUND_PAUSE;
-use crate::call::{Purpose, Swap, saved};
+use crate::call::{Purpose, Swap, finishers, saved};
 use crate::clock::Time;
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::request::{Mark, ResultMark, SaveOutcome};
 use crate::store::{Boxed, MarkChange, Reply, StoreError, key_is_busy};
 use crate::sync::when;
+use crate::{LostReason, events};
 
 /// How long an attempt waits for the commit of the transaction that saves its result.
 const MAX_COMMIT_TIME: Duration = Duration::from_secs(600);
@@ -123,6 +123,18 @@ impl MarkedAttempt {
                 "`recover` has failed, so the key stays in doubt"
             };
             self.report("failed", text);
+        }
+    }
+
+    /// Names the cause if the call is dropped in its body, although a future around it would have
+    /// finished it. Without such a future, the gate has warned already.
+    pub(crate) fn report_drop(&self) {
+        let is_in_body = self.state.lock().phase == AttemptPhase::Running;
+        let is_in_finisher = finishers::around_caller(|finishers| !finishers.is_empty());
+
+        // A panic and a lost lock are reported by themselves.
+        if is_in_body && is_in_finisher && self.lease.is_held() && !std::thread::panicking() {
+            let _ = events::contained(|| self.lease.reporter().dropped_inside_finisher());
         }
     }
 

@@ -203,6 +203,7 @@ impl LockGuard {
     /// # Cancel safety
     ///
     /// If the future is dropped, distlock frees the lock in the background.
+    #[doc(alias("unlock"))]
     pub async fn release(mut self) -> Result<(), LockError> {
         self.free(Release::Confirmed)
             .await

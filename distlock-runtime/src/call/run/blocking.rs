@@ -198,6 +198,7 @@ impl BlockingGuard {
     /// # Errors
     ///
     /// The same as for [`LockGuard::release`].
+    #[doc(alias("unlock"))]
     pub fn release(mut self) -> Result<(), LockError> {
         self.free()
     }

@@ -312,6 +312,11 @@ impl Drop for Running {
             return guard.save(outcome.result);
         }
 
+        #[cfg(feature = "idempotent")]
+        if let Some(attempt) = &guard.attempt {
+            return attempt.report_drop();
+        }
+
         let lease = guard.lease();
         if lease.settings().idempotent.is_some()
             && !lease.settings().at_most_once

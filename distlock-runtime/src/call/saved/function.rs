@@ -26,6 +26,21 @@ pub(super) fn is_same_function(
     }
 }
 
+/// Explains to a call that a record was saved by the function with this `path`.
+pub(super) fn describe_other_function(call: &Identity, path: &str) -> String {
+    match call.function {
+        Some(own) if is_same_source(own, path) => format!(
+            "its function is {path:?}, and this call is {own:?}, so only the type arguments differ; \
+             if they say nothing about the work, as with a pool and a connection, write \
+             `name = {path:?}`; otherwise give each type its own key"
+        ),
+        _ => format!(
+            "its function is {path:?}; give another function its own key; only if this is the same \
+             one after a move, write `name = {path:?}`"
+        ),
+    }
+}
+
 /// Compares two paths of functions, which different compilers may have written.
 pub(super) fn is_same_path(one: &str, other: &str) -> bool {
     one == other || without_ownership(&normalize(one)) == without_ownership(&normalize(other))

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::dropped;
-use super::function::{is_same_function, is_same_path, is_same_source};
+use super::function::{describe_other_function, is_same_function, is_same_path, is_same_source};
 use super::parameters::{ByName, StoredParameters};
 use super::round_trip::parse;
 use crate::key::Key;
@@ -233,12 +233,7 @@ impl Record<'_> {
             if !is_same_function(&request.identity, name.as_deref(), function.as_deref()) {
                 Some(match (name, function) {
                     (Some(name), _) => format!("its name is {name:?}"),
-                    (_, Some(path)) => {
-                        format!(
-                            "its function is {path:?}; give another function its own key; only if \
-                             this is the same one after a move, write `name = {path:?}`"
-                        )
-                    }
+                    (_, Some(path)) => describe_other_function(&request.identity, &path),
                     _ => "its function is unknown".into(),
                 })
             } else if self.get::<Vec<String>>("keys")?.unwrap_or_default() != keys(request) {

@@ -114,3 +114,67 @@ async fn a_failure_is_returned_as_an_error() {
     locks.scope(pay(1, true)).await.unwrap_err();
     assert!(locks.scope(pay(1, false)).await.unwrap());
 }
+
+#[tokio::test]
+async fn a_name_lets_type_arguments_differ() {
+    #[once(key = "order:<id>", skip(db))]
+    async fn pay<D: Sync>(id: u64, db: &D) -> Result<u32, LockError> {
+        charge()
+    }
+    #[once(key = "order:<id>", skip(db), name = db.1)]
+    async fn named<D: Sync>(id: u64, db: &(D, &'static str)) -> Result<u32, LockError> {
+        charge()
+    }
+
+    let locks = LockManager::in_memory();
+    let first = locks.scope(pay(1, &0_u8)).await.unwrap();
+    let error = locks.scope(pay(1, &0_u16)).await.unwrap_err().to_string();
+    assert!(error.contains("only the type arguments differ"), "{error}");
+
+    let (_, advice) = error.leak().split_once("`name = \"").unwrap();
+    let (name, _) = advice.split_once('"').unwrap();
+    assert_eq!(locks.scope(named(1, &(0_u16, name))).await.unwrap(), first);
+}
+
+#[tokio::test]
+async fn a_webhook_in_doubt_runs_again_with_idempotent() {
+    #[once(key = "webhook:<id>", name = "webhook")]
+    async fn before(id: u64) -> Result<u32, LockError> {
+        Err(LockError::NotInstalled)
+    }
+    #[distributed_lock(key = "webhook:<id>", name = "webhook", idempotent = "24h")]
+    async fn after(id: u64) -> Result<u32, LockError> {
+        charge()
+    }
+
+    let locks = LockManager::in_memory();
+    locks.scope(before(1)).await.unwrap_err();
+    let error = locks.scope(before(1)).await.unwrap_err().to_string();
+    assert!(error.contains(r#"idempotent = "24h")]"#), "{error}");
+
+    let first = locks.scope(after(1)).await.unwrap();
+    assert_eq!(locks.scope(after(1)).await.unwrap(), first);
+}
+
+#[tokio::test]
+async fn only_a_busy_lock_is_skipped() {
+    #[distributed_lock(
+        key = "refresh",
+        wait = "0s",
+        or_else = |error| if error.is_busy() { Ok(()) } else { Err(error.into()) },
+    )]
+    async fn refresh() -> Result<(), Box<dyn std::error::Error>> {
+        panic!("the function has run")
+    }
+
+    let store = TestStore::new();
+    let builder = LockManager::builder()
+        .store(store.clone())
+        .wait(60 * SECOND);
+    let locks = builder.build().await.unwrap();
+
+    store.refuse(1);
+    locks.scope(refresh()).await.unwrap();
+    store.fail(1);
+    locks.scope(refresh()).await.unwrap_err();
+}

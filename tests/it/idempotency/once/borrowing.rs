@@ -354,3 +354,42 @@ async fn a_function_that_would_finish_or_may_be_cancelled_is_quiet() {
     }
     assert_eq!(seen_with(Level::WARN, "::quiet_"), [""; 0]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_inside_the_layer_is_named_as_the_cause() {
+    listen();
+    let (_, locks, _) = start().await;
+    let shop: &Shop = Box::leak(Box::default());
+    let causes = |id| {
+        let warnings = seen_with(Level::WARN, id).into_iter();
+        warnings.filter(|it| it.contains("cut off midway")).count()
+    };
+
+    // As with tower's timeout, the call is dropped only together with the timeout's future.
+    let inside = finish_on_drop(timeout(SECOND / 2, shop.mail("timeout-inside")));
+    locks.scope(inside).await.unwrap_err();
+    assert_eq!(causes("mail:timeout-inside"), 1);
+
+    let advised = timeout(SECOND / 2, finish_on_drop(shop.mail("timeout-advised")));
+    locks.scope(finish_on_drop(advised)).await.unwrap_err();
+    sleep(SECOND).await;
+    assert_eq!(
+        (causes("mail:timeout-advised"), shop.steps()),
+        (0, vec!["mail"])
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_in_a_stream_finishes_in_finish_on_drop() {
+    let (_, locks, _) = start().await;
+    let shop = Arc::new(Shop::default());
+
+    let owned = shop.clone();
+    let line = finish_on_drop(async move { owned.mail("1").await.map(|()| "sent") });
+    let body = Body::from_stream(futures_util::stream::once(line));
+    let client = locks.scope(axum::body::to_bytes(body, usize::MAX));
+    timeout(SECOND / 2, client).await.unwrap_err();
+
+    sleep(SECOND).await;
+    assert_eq!(shop.steps(), ["mail"]);
+}

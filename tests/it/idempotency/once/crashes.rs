@@ -144,3 +144,32 @@ async fn a_scenario_that_tests_nothing_fails() {
     let message = failure(elsewhere).await;
     assert!(message.contains("on another store"), "{message}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_failure_after_a_jump_of_the_clock_blames_a_socket() {
+    #[once(key = "order", max_hold = "1m", on_drop = cancel)]
+    async fn wait_for_socket() -> Result<(), LockError> {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
+        listener.unwrap().accept().await.unwrap();
+        Ok(())
+    }
+
+    follow_tokio_clock(SystemTime::now());
+    for has_socket in [true, false] {
+        let test = crash_at_each_await(async |store| {
+            let shop = Shop::default();
+            store.crash(|_| shop.pay(1)).await;
+
+            let locks = LockManager::builder().store(store).build().await.unwrap();
+            if has_socket {
+                locks.scope(wait_for_socket()).await.unwrap();
+            }
+            locks.scope(shop.pay(1)).await.unwrap();
+            assert_eq!(shop.state(), (1, 1));
+        });
+
+        let panic = AssertUnwindSafe(test).catch_unwind().await.unwrap_err();
+        let text = panic.downcast::<String>().unwrap();
+        assert_eq!(text.contains("Remove `start_paused`"), has_socket, "{text}");
+    }
+}

@@ -61,7 +61,7 @@ fn says_who_holds(error: &LockError, held: &str, tries: u32) {
     let text = error.to_string();
     assert!(
         text.starts_with(&format!(
-            "lock `{held}` is held by another-host/1 for another "
+            "lock `{held}` is held by another-host/1, and expires in "
         )),
         "{text}"
     );

@@ -1,6 +1,6 @@
-use distlock::{LockError, distributed_lock};
+use distlock::{LockError, once};
 
-#[distributed_lock(key = "order:<id>", wait = "0s")]
+#[once(key = "order:<id>", at_most_once = false)]
 async fn pay(id: u64) -> Result<u64, LockError> {
     Ok(id)
 }

@@ -1,0 +1,54 @@
+//! The texts that the editor shows for the names of arguments.
+
+use crate::parse::names::example;
+
+/// The reference pages. Their tables of arguments are the source of the hovers, so the two agree.
+pub(super) const LOCK_PAGE: &str = include_str!("../attribute.md");
+pub(super) const JOB_PAGE: &str = include_str!("../scheduled.md");
+
+/// Returns what the argument `name` does, with an example. `page` is the attribute's reference.
+pub(super) fn describe(name: &str, page: &str) -> Option<String> {
+    let meaning = meaning(name, page).or_else(|| meaning(name, LOCK_PAGE))?;
+    let meaning = format!("`{name}`: {}.", without_links(meaning));
+
+    Some(match example(name) {
+        "" | ".." => meaning,
+        example => format!("{meaning} For example: `{name} = {example}`"),
+    })
+}
+
+/// Returns the last cell of the argument's row in the page's table of arguments.
+fn meaning<'a>(name: &str, page: &'a str) -> Option<&'a str> {
+    let (_, table) = page.split_once("# Arguments")?;
+    let starts = [format!("| `{name}` |"), format!("| `{name}(..)` |")];
+    let is_own = |row: &&str| starts.iter().any(|start| row.starts_with(start));
+
+    let row = table.lines().find(is_own)?;
+    row.rsplit('|').nth(1).map(str::trim)
+}
+
+/// Turns `[text](#anchor)` into `text`, because a hover has no such anchor.
+fn without_links(text: &str) -> String {
+    let Some((before, rest)) = text.split_once("](") else {
+        return text.to_owned();
+    };
+
+    let after = rest.split_once(')').map_or("", |(_, after)| after);
+    before.replace('[', "") + &without_links(after)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{JOB_PAGE, LOCK_PAGE, describe};
+    use crate::parse::names::{JOB, LOCK};
+
+    #[test]
+    fn each_argument_has_a_hover() {
+        for (names, page) in [(LOCK, LOCK_PAGE), (JOB, JOB_PAGE)] {
+            for name in names.all() {
+                let hover = describe(name, page);
+                assert!(hover.is_some_and(|text| !text.contains("](")), "`{name}`");
+            }
+        }
+    }
+}
