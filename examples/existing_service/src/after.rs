@@ -7,13 +7,14 @@ use crate::error::{ShopError, no_lock};
 use crate::shop::Shop;
 
 /// Ships a parcel. With `keys=bare` and an empty prefix, it takes the same lock as the old version.
-#[distributed_lock(key = "order:<id>", wait = "60s", backoff = "10ms..20ms", or_else = no_lock)]
+// `wait` is short, because a request also waits that long while the store is down.
+#[distributed_lock(key = "order:<id>", wait = "5s", backoff = "10ms..20ms", or_else = no_lock)]
 pub async fn ship(shop: &Shop, id: u64) -> Result<String, Report<ShopError>> {
     shop.ship(id).await
 }
 
 /// Charges an order once. The charge finishes even if its caller is cancelled.
-#[once(key = "payment:<id>", skip(shop), max_hold = "2m", or_else = no_lock)]
+#[once(key = "payment:<id>", skip(shop), wait = "2s", max_hold = "2m", or_else = no_lock)]
 pub async fn pay(shop: Shop, id: u64) -> Result<String, Report<ShopError>> {
     shop.charge(id).await
 }

@@ -23,7 +23,7 @@ pub async fn ship(shop: &Shop, id: u64) -> Result<String, Report<ShopError>> {
     let begin = Instant::now();
     while !shop.query::<bool>(&acquire).await? {
         if begin.elapsed() > Duration::from_secs(60) {
-            return Err(Report::new(ShopError::Unavailable));
+            return Err(Report::new(ShopError::Unavailable(Duration::from_secs(1))));
         }
         sleep(Duration::from_millis(20)).await;
     }

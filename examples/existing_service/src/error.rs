@@ -1,5 +1,7 @@
 //! The service's errors, and their HTTP responses.
 
+use std::time::Duration;
+
 use actix_web::HttpResponse;
 use distlock::LockError;
 use error_stack::Report;
@@ -7,9 +9,9 @@ use error_stack::Report;
 /// Says why a request has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ShopError {
-    /// The client should send the request again.
+    /// The client should send the request again, after this pause.
     #[error("try again later")]
-    Unavailable,
+    Unavailable(Duration),
     /// Any other failure.
     #[error("the request has failed")]
     Internal,
@@ -18,10 +20,9 @@ pub enum ShopError {
 /// Converts a lock error for `or_else`. `Report` belongs to another crate, so it can't implement
 /// `From<LockError>`.
 pub fn no_lock<T>(error: LockError) -> Result<T, Report<ShopError>> {
-    let context = if error.is_retryable() {
-        ShopError::Unavailable
-    } else {
-        ShopError::Internal
+    let context = match error.retry_after() {
+        Some(pause) => ShopError::Unavailable(pause),
+        None => ShopError::Internal,
     };
     Err(Report::new(error).change_context(context))
 }
@@ -35,8 +36,8 @@ pub fn respond(result: Result<String, Report<ShopError>>) -> HttpResponse {
 
     tracing::warn!("{report:#}");
     match report.current_context() {
-        ShopError::Unavailable => HttpResponse::ServiceUnavailable()
-            .insert_header(("Retry-After", "1"))
+        ShopError::Unavailable(pause) => HttpResponse::ServiceUnavailable()
+            .insert_header(("Retry-After", pause.as_secs()))
             .finish(),
         ShopError::Internal => HttpResponse::InternalServerError().finish(),
     }

@@ -70,8 +70,15 @@ async fn write_report(shop: &Shop) -> Result<(), Report<ShopError>> {
 )]
 pub fn to_status<T>(error: LockError) -> Result<T, Status> {
     tracing::warn!(%error); // the text names hosts and keys, so it isn't for the client
+
+    if let Some(pause) = error.retry_after() {
+        let mut status = Status::unavailable("try again later");
+        let metadata = status.metadata_mut();
+        metadata.insert("grpc-retry-pushback-ms", (pause.as_secs() * 1_000).into());
+        return Err(status);
+    }
+
     Err(match error.http_status() {
-        _ if error.is_retryable() => Status::unavailable("try again later"),
         400 | 422 => Status::invalid_argument("the key or the request doesn't fit"),
         _ => Status::internal("the request has failed"),
     })
@@ -99,15 +106,17 @@ pub async fn with_lock<T>(
 )]
 pub fn to_actix<T>(error: LockError) -> actix_web::Result<T> {
     tracing::warn!(%error);
-    Err(if error.is_retryable() {
-        actix_web::error::ErrorServiceUnavailable("try again later")
-    } else {
-        actix_web::error::ErrorInternalServerError("the request has failed")
-    })
+    let response = match error.retry_after() {
+        Some(pause) => actix_web::HttpResponse::ServiceUnavailable()
+            .insert_header(("Retry-After", pause.as_secs()))
+            .finish(),
+        None => actix_web::HttpResponse::InternalServerError().finish(),
+    };
+    Err(actix_web::error::InternalError::from_response("no lock", response).into())
 }
 
 /// Sends one mail. The error of actix-web isn't `Send`, so this function can't outlive its caller.
-#[once(key = "welcome:<user>", on_drop = cancel, or_else = to_actix)]
+#[once(key = "welcome:<user>", wait = "2s", on_drop = cancel, or_else = to_actix)]
 pub async fn welcome(user: u64) -> actix_web::Result<String> {
     Ok(format!("welcome, user {user}"))
 }

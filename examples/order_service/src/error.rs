@@ -144,14 +144,10 @@ impl Error {
     /// Returns how long the client should wait before it retries, if that is known.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
-            // The holder may renew its lease, so this is an estimate. It is exact if the holder has
-            // crashed.
-            Error::Lock(LockError::Busy { remaining, .. }) => Some(*remaining),
-            Error::Lock(LockError::InDoubt { retry_after, .. }) => *retry_after,
+            Error::Lock(error) => error.retry_after(),
             // A retry looks for the charge, which the provider may list already.
             Error::NoAnswer(_) => Some(Duration::from_secs(1)),
-            Error::Lock(_)
-            | Error::Late
+            Error::Late
             | Error::DifferentRequest
             | Error::NotCharged(_)
             | Error::Provider(_)
@@ -178,18 +174,11 @@ impl IntoResponse for Error {
         if let Some(after) = self.retry_after() {
             response
                 .headers_mut()
-                .insert(header::RETRY_AFTER, HeaderValue::from(whole_seconds(after)));
+                .insert(header::RETRY_AFTER, HeaderValue::from(after.as_secs()));
         }
 
         response
     }
-}
-
-/// Rounds up to whole seconds, because a retry that comes too early would fail again.
-fn whole_seconds(time: Duration) -> u64 {
-    u64::try_from(time.as_millis().div_ceil(1_000))
-        .unwrap_or(u64::MAX)
-        .max(1)
 }
 
 #[cfg(test)]
@@ -243,14 +232,5 @@ mod tests {
         );
         assert!(busy.to_string().contains("web-1/3121") && away.to_string().contains("127.0.0.1"));
         assert!(!busy.message().contains("web-1") && !away.message().contains("127.0.0.1"));
-    }
-
-    #[test]
-    fn a_pause_is_rounded_up_to_whole_seconds() {
-        let rounded = |millis| whole_seconds(Duration::from_millis(millis));
-        assert_eq!(
-            [rounded(0), rounded(1), rounded(1_000), rounded(1_001)],
-            [1, 1, 1, 2]
-        );
     }
 }

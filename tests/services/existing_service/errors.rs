@@ -51,13 +51,15 @@ macro_rules! works_everywhere {
 }
 
 works_everywhere!(tonic_status, Status, to_status, finish, |status| {
-    status.code() == Code::Unavailable
+    let pause = status.metadata().get("grpc-retry-pushback-ms");
+    status.code() == Code::Unavailable && pause.unwrap() == "1000"
 });
 works_everywhere!(report, Report<ShopError>, no_lock, finish, |report| {
-    matches!(report.current_context(), ShopError::Unavailable)
+    matches!(report.current_context(), ShopError::Unavailable(_))
 });
 works_everywhere!(actix_error, actix_web::Error, to_actix, cancel, |error| {
-    error.as_response_error().status_code().as_u16() == 503
+    let response = error.error_response();
+    response.status().as_u16() == 503 && response.headers().get("Retry-After").unwrap() == "1"
 });
 
 /// Checks the three requests whose work needn't be `Send`.

@@ -80,7 +80,7 @@ async fn a_payment_needs_an_order_and_its_amount() {
 }
 
 #[tokio::test]
-async fn a_lock_that_somebody_holds_is_409_with_what_is_left_of_the_lease() {
+async fn a_lock_that_somebody_holds_is_409_with_a_short_pause() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world.serve("--wait 2s").await;
     let order = customer.order(1_200).await;
@@ -92,11 +92,7 @@ async fn a_lock_that_somebody_holds_is_409_with_what_is_left_of_the_lease() {
 
     let reply = customer.pay_until(&order, "busy").await;
     assert_eq!(reply.status, 409, "{reply:?}");
-    let after = reply.retry_after.expect("it is told when to come back");
-    assert!(
-        (300..=600).contains(&after),
-        "not what is left of a lease of 600 s: {reply:?}"
-    );
+    assert_eq!(reply.retry_after, Some(1), "the lease of 600 s is no pause");
     drop(guard);
     assert_eq!(customer.pay_at_last(&order).await.status, 200);
 }
