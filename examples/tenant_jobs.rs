@@ -33,41 +33,42 @@ async fn main() -> Result<(), LockError> {
     locks.install()?;
 
     // In a service, this loop is a task of its own, which `locks.shutdown(..)` ends.
-    let mut jobs = Jobs::new();
+    let (mut jobs, mut followed) = (Jobs::new(), None);
     while locks.sleep(Duration::from_secs(1)).await.is_ok() {
-        if let Err(error) = follow_table(&locks, &mut jobs).await {
-            eprintln!("the jobs may not match the table until the next round: {error}");
+        match read_table() {
+            Ok(table) if followed.as_ref() == Some(&table) => {}
+            Ok(table) => {
+                // After an error, the next round tries again.
+                let outcome = follow(&locks, &mut jobs, &table).await;
+                followed = outcome.is_ok().then_some(table);
+            }
+            Err(error) => eprintln!("the table can't be read: {error}"),
         }
     }
     Ok(())
 }
 
-async fn follow_table(locks: &LockManager, jobs: &mut Jobs) -> Result<(), Box<dyn Error>> {
-    let table = read_table()?;
-
-    for tenant in jobs.keys().copied().collect::<Vec<_>>() {
-        let Some((period, task)) = jobs.get(&tenant) else {
-            continue;
-        };
-        if table.get(&tenant) == Some(period) && !task.is_finished() {
-            continue;
-        }
-
-        // If the task hasn't begun yet, there is no job to stop before the next round.
-        let key = key!("report:<tenant>")?;
-        if locks.stop_job(key.as_str()).await || task.is_finished() {
-            if !table.contains_key(&tenant) {
-                locks.forget(key).await?; // otherwise the job would become overdue
-            }
-            jobs.remove(&tenant);
+async fn follow(locks: &LockManager, jobs: &mut Jobs, table: &Table) -> Result<(), LockError> {
+    let outdated = jobs.extract_if(|tenant, (period, _)| table.get(tenant) != Some(period));
+    for (tenant, (_, task)) in outdated {
+        // A task that hasn't begun has no job to stop yet.
+        while !locks.stop_job(key!("report:<tenant>")?).await && !task.is_finished() {
+            tokio::task::yield_now().await;
         }
     }
 
-    for (&tenant, &period) in &table {
+    for (&tenant, &period) in table {
         let start = || (period, tokio::spawn(report(tenant, period)));
         jobs.entry(tenant).or_insert_with(start);
     }
 
+    // A job without a replica would become overdue. Its tenant may have left before our start.
+    for job in locks.jobs("report:").await? {
+        let tenant = job.key.trim_start_matches("report:").parse();
+        if tenant.is_ok_and(|tenant| !table.contains_key(&tenant)) {
+            locks.forget(job.key).await?;
+        }
+    }
     Ok(())
 }
 

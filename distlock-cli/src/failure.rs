@@ -29,10 +29,14 @@ const CLI_TERMS: [(&str, &str); 21] = [
     ),
     (
         "as a webhook often is, replace `#[once]` or `at_most_once` by \
-         `#[distributed_lock(.., idempotent = \"24h\")]`",
+         `#[distributed_lock(.., idempotent = \"24h\", fingerprint = (..))]` with the parameters outside \
+         of the key in their order",
         "use `--idempotent` without `--at-most-once`",
     ),
-    ("calls `stop_job` or ends", "ends"),
+    (
+        "keeps it until it calls `stop_job`",
+        "has put it back; end the replica first",
+    ),
     ("`client_key`", "`--cert-key`"),
     ("call `LockManager::migrate`", "run `distlock migrate`"),
     ("with `.schema()`", "with `?schema=` in the URL"),

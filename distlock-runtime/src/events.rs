@@ -223,8 +223,8 @@ impl Reporter<'_> {
             {},
             "the function was cut off midway, so its key is in doubt: a timeout, a `select!`, a \
              `try_join!` or a lost outer lock has dropped it inside `FinishLayer`, `finish_on_drop` \
-             or a job; put timeouts outside of the layer, which is after it with `Router::layer`, \
-             and before it in a `ServiceBuilder` or a tuple; or wrap the call itself in \
+             or a job; add a timeout after `FinishLayer` with `Router::layer`, and before \
+             `FinishLayer` in a `ServiceBuilder` or a tuple; or wrap the call itself in \
              `distlock::finish_on_drop(async move {{ .. }})`"
         );
     }

@@ -17,7 +17,8 @@ impl LockManager {
     ///
     /// If `key` is that of a [scheduled job](crate::LockRequest::schedule), this removes the job from
     /// [`jobs`](Self::jobs). If it is deployed again, it catches up no missed run. A replica that
-    /// still has the job puts it back until it calls `stop_job`. In both cases, a pause stays in force.
+    /// still has the job goes on running it, until that replica calls `stop_job`.
+    /// In both cases, a pause stays in force.
     ///
     /// The attribute percent-encodes some characters of its arguments.
     /// `distlock::key!("order:<id>")` makes the same key.

@@ -318,9 +318,10 @@ impl Job {
     ) -> Result<T, LockError> {
         let _in_flight = self.stop.begin_change();
         let change = |state: &mut State| {
+            let start_within = state.start_within;
             let output = change(state)?;
             if self.stop.is_stopped() {
-                state.withdraw(&self.schedule);
+                state.withdraw(&self.schedule, start_within);
             }
             Ok(output)
         };

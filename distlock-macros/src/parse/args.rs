@@ -323,8 +323,8 @@ fn flag(name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
 
     // Leaving `at_most_once` out doesn't turn it off in `#[once]`.
     let message = if name == "at_most_once" {
-        "`at_most_once` has no value, and is always on in `#[once]`; to turn it on, write \
-         `at_most_once` alone; for work that is safe to repeat after a failure, write \
+        "`at_most_once` has no value: it is on wherever it is written, and always in `#[once]`; for \
+         work that is safe to repeat after a failure, write \
          `#[distributed_lock(.., idempotent = \"24h\")]` without it"
             .to_owned()
     } else {

@@ -228,8 +228,8 @@ fn advise(
 
     f.write_str(
         "; if the work is safe to repeat, as a webhook often is, replace `#[once]` or \
-         `at_most_once` by `#[distributed_lock(.., idempotent = \"24h\")]`, which runs again after a \
-         failure",
+         `at_most_once` by `#[distributed_lock(.., idempotent = \"24h\", fingerprint = (..))]` with \
+         the parameters outside of the key in their order; that runs again after a failure",
     )
 }
 

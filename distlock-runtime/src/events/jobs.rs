@@ -198,7 +198,7 @@ impl JobLog {
     /// the replicas of a service never stop a job at the same moment.
     pub(crate) fn put_back(&self) {
         info!(target: "distlock", function = self.function, key = self.key,
-            "job was removed with `forget`, but goes on until this replica calls `stop_job` or ends");
+            "job was removed with `forget`, but this replica keeps it until it calls `stop_job`");
     }
 
     /// Warns that the job's due time has passed while it waited for its turn.
@@ -243,7 +243,7 @@ impl JobLog {
         self.set_gauge(FAILURE, 0);
     }
 
-    /// Tells the alerts that the job was stopped on purpose. They end unless another replica has it.
+    /// Tells the alerts that the job was removed. They end unless another replica has it.
     pub(crate) fn end_alerts(&self) {
         self.set_gauge(OVERDUE, 0);
         self.set_gauge(FAILURE, 0);

@@ -12,6 +12,7 @@ use super::triggers::Announcements;
 use crate::call::Purpose;
 use crate::clock::Time;
 use crate::error::invalid;
+use crate::events::JobLog;
 use crate::options::{Options, TRIGGER_POLL};
 use crate::store::{Holder, StoreError};
 use crate::{LockError, LockManager};
@@ -231,11 +232,14 @@ impl LockManager {
         Ok(true)
     }
 
-    /// Takes a removed job off the list of jobs, and tells the replicas that may still have it.
+    /// Takes a removed job off the list of jobs, ends its alerts, and tells the replicas that may
+    /// still have it.
     ///
-    /// Errors are harmless: `jobs` ignores the entry until it expires, and a replica reads the state
-    /// at its next due time.
+    /// Errors are ignored: `jobs` skips an entry that stays, and a replica checks its state and its
+    /// entry when it runs the job.
     pub(super) async fn publish_removal(&self, key: &str) {
+        JobLog::new(None, key, self.engine.shown_keys).end_alerts();
+
         if let Ok(record) = StateRecord::new(self, key, PATIENCE) {
             let _ = record.unlist().await;
         }

@@ -22,6 +22,7 @@ use super::run::{JobOutcome, RunId};
 use super::running::RunningGuard;
 use super::schedule::FailedOn;
 use super::state::{State, Wait, era};
+use super::status::PATIENCE;
 use super::time::{Millis, Seconds};
 use super::{Job, JobRun, MAX_SLEEP, Work};
 use crate::LockError;
@@ -50,9 +51,12 @@ impl Job {
         let Err(error) = self.run_due_times(work).await;
 
         if self.stop.is_stopped() {
-            if let Err(error) = Box::pin(self.remove_if_forgotten()).await {
-                self.log.state_not_saved(&error);
-            }
+            // An outage must not hold up the job's end. A job that stays shows as overdue.
+            let (deadline, removal) = (
+                Time::after(2 * PATIENCE),
+                Box::pin(self.remove_if_forgotten()),
+            );
+            let _ = self.locks.engine.until(deadline, removal).await;
             self.log.stopped();
         }
 
@@ -64,7 +68,8 @@ impl Job {
 
     /// Completes a `forget` that came while replicas still had the job, and so put it back.
     async fn remove_if_forgotten(&self) -> Result<(), LockError> {
-        if self.state.with_latest(State::is_forgotten) != Some(true) {
+        let has_registered = self.state.with_latest(|_| ()).is_some();
+        if !has_registered {
             return Ok(());
         }
 
@@ -125,6 +130,7 @@ impl Job {
         let trigger_poll = self.locks.engine.defaults.trigger_poll;
         let mut was_removed = false;
         let add_schedule = |state: &mut State| {
+            self.stop.ensure_not_stopped()?;
             was_removed = state.is_removed();
             state.register(&self.schedule, start, era(), trigger_poll);
             let missed = state.missed_due_time(&self.schedule, start);

@@ -8,6 +8,7 @@ use super::Job;
 use super::status::PATIENCE;
 use super::stop::StopSignal;
 use crate::clock::Time;
+use crate::events::JobLog;
 use crate::sync::Mutex;
 use crate::{Lease, LockManager};
 
@@ -31,12 +32,12 @@ impl LockManager {
     /// wait for that run, so a job can stop itself. The key can be scheduled again at once, also with
     /// another schedule, and the new job's runs wait for the old one's.
     ///
-    /// Other replicas go on. To remove the job for good, call this and [`forget`](Self::forget) on
-    /// each replica, in any order. `examples/tenant_jobs.rs` keeps a job for each row of a table.
+    /// Other replicas go on. To remove the job for good, call this and then [`forget`](Self::forget) on
+    /// each replica. `examples/tenant_jobs.rs` keeps a job for each row of a table.
     ///
     /// # Cancel safety
     ///
-    /// The job is stopped at the first poll. The future then waits for up to 5 seconds if the job is
+    /// A job that has begun is stopped at the first poll. The future then waits for up to 5 seconds if the job is
     /// writing its state, so that the write can't undo a `forget` that follows.
     ///
     /// # Examples
@@ -64,12 +65,22 @@ impl LockManager {
     #[doc(alias("unschedule", "cancel_job", "remove_job"))]
     pub async fn stop_job(&self, key: impl Into<String>) -> bool {
         let key = key.into();
+
+        // This lets a job begin that the caller has just spawned on its own thread.
+        if !RUNNING.lock().contains_key(&key) {
+            tokio::task::yield_now().await;
+        }
+
         let mut jobs = RUNNING.lock().get(&key).cloned().unwrap_or_default();
         jobs.retain(|job| job.locks.engine.number == self.engine.number);
 
         let mut had_job = false;
         for job in &jobs {
             had_job |= job.stop.stop();
+        }
+
+        if had_job {
+            JobLog::new(None, &key, self.engine.shown_keys).withdraw_gauges();
         }
 
         // The wait is bounded, because the store may be down, or the caller may be the very task
@@ -132,25 +143,17 @@ impl RunningGuard<'_> {
 impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
         let job = self.0;
-        let is_of_same_manager = |it: &Instance| it.locks.engine.number == job.locks.engine.number;
 
         let mut running = RUNNING.lock();
         let mut others = running.remove(&job.name).unwrap_or_default();
         others.retain(|other| !Arc::ptr_eq(&other.stop, &job.stop));
-        let has_successor = others.iter().any(is_of_same_manager);
         if !others.is_empty() {
             running.insert(job.name.clone(), others);
         }
         drop(running);
 
-        // A successor has the same gauges, and keeps them up to date.
-        if has_successor {
-            return;
-        }
-
-        if job.stop.is_stopped() {
-            job.log.end_alerts();
-        } else {
+        // `stop_job` has withdrawn the gauges, which may be a successor's by now.
+        if !job.stop.is_stopped() {
             job.log.withdraw_gauges();
         }
     }

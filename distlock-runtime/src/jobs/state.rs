@@ -50,7 +50,7 @@ pub(super) struct State {
     /// empty from the job's removal until a replica starts with the job again.
     deployed: String,
     /// The `start_within` of `schedule`.
-    start_within: Option<Duration>,
+    pub(super) start_within: Option<Duration>,
     /// How often the replica that has last started polls for triggers. `None` if it doesn't.
     pub(super) trigger_poll: Option<Duration>,
     /// Counts the writes of the state, so that a replica notices if the store loses some.

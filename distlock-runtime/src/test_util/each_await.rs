@@ -19,9 +19,8 @@ const MAX_POINTS: u32 = 2_000;
 /// While distlock waits for `settle`, it wakes the call each second. A longer wait is the function's.
 const MAX_OWN_WAIT: Duration = Duration::from_millis(1_100);
 
-const SOCKET_ADVICE: &str =
-    "\nThe paused clock has jumped while the scenario waited. If it waited \
-    for a socket, such as that of a mock HTTP server, the jump has caused this failure. Remove \
+const SOCKET_ADVICE: &str = "\nThe paused clock has jumped while the scenario waited. That is \
+    harmless, unless it waited for a socket, as with a mock HTTP server. In that case, remove \
     `start_paused`, keep `follow_tokio_clock`, and write this between the crash and the retry:
     tokio::time::sleep(Duration::from_millis(200)).await; // a request that was sent arrives
     tokio::time::pause();

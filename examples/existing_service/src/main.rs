@@ -80,7 +80,9 @@ fn routes(config: &mut ServiceConfig) {
 /// Answers 202 if the payment is slow. The client then repeats the request to get its receipt.
 async fn pay(shop: Data<Shop>, id: Path<u64>) -> HttpResponse {
     let payment = after::pay(Shop::clone(&shop), *id);
-    match timeout(Duration::from_millis(200), payment).await {
+
+    // The timeout is longer than `wait`, so that a payment that can't start gets its 503.
+    match timeout(Duration::from_secs(3), payment).await {
         Ok(paid) => respond(paid),
         Err(_) => HttpResponse::Accepted().finish(),
     }

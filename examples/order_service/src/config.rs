@@ -42,8 +42,8 @@ pub struct ServeConfig {
     /// What keeps an order from being charged twice. Only the drill uses less than `all`.
     #[arg(long, env = "PROTECTION", default_value = "all")]
     pub protection: Protection,
-    /// The lease's length.
-    #[arg(long, env = "TTL", default_value = "2s", value_parser = humantime::parse_duration)]
+    /// The lease's length. A payment survives an outage of the lock store of half this time.
+    #[arg(long, env = "TTL", default_value = "10s", value_parser = humantime::parse_duration)]
     pub ttl: Duration,
     /// How long a request stands in line for the lock before it is told to come back.
     #[arg(long, env = "WAIT", default_value = "5s", value_parser = humantime::parse_duration)]

@@ -95,18 +95,19 @@ async fn a_run_finishes_beside_the_job_with_the_new_schedule() {
 #[tokio::test(start_paused = true)]
 async fn a_job_stops_and_forgets_itself() {
     #[scheduled(key = "stopping:itself", every = "1m", manager = locks)]
-    async fn job(locks: &LockManager, runs: &Cell<u32>) -> Result<(), LockError> {
+    async fn job(locks: LockManager, runs: Arc<Mutex<Vec<u64>>>) -> Result<(), LockError> {
         assert!(locks.stop_job("stopping:itself").await);
         assert!(locks.forget("stopping:itself").await?);
         sleep(SECOND).await;
-        runs.set(runs.get() + 1);
+        runs.lock().unwrap().push(1);
         Ok(())
     }
 
-    let (world, runs) = (World::new("stopping:itself"), Cell::new(0));
-    job(&world.replicas[0], &runs).await.unwrap();
+    let world = World::new("stopping:itself");
+    let job = tokio::spawn(job(world.replicas[0].clone(), world.runs.clone()));
+    job.await.unwrap().unwrap();
 
-    assert_eq!(runs.get(), 1);
+    assert_eq!(world.runs(), [1]);
     assert_eq!(
         world.replicas[1].job_status(&world.key).await.unwrap(),
         None
@@ -218,4 +219,29 @@ async fn an_aborted_run_and_a_wrong_schedule_name_the_job() {
 
     world.start(0, Duration::ZERO).await.unwrap().unwrap_err();
     assert!(seen_with(Level::ERROR, &world.key)[0].contains("job can't be scheduled"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_schedule_that_comes_back_has_missed_nothing() {
+    let world = World::new("stopping:back");
+    world.start(0, MINUTE);
+    sleep(90 * SECOND).await;
+
+    for (period, time) in [(600 * MINUTE, 20 * MINUTE), (MINUTE, MINUTE)] {
+        assert!(world.stop(0).await);
+        world.start(0, period);
+        sleep(time).await;
+    }
+
+    assert_eq!(world.runs(), [1, 1, 22, 22]);
+    world.assert_no_warning();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_is_stopped_right_after_its_spawn() {
+    let world = World::new("stopping:early");
+    let job = world.start(0, MINUTE);
+
+    assert!(world.stop(0).await);
+    job.await.unwrap().unwrap();
 }

@@ -31,10 +31,29 @@ impl State {
         era: u64,
         trigger_poll: Option<Duration>,
     ) {
+        if self.was_replaced(schedule, start) {
+            self.schedules.remove(&schedule.to_string());
+        }
+
         self.adopt(schedule, start, start);
         self.deployed = self.schedule.clone();
         self.era = era;
         self.trigger_poll = trigger_poll;
+    }
+
+    /// Returns whether `schedule` comes back after another one has replaced it. For example, a job
+    /// goes from nightly to weekly, and back before a weekly run. It hasn't missed the nights between.
+    fn was_replaced(&self, schedule: &Schedule, now: Seconds) -> bool {
+        if self.deployed == schedule.to_string() {
+            return false;
+        }
+
+        // If a replica has come to a due time since the deployment, the schedule may be in use.
+        let replaced = self.schedules.get(&self.deployed);
+        let unreached = self.unreached_due_time(schedule, now);
+        replaced
+            .zip(unreached)
+            .is_some_and(|(since, due)| (self.reached..due).contains(since))
     }
 
     /// Removes the job. A replica that comes later finds a new job, and so catches nothing up.
@@ -64,12 +83,18 @@ impl State {
     }
 
     /// Ensures that the last writes of a stopped job neither put a forgotten job back, nor make
-    /// its `schedule` the current one in place of its successor's.
-    pub(in crate::jobs) fn withdraw(&mut self, schedule: &Schedule) {
+    /// its `schedule` the current one in place of its successor's. `start_within` is that of the
+    /// state before the write.
+    pub(in crate::jobs) fn withdraw(
+        &mut self,
+        schedule: &Schedule,
+        start_within: Option<Duration>,
+    ) {
         if self.is_forgotten() {
             return self.unregister();
         }
 
+        self.start_within = start_within;
         let own = schedule.to_string();
         if own != self.deployed && self.schedules.contains_key(&self.deployed) {
             self.schedules.remove(&own);

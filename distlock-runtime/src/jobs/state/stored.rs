@@ -102,13 +102,14 @@ impl StateRecord {
 
     /// Takes a removed job off the list of jobs.
     pub(in crate::jobs) async fn unlist(&self) -> Result<(), LockError> {
-        self.listed.delete().await?;
+        let deleted = self.listed.delete().await;
 
-        // A replica that has put the job back meanwhile may have found the old entry.
+        // A replica that has put the job back meanwhile may have found the old entry. Even a
+        // deletion without a reply may have removed that.
         if self.read().await?.is_job() {
             self.list().await?;
         }
-        Ok(())
+        deleted.map(drop)
     }
 }
 

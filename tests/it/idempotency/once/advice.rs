@@ -139,21 +139,30 @@ async fn a_name_lets_type_arguments_differ() {
 #[tokio::test]
 async fn a_webhook_in_doubt_runs_again_with_idempotent() {
     #[once(key = "webhook:<id>", name = "webhook")]
-    async fn before(id: u64) -> Result<u32, LockError> {
-        Err(LockError::NotInstalled)
+    async fn before(id: u64, kind: u8, cents: u64) -> Result<u32, LockError> {
+        if id == 1 {
+            return Err(LockError::NotInstalled);
+        }
+        charge()
     }
-    #[distributed_lock(key = "webhook:<id>", name = "webhook", idempotent = "24h")]
-    async fn after(id: u64) -> Result<u32, LockError> {
+    #[distributed_lock(key = "webhook:<id>", name = "webhook", idempotent = "24h", fingerprint = (kind, cents))]
+    async fn after(id: u64, kind: u8, cents: u64) -> Result<u32, LockError> {
         charge()
     }
 
     let locks = LockManager::in_memory();
-    locks.scope(before(1)).await.unwrap_err();
-    let error = locks.scope(before(1)).await.unwrap_err().to_string();
-    assert!(error.contains(r#"idempotent = "24h")]"#), "{error}");
+    locks.scope(before(1, 3, 4)).await.unwrap_err();
+    let error = locks.scope(before(1, 3, 4)).await.unwrap_err().to_string();
+    assert!(
+        error.contains(r#"idempotent = "24h", fingerprint"#),
+        "{error}"
+    );
 
-    let first = locks.scope(after(1)).await.unwrap();
-    assert_eq!(locks.scope(after(1)).await.unwrap(), first);
+    let done = locks.scope(before(2, 3, 4)).await.unwrap();
+    assert_eq!(locks.scope(after(2, 3, 4)).await.unwrap(), done);
+
+    let first = locks.scope(after(1, 3, 4)).await.unwrap();
+    assert_eq!(locks.scope(after(1, 3, 4)).await.unwrap(), first);
 }
 
 #[tokio::test]

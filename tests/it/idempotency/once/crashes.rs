@@ -170,6 +170,6 @@ async fn only_a_failure_after_a_jump_of_the_clock_blames_a_socket() {
 
         let panic = AssertUnwindSafe(test).catch_unwind().await.unwrap_err();
         let text = panic.downcast::<String>().unwrap();
-        assert_eq!(text.contains("Remove `start_paused`"), has_socket, "{text}");
+        assert_eq!(text.contains("remove `start_paused`"), has_socket, "{text}");
     }
 }
