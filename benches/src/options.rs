@@ -12,7 +12,8 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
                      for resilience.md: outage, overload, waiters, poolers, transactions, cleaning;
                      for recipes.md: recipes, someheld, etcdheld; for operations.md: lists, leaders, jobs, jobload, idle;
                      for records.md: records, hot, growth; for options.md: roundtrip, ratelimit;
-                     for marks.md: marks, trips, bytes; for builds.md: builds
+                     for marks.md: marks, trips, bytes; for builds.md: builds;
+                     weight, without any other option: what distlock adds to a build and a binary
   --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured";
 
 #[derive(Debug, PartialEq, Eq)]

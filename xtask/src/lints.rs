@@ -8,6 +8,7 @@ use crate::run::Run;
 const WORKSPACES: &[&str] = &[
     "Cargo.toml",
     "benches/Cargo.toml",
+    "benches/weight/Cargo.toml",
     "fuzz/Cargo.toml",
     "examples/orms/Cargo.toml",
     "tests/applications/own_redis/Cargo.toml",

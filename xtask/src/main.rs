@@ -4,6 +4,7 @@
 mod tiers;
 mod lints;
 mod promises;
+mod weight;
 mod robustness;
 mod skips;
 
@@ -39,6 +40,8 @@ Usage: cargo xtask <command>
             the three parts of that
   test <store>
             the tests and random faults of memory, file, redis, postgres, mysql (on MariaDB), etcd, zookeeper or kubernetes
+  test weight
+            the runtime's lines of LLVM IR against their budget, which is a part of `test promises`
   test windows
             builds for Windows, and runs the quickstart and the portable tests under Wine, on files and Redis
   new-seeds the simulation and the random faults on every store, with new seeds
@@ -55,6 +58,8 @@ Usage: cargo xtask <command>
             `--plant`; `--help` says more
   compare   measures distlock against hand-written code and other locks, and writes its reports to
             target/benchmarks: more than an hour; `--quick`: two minutes, without writing; `--only <workload>`: a part; `--help` says more
+  compare --only weight
+            what distlock and rslock add to the build and the binary of a small service: about ten minutes
   report    ends .ci/run: looks for tests that it has left out, and sums up the steps in its journal
   needs     only installs the servers
   help      this text
@@ -84,6 +89,7 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
                 succeed(command(&robustness::line("")).args(options))?;
             }
         }
+        ["compare", "--only", "weight"] => weight::compare()?,
         ["compare", options @ ..] => {
             needs::install(&[STORES, &["compare"]].concat())?;
             let line =
@@ -135,12 +141,13 @@ fn test(run: &Run, tier: &[&str]) -> Result<(), String> {
         ["lints"] | ["all", "lints"] => lints::all(run),
         ["promises"] | ["all", "promises"] => promises::all(run),
         ["stores"] | ["all", "stores"] => tiers::stores(run, Suite::Sample),
+        ["weight"] => weight::check_budgets(run),
         ["windows"] => windows::test(run),
         ["memory"] => tiers::memory(run),
         [store] if *store == "file" || STORES.contains(store) => tiers::store(run, store),
         _ => {
             return Err(format!(
-                "unknown tests `{}`; there are all, lints, promises, stores, windows, memory, file, {}",
+                "unknown tests `{}`; there are all, lints, promises, stores, weight, windows, memory, file, {}",
                 tier.join(" "),
                 STORES.join(", ")
             ));

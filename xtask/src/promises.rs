@@ -1,4 +1,4 @@
-//! Checks that distlock builds where it promises to, keeps the API of its last release, and
+//! Checks that distlock builds where it promises to, stays light, keeps the API of its last release, and
 //! still compiles the programs of all releases.
 
 use std::fs;
@@ -7,9 +7,9 @@ use std::process::Command;
 
 use crate::command::{BUILD_DIR, ROOT, TARGET, program, quietly, succeed};
 use crate::needs::{self, MACOS_RUST, OLDEST_RUST};
-use crate::programs;
 use crate::run::Run;
 use crate::tiers::DEFAULT_FEATURES;
+use crate::{programs, weight};
 
 /// The last commit that counts as released.
 pub(crate) const RELEASED: &str = "904ad93";
@@ -45,6 +45,7 @@ pub(crate) fn all(run: &Run) {
                 run.step("Windows", REPEAT, || {
                     check(OLDEST_RUST, &format!("--target {WINDOWS}"))
                 });
+                weight::check_budgets(run);
             });
             run.step("macOS", REPEAT, || {
                 check(MACOS_RUST, &format!("--target {MACOS}"))

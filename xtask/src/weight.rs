@@ -1,0 +1,174 @@
+//! Measures what distlock adds to a service's build, and keeps the runtime within its budget.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader};
+use std::path::{Path, PathBuf};
+
+use crate::command::{BUILD_DIR, ROOT, TARGET, command, quietly, succeed};
+use crate::run::Run;
+
+/// The lines of LLVM IR that the runtime had with these features, when the budget was last set.
+/// They depend only on the source, the lock file and the compiler.
+const BUDGETS: [(&str, usize); 2] = [
+    ("file,idempotent", 1_500_000),
+    ("file,idempotent,postgres", 1_900_000),
+];
+
+/// These flags give the IR that a release build hands to LLVM, with the copies in each codegen
+/// unit. The last two skip LLVM's own work, which would take minutes.
+const IR_FLAGS: &str = "--emit=llvm-ir -Copt-level=3 -Ccodegen-units=16 -Cdebuginfo=0 \
+    -Cdebug-assertions=off -Cno-prepopulate-passes -Clinker-plugin-lto";
+
+/// Each lock's name, the features that add it to the service, and the prefix of its own crates.
+const LOCKS: [[&str; 3]; 3] = [
+    ["rslock", "rslock", "rslock"],
+    ["distlock", "distlock", "distlock"],
+    ["distlock with `postgres`", "distlock,postgres", "distlock"],
+];
+
+/// Fails if the runtime's IR exceeds a budget by a tenth.
+pub(crate) fn check_budgets(run: &Run) {
+    for (features, budget) in BUDGETS {
+        run.step(
+            &format!("weight: {features}"),
+            "cargo xtask test weight",
+            || {
+                let lines = lines_of_ir(features)?;
+                println!("NOTE {lines} lines of LLVM IR, with a budget of {budget}");
+
+                if lines > budget + budget / 10 {
+                    return Err(
+                        "the runtime exceeds its budget by more than a tenth; find the new \
+                    generic code with `cargo llvm-lines`, and erase its types with the runtime's \
+                    `erased.rs`; if the code is needed, raise `BUDGETS` in xtask/src/weight.rs"
+                            .to_owned(),
+                    );
+                }
+                Ok(())
+            },
+        );
+    }
+}
+
+fn lines_of_ir(features: &str) -> Result<usize, String> {
+    let builds = std::env::var_os(BUILD_DIR).unwrap_or_else(|| TARGET.into());
+    let folder = Path::new(&builds).join("llvm-ir");
+    let cargo = |line: &str| {
+        quietly(
+            command(line)
+                .env_remove(BUILD_DIR)
+                .env("CARGO_TARGET_DIR", &folder),
+        )
+    };
+
+    cargo("cargo clean -p distlock-runtime -p distlock-duration")?;
+    cargo(&format!(
+        "CARGO_INCREMENTAL=0 cargo rustc -p distlock-runtime --features {features} -- {IR_FLAGS}"
+    ))?;
+
+    match take_ir(&folder.join("debug/deps")) {
+        Ok(0) => Err("the compiler has written no IR".to_owned()),
+        counted => counted.map_err(|why| format!("{}: {why}", folder.display())),
+    }
+}
+
+/// Counts the instructions in a folder's files of IR, and deletes those files, which are large.
+fn take_ir(folder: &Path) -> io::Result<usize> {
+    let mut instructions = 0;
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.extension().is_none_or(|extension| extension != "ll") {
+            continue;
+        }
+
+        // An instruction is indented by two spaces, and its further lines by more.
+        for line in BufReader::new(File::open(&path)?).lines() {
+            let line = line?;
+            instructions += usize::from(line.starts_with("  ") && !line.starts_with("   "));
+        }
+        fs::remove_file(path)?;
+    }
+    Ok(instructions)
+}
+
+/// Builds the service of `benches/weight` with each lock, and prints what the lock adds.
+pub(crate) fn compare() -> Result<(), String> {
+    // Cargo would otherwise reuse crates whose time is to be measured.
+    let _ = fs::remove_dir_all(service_folder());
+
+    println!("| Profile | Lock | MB added, stripped | Its own crates, s | Times Tokio's |");
+    println!("|---|---|--:|--:|--:|");
+    for (profile, output) in [("release", "release"), ("dev", "debug")] {
+        let plain = build_service(profile, output, "")?;
+        let tokio = plain.seconds_of(|package| package == "tokio");
+
+        for [name, features, prefix] in LOCKS {
+            let build = build_service(profile, output, features)?;
+            let added = build.megabytes - plain.megabytes;
+            let seconds = build.seconds_of(|package| package.starts_with(prefix));
+            println!(
+                "| {profile} | {name} | {added:.2} | {seconds:.0} | {:.1} |",
+                seconds / tokio
+            );
+        }
+        println!(
+            "| {profile} | the service itself, and Tokio | {:.2} | {tokio:.0} | 1 |",
+            plain.megabytes
+        );
+    }
+    Ok(())
+}
+
+/// One build of the service.
+struct Build {
+    megabytes: f64,
+    /// The lines of `benches/weight/time-rustc`.
+    times: String,
+}
+
+impl Build {
+    /// Sums up the processor time of some packages.
+    fn seconds_of(&self, is_wanted: impl Fn(&str) -> bool) -> f64 {
+        let lines = self.times.lines().filter_map(|line| line.split_once(' '));
+        lines
+            .filter(|(package, _)| is_wanted(package))
+            .flat_map(|(_, seconds)| seconds.split(' ').flat_map(str::parse::<f64>))
+            .sum()
+    }
+}
+
+/// Builds the service with a default `profile` of Cargo, whose folder is `output`.
+fn build_service(profile: &str, output: &str, features: &str) -> Result<Build, String> {
+    let (source, folder) = (Path::new(ROOT).join("benches/weight"), service_folder());
+    let times = folder.join("times");
+    let failed = |why| format!("{}: {why}", folder.display());
+    fs::create_dir_all(&folder).map_err(failed)?;
+    fs::write(&times, "").map_err(failed)?;
+
+    // Incremental compilation stays off, as it is for a crate from a registry.
+    let cargo = |arguments: &str| {
+        let mut cargo = command(&format!("cargo {arguments} --quiet --profile {profile}"));
+        cargo.current_dir(&source).env("CARGO_TARGET_DIR", &folder);
+        cargo
+            .env_remove(BUILD_DIR)
+            .env_remove("CARGO_PROFILE_DEV_DEBUG");
+        cargo.env("RUSTC_WRAPPER", source.join("time-rustc"));
+        succeed(cargo.env("RUSTC_TIMES", &times))
+    };
+    cargo("clean -p distlock-macros -p distlock-duration")?;
+    cargo(&format!("build --features={features}"))?;
+
+    let stripped = folder.join("stripped");
+    let built = folder.join(output).join("service");
+    succeed(command("strip -o").args([&stripped, &built]))?;
+
+    let bytes = fs::metadata(stripped).map_err(failed)?.len();
+    Ok(Build {
+        megabytes: f64::from(u32::try_from(bytes).map_err(|why| why.to_string())?) / 1e6,
+        times: fs::read_to_string(times).map_err(failed)?,
+    })
+}
+
+fn service_folder() -> PathBuf {
+    Path::new(TARGET).join("weight")
+}
