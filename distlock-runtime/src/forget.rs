@@ -1,5 +1,6 @@
 //! `LockManager::forget`. It stands above the jobs, because a forgotten key may be a job's.
 
+use crate::erased::boxed;
 use crate::key::Key;
 use crate::{LockError, LockManager};
 
@@ -47,14 +48,14 @@ impl LockManager {
     pub async fn forget(&self, key: impl Into<String>) -> Result<bool, LockError> {
         let key = Key::new(key.into())?;
         #[cfg(feature = "idempotent")]
-        if Box::pin(self.forget_with_mark(&key)).await? {
+        if boxed(self.forget_with_mark(&key)).await? {
             return Ok(true);
         }
 
         let had_result = self.engine.forget(&key).await?;
         #[cfg(feature = "idempotent")]
         if !had_result {
-            return Box::pin(self.forget_job(key.as_str())).await;
+            return boxed(self.forget_job(key.as_str())).await;
         }
         Ok(had_result)
     }

@@ -45,7 +45,6 @@ mod running;
 mod stop;
 
 use std::any::type_name_of_val;
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
@@ -420,19 +419,23 @@ fn blame_schedule(error: LockError) -> LockError {
 }
 
 /// Returns the value that the jobs of a lock manager share, and makes it if there is none. `all` has
-/// the values by the number of their engine.
+/// the values with the number of their engine.
 fn per_manager<T>(
-    all: &Mutex<BTreeMap<u64, Weak<T>>>,
+    all: &Mutex<Vec<(u64, Weak<T>)>>,
     locks: &LockManager,
     make: impl FnOnce() -> T,
 ) -> Arc<T> {
     let mut all = all.lock();
-    all.retain(|_, value| value.strong_count() > 0);
+    all.retain(|(_, value)| value.strong_count() > 0);
 
-    let known = all.entry(locks.engine.number).or_default();
-    known.upgrade().unwrap_or_else(|| {
-        let new = Arc::new(make());
-        *known = Arc::downgrade(&new);
-        new
-    })
+    let known = all
+        .iter()
+        .find(|(engine, _)| *engine == locks.engine.number);
+    if let Some(known) = known.and_then(|(_, value)| value.upgrade()) {
+        return known;
+    }
+
+    let new = Arc::new(make());
+    all.push((locks.engine.number, Arc::downgrade(&new)));
+    new
 }

@@ -6,6 +6,7 @@ use std::fmt::{self, Write as _};
 use std::hash::{Hash, Hasher};
 
 use crate::LockError;
+use crate::erased::sort_by;
 
 /// Names what is locked. A key is a text of 1 to 1,024 bytes.
 ///
@@ -320,7 +321,7 @@ impl Keys {
         };
 
         // All callers lock in the same order, which prevents deadlocks.
-        keys.sort_unstable();
+        sort_by(&mut keys, Ord::cmp);
         keys.dedup();
         if keys.len() > Keys::MAX {
             return Err(invalid(

@@ -72,6 +72,7 @@ pub(crate) use self::save::{TOMBSTONE, save};
 pub(crate) use self::timing::{Progress, deadline};
 pub(crate) use self::watchdog::{Parked, Watchdog};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::events::Reporter;
 use crate::key::Key;
 use crate::options::Settings;
@@ -260,13 +261,9 @@ impl Lease {
     ///
     /// You can drop the future and call this again. It reports a loss that happened meanwhile.
     pub async fn lost(&self) -> LostReason {
-        select_all(
-            self.roots()
-                .into_iter()
-                .map(|root| Box::pin(root.own_loss())),
-        )
-        .await
-        .0
+        select_all(self.roots().into_iter().map(|root| boxed(root.own_loss())))
+            .await
+            .0
     }
 
     /// Waits until this root lease is lost.

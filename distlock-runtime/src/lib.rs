@@ -40,6 +40,7 @@ pub mod test_util;
 mod doubt;
 mod error;
 mod text;
+mod log_once;
 mod options;
 mod key;
 mod backoff;
@@ -48,6 +49,7 @@ mod token;
 mod gauge;
 mod clock;
 mod task;
+mod erased;
 mod sync;
 #[cfg(test)]
 mod sim;

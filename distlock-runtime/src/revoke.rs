@@ -1,5 +1,6 @@
 //! `LockManager::revoke`. It stands above the jobs, because a revoked key may be a job's.
 
+use crate::erased::boxed;
 use crate::store::Holder;
 use crate::{LockError, LockManager};
 
@@ -48,7 +49,7 @@ impl LockManager {
         let holders = self.revoke_holders(key.clone()).await?;
         #[cfg(feature = "idempotent")]
         if !holders.is_empty() {
-            Box::pin(crate::jobs::note_revocation(self, &key, &holders)).await;
+            boxed(crate::jobs::note_revocation(self, &key, &holders)).await;
         }
         Ok(holders)
     }

@@ -117,6 +117,7 @@ pub use self::simple::{each, one_by_one};
 pub use self::status::{Holder, LockStatus, Pages, SavedResult, Waiter};
 pub(crate) use self::status::{paged, pages};
 use crate::FencingToken;
+use crate::erased::boxed;
 
 /// Keeps locks: on a server, in a folder, or in the memory of this process.
 ///
@@ -184,14 +185,14 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// succeeded on the lock manager's runtime. A step that only some calls need may be checked in
     /// their [`acquire`](Self::acquire) instead.
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
-        Box::pin(ready(Ok(())))
+        boxed(ready(Ok(())))
     }
 
     /// Closes the connections in an orderly way, at the end of a shutdown. Another lock manager may
     /// share the store, so it must connect again if it is used afterwards. By default, this does
     /// nothing.
     fn disconnect(&self) -> Boxed<'_, ()> {
-        Box::pin(ready(()))
+        boxed(ready(()))
     }
 
     /// Names the part of the store that has a key, without a request. This turns on distlock's
@@ -265,7 +266,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Creates what the store needs, such as tables. It may be called again. By default, this does
     /// nothing.
     fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
-        Box::pin(ready(Ok(())))
+        boxed(ready(Ok(())))
     }
 
     /// Acquires all locks, or none. It answers at once, and doesn't wait for a lock that somebody
@@ -331,19 +332,19 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
         let text = "this store issues no fencing token for a lock that is held; ask for one in the \
                     calling function";
-        Box::pin(ready(Err(
+        boxed(ready(Err(
             StoreError::permanent(text).because(Cause::NotImplemented)
         )))
     }
 
     /// Returns the saved result of a key, if there is one.
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        Box::pin(ready(Err(no_results())))
+        boxed(ready(Err(no_results())))
     }
 
     /// Removes the saved result of a key, and says whether there was one.
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
-        Box::pin(ready(Err(no_results())))
+        boxed(ready(Err(no_results())))
     }
 
     /// Replaces the saved result of a key with `new` if it is `old`, in one atomic step: a
@@ -367,7 +368,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         new: &'a str,
         keep: Duration,
     ) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        Box::pin(replace_under_lock(
+        boxed(replace_under_lock(
             self,
             lock,
             Replacement { old, new, keep },
@@ -377,7 +378,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Tells who holds the lock on a key and who waits for it, and whether it has a saved result.
     /// It changes nothing. By default, this fails.
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
-        Box::pin(ready(Err(lacks("status"))))
+        boxed(ready(Err(lacks("status"))))
     }
 
     /// Lists the locks that are held and whose keys begin with `prefix`, each once and in any
@@ -412,20 +413,20 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// They can still release their locks and save their results, since nobody else has had the
     /// lock.
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
-        Box::pin(ready(Err(lacks("revoke"))))
+        boxed(ready(Err(lacks("revoke"))))
     }
 
     /// Checks the settings of the servers. Each request takes at most `timeout`. By default, there
     /// are no findings.
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
-        Box::pin(ready(Vec::new()))
+        boxed(ready(Vec::new()))
     }
 
     /// Runs on the lock manager's runtime for as long as the lock manager exists, for the store's
     /// background work. If the store learns that a lock was lost, it calls `lost` with the token.
     /// Otherwise the next renewal notices.
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
-        Box::pin(pending())
+        boxed(pending())
     }
 }
 

@@ -9,10 +9,8 @@ mod result_poll;
 pub(super) mod claim;
 pub(super) mod own_transaction;
 
-use std::pin::pin;
 use std::sync::Arc;
 
-use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, select};
 
 use self::acquiring::Acquiring;
@@ -26,6 +24,7 @@ use super::nested::frames;
 use super::release::guard::LockGuard;
 use super::release::min_hold;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::events::Search;
 use crate::request::Acquisition;
 use crate::store::StoreError;
@@ -54,9 +53,9 @@ pub(super) fn acquire(
         // The rare paths are boxed trait objects. That keeps the future small, and the compiler
         // needn't prove for each locked function that they are `Send`.
         let rare = match NestedCall::of(&engine, &acquisition.request) {
-            Some(call) => Some(reenter(engine.clone(), call).boxed()),
+            Some(call) => Some(boxed(reenter(engine.clone(), call))),
             None => (engine.kept_locks.find(&acquisition.request))
-                .map(|kept| find_unless_kept(engine.clone(), &acquisition, kept).boxed()),
+                .map(|kept| boxed(find_unless_kept(engine.clone(), &acquisition, kept))),
         };
 
         // The block keeps `found` out of the future.
@@ -92,7 +91,7 @@ fn lock_for_recovery(
     };
 
     let unreadable = UnreadableResult::of(saved, acquisition)?;
-    Some(Box::pin(async move {
+    Some(boxed(async move {
         let guard = acquire(unreadable.engine.clone(), unreadable.plain_lock()).await?;
         unreadable.describe_to(guard.lease()).await;
         Ok(guard)
@@ -168,7 +167,7 @@ async fn find_unless_kept(
     };
 
     let found = find(engine.clone(), acquisition);
-    select(pin!(found), pin!(deadlock)).await.factor_first().0
+    select(boxed(found), boxed(deadlock)).await.factor_first().0
 }
 
 /// Acquires locks from the store, or finds the saved result of an idempotent call.
@@ -186,9 +185,7 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
         // A call with several keys looks for its result first. It could otherwise wait for another
         // key, although its work is done.
         if request.keys.len() > 1 {
-            look_for_result(&call.engine, request, call.lane)
-                .boxed()
-                .await?;
+            boxed(look_for_result(&call.engine, request, call.lane)).await?;
         }
     }
 
@@ -202,7 +199,7 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
     } else if request.keys.len() == 1 {
         acquiring.wait_for_one().await?
     } else {
-        (acquiring.wait_for_several().boxed().await?, None)
+        (boxed(acquiring.wait_for_several()).await?, None)
     };
     drop(wait);
 

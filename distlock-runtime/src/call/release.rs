@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use tokio::runtime::Handle;
 
 use super::engine::{ActiveCall, Engine};
+use crate::erased::boxed;
 use crate::lease::{Lease, Parked, ReleaseOutcome, release};
 use crate::store::StoreError;
 use crate::{LostReason, task};
@@ -61,7 +62,7 @@ pub(super) async fn release_in_background(
     parked: Parked,
     timeout: Duration,
 ) -> Result<(), NotReleased> {
-    let mut releasing = Box::pin(finish(call, lease, parked, timeout));
+    let mut releasing = boxed(finish(call, lease, parked, timeout));
     if let Some(released) = releasing.as_mut().now_or_never() {
         return released;
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::engine::{Engine, RETRY_PAUSE};
 use crate::admission::{Lane, Permit};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::request::{Acquisition, Request, key_only};
 use crate::store::{Cause, Lock, LockStatus, Replacement, StoreError, key_is_busy};
 
@@ -159,7 +160,7 @@ impl Engine {
             };
 
             // Most requests never fail, so the box keeps the timers out of their futures.
-            if !Box::pin(self.back_off(request, retry, until, pause, &error)).await {
+            if !boxed(self.back_off(request, retry, until, pause, &error)).await {
                 return Err(error);
             }
             pause = (2 * pause).clamp(MIN_PAUSE, max_pause);
@@ -224,7 +225,7 @@ impl Engine {
             return Ok(permit);
         }
 
-        let admitted = Box::pin(admission.admit(&request.keys, lane));
+        let admitted = boxed(admission.admit(&request.keys, lane));
         let until = Time::after(request.settings.command_timeout);
         match self.until(until, admitted).await {
             Ok(Some(admitted)) => admitted.map_err(|outage| outage.error.nothing_done()),

@@ -1,13 +1,12 @@
 //! A [`Store`] over a [`Backend`], so that a lock manager can use it.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::fmt;
 use std::slice::from_ref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio::sync::broadcast::{Receiver, Sender};
 use tokio::time::{sleep, timeout};
@@ -15,6 +14,7 @@ use tracing::debug;
 
 use super::attempts::{Attempts, InFlight};
 use super::backend::{self, AcquiredAll, Backend, Entry, Fencing, Listener, Turn, WeakLost, split};
+use crate::erased::{boxed, join_all};
 use crate::store::{
     Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed,
     Reply, Store, StoreError, Unsupported,
@@ -75,7 +75,7 @@ impl Store for BackendStore {
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
-        Box::pin(async move {
+        boxed(async move {
             match self.ask(locks, false).await {
                 // After this error, the lock manager releases the locks and goes on with a new
                 // token.
@@ -105,11 +105,11 @@ impl Store for BackendStore {
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
         self.backend
             .reuses_values()
-            .then(|| Box::pin(self.queue(lock, report)) as _)
+            .then(|| boxed(self.queue(lock, report)) as _)
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        Box::pin(self.by_server(locks, move |indices, locks| async move {
+        boxed(self.by_server(locks, move |indices, locks| async move {
             let values = self.values(&locks);
             let answers = self.backend.renew(&self.entries(&locks, &values)).await;
             for (index, renewed) in indices.into_iter().zip(answers) {
@@ -123,7 +123,7 @@ impl Store for BackendStore {
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
-        Box::pin(self.by_server(locks, move |indices, locks| async move {
+        boxed(self.by_server(locks, move |indices, locks| async move {
             let values = self.values(&locks);
             let answers = match self.entries(&locks, &values).as_slice() {
                 [entry] => vec![self.backend.release(*entry).await],
@@ -138,7 +138,7 @@ impl Store for BackendStore {
     }
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
-        Box::pin(async move {
+        boxed(async move {
             let value = self.attempts.get(&lock).value;
             let entry = self.entry(
                 &Lock {
@@ -152,7 +152,7 @@ impl Store for BackendStore {
     }
 
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
-        Box::pin(async move {
+        boxed(async move {
             self.lost.get_or_init(|| Arc::downgrade(&lost));
             self.subscribe.notified().await;
             loop {
@@ -299,12 +299,12 @@ impl BackendStore {
 
     /// Sends one batch to each server, concurrently. `send` gets the indices of the locks, and the
     /// locks.
-    async fn by_server<'a, F: Future<Output = ()>>(
+    async fn by_server<'a, F: Future<Output = ()> + Send>(
         &self,
         locks: &[Lock<'a>],
         send: impl Fn(Vec<usize>, Vec<Lock<'a>>) -> F,
     ) {
-        let mut batches = BTreeMap::<usize, (Vec<_>, Vec<_>)>::new();
+        let mut batches = HashMap::<usize, (Vec<_>, Vec<_>)>::new();
         for (index, lock) in locks.iter().enumerate() {
             batches
                 .entry(self.backend.place(lock.key))

@@ -14,6 +14,7 @@ use super::backend::{
     RouteSlot, Turn, WeakLost, split,
 };
 use super::waiters::Waiters;
+use crate::erased::boxed;
 use crate::store::{
     self, Answer, Boxed, Grant, Lock, LockMode, Refusal, Reply, Store, StoreError, WaitEvent,
 };
@@ -90,7 +91,7 @@ impl<S: Store> Backend for StoreBackend<S> {
         attempt: Attempt,
         _: RouteSlot<'a>,
     ) -> Reply<'a, Acquired> {
-        Box::pin(async move {
+        boxed(async move {
             let lock = Lock {
                 asked_before: attempt == Attempt::Repeated,
                 ..self.lock(&entry)
@@ -110,7 +111,7 @@ impl<S: Store> Backend for StoreBackend<S> {
         entries: &'a [Entry<'a>],
         _: RouteSlot<'a>,
     ) -> Reply<'a, AcquiredAll> {
-        Box::pin(async move {
+        boxed(async move {
             Ok(match self.ask(&self.locks(entries)).await {
                 Ok(Ok(grant)) => AcquiredAll::Granted(grant.fencing_token),
                 Ok(Err(by)) => AcquiredAll::Held {
@@ -128,7 +129,7 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn wait<'a>(&'a self, entry: Entry<'a>, _: RouteSlot<'a>) -> Reply<'a, Turn> {
-        Box::pin(async move {
+        boxed(async move {
             let first = self.waiters.join(&entry);
             let grant = match self.ask_in_queue(self.lock(&entry)).await? {
                 Ok(grant) => grant,
@@ -153,11 +154,11 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn listen<'a>(&'a self, waiter: &'a str, listener: &'a dyn Listener) -> Boxed<'a, StoreError> {
-        Box::pin(async move { self.waiters.listen(waiter, listener).await })
+        boxed(async move { self.waiters.listen(waiter, listener).await })
     }
 
     fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> Reply<'a, Option<FencingToken>> {
-        Box::pin(async move {
+        boxed(async move {
             let mut highest = None;
             for entry in entries {
                 let Some(token) = self.store.fencing_token(self.lock(entry)).await? else {
@@ -185,7 +186,7 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Renewed> {
-        Box::pin(async move {
+        boxed(async move {
             let renewed = |answer: Result<_, StoreError>| match answer {
                 Ok(store::Renewed::Extended) => Ok(Renewed::Extended),
                 Err(error) if !error.is_revoked() => Err(error),
@@ -196,7 +197,7 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn release<'a>(&'a self, entry: Entry<'a>) -> Reply<'a, Released> {
-        Box::pin(async move {
+        boxed(async move {
             self.release_all(&[entry])
                 .await
                 .pop()
@@ -205,7 +206,7 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Released> {
-        Box::pin(async move {
+        boxed(async move {
             let answers = self.batch(entries, S::release).await;
             answers
                 .zip(entries)

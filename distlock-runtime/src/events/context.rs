@@ -233,11 +233,11 @@ pub(crate) struct CallSpans(Option<(Span, Span)>);
 
 impl CallSpans {
     /// Runs a step of the acquisition or the release in the spans.
+    #[inline] // Otherwise this module would get a further copy of each future that is polled here.
     pub(crate) fn in_scope<T>(&self, step: impl FnOnce() -> T) -> T {
-        match &self.0 {
-            Some((phase, call)) => call.in_scope(|| phase.in_scope(step)),
-            None => step(),
-        }
+        let _call = self.0.as_ref().map(|(_, call)| call.enter());
+        let _phase = self.0.as_ref().map(|(phase, _)| phase.enter());
+        step()
     }
 
     /// Ends the span `acquire`, and opens `hold`.

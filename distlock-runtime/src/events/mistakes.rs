@@ -1,13 +1,12 @@
 //! Log events for mistakes of the application that would otherwise go unnoticed.
 
-use std::collections::BTreeSet;
 use std::sync::Once;
 
 use tracing::{error, info, warn};
 
 use super::ShownKeys;
 use crate::LockError;
-use crate::sync::Mutex;
+use crate::log_once::LogOnce;
 
 /// Logs that an annotated function didn't run. Its caller gets the error, too, but `or_else` may
 /// discard it.
@@ -16,12 +15,11 @@ use crate::sync::Mutex;
 /// key. Other errors persist, so they are logged once for each function: a shutdown at info level,
 /// because every deployment has one, and the rest as mistakes in the program.
 pub(crate) fn not_run(function: Option<&'static str>, error: &LockError) {
-    static LOGGED: Mutex<BTreeSet<(Option<&'static str>, &'static str)>> =
-        Mutex::new(BTreeSet::new());
+    static LOGGED: LogOnce = LogOnce::new();
 
     if let LockError::InvalidKey { reason, .. } | LockError::InvalidOption { reason, .. } = error {
         warn!(target: "distlock", function, kind = error.label(), reason, "function did not run");
-    } else if LOGGED.lock().insert((function, error.label())) {
+    } else if LOGGED.is_new(&[function.unwrap_or_default(), error.label()]) {
         if matches!(error, LockError::ShuttingDown) {
             info!(
                 target: "distlock",
@@ -56,9 +54,9 @@ pub(crate) fn polled_after_its_end() {
 /// borrows.
 #[cfg(feature = "idempotent")]
 pub(crate) fn nothing_would_finish(function: &'static str) {
-    static LOGGED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+    static LOGGED: LogOnce = LogOnce::new();
 
-    if !LOGGED.lock().insert(function) {
+    if !LOGGED.is_new(&[function]) {
         return;
     }
 
@@ -87,9 +85,9 @@ pub(crate) fn runtime_ended(function: &str) {
 /// Warns, once for each function, that its bare key differs from the one that `format!` makes of the
 /// same values.
 pub(crate) fn key_is_escaped(function: &'static str, key: &str, shown: ShownKeys) {
-    static LOGGED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+    static LOGGED: LogOnce = LogOnce::new();
 
-    if !LOGGED.lock().insert(function) {
+    if !LOGGED.is_new(&[function]) {
         return;
     }
 

@@ -1,29 +1,19 @@
 //! Warnings of idempotent calls that succeed, and probably with a wrong result. A process logs each
 //! of them once.
 
-use std::collections::BTreeSet;
-
 use tracing::warn;
 
-use crate::sync::Mutex;
+use crate::erased::sort_by;
+use crate::log_once::LogOnce;
 use crate::text::OneLine;
 
-/// The limit on remembered warnings. Some of their texts come from the store.
-const MAX_WARNINGS: usize = 1_000;
-
-/// Returns whether the process hasn't logged the warning with these parts yet.
-fn is_new(parts: [&str; 4]) -> bool {
-    static LOGGED: Mutex<BTreeSet<[String; 4]>> = Mutex::new(BTreeSet::new());
-
-    let mut logged = LOGGED.lock();
-    logged.len() < MAX_WARNINGS && logged.insert(parts.map(str::to_owned))
-}
+static LOGGED: LogOnce = LogOnce::new();
 
 /// Warns that two functions have the same `name`.
 pub(crate) fn shared_name(name: &str, mut functions: [&str; 2]) {
-    functions.sort_unstable();
+    sort_by(&mut functions, Ord::cmp);
     let [one, other] = functions;
-    if is_new(["name", name, one, other]) {
+    if LOGGED.is_new(&["name", name, one, other]) {
         warn!(
             target: "distlock",
             name,
@@ -38,7 +28,7 @@ pub(crate) fn shared_name(name: &str, mut functions: [&str; 2]) {
 
 /// Warns that `unmarked` uses the keys `class`, on which `marked` may leave doubts.
 pub(crate) fn ignored_marks(class: &str, marked: &str, unmarked: &str) {
-    if is_new(["marks", class, marked, unmarked]) {
+    if LOGGED.is_new(&["marks", class, marked, unmarked]) {
         warn!(
             target: "distlock",
             keys = class,
@@ -51,7 +41,7 @@ pub(crate) fn ignored_marks(class: &str, marked: &str, unmarked: &str) {
 /// Warns that a replay hasn't read a member of the saved result.
 pub(crate) fn dropped_member(function: Option<&str>, result_type: Option<&str>, member: &str) {
     let [path, result_type] = [function, result_type].map(Option::unwrap_or_default);
-    if is_new(["member", path, result_type, ""]) {
+    if LOGGED.is_new(&["member", path, result_type, ""]) {
         warn!(
             target: "distlock",
             function,

@@ -29,6 +29,7 @@ use super::{Job, JobRun, MAX_SLEEP, Work};
 use crate::call::Purpose;
 use crate::call::{Started, finishers};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::events::contained;
 use crate::options::Options;
 use crate::sync::Mutex;
@@ -270,7 +271,7 @@ impl Attempt<'_> {
     async fn skip_without_lock(&self, reason: SkipReason) -> Result<Run, NoOutcome> {
         let job = self.job;
         let skip = |state: &State| job.outcome_without_start(state, self.id, reason, Millis::now());
-        Box::pin(job.look(skip)).await?.ok_or(NoOutcome::JobIsBusy)
+        boxed(job.look(skip)).await?.ok_or(NoOutcome::JobIsBusy)
     }
 
     /// Returns when the call under the job's lock has to stop because of the `outer` lock, or
@@ -304,7 +305,7 @@ impl Attempt<'_> {
         };
         if job.locks.sleep(LONG_WAIT).await.is_ok() {
             while self.is_waiting() {
-                let _ = Box::pin(job.change(Purpose::Progress, take)).await;
+                let _ = boxed(job.change(Purpose::Progress, take)).await;
                 job.set_gauges(Wait::ForLock);
 
                 // The end of the run looks for a trigger, so this wake-up isn't lost.

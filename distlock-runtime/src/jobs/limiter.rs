@@ -20,7 +20,7 @@
 //! - A permit counts only for a limited time. So a step that waits for a held lock, or that nobody
 //!   polls, can't keep the other jobs from starting.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -92,7 +92,7 @@ struct Steps {
     next: u64,
     waiting: BTreeMap<(Priority, u64), oneshot::Sender<Permit>>,
     /// When each permit that still counts was given, by its number.
-    in_progress: BTreeMap<u64, Time>,
+    in_progress: HashMap<u64, Time>,
     limit: Limit,
     has_expiry_task: bool,
     last_warning: Option<Time>,
@@ -118,7 +118,7 @@ struct Waiter<'a>(&'a StepLimiter, (Priority, u64));
 impl StepLimiter {
     /// Returns the limiter of a lock manager. `key` is that of one of its jobs.
     pub(super) fn of(locks: &LockManager, key: &str) -> Arc<StepLimiter> {
-        static ALL: Mutex<BTreeMap<u64, Weak<StepLimiter>>> = Mutex::new(BTreeMap::new());
+        static ALL: Mutex<Vec<(u64, Weak<StepLimiter>)>> = Mutex::new(Vec::new());
         per_manager(&ALL, locks, || {
             let shard = locks.engine.store.shard(key);
             let max_steps = shard.map_or(DEFAULT_MAX_STEPS, |shard| shard.max_in_flight / 4 * 3);
@@ -126,7 +126,7 @@ impl StepLimiter {
             let steps = Steps {
                 next: 0,
                 waiting: BTreeMap::new(),
-                in_progress: BTreeMap::new(),
+                in_progress: HashMap::new(),
                 limit: Limit::new(max_steps),
                 has_expiry_task: false,
                 last_warning: None,

@@ -25,6 +25,7 @@ use super::{Job, JobRun, Work};
 use crate::LockError;
 use crate::call::Purpose;
 use crate::clock::Time;
+use crate::erased::boxed;
 
 /// The longest time until a replica first looks at the run of another. A run that a shutdown
 /// interrupts within that time waits for this look.
@@ -209,7 +210,7 @@ impl Job {
         };
 
         // After an error, the call that waits for the run's lock finds the outcome.
-        Ok(Box::pin(self.look(outcome)).await.ok().flatten())
+        Ok(boxed(self.look(outcome)).await.ok().flatten())
     }
 
     /// Returns how long the job's last run has taken, as far as this replica knows.

@@ -28,6 +28,7 @@ use super::{Job, JobRun, MAX_SLEEP, Work};
 use crate::LockError;
 use crate::call::Purpose;
 use crate::clock::Time;
+use crate::erased::boxed;
 
 /// The threshold above which the wall clock counts as set back. A smaller step only delays the next
 /// run.
@@ -52,10 +53,8 @@ impl Job {
 
         if self.stop.is_stopped() {
             // An outage must not hold up the job's end. A job that stays shows as overdue.
-            let (deadline, removal) = (
-                Time::after(2 * PATIENCE),
-                Box::pin(self.remove_if_forgotten()),
-            );
+            let (deadline, removal) =
+                (Time::after(2 * PATIENCE), boxed(self.remove_if_forgotten()));
             let _ = self.locks.engine.until(deadline, removal).await;
             self.log.stopped();
         }
@@ -85,7 +84,7 @@ impl Job {
         mut work: impl FnMut(JobRun) -> F,
     ) -> Result<Infallible, LockError> {
         let mut registered = era();
-        let mut after = Box::pin(self.register()).await?;
+        let mut after = boxed(self.register()).await?;
         self.triggers.start_polling()?;
         self.log_start(after);
 
@@ -150,7 +149,7 @@ impl Job {
 
         // Whoever has removed the job may have deleted the entry that `list` has just seen.
         if was_removed {
-            Box::pin(self.list()).await?;
+            boxed(self.list()).await?;
         }
 
         self.track_run(started, Seconds::now());
@@ -226,7 +225,7 @@ impl Job {
             // Rewrite the records once in each era, so that they don't expire between rare runs.
             if *registered != era() {
                 *registered = era();
-                Box::pin(self.register()).await?;
+                boxed(self.register()).await?;
             }
 
             // The end of a pause changes the gauges, but not the state.
@@ -351,7 +350,7 @@ impl Job {
                 .limiter
                 .enter_soon(Priority::Idle, self.look_patience())
                 .await;
-            if let Err(error) = Box::pin(self.list()).await {
+            if let Err(error) = boxed(self.list()).await {
                 self.log.state_not_saved(&error);
             }
         }

@@ -1,8 +1,8 @@
 //! The registry of the jobs in this process. `stop_job` finds a job here, and a job that starts is
 //! checked against the others.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock};
 
 use super::Job;
 use super::status::PATIENCE;
@@ -14,7 +14,7 @@ use crate::{Lease, LockManager};
 
 /// The jobs whose futures haven't ended, by their key. A key has several while a stopped job
 /// finishes its run beside its successor, or if several lock managers have the job.
-static RUNNING: Mutex<BTreeMap<String, Vec<Instance>>> = Mutex::new(BTreeMap::new());
+static RUNNING: LazyLock<Mutex<HashMap<String, Vec<Instance>>>> = LazyLock::new(Mutex::default);
 
 /// One future of a job.
 #[derive(Clone)]

@@ -9,6 +9,7 @@ use super::run::{JobOutcome, Run};
 use super::state::{JobProblem, LISTED, State, StateRecord, Wait};
 use super::time::{Millis, Seconds};
 use super::value::SharedValue;
+use crate::erased::sort_by;
 use crate::{LockError, LockManager};
 
 /// How long an operator's request is repeated, and the timeout for each page of the list.
@@ -186,7 +187,7 @@ impl LockManager {
         for key in &mut keys {
             key.truncate(key.trim_end_matches(LISTED).len());
         }
-        keys.sort_unstable();
+        sort_by(&mut keys, Ord::cmp);
 
         let jobs: Vec<_> = stream::iter(keys)
             .map(|key| self.job_status(key))

@@ -23,6 +23,7 @@ use super::time::Seconds;
 use super::value::SharedValue;
 use crate::call::Purpose;
 use crate::clock::{self, Time};
+use crate::erased::boxed;
 use crate::sync::Mutex;
 use crate::{LockError, LockManager, events, task};
 
@@ -64,7 +65,7 @@ pub(super) struct Subscription {
 
 impl Announcements {
     pub(super) fn of(locks: &LockManager) -> Arc<Announcements> {
-        static ALL: Mutex<BTreeMap<u64, Weak<Announcements>>> = Mutex::new(BTreeMap::new());
+        static ALL: Mutex<Vec<(u64, Weak<Announcements>)>> = Mutex::new(Vec::new());
         per_manager(&ALL, locks, || Announcements {
             locks: locks.clone(),
             jobs: Mutex::default(),
@@ -206,7 +207,7 @@ async fn watch(
             let _ = tokio::time::timeout(pause, is_announced).await;
         }
     };
-    select(pin!(locks.engine.closing()), pin!(polling)).await;
+    select(pin!(locks.engine.closing()), boxed(polling)).await;
 }
 
 /// Reads the list. Creates it if it is missing, and shortens it after a burst of announcements.

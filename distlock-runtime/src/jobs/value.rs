@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use crate::call::{Purpose, Retry, Swap, member};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::options::Options;
 use crate::request::{Identity, Request};
 use crate::store::{Cause, Replacement, StoreError, key_is_busy};
@@ -32,7 +33,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 const CONFLICT_PATIENCE: Duration = Duration::from_secs(45);
 
 /// A type that a [`SharedValue`] can have.
-pub(super) trait Format: Clone + PartialEq {
+pub(super) trait Format: Clone + PartialEq + Send + Sync {
     /// Reads the value, leniently. `saved` is null if there is none, or if it is unreadable.
     fn parse(saved: Value) -> Self;
 
@@ -133,13 +134,10 @@ impl<T: Format> SharedValue<T> {
 
         let mut value = parse(self.key(), text.as_deref())?;
         if let (None, Some(backup)) = (&text, &self.backup) {
-            value = parse(
-                self.key(),
-                Box::pin(self.read_text(backup)).await?.as_deref(),
-            )?;
+            value = parse(self.key(), boxed(self.read_text(backup)).await?.as_deref())?;
             // An older version may have saved the value, and deleted its backup, between the reads.
             if value.is_null() {
-                text = Box::pin(self.read_text(&self.request)).await?;
+                text = boxed(self.read_text(&self.request)).await?;
                 value = parse(self.key(), text.as_deref())?;
             }
         }
@@ -223,7 +221,7 @@ impl<T: Format> SharedValue<T> {
         let replace = || engine.replace_value(&self.request, replacement, purpose);
         let swap = match self.retry(replace).await {
             Err(error) if error.is(Cause::NotImplemented) => {
-                return Box::pin(self.delete_and_save(old, replacement)).await;
+                return boxed(self.delete_and_save(old, replacement)).await;
             }
             swap => swap.map_err(|source| self.failed("save", source))?,
         };
@@ -264,7 +262,7 @@ impl<T: Format> SharedValue<T> {
             self.read().await.map(|_| None)
         };
 
-        lock().wait(self.patience).run(replace).await
+        lock().wait(self.patience).run(boxed(replace)).await
     }
 
     /// Repeats a request after transient errors, until the patience ends or a shutdown begins.

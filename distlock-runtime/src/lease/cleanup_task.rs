@@ -23,6 +23,7 @@ use super::save::{renew_unsaved, save, save_tombstone};
 use super::shared::Shared;
 use crate::admission::{Lane, Permit};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::request::{Acquisition, SaveOutcome};
 use crate::store::{Released, Store, StoreError};
 use crate::task;
@@ -57,8 +58,8 @@ impl CleanupTask {
         };
 
         // Boxed, so that a task that only waits for its permit stays small.
-        if Box::pin(self.save_result()).await.is_continue() {
-            Box::pin(self.release_locks()).await;
+        if boxed(self.save_result()).await.is_continue() {
+            boxed(self.release_locks()).await;
         }
     }
 

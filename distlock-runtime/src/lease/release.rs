@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
+use crate::erased::boxed;
 use crate::options::Options;
 use crate::request::Acquisition;
 use crate::store::{Answer, Lock, Released, Renewed, Store, StoreError};
@@ -66,7 +67,7 @@ pub(crate) async fn release(
     let mut releasing = if rest.is_zero() {
         store.release(&locks, &answer)
     } else {
-        Box::pin(leave_for(rest, store, &locks, &answer))
+        boxed(leave_for(rest, store, &locks, &answer))
     };
 
     poll_fn(|cx| {

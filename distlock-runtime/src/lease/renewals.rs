@@ -27,6 +27,7 @@ use super::schedule::MAX_RENEWALS;
 use super::shared::Shared;
 use super::timing::Verdict;
 use crate::clock::Time;
+use crate::erased::sort_by_key;
 use crate::options::COMMAND_TIMEOUT;
 use crate::request::key_only;
 use crate::store::{Lock, Renewed, StoreError};
@@ -58,16 +59,23 @@ impl Renewals {
     /// Spawns the batches for leases that were due at `now`. A batch has one timeout, so its leases
     /// have about the same time left, within a factor of two. Otherwise a short lease would make
     /// the others time out early.
-    pub(super) fn send(shared: &Arc<Shared>, mut leases: Vec<(Lease, Time)>, now: Time) {
-        let magnitude =
-            |(lease, _): &(Lease, Time)| time_left(lease, now).as_millis().checked_ilog2();
-        leases.sort_by_cached_key(magnitude);
+    pub(super) fn send(shared: &Arc<Shared>, leases: Vec<(Lease, Time)>, now: Time) {
+        // A lease may end during the sort, so its time is read only once.
+        let with_magnitude = |(lease, due)| {
+            (
+                time_left(&lease, now).as_millis().checked_ilog2(),
+                lease,
+                due,
+            )
+        };
+        let mut leases: Vec<_> = leases.into_iter().map(with_magnitude).collect();
+        sort_by_key(&mut leases, |(magnitude, ..)| *magnitude);
 
         for batch in leases
-            .chunk_by(|a, b| magnitude(a) == magnitude(b))
+            .chunk_by(|(one, ..), (other, ..)| one == other)
             .flat_map(|alike| alike.chunks(MAX_RENEWALS))
         {
-            let renewal = |(lease, due): &(Lease, Time)| {
+            let renewal = |(_, lease, due): &(_, Lease, Time)| {
                 lease.check_horizons(now);
                 Renewal {
                     lease: lease.clone(),

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 use futures_util::future::select_all;
 
 use super::Lease;
+use crate::erased::boxed;
 use crate::sync::when;
 
 /// The flags behind [`Lease::stopping`].
@@ -27,12 +28,7 @@ impl Lease {
     ///
     /// You can drop the future and call this again.
     pub async fn stopping(&self) {
-        select_all(
-            self.roots()
-                .into_iter()
-                .map(|root| Box::pin(root.own_stop())),
-        )
-        .await;
+        select_all(self.roots().into_iter().map(|root| boxed(root.own_stop()))).await;
     }
 
     /// Returns `true` if [`stopping`](Self::stopping) would return at once.

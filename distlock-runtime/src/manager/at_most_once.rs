@@ -3,7 +3,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -13,6 +12,7 @@ use super::{DetachableRequest, IdempotentRequest, OnDrop};
 use crate::LockError;
 use crate::call::at_most_once::Gate;
 use crate::call::{LeaseCell, Started};
+use crate::erased::boxed;
 
 type Definite<'a, E> = Box<dyn Fn(&E) -> bool + Send + 'a>;
 type Describe<E> = fn(&E) -> String;
@@ -131,7 +131,7 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
     {
         self.request.request.options = self.request.request.options.settle(settle);
         AtMostOnceRequest {
-            recover: Some(Box::new(move || recover().boxed())),
+            recover: Some(Box::new(move || boxed(recover()))),
             ..self
         }
     }

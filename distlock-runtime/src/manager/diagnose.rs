@@ -14,6 +14,7 @@ use futures_util::TryStreamExt;
 use futures_util::future::ok;
 
 use crate::clock::{Time, unix_millis};
+use crate::erased::sort_by;
 use crate::store::{Acquired, Cause, Finding, Lock, LockMode, Severity, Store, StoreError};
 use crate::token::Token;
 use crate::{FencingToken, LockManager, task};
@@ -279,7 +280,7 @@ async fn latency(store: &dyn Store, lock: Lock<'_>, command_timeout: Duration) -
     }
 
     debug_assert_eq!(times.len(), PINGS, "each ping has been timed");
-    times.sort_unstable();
+    sort_by(&mut times, Ord::cmp);
     let median = times.get(PINGS / 2).copied().unwrap_or_default();
     let found = format!("a request takes {median:.1?}");
     if median <= command_timeout / 4 {

@@ -1,10 +1,10 @@
 //! The API for operators to find and resolve keys in doubt. A key is in doubt if a call with
 //! `at_most_once` has started its work, and has saved no result.
 
-use futures_util::FutureExt;
 use serde::Serialize;
 
 use crate::call::at_most_once::{Forget, PendingRecovery};
+use crate::erased::boxed;
 use crate::key::Key;
 use crate::{Doubt, Lease, LockError, LockManager, Recovery};
 
@@ -126,7 +126,7 @@ impl LockManager {
         let locked = async {
             let lease = Lease::current().unwrap_or_else(Lease::none);
             let beginning = PendingRecovery::begin(self.engine.clone(), lease, doubt);
-            let Some(recovery) = beginning.boxed().await? else {
+            let Some(recovery) = boxed(beginning).await? else {
                 return Ok(Recovery::Changed);
             };
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::select_ok;
 
+use crate::erased::boxed;
 use crate::key::Key;
 use crate::{LockError, LockManager, events, task};
 
@@ -57,7 +58,7 @@ impl LockManager {
 
         let pings: Vec<_> = by_shard
             .values()
-            .map(|key| Box::pin(self.engine.admission().breaker.ping(key)))
+            .map(|key| boxed(self.engine.admission().breaker.ping(key)))
             .collect();
 
         select_ok(pings)

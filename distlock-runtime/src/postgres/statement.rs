@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 #[cfg(feature = "idempotent")]
 use crate::call::saved_text;
+use crate::erased::sort_by_key;
 use crate::error::invalid;
 use crate::lease::Lease;
 use crate::manager::expand_sql;
@@ -280,6 +281,6 @@ fn locks(lease: &Lease) -> Value {
 /// Returns the leases that hold the locks of `lease`, with the one that was acquired last in front.
 fn newest_first(lease: &Lease) -> Vec<&Lease> {
     let mut roots = lease.roots();
-    roots.sort_by_key(|root| Reverse(root.acquired()));
+    sort_by_key(&mut roots, |root| Reverse(root.acquired()));
     roots
 }

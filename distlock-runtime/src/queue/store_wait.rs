@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use super::LocalQueue;
 use crate::admission::{Admission, Outage};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::events::Finality;
 use crate::lease::{Parked, Watchdog};
 use crate::options::Settings;
@@ -45,7 +46,7 @@ impl StoreWait {
         queue: &Arc<LocalQueue>,
     ) -> StoreWait {
         let asked = Arc::new(AtomicU64::new(NOT_ADMITTED));
-        let waiting = Box::pin(wait(
+        let waiting = boxed(wait(
             store,
             watchdog.admission().clone(),
             acquisition.clone(),

@@ -2,9 +2,10 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use futures_util::{FutureExt, StreamExt, stream};
+use futures_util::{StreamExt, stream};
 
 use super::{Acquired, Answer, Boxed, Grant, Lock, Refusal, Released, Store, StoreError};
+use crate::erased::boxed;
 
 /// Calls `one` for each lock in turn, and passes each result to `answer`. Use it for
 /// [`Store::renew`] and [`Store::release`].
@@ -27,8 +28,11 @@ pub(crate) fn concurrently<'a, T: 'a, F: Future<Output = Result<T, StoreError>> 
     answer: Answer<'a, T>,
     one: impl Fn(&'a Lock<'a>) -> F + Send + 'a,
 ) -> Boxed<'a, ()> {
-    let send = move |(index, lock)| one(lock).map(move |reply| answer(index, reply));
-    Box::pin(stream::iter(locks.iter().enumerate()).for_each_concurrent(limit, send))
+    let send = move |(index, lock)| {
+        let reply = one(lock);
+        boxed(async move { answer(index, reply.await) })
+    };
+    boxed(stream::iter(locks.iter().enumerate()).for_each_concurrent(limit, send))
 }
 
 /// Acquires one lock after the other, for [`Store::acquire`]. If a lock is refused or its request
@@ -44,7 +48,7 @@ pub fn one_by_one<'a, F>(
 where
     F: Future<Output = Result<Acquired, StoreError>> + Send + 'a,
 {
-    Box::pin(async move {
+    boxed(async move {
         let mut all = Grant::default();
         for (index, lock) in locks.iter().enumerate() {
             let answer = one(lock).await.map_err(|error| error.at(index));

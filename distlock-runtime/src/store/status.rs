@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::{Stream, TryFutureExt, stream};
 
 use super::{LockMode, StoreError};
+use crate::erased::boxed;
 
 /// Describes who holds a lock and who waits for it, at one moment. Don't decide by it whether work
 /// may run: take the lock.
@@ -130,7 +131,7 @@ impl SavedResult {
 
 /// Returns a stream of pages, from the cursor `first` on. `page` reads one page, and returns the
 /// next cursor if there is one.
-pub(crate) fn pages<'a, T, C: Send + 'a, F>(
+pub(crate) fn pages<'a, T: 'a, C: Send + 'a, F>(
     first: C,
     mut page: impl FnMut(C) -> F + Send + 'a,
 ) -> Pages<'a, T>
@@ -138,7 +139,7 @@ where
     F: Future<Output = Result<(Vec<T>, Option<C>), StoreError>> + Send + 'a,
 {
     Box::pin(stream::try_unfold(Some(first), move |cursor| {
-        let page = cursor.map(&mut page);
+        let page = cursor.map(|cursor| boxed(page(cursor)));
         async move {
             let Some(page) = page else { return Ok(None) };
             page.await.map(Some)
@@ -155,7 +156,7 @@ where
     F: Future<Output = Result<(Vec<LockStatus>, Option<C>), StoreError>> + Send + 'a,
 {
     pages(first, move |cursor| {
-        page(cursor).map_ok(|(mut locks, next)| {
+        boxed(page(cursor)).map_ok(|(mut locks, next)| {
             locks.retain(LockStatus::is_held);
             (locks, next)
         })

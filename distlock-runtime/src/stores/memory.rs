@@ -15,6 +15,7 @@ use futures_util::task::AtomicWaker;
 use super::record::rules::{self, Now, Record};
 use crate::FencingToken;
 use crate::clock::{Time, unix_micros};
+use crate::erased::boxed;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, MarkChange, OnWaitEvent, Pages,
     Released, Renewed, Replacement, Reply, Store, Unsupported, WaitEvent, each, paged, pages,
@@ -136,33 +137,9 @@ impl MemoryStore {
             unix_micros: unix_micros(),
         };
 
-        let mut results = Vec::new();
-        for (key, record) in keys.iter().zip(records.as_mut()) {
-            *record = Record {
-                last_token: table.last_token,
-                ..table.records.remove(*key).unwrap_or_default()
-            };
-            record.prune(now);
-            results.push(record.result.as_ref().map(|saved| saved.until));
-        }
-
+        let results = table.take_out(keys, records.as_mut(), now);
         let output = rule(&mut records, now);
-
-        let mut due = Vec::new();
-        for ((key, record), result) in keys.iter().zip(records.as_mut()).zip(results) {
-            let has_new_result = record.result.as_ref().map(|saved| saved.until) > result;
-            due.extend(
-                record
-                    .due_waiters(has_new_result)
-                    .filter_map(|token| table.wakers.get(token)?.upgrade()),
-            );
-            table.last_token = record.last_token;
-            if record.end() > now.time {
-                table
-                    .records
-                    .insert((*key).to_owned(), std::mem::take(record));
-            }
-        }
+        let due = table.put_back(keys, records.as_mut(), results, now);
 
         table.sweep(now);
         drop(table);
@@ -177,6 +154,44 @@ impl MemoryStore {
 }
 
 impl Table {
+    /// Moves the records of `keys` into `records`. Returns when the result of each one expires.
+    fn take_out(&mut self, keys: &[&str], records: &mut [Record], now: Now) -> Vec<Option<Time>> {
+        let mut results = Vec::new();
+        for (key, record) in keys.iter().zip(records) {
+            *record = Record {
+                last_token: self.last_token,
+                ..self.records.remove(*key).unwrap_or_default()
+            };
+            record.prune(now);
+            results.push(record.result.as_ref().map(|saved| saved.until));
+        }
+        results
+    }
+
+    /// Stores the records that haven't ended, and returns the wakers of the waiters that can
+    /// proceed. `results` is what [`take_out`](Self::take_out) has returned.
+    fn put_back(
+        &mut self,
+        keys: &[&str],
+        records: &mut [Record],
+        results: Vec<Option<Time>>,
+        now: Now,
+    ) -> Vec<Arc<AtomicWaker>> {
+        let mut due = Vec::new();
+        for ((key, record), result) in keys.iter().zip(records).zip(results) {
+            let has_new_result = record.result.as_ref().map(|saved| saved.until) > result;
+            let waiters = record.due_waiters(has_new_result);
+            due.extend(waiters.filter_map(|token| self.wakers.get(token)?.upgrade()));
+
+            self.last_token = record.last_token;
+            if record.end() > now.time {
+                self.records
+                    .insert((*key).to_owned(), std::mem::take(record));
+            }
+        }
+        due
+    }
+
     /// Removes expired records and dropped wakers once their total has doubled, so the amortized
     /// cost is constant.
     fn sweep(&mut self, now: Now) {
@@ -204,7 +219,7 @@ impl Store for MemoryStore {
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
-        Box::pin(async move {
+        boxed(async move {
             let keys: Vec<_> = locks.iter().map(|lock| lock.key).collect();
             let acquired = self.step(
                 &keys,
@@ -230,7 +245,7 @@ impl Store for MemoryStore {
     }
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
-        Some(Box::pin(async move { Ok(self.queue(lock, report).await) }))
+        Some(boxed(async move { Ok(self.queue(lock, report).await) }))
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
@@ -257,17 +272,17 @@ impl Store for MemoryStore {
     }
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
-        Box::pin(async move {
-            Ok(self.step_one(lock.key, |record, now| record.fencing_token(&lock, now)))
-        })
+        boxed(
+            async move { Ok(self.step_one(lock.key, |record, now| record.fencing_token(&lock, now))) },
+        )
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
-        Box::pin(async move { Ok(self.step_one(lock.key, |record, _| record.result())) })
+        boxed(async move { Ok(self.step_one(lock.key, |record, _| record.result())) })
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
-        Box::pin(async move { Ok(self.step_one(lock.key, |record, _| record.forget(&lock))) })
+        boxed(async move { Ok(self.step_one(lock.key, |record, _| record.forget(&lock))) })
     }
 
     fn replace_result<'a>(
@@ -278,7 +293,7 @@ impl Store for MemoryStore {
         keep: Duration,
     ) -> Reply<'a, Option<String>> {
         let replacement = Replacement { old, new, keep };
-        Box::pin(async move {
+        boxed(async move {
             self.step_one(lock.key, |record, now| {
                 record.replace_result(replacement, now)
             })
@@ -286,7 +301,7 @@ impl Store for MemoryStore {
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
-        Box::pin(
+        boxed(
             async move { Ok(self.step_one(lock.key, |record, now| record.status(lock.key, now))) },
         )
     }
@@ -313,13 +328,13 @@ impl Store for MemoryStore {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        Box::pin(async move { Ok(self.step_one(lock.key, Record::revoke)) })
+        boxed(async move { Ok(self.step_one(lock.key, Record::revoke)) })
     }
 
     fn diagnose(&self, _: Duration) -> Boxed<'_, Vec<Finding>> {
         let found =
             "locks are kept in memory (`memory://`), which excludes nothing outside one process";
-        Box::pin(async move {
+        boxed(async move {
             vec![Finding::error(
                 "store",
                 found,

@@ -5,14 +5,12 @@
 //! may have, too, is a warning. The checks see a URL before it is decoded: whoever means such a
 //! character writes it percent-encoded, which also ends the warning.
 
-use std::collections::BTreeSet;
-
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tracing::warn;
 
 use crate::LockError;
 use crate::error::invalid;
-use crate::sync::Mutex;
+use crate::log_once::LogOnce;
 
 /// A stray character, and a description of what it probably is.
 type Trace = (char, &'static str);
@@ -184,9 +182,9 @@ fn refusal((character, what): Trace, place: &str) -> String {
 
 /// Warns once for each name and kind of trace.
 fn warn_of(name: &str, (character, what): Trace, place: &str) {
-    static LOGGED: Mutex<BTreeSet<(String, &str)>> = Mutex::new(BTreeSet::new());
+    static LOGGED: LogOnce = LogOnce::new();
 
-    if !LOGGED.lock().insert((name.to_owned(), what)) {
+    if !LOGGED.is_new(&[name, what]) {
         return;
     }
 

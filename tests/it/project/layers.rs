@@ -25,8 +25,8 @@ const LAYERS: &[&str] = &[
 
 /// What everybody may import, from the top down, too.
 const GROUND: &[&str] = &[
-    "options", "backoff", "key", "doubt", "error", "store", "text", "fence", "token", "gauge",
-    "task", "clock", "sync",
+    "options", "backoff", "key", "doubt", "error", "store", "text", "log_once", "fence", "token",
+    "gauge", "task", "clock", "erased", "sync",
 ];
 
 /// What only some layers may name. The simulation puts something in their place, so that it can

@@ -10,13 +10,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-
 use super::claim::{Admitted, Claim, NoLock, Refused};
 use crate::LockError;
 use crate::admission::Lane;
 use crate::call::engine::ActiveCall;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::lease::Lease;
 use crate::queue::{LocalQueue, MAX_SILENCE};
 use crate::request::{Acquisition, Request};
@@ -130,7 +129,7 @@ impl<'a> Acquiring<'a> {
         self.announce_request();
         let timeout = self.request().settings.command_timeout;
         engine
-            .until_or_closed(until, Box::pin(self.claim.ask(admitted, timeout, next_try)))
+            .until_or_closed(until, boxed(self.claim.ask(admitted, timeout, next_try)))
             .await
     }
 
@@ -143,7 +142,7 @@ impl<'a> Acquiring<'a> {
             .try_admit(&self.request().keys, self.call.lane)
         {
             Some(permit) => Ok(Ok(permit)),
-            None => self.wait_for_admission(until).boxed().await,
+            None => boxed(self.wait_for_admission(until)).await,
         }
     }
 

@@ -4,13 +4,12 @@
 
 use std::time::Duration;
 
-use futures_util::FutureExt;
-
 use super::acquiring::{Acquiring, MIN_WAIT};
 use super::claim::{NoLock, Refused};
 use crate::admission::Lane;
 use crate::call::engine::RETRY_PAUSE;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::lease::Lease;
 use crate::queue::{LocalQueue, MAX_SILENCE};
 use crate::request::Acquisition;
@@ -78,7 +77,7 @@ impl Acquiring<'_> {
         match self.claim.ask(admitted, timeout, WILL_QUEUE).await {
             Ok(lease) => Ok(Some(lease)),
             Err(refused) if refused.is_permanent() || !was_sent => Err(self.give_up(refused)),
-            Err(failure @ Refused::Failed(_)) => self.repeat_until_answered(failure).boxed().await,
+            Err(failure @ Refused::Failed(_)) => boxed(self.repeat_until_answered(failure)).await,
             Err(refused) => Ok(self.must_wait(&refused)),
         }
     }

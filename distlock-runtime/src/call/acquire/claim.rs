@@ -10,14 +10,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-
 use crate::LockError;
 use crate::admission::Permit;
 use crate::call::at_most_once::FirstWrite;
 use crate::call::engine::Engine;
 use crate::call::nested::frames;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::events::Finality;
 use crate::lease::{Lease, deadline};
 use crate::request::{Acquisition, Request};
@@ -83,7 +82,7 @@ impl Claim {
         async move {
             let _permit = admitted.map_err(|error| Refused::Failed(*error))?;
             if !self.engine.watchdog.preflight.has_passed() {
-                self.pass_preflight(timeout, next_try).boxed().await?;
+                boxed(self.pass_preflight(timeout, next_try)).await?;
             }
 
             // Checked before the request is sent: the release may end between the store's refusal
@@ -98,21 +97,23 @@ impl Claim {
             if self.engine.store.may_overtake()
                 && let Some(last) = pending.take()
             {
-                self.engine
-                    .watchdog
-                    .released(&self.acquisition.request, last)
-                    .boxed()
-                    .await;
+                boxed(
+                    self.engine
+                        .watchdog
+                        .released(&self.acquisition.request, last),
+                )
+                .await;
             }
 
             match (self.ask_once(timeout, next_try).await, pending) {
                 // A call that goes on to the queue gets the lock there.
                 (Err(Refused::Held(_)), Some(last)) if next_try != WILL_QUEUE => {
-                    self.engine
-                        .watchdog
-                        .released(&self.acquisition.request, last)
-                        .boxed()
-                        .await;
+                    boxed(
+                        self.engine
+                            .watchdog
+                            .released(&self.acquisition.request, last),
+                    )
+                    .await;
                     self.ask_once(timeout, next_try).await
                 }
                 (answer, _) => answer,

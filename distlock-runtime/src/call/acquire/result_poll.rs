@@ -13,6 +13,7 @@ use super::claim::NoLock;
 use crate::admission::Lane;
 use crate::call::engine::Engine;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::queue::LocalQueue;
 use crate::request::Request;
 
@@ -38,7 +39,7 @@ pub(super) async fn result_for_queue(
     let published = pin!(async { NoLock::Done(queue.next_result().await) });
     let polled = pin!(async {
         let _alone = queue.result_poller.lock().await;
-        let found = Box::pin(poll_for_result(engine, request)).await;
+        let found = boxed(poll_for_result(engine, request)).await;
         if let NoLock::Done(result) = &found {
             queue.publish(result.clone());
         }
@@ -85,7 +86,7 @@ pub(super) async fn look_for_result(
             .map_or(timeout, |wait| wait.min(timeout)),
     );
 
-    let lookup = Box::pin(async {
+    let lookup = boxed(async {
         let _permit = engine
             .admission()
             .admit(&key.clone().into(), lane)

@@ -25,11 +25,10 @@
 
 use std::sync::Arc;
 
-use futures_util::FutureExt;
-
 use super::acquiring::{Acquiring, MIN_WAIT};
 use super::claim::{NoLock, Refused, accept, granted};
 use crate::call::engine::{Engine, RETRY_PAUSE};
+use crate::erased::boxed;
 use crate::lease::Lease;
 use crate::queue::{Front, HandOver, HandOvers, LocalQueue, PassedLock, StoreWait};
 use crate::request::{Acquisition, Request};
@@ -67,7 +66,7 @@ impl Acquiring<'_> {
         {
             Ok(front) => front,
             // Box the slow paths to keep the future small.
-            Err(waiter) => self.reach_front(waiter).boxed().await?,
+            Err(waiter) => boxed(self.reach_front(waiter)).await?,
         };
 
         let queue = self.front.insert(front.queue.clone()).clone();
@@ -139,10 +138,7 @@ impl Acquiring<'_> {
         }
 
         self.call.begin_to_wait(request)?;
-        let (lease, is_contended) = self
-            .wait_in_store(queue, &mut at_front.waiting)
-            .boxed()
-            .await?;
+        let (lease, is_contended) = boxed(self.wait_in_store(queue, &mut at_front.waiting)).await?;
         Ok((lease, HandOvers::new(is_contended, queue.waiting())))
     }
 
@@ -196,7 +192,7 @@ impl Acquiring<'_> {
                     ended.forget();
                     // The store has no queue, so it can't tell whether other processes wait. Assume
                     // that they do.
-                    return Ok((Box::pin(self.poll_store(queue)).await?, true));
+                    return Ok((boxed(self.poll_store(queue)).await?, true));
                 }
             };
 

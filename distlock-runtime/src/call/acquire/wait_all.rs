@@ -8,7 +8,6 @@
 //!
 //! If a key was lost before step 3, the call releases the others, and repeats from step 2.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +20,7 @@ use crate::admission::Lane;
 use crate::call::engine::RETRY_PAUSE;
 use crate::call::release::guard::LockGuard;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::lease::Lease;
 use crate::request::Acquisition;
 
@@ -29,7 +29,7 @@ impl Acquiring<'_> {
     pub(super) async fn wait_for_several(&mut self) -> Result<Lease, NoLock> {
         let engine = self.call.engine.clone();
         let request = self.request();
-        let waiting = pin!(self.wait_for_each());
+        let waiting = boxed(self.wait_for_each());
         if request.result_key().is_none() {
             return waiting.await;
         }
@@ -37,7 +37,7 @@ impl Acquiring<'_> {
         // Run both concurrently, so that a slow reply to one doesn't delay the other.
         select(
             waiting,
-            pin!(async { Err(poll_for_result(&engine, request).await) }),
+            boxed(async { Err(poll_for_result(&engine, request).await) }),
         )
         .await
         .factor_first()
@@ -63,7 +63,7 @@ impl Acquiring<'_> {
                 let acquisition = Acquisition::new(Arc::new(request.for_key(key)));
                 let mut part =
                     Acquiring::new(self.call.engine.clone().enter()?, &acquisition, Some(left));
-                let (lease, _front) = Box::pin(part.wait_for_one()).await?;
+                let (lease, _front) = boxed(part.wait_for_one()).await?;
 
                 // The guard doesn't get the front, so this lock is never handed over.
                 let part = LockGuard::new(part.call, lease, None);

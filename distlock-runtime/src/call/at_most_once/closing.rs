@@ -15,6 +15,7 @@ use super::slot::{MAX_SWAPS, MarkSlot};
 use crate::call::values::MAX_BACKGROUND_PAUSE;
 use crate::call::{Purpose, Swap, finishers, saved};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::request::{Mark, ResultMark, SaveOutcome};
@@ -379,7 +380,7 @@ impl Mark for MarkedAttempt {
 
     fn awaits_result(&self) -> Reply<'_, bool> {
         // The caller has a permit, so these reads must not wait for another one.
-        Box::pin(async {
+        boxed(async {
             let (engine, key) = (&self.slot.engine, self.slot.key());
             let timeout = engine.defaults.command_timeout;
             let read = async |key: &str| engine.read_without_permit(key, timeout).await;
@@ -404,7 +405,7 @@ impl Mark for MarkedAttempt {
             return None;
         }
 
-        Some(Box::pin(async move {
+        Some(boxed(async move {
             let until = Time::after(self.slot.timeout());
             let closed = when(&self.closed, is_closed);
             // After a timeout, the caller returns, and the mark is closed in the background.

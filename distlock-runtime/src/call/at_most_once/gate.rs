@@ -20,7 +20,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready, select};
 
 use super::attempt::{AttemptPhase, MarkedAttempt};
@@ -31,6 +30,7 @@ use crate::call::run::lifecycle::Held;
 use crate::call::saved::Record;
 use crate::call::{Engine, Purpose, Started, finishers};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::error::{IN_DOUBT, invalid};
 use crate::options::Settings;
 use crate::store::StoreError;
@@ -129,7 +129,7 @@ impl Gate {
     pub fn needs_recovery(&mut self) -> BoxFuture<'_, Result<bool, LockError>> {
         let answer = match &mut self.subject {
             Subject::Attempt(attempt) if attempt.is_marked() => Ok(false),
-            Subject::Attempt(_) => return Box::pin(self.ask()),
+            Subject::Attempt(_) => return boxed(self.ask()),
             Subject::Unreadable { lease, is_asked } if *is_asked => {
                 lease.set_outcome(None);
                 Err(lease.unreadable_result().unwrap_or_else(outside_of_call))
@@ -142,7 +142,7 @@ impl Gate {
             }
             Subject::Nothing => Err(outside_of_call()),
         };
-        ready(answer).boxed()
+        boxed(ready(answer))
     }
 
     /// Implements `needs_recovery` for an attempt without a mark.
@@ -169,7 +169,7 @@ impl Gate {
         };
 
         let decided = if self.is_blocking {
-            Box::pin(attempt.slot.engine.with_io(deciding))
+            boxed(attempt.slot.engine.with_io(deciding))
                 .await
                 .and_then(|decided| decided)
         } else {
@@ -337,7 +337,7 @@ async fn decide(
     let replaceable = match answered {
         Some(question) if question.left.is_zero() => Some(question.earlier.mark.text),
         Some(question) => {
-            Box::pin(pause(attempt, &question)).await?;
+            boxed(pause(attempt, &question)).await?;
             None
         }
         None => None,
@@ -349,7 +349,7 @@ async fn decide(
     attempt.lease.ensure_held()?;
 
     match earlier {
-        Some(mark) => Box::pin(question(attempt, mark)).await.map(Some),
+        Some(mark) => boxed(question(attempt, mark)).await.map(Some),
         None => Ok(None),
     }
 }
@@ -508,7 +508,7 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
             }
         };
 
-        Box::pin(
+        boxed(
             slot.engine
                 .pause_after(&source, slot.request(), pause, until),
         )

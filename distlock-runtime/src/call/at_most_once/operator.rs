@@ -14,6 +14,7 @@ use crate::call::engine::Engine;
 use crate::call::saved::{Record, to_json};
 use crate::call::{Purpose, Retry, Swap};
 use crate::clock::Time;
+use crate::erased::sort_by;
 use crate::error::invalid;
 use crate::key::Key;
 use crate::lease::{Lease, save};
@@ -65,7 +66,9 @@ impl Engine {
 
         // The store was asked for a prefix that may have been truncated.
         doubts.retain(|doubt| doubt.key.starts_with(prefix));
-        doubts.sort_by(|a, b| (a.since, &a.key).cmp(&(b.since, &b.key)));
+        sort_by(&mut doubts, |a, b| {
+            (a.since, &a.key).cmp(&(b.since, &b.key))
+        });
         Ok(doubts)
     }
 

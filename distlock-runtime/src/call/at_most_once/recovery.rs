@@ -16,7 +16,6 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use serde::Serialize;
 
 use super::format::StoredMark;
@@ -26,6 +25,7 @@ use crate::call::engine::Engine;
 use crate::call::saved::to_json;
 use crate::call::{Purpose, Swap};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::error::invalid;
 use crate::options::Options;
 use crate::store::StoreError;
@@ -85,8 +85,7 @@ impl PendingRecovery {
     pub(crate) async fn found<T: Serialize>(self, result: T) -> Result<Recovery<T>, LockError> {
         let max_bytes = self.lease.request().max_result_bytes;
         let json = to_json(&result, max_bytes).map_err(|why| invalid("result", why))?;
-        save_resolved(&self.slot, &self.lease, &self.mark, &json)
-            .boxed()
+        boxed(save_resolved(&self.slot, &self.lease, &self.mark, &json))
             .await
             .map_err(|source| failed(&self.slot, source))?;
 
@@ -107,7 +106,7 @@ impl PendingRecovery {
         self.lease.ensure_held()?;
         let (old, checked) = (Some(self.mark.text.as_str()), self.mark.checked());
         let swap = self.slot.swap(old, &checked, Purpose::Operator);
-        match swap.boxed().await {
+        match boxed(swap).await {
             Ok(Swap::Done) => {
                 let text = "`LockManager::recover` has found nothing after `settle`, so the key is \
                             no longer in doubt; a retry still asks its own `recover`, if it has one";

@@ -8,7 +8,7 @@
 //! Replicas run the same code, so one process that has run both paths also finds a deadlock between
 //! processes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 
 use super::frames;
 use crate::events;
@@ -155,7 +155,7 @@ impl Graph {
 
         unreported.find_map(|(&(from, to), _)| {
             let mut cycle = vec![(from, to)];
-            self.extend_path(&mut cycle, to, from, &mut BTreeSet::new())
+            self.extend_path(&mut cycle, to, from, &mut HashSet::new())
                 .then_some(cycle)
         })
     }
@@ -167,7 +167,7 @@ impl Graph {
         path: &mut Vec<Pair>,
         from: &'static str,
         goal: &str,
-        seen: &mut BTreeSet<&str>,
+        seen: &mut HashSet<&str>,
     ) -> bool {
         if from == goal || !seen.insert(from) {
             return from == goal;

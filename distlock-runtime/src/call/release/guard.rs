@@ -24,7 +24,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fmt, mem};
 
-use futures_util::FutureExt;
 use futures_util::future::select;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -34,6 +33,7 @@ use crate::call::at_most_once::MarkedAttempt;
 use crate::call::engine::holders::CountedGuard;
 use crate::call::engine::{ActiveCall, Engine};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::lease::{Lease, Parked, Progress, ReleaseOutcome, release};
 use crate::queue::{Front, HandOver, HandOvers, MAX_SILENCE, PassedLock};
 use crate::request::{Acquisition, CallResult, ResultMark, SaveOutcome};
@@ -218,13 +218,13 @@ impl LockGuard {
     /// Releases the locks, in one of the ways that the module lists. `Drop` finishes what this
     /// leaves undone.
     pub(in crate::call) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
-        if self.attempt.is_some() && !self.close_mark().boxed().await {
+        if self.attempt.is_some() && !boxed(self.close_mark()).await {
             return self.lease.check().map_err(NotReleased::Lost);
         }
 
         let is_late = self.result.is_some() && !self.lease.is_held();
         if is_late || self.lease.is_nested() || !self.lease.seal() {
-            return self.leave(how).boxed().await;
+            return boxed(self.leave(how)).await;
         }
 
         match self
@@ -232,7 +232,7 @@ impl LockGuard {
             .as_ref()
             .map(|result| Lane::of_result(&result.text))
         {
-            Some(lane @ Lane::Upload(_)) => self.upload_and_release(lane).boxed().await,
+            Some(lane @ Lane::Upload(_)) => boxed(self.upload_and_release(lane)).await,
             Some(_) => self.save_and_release().await,
             None => self.release_in_store(how).await,
         }
@@ -384,7 +384,7 @@ impl LockGuard {
         match report(&self.call.engine, &self.lease, answer) {
             Err(NotReleased::Lost(reason)) => {
                 if !is_saved {
-                    self.save_while_held().boxed().await;
+                    boxed(self.save_while_held()).await;
                 } else if let Some(result) = &self.result {
                     result.mark_closed().await;
                 }

@@ -22,6 +22,7 @@ use crate::call::acquire::claim::NoLock;
 use crate::call::engine::Engine;
 use crate::call::outcome::Fallback;
 use crate::call::release::guard::LockGuard;
+use crate::erased::boxed;
 use crate::error::invalid;
 use crate::request::Acquisition;
 use crate::sync::Mutex;
@@ -83,20 +84,20 @@ async fn free_with_io(guard: LockGuard) -> Result<(), LockError> {
 
 impl Engine {
     /// Blocks this thread until one of the lock manager's own futures has completed.
-    pub(crate) fn block_on<F: Future>(&self, future: F) -> Result<F::Output, LockError> {
+    pub(crate) fn block_on<F: Future + Send>(&self, future: F) -> Result<F::Output, LockError> {
         park_on(self.with_io(future))
     }
 
     /// Polls `future` inside the runtime context of the I/O thread, so that its sockets and timers
     /// register there. If that thread is unavailable, the future is dropped without a poll.
-    pub(in crate::call) async fn with_io<F: Future>(
+    pub(in crate::call) async fn with_io<F: Future + Send>(
         &self,
         future: F,
     ) -> Result<F::Output, LockError> {
         let runtime = self.blocking_runtime()?;
         // Inside a task, Tokio's cooperative budget would run out. Only a return to the scheduler
         // refills it.
-        let mut future = pin!(unconstrained(future));
+        let mut future = pin!(unconstrained(boxed(future)));
         let poll = |cx: &mut Context<'_>| {
             let _entered = runtime.enter();
             future.as_mut().poll(cx)

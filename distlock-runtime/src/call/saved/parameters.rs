@@ -25,6 +25,7 @@ use sha2::{Digest, Sha256};
 use super::canonical::{Form, encode};
 use super::fingerprint::{hex, hex_digits};
 use crate::LockError;
+use crate::erased::sort_by_key;
 use crate::error::invalid;
 use crate::request::{Fingerprint, Identity, Parameter, Parameters, Role};
 
@@ -140,7 +141,7 @@ impl Identity {
             }
         }
 
-        each.sort_unstable_by_key(|parameter| parameter.name);
+        sort_by_key(&mut each, |parameter| parameter.name);
         let parameters = Parameters {
             each,
             earlier: earlier_fingerprints(&tuple),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::LockManagerBuilder;
+use crate::erased::boxed;
 #[cfg(feature = "tls-no-provider")]
 use crate::stores::Pem;
 use crate::stores::{Credentials, CredentialsProvider, KeyLayout, ServerCheck};
@@ -106,7 +107,7 @@ impl LockManagerBuilder {
     where
         F: Future<Output = Result<Credentials, Box<dyn Error + Send + Sync>>> + Send + 'static,
     {
-        self.store.credentials = CredentialsProvider(Some(Arc::new(move || Box::pin(callback()))));
+        self.store.credentials = CredentialsProvider(Some(Arc::new(move || boxed(callback()))));
         self
     }
 

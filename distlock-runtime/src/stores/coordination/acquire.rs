@@ -6,11 +6,10 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
-
 use super::attempt::OnRefusal;
 use super::registry::CallerState;
 use super::{CoordinatedStore, Entry, Service};
+use crate::erased::{boxed, join_all};
 use crate::store::{Acquired, Grant, Lock, Refusal, StoreError};
 use crate::stores::Result;
 
@@ -31,7 +30,7 @@ impl<S: Service> CoordinatedStore<S> {
                 ..lock
             };
             let again: Vec<_> = locks.iter().map(again).collect();
-            acquired = Box::pin(self.acquire_or_undo(&again)).await;
+            acquired = boxed(self.acquire_or_undo(&again)).await;
         }
 
         // A reservation needs no release: the background task removes it when it expires.
@@ -101,7 +100,7 @@ impl<S: Service> CoordinatedStore<S> {
             granted
         };
         let undo = async |lock: &Lock<'_>| {
-            Box::pin(self.release_one(&Lock {
+            boxed(self.release_one(&Lock {
                 save: None,
                 ..*lock
             }))
@@ -129,7 +128,7 @@ impl<S: Service> CoordinatedStore<S> {
         };
         if let Some(lock) = lock.filter(|lock| lock.fenced) {
             let gone = || StoreError::transient("the lock ended before it had a fencing token");
-            grant.fencing_token = Some(Box::pin(self.mint(lock)).await?.ok_or_else(gone)?);
+            grant.fencing_token = Some(boxed(self.mint(lock)).await?.ok_or_else(gone)?);
         }
 
         Ok(Acquired::Granted(grant))

@@ -32,6 +32,7 @@ use futures_util::future::try_join_all;
 use super::registry::CallerState;
 use super::{CoordinatedStore, Entry, EntryState, First, Node, Service, View, rules};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::store::{Acquired, Grant, Lock, StoreError};
 use crate::stores::Result;
 
@@ -120,7 +121,7 @@ impl<S: Service> CoordinatedStore<S> {
         let mut is_fresh = false;
         for _ in 0..MAX_ROUNDS {
             // Box the slow path to keep the future of an uncontended lock small.
-            (view, is_fresh) = match Box::pin(self.step(lock, on_refusal, view, is_fresh)).await? {
+            (view, is_fresh) = match boxed(self.step(lock, on_refusal, view, is_fresh)).await? {
                 Step::End(decision) => return Ok(decision),
                 Step::Again { view, is_fresh } => (view, is_fresh),
             };

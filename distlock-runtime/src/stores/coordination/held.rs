@@ -16,6 +16,7 @@ use super::attempt::{MAX_ROUNDS, OnRefusal, lost_races};
 use super::registry::CallerState;
 use super::{CoordinatedStore, Node, Service};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::store::{Acquired, Lock, LockMode, Released, Renewed, StoreError};
 use crate::stores::Result;
 
@@ -51,7 +52,7 @@ impl<S: Service> CoordinatedStore<S> {
         // request whose reply was lost, or now as a late result.
         let is_extended = renewed.is_some()
             || self.is_saved(lock).await?
-            || is_late && Box::pin(self.save_late(lock)).await?;
+            || is_late && boxed(self.save_late(lock)).await?;
         Ok(if is_extended {
             Renewed::Extended
         } else {
@@ -128,13 +129,13 @@ impl<S: Service> CoordinatedStore<S> {
         self.keep_for_result(lock);
         let caller = self.registry.get(lock).unwrap_or_default();
         let (held, settled) = match (&caller.node, caller.unanswered_since) {
-            (_, Some(since)) => Box::pin(self.remove_unanswered(lock, &caller, since)).await?,
+            (_, Some(since)) => boxed(self.remove_unanswered(lock, &caller, since)).await?,
             (None, None) => (false, true),
             (Some(node), None) if self.remove_own(lock, node, &caller).await? => {
                 (self.holds_by(node, &caller), true)
             }
             // The cached version is outdated.
-            (Some(_), None) => (Box::pin(self.remove_all(lock, &caller)).await?, true),
+            (Some(_), None) => (boxed(self.remove_all(lock, &caller)).await?, true),
         };
 
         // If a request can still create a node, the caller stays registered for up to one ttl. The

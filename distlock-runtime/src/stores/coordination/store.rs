@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{join_all, join3, try_join_all};
+use futures_util::future::{join3, try_join_all};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
@@ -15,6 +15,7 @@ use super::registry::{CallerState, Registry};
 use super::service::Replaced;
 use crate::FencingToken;
 use crate::clock::Time;
+use crate::erased::{boxed, join_all};
 use crate::gauge::Gauge;
 
 use crate::store::{
@@ -167,7 +168,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn connect(&self) -> Reply<'_, ()> {
-        Box::pin(self.service.connect())
+        boxed(self.service.connect())
     }
 
     /// Removes this store's reservations, and ends its session. A reservation outlives its call,
@@ -181,7 +182,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
         };
         let remove = async |lock: OwnedLock| self.release_one(&lock.get()).await;
 
-        Box::pin(async move {
+        boxed(async move {
             let reservations = self.registry.select(self.timeout, reserves);
             let _ = try_join_all(reservations.into_iter().map(remove)).await;
 
@@ -195,7 +196,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
-        Box::pin(async move {
+        boxed(async move {
             let answer = repeat_if_interrupted(|| self.service.ping(&lock)).await;
             if lock.is_of_holder && answer.as_ref().is_err_and(StoreError::is_unanswered) {
                 self.service.retire_if_silent_for(lock.timeout);
@@ -213,12 +214,12 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
-        Box::pin(self.acquire_all(locks))
+        boxed(self.acquire_all(locks))
     }
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
         (S::HAS_QUEUE || lock.allows_any_order)
-            .then(|| async move { self.wait_for(&lock, report).await }.boxed())
+            .then(|| boxed(async move { self.wait_for(&lock, report).await }))
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
@@ -238,15 +239,15 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
-        Box::pin(async move { self.mint(&lock).await })
+        boxed(async move { self.mint(&lock).await })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
-        Box::pin(async move { repeat_if_interrupted(|| self.saved_result(&lock)).await })
+        boxed(async move { repeat_if_interrupted(|| self.saved_result(&lock)).await })
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
-        Box::pin(async move { self.service.forget(&lock).await })
+        boxed(async move { self.service.forget(&lock).await })
     }
 
     fn replace_result<'a>(
@@ -257,18 +258,18 @@ impl<S: Service> Store for CoordinatedStore<S> {
         keep: Duration,
     ) -> Reply<'a, Option<String>> {
         let replacement = Replacement { old, new, keep };
-        Box::pin(async move {
+        boxed(async move {
             match self.service.replace_result(&lock, replacement).await? {
                 Replaced::Done => Ok(replacement.done()),
                 Replaced::Found(found) => Ok(found),
                 // Only an acquisition can evict the node of a holder that has crashed.
-                Replaced::Contended => Box::pin(replace_under_lock(self, lock, replacement)).await,
+                Replaced::Contended => boxed(replace_under_lock(self, lock, replacement)).await,
             }
         })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
-        Box::pin(async move { repeat_if_interrupted(|| self.status_of(&lock)).await })
+        boxed(async move { repeat_if_interrupted(|| self.status_of(&lock)).await })
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
@@ -290,15 +291,15 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        Box::pin(async move { self.revoke_holders(&lock).await })
+        boxed(async move { self.revoke_holders(&lock).await })
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
-        Box::pin(self.service.diagnose(timeout))
+        boxed(self.service.diagnose(timeout))
     }
 
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
-        Box::pin(
+        boxed(
             join3(
                 self.report_lost_and_clean(lost),
                 self.probe_while_waiting(),

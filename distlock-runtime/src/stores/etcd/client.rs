@@ -19,6 +19,7 @@ use super::layout::Layout;
 use super::messages::{
     Authenticate, Authenticated, KeyValue, Range, Txn, TxnAnswer, WatchRequest, Watched,
 };
+use crate::erased::boxed;
 use crate::store::{Cause, StoreError};
 use crate::stores::Result;
 use crate::stores::net::http2::{AfterBody, Broken, Driver, Http2, Stream, broken, read_into};
@@ -157,7 +158,7 @@ async fn connect(attempt: ConnectAttempt<MemberConnection>, target: Arc<Target>,
 fn trial(target: Arc<Target>, host: Host, write: Txn) -> Trial {
     Arc::new(move |address| {
         let (target, host, write) = (target.clone(), host.clone(), write.clone());
-        Box::pin(async move {
+        boxed(async move {
             let stream = target.open(&host, address).await?;
             MemberConnection::open(stream, &target, &write)
                 .await

@@ -34,6 +34,7 @@ use tracing::debug;
 
 use super::Client;
 use super::messages::{KeyValue, LeaseLookup, Op, Range, TimeToLive, Txn};
+use crate::erased::sort_by_key;
 use crate::store::{Cause, StoreError};
 use crate::stores::Result;
 
@@ -85,7 +86,7 @@ impl Client {
             (states, rest) = self.page(range).await?;
 
             // Older leases have survived a pass, and a short-lived process gets through only a few.
-            states.sort_unstable_by_key(|state| Reverse(state.mod_revision));
+            sort_by_key(&mut states, |state| Reverse(state.mod_revision));
             let ids = states.iter().map(|state| state.lease).collect();
             self.revoke_each(ids, MIN_AGE).await;
         }

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
@@ -35,6 +35,7 @@ use super::leases::{LISTED, Lease, LeaseFit, Terms};
 use super::messages::{Op, Txn, TxnAnswer};
 use super::{Client, Etcd};
 use crate::clock::Time;
+use crate::erased::{boxed, join_all};
 use crate::store::{Cause, StoreError};
 use crate::stores::Result;
 
@@ -247,7 +248,7 @@ impl Client {
                 join_all(
                     batch
                         .into_iter()
-                        .map(|request| Box::pin(self.send_alone(request))),
+                        .map(|request| boxed(self.send_alone(request))),
                 )
                 .await;
             }

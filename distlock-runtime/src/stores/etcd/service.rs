@@ -18,6 +18,7 @@ use super::leases::LeaseFit;
 use super::messages::{KeyValue, Op, Range, TimeToLive, TxnAnswer};
 use super::sender::put;
 use crate::clock::Time;
+use crate::erased::{boxed, sort_by_key};
 use crate::store::{
     Cause, Finding, Lock, Replacement, SHORT_RESULT, Save, SavedResult, StoreError, Unsupported,
 };
@@ -58,12 +59,12 @@ impl Etcd {
     /// Builds a view from the replies to [`reads`](Self::reads), which begin at the index `first`.
     async fn view(&self, lock: &Lock<'_>, mut answer: TxnAnswer, first: usize) -> Result<View> {
         let mut nodes: Vec<_> = answer.take_range(first).iter().map(node).collect();
-        nodes.sort_by_key(|node| node.created);
+        sort_by_key(&mut nodes, |node| node.created);
 
         let mut found = answer.take_nested(first + 1);
         let result = match found.take_range(0).pop() {
             // The flag of a long result exists, so the reply has only the result's name.
-            Some(_) if !found.succeeded => Box::pin(self.download(lock)).await?,
+            Some(_) if !found.succeeded => boxed(self.download(lock)).await?,
             short => short,
         };
         let result = result.map(|result| String::from_utf8_lossy(&result.value).into_owned());
@@ -155,7 +156,7 @@ impl Service for Etcd {
 
         // Without a result, the caller may go on to run its function.
         if view.result.is_none() && self.must_check_rights(lock) {
-            Box::pin(self.check_rights(lock)).await?;
+            boxed(self.check_rights(lock)).await?;
         }
         Ok(view)
     }
@@ -181,7 +182,7 @@ impl Service for Etcd {
         let mut answer = match sent.await {
             // A full etcd grants no lease, and a replay needs none.
             Err(error) if error.is(Cause::Full) && lock.idempotent => {
-                let view = Box::pin(self.read(lock)).await.ok();
+                let view = boxed(self.read(lock)).await.ok();
                 let done = view.filter(|view| view.result.is_some());
                 return done.map(First::Found).ok_or(error);
             }
@@ -462,7 +463,7 @@ impl Service for Etcd {
                 self.client.revoke_overdue(&mut hour, MAINTENANCE / 20),
                 self.client.revoke_empty(),
             );
-            let (overdue, empty) = self.sweeping.run(Box::pin(pass)).await;
+            let (overdue, empty) = self.sweeping.run(boxed(pass)).await;
             if let Err(error) = overdue.and(empty) {
                 debug!(target: "distlock", %error, "overdue or empty leases were not revoked");
             }

@@ -9,6 +9,7 @@ use http::request::Builder;
 use super::Cluster;
 use super::api::{Found, parse};
 use super::client::Client;
+use crate::erased::boxed;
 use crate::store::{Cause, StoreError};
 use crate::stores::Result;
 use crate::stores::net::link::ConnectAttempt;
@@ -25,7 +26,7 @@ impl Cluster {
         let greet = |stream| Client::open(stream, &self.target);
         let trial = |host: &Host| -> Trial {
             let (cluster, host) = (self.clone(), host.clone());
-            Arc::new(move |address| Box::pin(cluster.clone().try_address(host.clone(), address)))
+            Arc::new(move |address| boxed(cluster.clone().try_address(host.clone(), address)))
         };
         self.target.serve(attempt, greet, trial).await;
     }

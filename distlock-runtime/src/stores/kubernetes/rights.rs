@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::api::{Call, Found, Kubernetes, ROLE, Rights};
 use super::connect::{PING, ping, unless_full};
+use crate::erased::boxed;
 use crate::store::{Cause, Finding, StoreError};
 use crate::stores::Result;
 
@@ -122,11 +123,11 @@ impl Kubernetes {
     /// Before it fails, this fetches the rules again, because the Role may have changed.
     pub(super) async fn check_rights(&self, name: &str) -> Result<()> {
         if self.missing_right(Some(name)).is_some() {
-            Box::pin(self.read_rights(Some(name))).await?;
+            boxed(self.read_rights(Some(name))).await?;
         }
 
         if matches!(&*self.rights.lock(), Rights::Tried(names) if !names.contains(name)) {
-            Box::pin(self.try_verbs(name)).await?;
+            boxed(self.try_verbs(name)).await?;
             if let Rights::Tried(names) = &mut *self.rights.lock() {
                 // Forgetting a name is harmless: its dry runs are only repeated.
                 if names.len() >= MAX_TRIED {

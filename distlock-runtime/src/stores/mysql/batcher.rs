@@ -39,6 +39,7 @@ use super::errors::explain;
 use super::pool::Pool;
 use super::sql::{self, Compose, Request};
 use crate::clock::Time;
+use crate::erased::sort_by;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::sync::Mutex;
@@ -173,7 +174,9 @@ impl Worker {
                 batch.push(request);
             }
 
-            batch.sort_by(|one, other| one.request.name.cmp(&other.request.name));
+            sort_by(&mut batch, |one, other| {
+                one.request.name.cmp(&other.request.name)
+            });
             // Whether other requests are in this batch or in flight. One slot is this batch's own.
             let is_busy = batch.len() > 1 || slots.available_permits() + 1 < MAX_IN_FLIGHT as usize;
             let is_full = batch.len() > 1 && batch.len() == self.max_len;

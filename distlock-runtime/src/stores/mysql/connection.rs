@@ -17,6 +17,7 @@ use super::errors::{NOT_READY, explain, explain_login, explain_syntax_error};
 use super::relay;
 use super::sql::{IS_READ_ONLY, Prepared, literal};
 use super::url::Address;
+use crate::erased::boxed;
 use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
 use crate::stores::Result;
@@ -147,7 +148,7 @@ impl Dialer {
                 "{server} did not answer within {time:?}"
             )))
         };
-        handshake(time, steps)
+        handshake(time, boxed(steps))
             .await
             .unwrap_or_else(silent)
             .map_err(|error| target.explain_refusal(error.nothing_done()))

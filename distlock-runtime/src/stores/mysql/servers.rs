@@ -22,13 +22,14 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::connection::{Connection, Dialer, Endpoint};
 use super::errors::{is_refusal, read_only};
 use super::url::Address;
+use crate::erased::{join_all, sort_by_key};
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::dial::resolve;
@@ -105,7 +106,7 @@ impl Servers {
         let (mut endpoints, mut errors) = self.endpoints().await;
         // The chosen endpoint moves to the front. The sort is stable, so the others keep their
         // order.
-        endpoints.sort_by_key(|endpoint| Some(endpoint) != first.as_ref());
+        sort_by_key(&mut endpoints, |endpoint| Some(endpoint) != first.as_ref());
 
         let unlisted = first.filter(|first| !endpoints.contains(first));
         let mut moved = None;

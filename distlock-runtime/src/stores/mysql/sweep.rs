@@ -9,6 +9,7 @@
 
 use super::connection::Rows;
 use super::sql::literal;
+use crate::erased::sort_by;
 use crate::stores::Result;
 
 /// The number of rows that one page of a search scans.
@@ -43,7 +44,7 @@ impl Position {
                  UNION ALL ({keys} DESC LIMIT 1)"
             );
             let mut found = query(sql).await?.concat();
-            found.sort();
+            sort_by(&mut found, Ord::cmp);
 
             let [first, _, last] = &found[..] else { break };
             if fastrand::bool() {

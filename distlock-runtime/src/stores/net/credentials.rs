@@ -5,9 +5,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::store::{Boxed, StoreError};
+use crate::task::spawn_with_output;
 
 /// How long a slow callback may go on beyond the connect timeout.
 const OVERTIME: Duration = Duration::from_secs(30);
@@ -76,9 +78,8 @@ impl CredentialsProvider {
 
         // A separate task catches a panic. It also lets a slow callback finish, and fill its cache
         // for the next connect.
-        let task = tokio::spawn(timeout(connect_timeout + OVERTIME, async move {
-            callback().await
-        }));
+        let fetch = timeout(connect_timeout + OVERTIME, async move { callback().await });
+        let task = spawn_with_output(&Handle::current(), fetch);
 
         // Time out before the caller does, whose error wouldn't name the callback.
         let problem = match timeout(connect_timeout * 3 / 4, task).await {

@@ -18,7 +18,8 @@ use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clock::MAX_TIMER;
-use crate::store::StoreError;
+use crate::erased::boxed;
+use crate::store::{Boxed, StoreError};
 
 /// The longest time that an attempt runs before the next one starts beside it.
 const HEAD_START: Duration = Duration::from_millis(250);
@@ -47,11 +48,11 @@ impl DialError for StoreError {
 /// # Errors
 ///
 /// Returns the errors of the failed attempts, at least one.
-pub(crate) async fn dial<C, E: DialError, F: Future<Output = Result<C, E>>>(
+pub(crate) async fn dial<C, E: DialError + Send, F: Future<Output = Result<C, E>> + Send>(
     addresses: Vec<SocketAddr>,
     time: Duration,
-    failed: impl Fn(io::Error) -> E,
-    greet: impl Fn(TcpStream) -> F,
+    failed: impl Fn(io::Error) -> E + Sync,
+    greet: impl Fn(TcpStream) -> F + Sync,
 ) -> Result<C, Vec<E>> {
     let failed = &failed;
     let greet = &greet;
@@ -89,7 +90,7 @@ pub(crate) fn keepalive() -> TcpKeepalive {
 ///
 /// After an error that `is_final`, the last attempts also get only the head start. Otherwise a
 /// silent candidate would run into the caller's timeout, which would hide that error.
-pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
+pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>> + Send>(
     candidates: Vec<I>,
     time: Duration,
     is_final: impl Fn(&E) -> bool,
@@ -100,7 +101,7 @@ pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
     let mut errors = Vec::new();
     loop {
         if let Some(next) = candidates.next() {
-            pending.push(attempt(next));
+            pending.push(boxed(attempt(next)));
         }
 
         let has_more = candidates.len() > 0;
@@ -124,9 +125,8 @@ pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
 /// can still be connected to.
 ///
 /// Each poll counts as a sign of life from the server, so nothing else may share the waker.
-pub(crate) async fn handshake<F: Future>(time: Duration, steps: F) -> Option<F::Output> {
+pub(crate) async fn handshake<T>(time: Duration, mut steps: Boxed<'_, T>) -> Option<T> {
     let end = Instant::now() + time * MAX_ROUND_TRIPS;
-    let mut steps = pin!(steps);
     let mut silence = pin!(sleep(time));
 
     poll_fn(|cx| {
@@ -215,7 +215,7 @@ mod tests {
                     sleep(Duration::from_secs(*answer)).await;
                 }
             };
-            let outcome = handshake(Duration::from_secs(3), steps).await;
+            let outcome = handshake(Duration::from_secs(3), boxed(steps)).await;
             assert_eq!(
                 (outcome.is_some(), begin.elapsed().as_secs()),
                 (succeeds, seconds),

@@ -26,6 +26,7 @@ use super::target::Target;
 use super::tls::is_about_certificates;
 use super::url::Host;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
 use crate::stores::Result;
@@ -108,11 +109,11 @@ impl Target {
     /// Connects to the first server for which `greet` succeeds, and serves that connection until it
     /// ends. The next attempt begins with the server after this one. `trial` makes the [`Trial`] for
     /// a host.
-    pub(crate) async fn serve<C, F: Future<Output = Result<(C, Driver)>>>(
+    pub(crate) async fn serve<C: Send, F: Future<Output = Result<(C, Driver)>> + Send>(
         &self,
         attempt: ConnectAttempt<C>,
-        greet: impl Fn(Stream) -> F,
-        trial: impl Fn(&Host) -> Trial,
+        greet: impl Fn(Stream) -> F + Sync,
+        trial: impl Fn(&Host) -> Trial + Sync,
     ) {
         let (greet, trial) = (&greet, &trial);
         let time = self.connect_timeout;
@@ -136,7 +137,7 @@ impl Target {
             };
 
             // A silent server fails with `None`. `unreachable` adds one message for all of those.
-            let ((client, driver), peer) = handshake(time, dialed).await.ok_or(None)??;
+            let ((client, driver), peer) = handshake(time, boxed(dialed)).await.ok_or(None)??;
             self.next_host.store(index + 1, Ordering::Relaxed);
 
             let name = format!("{} at {host}", self.store);

@@ -31,6 +31,7 @@ use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 use super::dial::{first_of, handshake, resolve};
+use crate::erased::{boxed, sort_by_key};
 use crate::store::{Boxed, Cause, StoreError};
 use crate::stores::Result;
 use crate::sync::{Mutex, when};
@@ -101,13 +102,14 @@ impl Names {
         let mut answer = answer.unwrap_or_default();
         if answer.iter().any(|address| in_use.contains(address)) {
             // The other addresses have passed no trial, and may be those of replicas.
-            answer.sort_by_key(|address| !in_use.contains(address));
+            sort_by_key(&mut answer, |address| !in_use.contains(address));
             return Ok(answer);
         }
 
         // The server in use may have just died, so a silent address must leave time for the others.
         if let Some(trial) = trial
-            && let Ok(Ok(new)) = timeout(time / 3, better_address(&trial, old, &answer)).await
+            && let Ok(Ok(new)) =
+                timeout(time / 3, boxed(better_address(&trial, old, &answer))).await
         {
             return Ok(vec![new]);
         }
@@ -123,7 +125,7 @@ impl Names {
         if let Some((old, trial)) = in_use.first().zip(trial)
             && !in_use.contains(&address)
         {
-            better_address(&trial, *old, &[address]).await?;
+            boxed(better_address(&trial, *old, &[address])).await?;
         }
         Ok(())
     }
@@ -190,11 +192,11 @@ impl Names {
 
         let (alive, mut dropped) = oneshot::channel();
         let peers = self.peers.clone();
-        let rounds = async move {
+        let rounds = boxed(async move {
             while timeout(PERIOD, &mut dropped).await.is_err() {
                 check_all(&peers).await;
             }
-        };
+        });
         let watch = move || match runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime.block_on(rounds),
             Err(error) => debug!(target: "distlock", %error, "host names aren't watched"),
@@ -267,7 +269,7 @@ async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial) {
         return;
     };
 
-    let found = handshake(PERIOD, better_address(trial, from, &answer)).await;
+    let found = handshake(PERIOD, boxed(better_address(trial, from, &answer))).await;
     let to = match found.unwrap_or_else(|| Err(StoreError::transient("it doesn't answer"))) {
         Ok(to) => to,
         Err(error) => {

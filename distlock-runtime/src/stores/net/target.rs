@@ -12,6 +12,7 @@ use super::silence::Tolerance;
 use super::tls::{Tls, Trust};
 use super::url::{ENCODE, Host, Url, decoded};
 use crate::clock::Time;
+use crate::erased::sort_by;
 use crate::error::{LockError, invalid};
 use crate::store::{Finding, StoreError};
 use crate::stores::Result;
@@ -171,7 +172,7 @@ impl Target {
             ));
         }
 
-        reasons.sort();
+        sort_by(&mut reasons, Ord::cmp);
         StoreError::transient(reasons.join("; "))
     }
 

@@ -19,8 +19,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join, join3};
-use tokio::sync::OnceCell;
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::runtime::Handle;
+use tokio::sync::{OnceCell, oneshot};
+use tokio::task::AbortHandle;
 use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error, Row, Statement};
@@ -30,10 +31,12 @@ use super::errors::explain;
 use super::limits::{Limits, settings};
 use super::queries::{PREPARED, Query, Rows, Values};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::sync::Mutex;
+use crate::task::spawn_with_output;
 
 /// The lower bound of [`Health::grace`].
 const MIN_GRACE: Duration = Duration::from_millis(300);
@@ -102,9 +105,9 @@ pub(super) struct Connection {
     health: Arc<Health>,
     /// The value of [`Health::timeouts`] at this connection's last reply or ping.
     survived: AtomicU64,
-    /// The task of a ping that nobody has awaited yet. It returns whether the server replied in
+    /// The outcome of a ping that nobody has awaited yet: whether the server replied in
     /// time.
-    ping: Mutex<Option<JoinHandle<bool>>>,
+    ping: Mutex<Option<oneshot::Receiver<bool>>>,
 }
 
 /// The server-side state of a direct connection.
@@ -232,7 +235,7 @@ impl Connection {
             let ping =
                 async move { matches!(timeout(time, client.batch_execute("")).await, Ok(Ok(()))) };
             self.is_suspect.store(true, Ordering::Relaxed);
-            *self.ping.lock() = Some(tokio::spawn(ping));
+            *self.ping.lock() = Some(spawn_with_output(&Handle::current(), ping));
         }
     }
 
@@ -265,7 +268,7 @@ impl Connection {
                 let commit = self.client.batch_execute("COMMIT");
                 let (started, rows, committed) = join3(
                     self.client.batch_execute(&begin),
-                    self.send(query, values),
+                    boxed(self.send(query, values)),
                     commit,
                 )
                 .await;
@@ -278,8 +281,11 @@ impl Connection {
             }
 
             let set = limits.commands("SESSION", self.statement_timeout);
-            let (is_set, rows) =
-                join(self.client.batch_execute(&set), self.send(query, values)).await;
+            let (is_set, rows) = join(
+                self.client.batch_execute(&set),
+                boxed(self.send(query, values)),
+            )
+            .await;
             if is_set.is_err() {
                 *session.limits.lock() = None;
             }
@@ -328,7 +334,7 @@ impl Connection {
     /// cancellation, the connection stays busy.
     async fn timed<T>(
         &self,
-        request: impl Future<Output = Result<T, Error>>,
+        request: impl Future<Output = Result<T, Error>> + Send,
         time: Duration,
     ) -> Result<T> {
         self.is_busy.store(true, Ordering::Relaxed);
@@ -338,7 +344,7 @@ impl Connection {
         };
 
         let sent = Time::now();
-        let reply = timeout(time, request).await.map_err(late)?;
+        let reply = timeout(time, boxed(request)).await.map_err(late)?;
 
         self.health.replied(sent);
         self.survived.store(

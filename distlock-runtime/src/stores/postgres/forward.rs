@@ -13,6 +13,7 @@ use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 use super::limits::Limits;
 use super::pools::{Pools, Purpose};
 use super::queries::{Query, Rows, Values};
+use crate::erased::boxed;
 use crate::store::StoreError;
 use crate::stores::net::link::Task;
 
@@ -31,10 +32,10 @@ impl Pools {
         let encoded = encoded?;
 
         let (pools, query) = (self.clone(), query.clone());
-        let request = runtime.spawn(async move {
+        let request = runtime.spawn(boxed(async move {
             let values: Vec<&(dyn ToSql + Sync)> = encoded.iter().map(|it| it as _).collect();
             pools.query_here(purpose, &query, &values, limits).await
-        });
+        }));
 
         let _cancel_on_drop = Task::of(&request);
         request

@@ -36,6 +36,7 @@ use super::limits::{Limits, SPLIT_LOCK_TIMEOUT};
 use super::pool::Pool;
 use super::pools::{Pools, Purpose};
 use super::queries::{Query, Rows, Values};
+use crate::erased::boxed;
 use crate::store::StoreError;
 use crate::stores::Result;
 
@@ -63,7 +64,7 @@ impl Pools {
             && member.len() <= MAX_MEMBER_BYTES
         {
             if let Some(row) =
-                Box::pin(self.query_in_batch(&pool, batched, member.into(), time)).await?
+                boxed(self.query_in_batch(&pool, batched, member.into(), time)).await?
             {
                 return Ok(vec![row]);
             }
@@ -99,7 +100,7 @@ impl Pools {
         for size in [MAX_BATCH_LEN, MAX_BATCH_LEN.isqrt()] {
             let start = || {
                 pool.runtime
-                    .spawn(self.clone().send_batch(pool.clone(), query.clone()));
+                    .spawn(boxed(self.clone().send_batch(pool.clone(), query.clone())));
             };
             let reply = pool.batches.join(query, size, member.clone(), time, start);
             let Either::Left((Ok(reply), _)) = select(reply, deadline.as_mut()).await else {

@@ -7,6 +7,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
+use crate::erased::boxed;
 use crate::stores::net::tls::Tls;
 
 /// Sets up rustls when the handshake begins. So a connection without TLS needs no crypto provider,
@@ -26,7 +27,7 @@ where
     type Future = BoxFuture<'a, Result<Self::Stream, Self::Error>>;
 
     fn connect(self, stream: S) -> Self::Future {
-        Box::pin(async move {
+        boxed(async move {
             let config = rustls::ClientConfig::clone(&*self.tls.config()?);
             let mut rustls = MakeRustlsConnect::new(config);
             let connector = MakeTlsConnect::<S>::make_tls_connect(&mut rustls, self.host)?;

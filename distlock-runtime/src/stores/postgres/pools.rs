@@ -29,9 +29,11 @@ use super::pool::{IDLE_CHECK, Pool, Pooled, Tracked};
 use super::queries::{Query, Rows, Values};
 use super::runtimes::Runtimes;
 use super::target::Target;
+use crate::erased::boxed;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::reconnect;
+use crate::task::spawn_with_output;
 
 /// How long a pool doesn't grow after the server's connection limit was reached.
 const BACKOFF: Duration = Duration::from_secs(3);
@@ -112,7 +114,7 @@ impl Pools {
         if pool.runtime.id() == reconnect::runtime()?.id() {
             return self.query_here(purpose, query, values, limits).await;
         }
-        Box::pin(self.forward(&pool.runtime, purpose, query, values, limits)).await
+        boxed(self.forward(&pool.runtime, purpose, query, values, limits)).await
     }
 
     /// Implements [`query_alone`](Self::query_alone) on the runtime of the pool.
@@ -200,9 +202,9 @@ impl Pools {
         let mut pooled = match idle {
             Some(open) => pool.lend(open, slot),
             None if purpose == Purpose::Renewal => {
-                Box::pin(self.open_or_take_next(pool, slot, deadline)).await?
+                boxed(self.open_or_take_next(pool, slot, deadline)).await?
             }
-            None => Box::pin(self.open_or_queue(pool, slot, purpose, deadline)).await?,
+            None => boxed(self.open_or_queue(pool, slot, purpose, deadline)).await?,
         };
 
         pooled.unreserved = unreserved;
@@ -349,7 +351,7 @@ impl Pools {
         let pool = pool.clone();
         let counted = pool.connections.count();
 
-        let opening = pool.runtime.clone().spawn(async move {
+        let opening = spawn_with_output(&pool.runtime.clone(), async move {
             match target.connect().await {
                 Ok(connection) => Ok(pool.lend(
                     Arc::new(Tracked {

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{self, Handle};
 
 use super::pool::Pool;
+use crate::erased::boxed;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::link::Task;
@@ -110,7 +111,7 @@ impl Runtimes {
             id: runtime.id(),
             kind,
             pool: Arc::downgrade(&pool),
-            _task: Task::of(&runtime.spawn(pool.clone().reap_idle())),
+            _task: Task::of(&runtime.spawn(boxed(pool.clone().reap_idle()))),
         });
         Ok(pool)
     }

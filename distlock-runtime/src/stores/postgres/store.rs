@@ -35,6 +35,7 @@ use super::pools::Purpose;
 use super::queries::{Query, Rows, Values};
 use super::rows::{MaybeRow, column};
 use super::{PostgresStore, cleaning, owner};
+use crate::erased::boxed;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Lost, OnWaitEvent,
     Pages, Refusal, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
@@ -292,7 +293,7 @@ impl PostgresStore {
         );
 
         let pool = self.pools.pool()?;
-        let rows = Box::pin(
+        let rows = boxed(
             pool.downloads
                 .run(bytes.unsigned_abs() as usize, lock.timeout, read),
         )
@@ -418,14 +419,14 @@ impl Store for PostgresStore {
     }
 
     fn migrate(&self) -> Reply<'_, ()> {
-        Box::pin(async {
+        boxed(async {
             migrate(&self.pools, &self.schema).await?;
             self.checks.run(&self.pools, &self.schema).await
         })
     }
 
     fn connect(&self) -> Reply<'_, ()> {
-        Box::pin(async {
+        boxed(async {
             self.pools.get(Purpose::Other).await?;
             // Only the watchdog also runs the checks.
             if task::is_watchdog() {
@@ -437,7 +438,7 @@ impl Store for PostgresStore {
     }
 
     fn disconnect(&self) -> Boxed<'_, ()> {
-        Box::pin(async {
+        boxed(async {
             self.sweeping.wait().await;
             self.pools.close().await;
         })
@@ -449,7 +450,7 @@ impl Store for PostgresStore {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
-        Box::pin(async move {
+        boxed(async move {
             // Renew the empty key, which no lock has. Unlike a read, this fails for a user or a
             // session that can't write.
             let values: Values<'_> = &[&vec![""], &vec![""], &vec![0_i64], &true];
@@ -461,7 +462,7 @@ impl Store for PostgresStore {
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
-        Box::pin(async move {
+        boxed(async move {
             if let [lock] = locks
                 && !lock.mode.is_shared()
             {
@@ -500,11 +501,11 @@ impl Store for PostgresStore {
     }
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
-        Some(Box::pin(async move {
+        Some(boxed(async move {
             let waiter = self.transaction_watch.waiter(&lock);
             let ask = || {
                 let waits = true;
-                self.ask(from_ref(&lock), waits).inspect_ok(|reply| {
+                boxed(self.ask(from_ref(&lock), waits)).inspect_ok(|reply| {
                     // A holder whose lease is over is still in the way only if a transaction keeps
                     // its lock.
                     if let waiters::AcquireReply::Refused { refusal, .. } = reply
@@ -514,20 +515,22 @@ impl Store for PostgresStore {
                     }
                 })
             };
-            self.waiters.ask_until_granted(&lock, ask, report).await
+            self.waiters
+                .ask_until_granted(&lock, &|| boxed(ask()), report)
+                .await
         }))
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        Box::pin(self.renew(locks, answer))
+        boxed(self.renew(locks, answer))
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
-        Box::pin(self.release(locks, answer))
+        boxed(self.release(locks, answer))
     }
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
-        Box::pin(async move {
+        boxed(async move {
             let rows = self
                 .query(&self.queries.fence, &[&lock.key, &lock.token], lock.timeout)
                 .await?;
@@ -545,7 +548,7 @@ impl Store for PostgresStore {
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
-        Box::pin(async move {
+        boxed(async move {
             let rows = self
                 .query(&self.queries.result, &[&lock.key], lock.timeout)
                 .await?;
@@ -554,7 +557,7 @@ impl Store for PostgresStore {
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
-        Box::pin(async move {
+        boxed(async move {
             let values: Values<'_> = &[&lock.key, &lock.result_tail];
             let rows = self
                 .query(&self.queries.forget, values, lock.timeout)
@@ -570,11 +573,11 @@ impl Store for PostgresStore {
         new: &'a str,
         keep: Duration,
     ) -> Reply<'a, Option<String>> {
-        Box::pin(async move { self.replace(&lock, Replacement { old, new, keep }).await })
+        boxed(async move { self.replace(&lock, Replacement { old, new, keep }).await })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
-        Box::pin(async move {
+        boxed(async move {
             let found = self
                 .statuses(vec![lock.key.to_owned()], lock.timeout)
                 .await?
@@ -618,11 +621,11 @@ impl Store for PostgresStore {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        Box::pin(self.revoke_holders(lock))
+        boxed(self.revoke_holders(lock))
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
-        Box::pin(diagnose(&self.pools, &self.schema, timeout))
+        boxed(diagnose(&self.pools, &self.schema, timeout))
     }
 
     fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {
@@ -637,7 +640,7 @@ impl Store for PostgresStore {
         let watch = self
             .transaction_watch
             .run(&self.pools, ended, &self.waiters.wakeups);
-        Box::pin(
+        boxed(
             join5(
                 subscription,
                 watch,

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
@@ -20,6 +19,7 @@ use super::handshake::Handshake;
 use super::sslmode;
 use super::url::{Parameters, bad};
 use crate::LockError;
+use crate::erased::{boxed, join_all};
 use crate::gauge::Gauge;
 use crate::store::StoreError;
 use crate::stores::Result;
@@ -120,7 +120,7 @@ impl Target {
                 "{address} could not be connected to within {time:?}"
             ))
         };
-        let connection = handshake(time, attempts)
+        let connection = handshake(time, boxed(attempts))
             .await
             .ok_or_else(late)?
             .map_err(StoreError::of_all)?;
@@ -134,7 +134,7 @@ impl Target {
     /// Returns a connection to each host that takes writes.
     pub(super) async fn connect_to_all(self: &Arc<Self>) -> Result<Vec<Connection>> {
         let config = self.with_credentials().await?;
-        let connect = |host| handshake(self.connect_timeout, self.connect_to(&config, host));
+        let connect = |host| handshake(self.connect_timeout, boxed(self.connect_to(&config, host)));
         let attempts = join_all(self.hosts.iter().map(connect)).await;
         Ok(attempts.into_iter().flatten().flatten().collect())
     }
@@ -186,7 +186,7 @@ impl Target {
 
     fn trial(self: &Arc<Self>, host: &Host) -> Trial {
         let (target, host) = (self.clone(), host.clone());
-        Arc::new(move |address| Box::pin(target.clone().try_address(host.clone(), address)))
+        Arc::new(move |address| boxed(target.clone().try_address(host.clone(), address)))
     }
 
     /// Logs in at one address of a host. That fails on a server that takes no writes.
@@ -234,11 +234,11 @@ impl Target {
         });
 
         let has_moved = peer.flag();
-        let driver = tokio::spawn(async move {
+        let driver = tokio::spawn(boxed(async move {
             messages.await;
             // The task owns these guards, so that they last as long as the socket.
             drop((open, peer));
-        });
+        }));
 
         Connection::open(
             client,

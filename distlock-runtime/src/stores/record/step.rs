@@ -21,17 +21,19 @@
 //! - A write without a reply may still be applied later. Its token then counts as *unanswered* for
 //!   [`MAX_WRITE_DELAY`], and refusals and releases for that token are reported as unsettled.
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use super::backend::{Backend, Change, Found, damaged};
 use super::format;
 use super::rules::{Now, Record};
 use crate::clock::Time;
+use crate::erased::{boxed, join_all, sort_by, sort_by_key};
 use crate::store::{Lock, StoreError, is_listed};
 use crate::stores::Result;
 use crate::stores::wait::waiters::Waiters;
@@ -57,6 +59,12 @@ pub(super) const REVOKER: &str = "revoker";
 /// The number of keys up to which a step writes one at a time. With more keys, it writes them in
 /// about this many rounds, each with several concurrent writes.
 const MAX_SERIAL_WRITES: usize = 16;
+
+/// Changes the records of some locks. Its types are erased, so that all rules share one copy of a step.
+pub(super) type Rule = dyn Fn(&mut [Record], &[Lock<'_>], Now) -> Output + Send + Sync;
+
+/// The value that a [`Rule`] returns to its caller.
+pub(super) type Output = Box<dyn Any + Send>;
 
 /// The mutexes of the keys that have a running or waiting step.
 type KeyMutexes = Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>;
@@ -106,16 +114,16 @@ impl<B: Backend> Steps<B> {
     ///
     /// `is_gone` tells whether the caller was cancelled. The step then stops, unless it has already
     /// written.
-    pub(super) async fn run<T>(
+    pub(super) async fn run(
         &self,
         locks: &[Lock<'_>],
         deadline: Instant,
         is_gone: impl Fn() -> bool,
-        rule: impl Fn(&mut [Record], Now) -> T,
-    ) -> Result<T> {
+        rule: &Rule,
+    ) -> Result<Output> {
         let mut keys: Vec<_> = locks.iter().map(|lock| lock.key).collect();
         // One order for all steps, so that two of them never deadlock.
-        keys.sort_unstable();
+        sort_by(&mut keys, Ord::cmp);
         let entries: Vec<_> = keys.iter().map(|key| self.key_mutex(key)).collect();
         let mut guards = Vec::new();
         for entry in &entries {
@@ -136,7 +144,7 @@ impl<B: Backend> Steps<B> {
         {
             let has_record = found.record.is_some();
             match self
-                .apply(locks, vec![found], Origin::Guess, &rule, &mut has_written)
+                .apply(locks, vec![found], Origin::Guess, rule, &mut has_written)
                 .await
             {
                 Ok(Applied::Done(output)) if has_written => return Ok(output),
@@ -158,8 +166,8 @@ impl<B: Backend> Steps<B> {
             }
 
             let attempt = async {
-                let found = try_join_all(locks.iter().map(|lock| self.get(lock))).await?;
-                self.apply(locks, found, Origin::Read, &rule, &mut has_written)
+                let found = try_join_all(locks.iter().map(|lock| boxed(self.get(lock)))).await?;
+                self.apply(locks, found, Origin::Read, rule, &mut has_written)
                     .await
             };
             let conflict = match attempt.await {
@@ -202,14 +210,14 @@ impl<B: Backend> Steps<B> {
     ///
     /// Records are written in key order, and the first one alone. So of two callers that race for
     /// the same keys, the loser fails on the first key and writes none.
-    async fn apply<'a, T>(
+    async fn apply<'a>(
         &self,
         locks: &[Lock<'a>],
         found: Vec<Found<B::Version>>,
         origin: Origin,
-        rule: impl Fn(&mut [Record], Now) -> T,
+        rule: &Rule,
         has_written: &mut bool,
-    ) -> Result<Applied<'a, T>> {
+    ) -> Result<Applied<'a>> {
         let now = clocks(
             found
                 .iter()
@@ -227,14 +235,14 @@ impl<B: Backend> Steps<B> {
         }
 
         let mut after = before.clone();
-        let output = rule(&mut after, now);
+        let output = rule(&mut after, locks, now);
 
         let mut keys: Vec<_> = locks
             .iter()
             .zip(found)
             .zip(before.iter().zip(&after))
             .collect();
-        keys.sort_unstable_by_key(|((lock, _), _)| lock.key);
+        sort_by_key(&mut keys, |((lock, _), _)| lock.key);
 
         let mut writes = Vec::new();
         for ((lock, Found { record, .. }), (before, after)) in keys {
@@ -347,9 +355,9 @@ enum Origin {
 }
 
 /// The result of one try of a step.
-enum Applied<'a, T> {
+enum Applied<'a> {
     /// All changed records are written. Contains the output of the rule.
-    Done(T),
+    Done(Output),
     /// The CAS for this key has failed: another process has changed the record, or is changing it.
     Conflict(&'a str),
 }

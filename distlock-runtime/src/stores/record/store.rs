@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join;
 use futures_util::{FutureExt, TryFutureExt};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -18,7 +18,8 @@ use tracing::{debug, warn};
 
 use super::backend::{Backend, Page, Search};
 use super::rules::{self, Now, Record};
-use super::step::{REVOKER, SWEEPER, Steps};
+use super::step::{Output, REVOKER, Rule, SWEEPER, Steps};
+use crate::erased::{boxed, join_all};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, MarkChange, OnWaitEvent,
     OwnedLock, Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
@@ -29,7 +30,7 @@ use crate::stores::sweeping::Sweeping;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::pace::waiter_timeout;
 use crate::stores::wait::waiters;
-use crate::task::IoThread;
+use crate::task::{IoThread, spawn_with_output};
 use crate::{FencingToken, LockError};
 
 /// The limit on concurrent steps: for acquisitions, and within each list of renewals, releases or
@@ -95,19 +96,18 @@ impl<B: Backend> RecordStore<B> {
         time: Duration,
         work: impl FnOnce(Arc<Steps<B>>) -> F,
     ) -> Result<T> {
-        self.on_thread_of("", time, work).await
+        self.on_thread_of("", time, boxed(work(self.steps.clone())))
+            .await
     }
 
     /// Spawns `work` on the thread of `key`, and waits at most `time` for it. Dropping this future
     /// doesn't cancel the work. A key always has the same thread, so its steps begin in order.
-    async fn on_thread_of<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+    async fn on_thread_of<T: Send + 'static>(
         &self,
         key: &str,
         time: Duration,
-        work: impl FnOnce(Arc<Steps<B>>) -> F,
+        work: Reply<'static, T>,
     ) -> Result<T> {
-        let work = work(self.steps.clone());
-
         let mut hasher = DefaultHasher::new();
         hasher.write(key.as_bytes());
         let [hash, ..] = hasher.finish().to_le_bytes();
@@ -116,9 +116,7 @@ impl<B: Backend> RecordStore<B> {
             .get(usize::from(hash) % self.threads.len())
             .ok_or_else(|| StoreError::permanent("the store has no thread"))?;
 
-        let task = thread
-            .runtime
-            .spawn(async move { timeout(time, work).await });
+        let task = spawn_with_output(&thread.runtime, async move { timeout(time, work).await });
         let answer = match &self.timers {
             Some(timers) => timers.timeout(time, task).await.ok(),
             None => Some(task.await),
@@ -140,6 +138,15 @@ impl<B: Backend> RecordStore<B> {
         locks: &[Lock<'_>],
         rule: impl Fn(&mut [Record], &[Lock<'_>], Now) -> T + Send + Sync + 'static,
     ) -> Result<T> {
+        let rule: Box<Rule> =
+            Box::new(move |records, locks, now| Box::new(rule(records, locks, now)));
+        match boxed(self.erased_step(locks, rule)).await?.downcast() {
+            Ok(output) => Ok(*output),
+            Err(_) => Err(StoreError::permanent("a step has lost its output")),
+        }
+    }
+
+    async fn erased_step(&self, locks: &[Lock<'_>], rule: Box<Rule>) -> Result<Output> {
         let (key, time) = locks
             .first()
             .map_or(("", LONG_TIMEOUT), |lock| (lock.key, lock.timeout));
@@ -148,19 +155,15 @@ impl<B: Backend> RecordStore<B> {
         // Nothing is sent. The channel closes when this future is dropped, which tells the step
         // that its caller is gone.
         let (caller, _alive) = oneshot::channel::<()>();
-        self.on_thread_of(key, time, |steps| async move {
+        let steps = self.steps.clone();
+        let step = async move {
             let locks: Vec<_> = locks.iter().map(OwnedLock::get).collect();
             let deadline = Instant::now() + time.min(LONG_TIMEOUT);
             steps
-                .run(
-                    &locks,
-                    deadline,
-                    || caller.is_closed(),
-                    |records, now| rule(records, &locks, now),
-                )
+                .run(&locks, deadline, || caller.is_closed(), &*rule)
                 .await
-        })
-        .await
+        };
+        self.on_thread_of(key, time, boxed(step)).await
     }
 
     /// Like [`step`](Self::step), for one lock.
@@ -242,14 +245,14 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn connect(&self) -> Reply<'_, ()> {
-        Box::pin(self.on_thread(self.connect_timeout, |steps| async move {
+        boxed(self.on_thread(self.connect_timeout, |steps| async move {
             steps.backend.connect().await
         }))
     }
 
     fn disconnect(&self) -> Boxed<'_, ()> {
         self.is_disconnected.store(true, Ordering::Relaxed);
-        Box::pin(async {
+        boxed(async {
             self.sweeping.wait().await;
             let close =
                 |steps: Arc<Steps<B>>| async move { steps.backend.disconnect().map(Ok).await };
@@ -259,7 +262,7 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn migrate(&self) -> Reply<'_, ()> {
-        Box::pin(self.on_thread(LONG_TIMEOUT, |steps| async move {
+        boxed(self.on_thread(LONG_TIMEOUT, |steps| async move {
             steps.backend.migrate().await
         }))
     }
@@ -269,7 +272,7 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
-        Box::pin(self.on_thread(
+        boxed(self.on_thread(
             lock.timeout,
             |steps| async move { steps.backend.ping().await },
         ))
@@ -290,7 +293,7 @@ impl<B: Backend> Store for RecordStore<B> {
             answer
         });
 
-        Box::pin(step.map(|mut answer| {
+        boxed(step.map(|mut answer| {
             if let Ok(Acquired::Refused(refusal)) = &mut answer {
                 refusal.unsettled = locks
                     .iter()
@@ -316,10 +319,10 @@ impl<B: Backend> Store for RecordStore<B> {
                 }
             })
         };
-        Some(Box::pin(async move {
+        Some(boxed(async move {
             self.steps
                 .waiters
-                .ask_until_granted(&lock, ask, report)
+                .ask_until_granted(&lock, &|| boxed(ask()), report)
                 .await
         }))
     }
@@ -351,15 +354,15 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
-        Box::pin(self.step_one(lock, Record::fencing_token))
+        boxed(self.step_one(lock, Record::fencing_token))
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
-        Box::pin(self.step_one(lock, |record, _, _| record.result()))
+        boxed(self.step_one(lock, |record, _, _| record.result()))
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
-        Box::pin(self.step_one(lock, |record, lock, _| record.forget(lock)))
+        boxed(self.step_one(lock, |record, lock, _| record.forget(lock)))
     }
 
     fn replace_result<'a>(
@@ -379,11 +382,11 @@ impl<B: Backend> Store for RecordStore<B> {
             };
             record.replace_result(replacement, now)
         });
-        Box::pin(async { step.await? })
+        boxed(async { step.await? })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
-        Box::pin(self.step_one(lock, |record, lock, now| record.status(lock.key, now)))
+        boxed(self.step_one(lock, |record, lock, now| record.status(lock.key, now)))
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
@@ -435,14 +438,14 @@ impl<B: Backend> Store for RecordStore<B> {
             token: REVOKER,
             ..lock
         };
-        Box::pin(self.step_one(lock, |record, _, now| record.revoke(now)))
+        boxed(self.step_one(lock, |record, _, now| record.revoke(now)))
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
         let findings = self.on_thread(timeout, |steps| async move {
             Ok(steps.backend.diagnose().await)
         });
-        Box::pin(findings.unwrap_or_else(|error| Finding::of_connection(&error)))
+        boxed(boxed(findings).unwrap_or_else(|error| Finding::of_connection(&error)))
     }
 
     fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {
@@ -453,7 +456,7 @@ impl<B: Backend> Store for RecordStore<B> {
                     sleep(SWEEP_PAUSE).await;
                 }
 
-                match self.sweeping.run(self.sweep(from.take())).await {
+                match self.sweeping.run(boxed(self.sweep(from.take()))).await {
                     Ok((deleted, next)) => {
                         from = next;
                         if deleted < MAX_BACKGROUND {
@@ -468,7 +471,13 @@ impl<B: Backend> Store for RecordStore<B> {
             }
         };
 
-        Box::pin(join(sweeps, self.steps.waiters.send_heartbeats(self)).map(drop))
+        boxed(
+            join(
+                boxed(sweeps),
+                boxed(self.steps.waiters.send_heartbeats(self)),
+            )
+            .map(drop),
+        )
     }
 }
 

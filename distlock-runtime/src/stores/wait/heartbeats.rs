@@ -28,14 +28,15 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::pace::{BATCH_THRESHOLD, Pace};
 use super::wakeups::{Wakeup, Wakeups};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::gauge::Gauge;
 use crate::store::{Lock, OnWaitEvent, OwnedLock, Refusal, StoreError, WaitEvent};
 use crate::sync::Mutex;
@@ -176,7 +177,10 @@ impl Heartbeats {
 
             // The waiters of a server with a round in flight stay in `by_node` for a later tick.
             for (node, due) in by_node.extract_if(|node, _| busy.insert(*node)) {
-                rounds.push(self.round(store, due, wakeups).map(move |()| node));
+                rounds.push(boxed(async move {
+                    self.round(store, due, wakeups).await;
+                    node
+                }));
             }
         }
     }

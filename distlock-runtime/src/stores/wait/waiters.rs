@@ -17,7 +17,7 @@ use super::pace::{BATCH_THRESHOLD, MAX_FIRST_PAUSE, Pace};
 use super::wakeups::Wakeups;
 use crate::clock::Time;
 use crate::gauge::Gauge;
-use crate::store::{Acquired, Grant, Lock, OnWaitEvent, Refusal, StoreError};
+use crate::store::{Acquired, Grant, Lock, OnWaitEvent, Refusal, Reply, StoreError};
 
 /// A server's reply to a request for a lock. Unlike [`Acquired`], a refusal can have a position.
 #[derive(Debug)]
@@ -56,10 +56,10 @@ pub(crate) struct Waiters {
 
 impl Waiters {
     /// Calls `ask` until the lock is granted, the key has a saved result, or an error is final.
-    pub(crate) async fn ask_until_granted<F: Future<Output = Result<AcquireReply, StoreError>>>(
+    pub(crate) async fn ask_until_granted<'a>(
         &self,
         lock: &Lock<'_>,
-        ask: impl Fn() -> F,
+        ask: &(dyn Fn() -> Reply<'a, AcquireReply> + Sync),
         report: OnWaitEvent<'_>,
     ) -> Result<Acquired, StoreError> {
         // Register before the first request, so that a notification that overtakes its reply is

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, join, join_all};
+use futures_util::future::{BoxFuture, join};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -37,6 +37,7 @@ use zookeeper_client::{
 };
 
 use crate::clock::Time;
+use crate::erased::{boxed, join_all};
 use crate::gauge::Gauge;
 use crate::sync::Mutex;
 
@@ -300,9 +301,7 @@ impl Batches {
             }
         };
 
-        join_all(chunks(paths, MAX_BATCH_LEN).map(ask))
-            .map(|answers| answers.concat())
-            .boxed()
+        boxed(join_all(chunks(paths, MAX_BATCH_LEN).map(ask)).map(|answers| answers.concat()))
     }
 
     /// Sends multis of up to `size` members before it returns. The future delivers the replies, and

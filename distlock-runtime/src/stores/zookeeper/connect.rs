@@ -22,6 +22,7 @@ use super::errors::explain;
 use super::layout::Layout;
 use super::session::Session;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::dial::handshake;
@@ -119,7 +120,11 @@ impl Ensemble {
         builder.event_interval(1);
 
         // If no thread can be started, the attempt is dropped, and its callers get an error.
-        let _ = task::start_with(&mut builder, "distlock-zookeeper", self.serve(attempt));
+        let _ = task::start_with(
+            &mut builder,
+            "distlock-zookeeper",
+            boxed(self.serve(attempt)),
+        );
     }
 
     /// Connects, and serves the connection until it ends.
@@ -194,16 +199,24 @@ impl Ensemble {
 
             for address in self.addresses(host, turn / hosts.len()).await {
                 let sent = Time::now();
-                match handshake(time, self.connect_to(&address, &name, connector.clone()))
-                    .await
-                    .ok_or_else(late)
+                match handshake(
+                    time,
+                    boxed(self.connect_to(&address, &name, connector.clone())),
+                )
+                .await
+                .ok_or_else(late)
                 {
                     // The client crate now runs a task that ends only with this thread. So don't
                     // try another server here, even if opening the session fails.
                     Ok(Ok(client)) => {
                         let opened = handshake(
                             time,
-                            Session::open(client, sent, login.is_some(), self.layout.clone()),
+                            boxed(Session::open(
+                                client,
+                                sent,
+                                login.is_some(),
+                                self.layout.clone(),
+                            )),
                         )
                         .await;
                         let session = opened
@@ -227,9 +240,8 @@ impl Ensemble {
     async fn watch(self: &Arc<Self>, host: &Host, address: &Host) -> NameWatch {
         let names = &self.target.names;
         let (ensemble, own_host) = (self.clone(), host.clone());
-        let trial: Trial = Arc::new(move |address| {
-            Box::pin(ensemble.clone().try_address(own_host.clone(), address))
-        });
+        let trial: Trial =
+            Arc::new(move |address| boxed(ensemble.clone().try_address(own_host.clone(), address)));
 
         match address.name.parse::<IpAddr>() {
             Ok(ip) => names.watch(&host.name, (ip, host.port).into(), trial),

@@ -15,6 +15,7 @@ use super::batches::WriteResult;
 use super::layout::parent_data;
 use super::results;
 use super::session::Session;
+use crate::erased::sort_by_key;
 use crate::store::{Lock, SHORT_RESULT};
 use crate::stores::coordination::{Container, Entry, Node, View};
 
@@ -100,7 +101,7 @@ impl Session {
 
         let mut nodes: Vec<_> = paths.into_iter().zip(found).filter_map(decode).collect();
         // Sort by `czxid`. That is the order of the sequence numbers, too, until these overflow.
-        nodes.sort_by_key(|node| node.created);
+        sort_by_key(&mut nodes, |node| node.created);
 
         Ok((
             View {

@@ -10,7 +10,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Mutex;
 use zookeeper_client::MultiWriteError::OperationFailed;
@@ -19,6 +18,7 @@ use zookeeper_client::{CreateMode, Error, MultiWriteError, Stat};
 use super::batches::Operation::{Create, Delete, SetData};
 use super::session::Session;
 use crate::clock::Time;
+use crate::erased::join_all;
 use crate::store::{Lock, Replacement, SHORT_RESULT, Save, SavedResult};
 use crate::stores::coordination::Replaced;
 

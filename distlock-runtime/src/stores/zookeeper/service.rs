@@ -21,6 +21,7 @@ use super::nodes::Follower;
 use super::operator;
 use super::session::Session;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::store::{Finding, Lock, Replacement, SavedResult, StoreError, Unsupported};
 use crate::stores::Result;
 use crate::stores::coordination::{
@@ -478,7 +479,7 @@ impl Call<'_> {
     ) -> Result<Option<(String, SavedResult)>> {
         let Some(bytes) = bytes else { return Ok(None) };
         let read = self.send(self.connection.result(key));
-        Box::pin(self.downloads.run(bytes, self.time, read)).await
+        boxed(self.downloads.run(bytes, self.time, read)).await
     }
 
     /// Sends a write. If `entry` is a holder's, this fails unless the session is certain to outlast

@@ -156,7 +156,7 @@ async fn only_a_failure_after_a_jump_of_the_clock_blames_a_socket() {
 
     follow_tokio_clock(SystemTime::now());
     for has_socket in [true, false] {
-        let test = crash_at_each_await(async |store| {
+        let rounds = crash_at_each_await(async |store| {
             let shop = Shop::default();
             store.crash(|_| shop.pay(1)).await;
 
@@ -168,7 +168,7 @@ async fn only_a_failure_after_a_jump_of_the_clock_blames_a_socket() {
             assert_eq!(shop.state(), (1, 1));
         });
 
-        let panic = AssertUnwindSafe(test).catch_unwind().await.unwrap_err();
+        let panic = AssertUnwindSafe(rounds).catch_unwind().await.unwrap_err();
         let text = panic.downcast::<String>().unwrap();
         assert_eq!(text.contains("remove `start_paused`"), has_socket, "{text}");
     }

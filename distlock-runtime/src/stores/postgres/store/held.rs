@@ -18,12 +18,13 @@ use std::collections::HashSet;
 use std::slice::from_ref;
 use std::time::Duration;
 
-use futures_util::future::{Either, join, join_all, select};
+use futures_util::future::{Either, join, select};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::{PostgresStore, keys_and_tokens, millis};
+use crate::erased::{boxed, join_all};
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::{Answer, Lock, OwnedLock, Released, Renewed, Save, StoreError};
 use crate::stores::Result;
@@ -152,7 +153,7 @@ impl PostgresStore {
             .retain(|(_, sender)| !sender.is_closed());
         pool.renewals.lock().push((owned, sender));
 
-        let result = match select(&mut reply, Box::pin(self.pools.get(Purpose::Renewal))).await {
+        let result = match select(&mut reply, boxed(self.pools.get(Purpose::Renewal))).await {
             Either::Left((result, _)) => result,
             Either::Right((connection, _)) => {
                 self.send_waiting(&pool, &connection?, time).await;
@@ -264,7 +265,7 @@ impl PostgresStore {
                 .iter()
                 .map(|lock| self.release_together(from_ref(lock), answer)),
         );
-        join(saved, self.release_together(&plain, answer)).await;
+        join(saved, boxed(self.release_together(&plain, answer))).await;
     }
 
     /// Releases locks in one statement, each given with its index for `answer`.
@@ -374,7 +375,7 @@ impl PostgresStore {
 }
 
 /// Limits a request to `time`, including the wait for a connection.
-async fn within<T>(time: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
+async fn within<T>(time: Duration, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
     let late = |_| Err(StoreError::unanswered(format!("no answer within {time:?}")));
-    timeout(time, request).await.unwrap_or_else(late)
+    timeout(time, boxed(request)).await.unwrap_or_else(late)
 }

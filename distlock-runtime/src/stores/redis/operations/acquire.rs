@@ -11,6 +11,7 @@ use redis::Value;
 use super::eval::{RequestSize, too_few};
 use crate::FencingToken;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::error::WITHOUT_EXPIRY;
 use crate::options::Options;
 use crate::store::{Boxed, Grant, Lock, Refusal, StoreError, WILL_QUEUE};
@@ -77,8 +78,8 @@ impl Connection {
                 self.set(lock).await
             }
             // Box the slow paths to keep the future small.
-            [lock] => Box::pin(self.acquire_by_script(lock, kind)).await,
-            _ => Box::pin(self.acquire_all(locks)).await,
+            [lock] => boxed(self.acquire_by_script(lock, kind)).await,
+            _ => boxed(self.acquire_all(locks)).await,
         }
     }
 
@@ -101,7 +102,7 @@ impl Connection {
                 ahead: None,
             }),
             // Box the slow path to keep the future small.
-            Ok(Value::Nil) => Box::pin(self.query_holder(&name, lock)).await,
+            Ok(Value::Nil) => boxed(self.query_holder(&name, lock)).await,
             Ok(other) => Err(self.unexpected(&other)),
             Err(error) => Err(self.explain(error)),
         }
@@ -222,7 +223,7 @@ impl Connection {
             }
         };
 
-        let reply = self.call(&ACQUIRE_ALL, command, timeout_of(locks)).await?;
+        let reply = self.call(&ACQUIRE_ALL, &command, timeout_of(locks)).await?;
         self.parse_reply(&reply, locks, AcquireKind::Retry).await
     }
 
@@ -287,7 +288,7 @@ impl Connection {
         bytes: usize,
         kind: AcquireKind,
     ) -> Boxed<'a, Result<AcquireReply>> {
-        Box::pin(async move {
+        boxed(async move {
             let Some(lock) = locks.iter().find(|lock| lock.idempotent) else {
                 return too_few();
             };

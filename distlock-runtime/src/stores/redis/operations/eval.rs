@@ -80,7 +80,7 @@ impl Connection {
     /// from `begin`.
     pub(crate) async fn run_all(
         &self,
-        script: impl Fn(&Lock<'_>) -> &'static Script,
+        script: &(dyn Fn(&Lock<'_>) -> &'static Script + Sync),
         locks: &[Lock<'_>],
         begin: Time,
     ) -> Vec<Result<i64>> {
@@ -174,7 +174,7 @@ impl Connection {
                 RequestSize::OneLock,
             )
         };
-        self.call(&script.source, command, lock.timeout).await
+        self.call(&script.source, &command, lock.timeout).await
     }
 
     /// Runs a script for one lock that also changes the lock's mark. `command` adds the keys and
@@ -198,7 +198,7 @@ impl Connection {
 
         // The caller may be cancelled during the request, so the mark is noted as sent first.
         mark.note_sent();
-        match self.call(&script.source, command, lock.timeout).await {
+        match self.call(&script.source, &command, lock.timeout).await {
             Err(error) if is_cross_slot(&error) => None,
             reply => Some(reply),
         }
@@ -209,7 +209,7 @@ impl Connection {
     pub(crate) async fn call(
         &self,
         script: &Source,
-        command: impl Fn(Command) -> Command,
+        command: &(dyn Fn(Command) -> Command + Sync),
         timeout: Duration,
     ) -> Result<Value> {
         let begin = Time::now();

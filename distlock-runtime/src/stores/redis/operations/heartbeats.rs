@@ -22,7 +22,7 @@ impl Connection {
 
         if self.endpoint.setup.has_one_shard() {
             match self
-                .call(&HEARTBEAT, |eval| command(eval, locks), timeout)
+                .call(&HEARTBEAT, &|eval| command(eval, locks), timeout)
                 .await
             {
                 // The server may refuse the command because of one lock, or because of their slots.

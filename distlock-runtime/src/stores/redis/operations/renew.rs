@@ -6,6 +6,7 @@ use redis::Value;
 
 use super::eval::too_few;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::store::{Lock, StoreError};
 use crate::stores::Result;
 use crate::stores::redis::protocol::scripts::{RENEW_ALL, renew_all, renewal};
@@ -35,7 +36,7 @@ impl Connection {
             return self.renew_without_scripts(locks, begin).await;
         }
         if !self.endpoint.setup.has_one_shard() {
-            return self.run_all(renewal, locks, begin).await;
+            return self.run_all(&renewal, locks, begin).await;
         }
 
         let is_exclusive = |lock: &Lock<'_>| !lock.mode.is_shared() && lock.save.is_none();
@@ -46,11 +47,15 @@ impl Connection {
         let (exclusive, shared): (Vec<Lock<'_>>, Vec<_>) =
             locks.iter().partition(|lock| is_exclusive(lock));
         if exclusive.len() < 2 {
-            return self.run_all(renewal, locks, begin).await;
+            return self.run_all(&renewal, locks, begin).await;
         }
 
         let together = self.renew_together(&exclusive, begin);
-        let (exclusive, shared) = join(together, self.run_all(renewal, &shared, begin)).await;
+        let (exclusive, shared) = join(
+            boxed(together),
+            boxed(self.run_all(&renewal, &shared, begin)),
+        )
+        .await;
 
         // Merge the replies back into the order of `locks`.
         let mut exclusive = exclusive.into_iter();
@@ -70,13 +75,13 @@ impl Connection {
     async fn renew_together(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
         let command = |eval| renew_all(eval, locks, self.identity());
         let left = left(timeout_of(locks), begin);
-        let replies = match self.call(&RENEW_ALL, command, left).await {
+        let replies = match self.call(&RENEW_ALL, &command, left).await {
             Ok(lost) => self
                 .renewed_except(&lost, locks.len())
                 .ok_or_else(|| self.unexpected(&lost)),
             // The server may refuse the command because of one lock, or because there are so many.
             Err(error) if !error.is_transient() => {
-                return self.run_all(renewal, locks, begin).await;
+                return self.run_all(&renewal, locks, begin).await;
             }
             Err(error) => Err(error),
         };

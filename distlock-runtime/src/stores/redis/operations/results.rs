@@ -48,7 +48,7 @@ impl Connection {
                 let in_cluster = self.endpoint.setup.in_cluster;
                 let command =
                     |eval| scripts::forget(eval, lock, in_cluster, self.identity()).arg(tail);
-                self.call(&FORGET, command, lock.timeout).await?
+                self.call(&FORGET, &command, lock.timeout).await?
             }
             _ => self.on_result("DEL", &[], lock).await?,
         };
@@ -63,7 +63,7 @@ impl Connection {
         replacement: Replacement<'_>,
     ) -> Result<Option<String>> {
         let command = |eval| scripts::replace(eval, lock, replacement, self.identity());
-        match self.call(&REPLACE, command, lock.timeout).await? {
+        match self.call(&REPLACE, &command, lock.timeout).await? {
             Value::Int(1) => Ok(replacement.done()),
             Value::Int(0) => Err(key_is_busy()),
             found => self.optional_text(&found),
@@ -80,7 +80,7 @@ impl Connection {
         }
 
         let command = |eval| with_arguments(scripts::on_result(eval, name, lock, self.identity()));
-        self.call(&ON_RESULT, command, lock.timeout).await
+        self.call(&ON_RESULT, &command, lock.timeout).await
     }
 
     fn optional_text(&self, value: &Value) -> Result<Option<String>> {

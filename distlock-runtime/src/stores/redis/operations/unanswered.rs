@@ -28,9 +28,8 @@
 
 use std::sync::Arc;
 
-use futures_util::future::join_all;
-
 use crate::clock::Time;
+use crate::erased::join_all;
 use crate::store::{Lock, Released, StoreError};
 use crate::stores::Result;
 use crate::stores::expiring_map::ExpiringMap;

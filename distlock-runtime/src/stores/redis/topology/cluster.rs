@@ -12,13 +12,11 @@ mod redirects;
 mod topology;
 mod view;
 
-use std::collections::BTreeMap;
-use std::pin::pin;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{Either, join_all, select};
-use tokio::task::JoinSet;
+use futures_util::future::{Either, select};
 
 use self::redirects::{Redirect, Redirects};
 pub(crate) use self::topology::Cluster;
@@ -26,6 +24,7 @@ use self::topology::gather;
 use super::part::Part;
 use super::server::{Redundancy, Server, Servers};
 use crate::FencingToken;
+use crate::erased::{boxed, join_all, sort_by_key};
 use crate::store::{Answer, Boxed, Cause, Finding, Lock, Released, Renewed, StoreError};
 use crate::stores::Result;
 use crate::stores::redis::operations::acquire::AcquireKind;
@@ -35,6 +34,7 @@ use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::waiters::AcquireReply;
 use crate::stores::wait::wakeups::Wakeups;
 use crate::sync::Mutex;
+use crate::task::TaskSet;
 
 impl Cluster {
     /// Sends each node one request for its locks, by `all`, concurrently. So a failing node delays
@@ -82,7 +82,7 @@ impl Cluster {
 
     /// Groups locks by the owners of their slots. `None` stands for an unknown or stale owner.
     fn by_node<'a>(&self, locks: &[Lock<'a>]) -> Vec<(Option<Arc<Server>>, Part<'a>)> {
-        let mut nodes = BTreeMap::new();
+        let mut nodes = HashMap::new();
         for (index, lock) in locks.iter().enumerate() {
             let owner = self.trusted_owner(self.slot(lock.key));
             let (_, part) = nodes
@@ -118,7 +118,7 @@ impl Servers for Cluster {
     async fn connect(&self) -> Result<()> {
         self.discover().await?;
 
-        let mut tries = JoinSet::new();
+        let mut tries = TaskSet::new();
         for node in self.owners() {
             // Check the rights on a key of this node. Any other key would count as a `MOVED` error
             // in the server's statistics.
@@ -139,7 +139,7 @@ impl Servers for Cluster {
 
         // A missing right sorts last, and fails the call. A node that is down grants no lock,
         // but a node on which we lack a right would grant locks that we can't renew or release.
-        failures.sort_by_key(|error| error.is(Cause::IncompleteRights));
+        sort_by_key(&mut failures, |error| error.is(Cause::IncompleteRights));
         match failures.pop() {
             Some(error) if connected.is_empty() || error.is(Cause::IncompleteRights) => Err(error),
             _ => Ok(()),
@@ -161,7 +161,7 @@ impl Servers for Cluster {
             if let Some(Redirect::TryAgain) = reply.as_ref().err().and_then(Redirect::of)
                 && let Some(lock) = in_time.iter().find(|lock| lock.idempotent)
                 && let Ok(Some(result)) = self
-                    .on_owner(lock, |node, lock| Box::pin(node.result(lock)))
+                    .on_owner(lock, |node, lock| boxed(node.result(lock)))
                     .await
             {
                 // The script's keys are split between two nodes, but a read of the result names
@@ -180,10 +180,8 @@ impl Servers for Cluster {
         self.fan_out(
             locks,
             answer,
-            |node, locks, answer| Box::pin(node.renew(locks, answer)),
-            |cluster, lock| {
-                Box::pin(cluster.on_owner(lock, |node, lock| Box::pin(node.renew_one(lock))))
-            },
+            |node, locks, answer| boxed(node.renew(locks, answer)),
+            |cluster, lock| boxed(cluster.on_owner(lock, |node, lock| boxed(node.renew_one(lock)))),
         )
         .await;
     }
@@ -195,8 +193,8 @@ impl Servers for Cluster {
                 self.fan_out(
                     locks,
                     answer,
-                    |node, locks, answer| Box::pin(node.release(locks, answer)),
-                    |cluster, lock| Box::pin(cluster.release_one(lock)),
+                    |node, locks, answer| boxed(node.release(locks, answer)),
+                    |cluster, lock| boxed(cluster.release_one(lock)),
                 )
                 .await;
             }
@@ -270,8 +268,8 @@ impl Servers for Cluster {
                 Err(error) => return error,
             };
 
-            let lost = pin!(self.lost(&node));
-            if let Either::Left((error, _)) = select(pin!(node.subscribe(wakeups)), lost).await {
+            let lost = boxed(self.lost(&node));
+            if let Either::Left((error, _)) = select(boxed(node.subscribe(wakeups)), lost).await {
                 return error;
             }
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use crate::erased::boxed;
 use crate::store::{Lock, LockStatus, Pages, paged, pages};
 use crate::stores::Result;
 use crate::stores::redis::protocol::errors::is_forbidden_key;
@@ -60,7 +61,9 @@ where
         },
         move |cursor| async move {
             let (keys, next) = cursor.next_page().await?;
-            let found = stream::iter(keys).map(status).buffer_unordered(PIPELINE);
+            let found = stream::iter(keys)
+                .map(|key| boxed(status(key)))
+                .buffer_unordered(PIPELINE);
             let locks = found.filter(|found| {
                 std::future::ready(match found {
                     Ok(lock) => !is_bare || lock.holders.iter().any(|it| it.token.is_some()),

@@ -49,6 +49,7 @@ use super::list::{about, list};
 use super::server::{Redundancy, Server};
 use super::store::MAX_IN_FLIGHT;
 use crate::FencingToken;
+use crate::erased::boxed;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Pages, Refusal,
     Released, Renewed, Shard, Store, StoreError, Unsupported,
@@ -101,7 +102,7 @@ impl Store for Redlock {
     /// Connects to all servers, and succeeds with a majority. The others get [`GRACE`] more, and
     /// join later if they come back.
     fn connect(&self) -> Boxed<'_, Result<()>> {
-        Box::pin(async move {
+        boxed(async move {
             let mut round = Round::with_all(&self.nodes, |_| true, |node, _| rpc::connect(node));
             let mut count = self.votes();
             while count.verdict() != Verdict::Yes {
@@ -126,11 +127,13 @@ impl Store for Redlock {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {
-        Box::pin(async move {
+        boxed(async move {
             let mut pings = FuturesUnordered::new();
             let mut count = self.votes();
             for node in &self.nodes {
-                pings.push(async move { (node.index, node.server.ping(&lock).await) });
+                pings.push(boxed(
+                    async move { (node.index, node.server.ping(&lock).await) },
+                ));
             }
 
             while let Some((node, answer)) = pings.next().await {
@@ -145,7 +148,7 @@ impl Store for Redlock {
 
     /// Acquires all locks on a majority of the servers. Each server grants all of them, or none.
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired>> {
-        Box::pin(async move {
+        boxed(async move {
             let requests = Request::begin(&self.placements, locks);
             let ask = |node, ready| rpc::acquire(node, requests.clone(), ready);
             let mut round = Round::begin(&self.nodes, |_| true, ask);
@@ -210,7 +213,7 @@ impl Store for Redlock {
 
     /// Renews each lock that a majority still has.
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        Box::pin(async move {
+        boxed(async move {
             // A quorum hides a dead connection to one server. The request on that connection must
             // time out before the next renewal, or the server's copy expires.
             let locks: &Vec<_> = &locks
@@ -257,7 +260,7 @@ impl Store for Redlock {
 
     /// Deletes all values of the locks, wherever they may exist.
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
-        Box::pin(async move {
+        boxed(async move {
             let requests = Request::about(locks, |lock| self.placements.close(lock));
             let ask = |node, _| rpc::release(node, requests.clone());
             let mut round = Round::begin(&self.nodes, |node| may_exist(&requests, node), ask);
@@ -275,7 +278,7 @@ impl Store for Redlock {
 
     /// Issues a fencing token for a lock that a majority still has.
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>>> {
-        Box::pin(async move {
+        boxed(async move {
             let requests = Request::about(&[lock], |lock| self.placements.holding(lock));
             let mut round = Round::with_all(
                 &self.nodes,
@@ -305,7 +308,7 @@ impl Store for Redlock {
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus>> {
-        Box::pin(async move { self.inspect(&STATUS, &lock).await })
+        boxed(async move { self.inspect(&STATUS, &lock).await })
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
@@ -320,11 +323,11 @@ impl Store for Redlock {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
-        Box::pin(async move { Ok(self.inspect(&REVOKE, &lock).await?.holders) })
+        boxed(async move { Ok(self.inspect(&REVOKE, &lock).await?.holders) })
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
-        Box::pin(async move {
+        boxed(async move {
             let servers: Vec<_> = self.nodes.iter().map(|node| &node.server).collect();
             let mut findings =
                 Server::findings_of_all(&servers, Redundancy::Redlock, timeout).await;

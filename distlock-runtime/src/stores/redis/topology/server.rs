@@ -20,6 +20,7 @@ pub(crate) use self::operator::Redundancy;
 use self::release::released;
 use crate::FencingToken;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::store::{
     Answer, Boxed, Finding, Lock, LockStatus, Released, Renewed, Replacement, StoreError,
 };
@@ -142,67 +143,70 @@ impl Server {
     }
 
     /// Acquires locks, and releases them again if too few replicas confirm them.
-    async fn acquire_confirmed(
-        &self,
-        replicas: &Replicas,
-        locks: &[Lock<'_>],
+    fn acquire_confirmed<'a>(
+        &'a self,
+        replicas: &'a Replicas,
+        locks: &'a [Lock<'_>],
         kind: AcquireKind,
-        sent_on: &mut Option<Arc<Connection>>,
-    ) -> Result<AcquireReply> {
-        // Open both connections first, so that connecting takes nothing from the request's timeout.
-        let begin = Time::now();
-        let timeout = time_to_connect(locks, self.connect_timeout());
-        self.pool.get(timeout).await?;
-        let route = replicas.connect(left(timeout, begin)).await?;
+        sent_on: &'a mut Option<Arc<Connection>>,
+    ) -> Boxed<'a, Result<AcquireReply>> {
+        boxed(async move {
+            // Open both connections first, so that connecting takes nothing from the request's timeout.
+            let begin = Time::now();
+            let timeout = time_to_connect(locks, self.connect_timeout());
+            self.pool.get(timeout).await?;
+            let route = replicas.connect(left(timeout, begin)).await?;
 
-        // A lock that the replicas don't confirm is released here, and its mark would stay.
-        let unmarked: Vec<_> = locks
-            .iter()
-            .map(|&lock| Lock { mark: None, ..lock })
-            .collect();
-        let reply = self.acquire_unconfirmed(&unmarked, kind, sent_on).await?;
+            // A lock that the replicas don't confirm is released here, and its mark would stay.
+            let unmarked: Vec<_> = locks
+                .iter()
+                .map(|&lock| Lock { mark: None, ..lock })
+                .collect();
+            let reply = self.acquire_unconfirmed(&unmarked, kind, sent_on).await?;
 
-        if let (AcquireReply::Done(_), Some(asked)) =
-            (&reply, locks.iter().find(|lock| lock.idempotent))
-        {
-            // Confirm the result, too. If a failover lost it, the work would run again, and later
-            // callers would get another result than this one.
-            return match self.confirm_result(replicas, &route, asked).await {
-                Ok(true) => Ok(reply),
-                // The result has expired since the script read it.
-                Ok(false) => Box::pin(self.acquire_confirmed(replicas, locks, kind, sent_on)).await,
-                Err(error) => Err(error.nothing_done()),
+            if let (AcquireReply::Done(_), Some(asked)) =
+                (&reply, locks.iter().find(|lock| lock.idempotent))
+            {
+                // Confirm the result, too. If a failover lost it, the work would run again, and later
+                // callers would get another result than this one.
+                return match self.confirm_result(replicas, &route, asked).await {
+                    Ok(true) => Ok(reply),
+                    // The result has expired since the script read it.
+                    Ok(false) => self.acquire_confirmed(replicas, locks, kind, sent_on).await,
+                    Err(error) => Err(error.nothing_done()),
+                };
+            }
+
+            let AcquireReply::Granted(_) = reply else {
+                return Ok(reply);
             };
-        }
+            let Err(unconfirmed) = replicas.confirm(renewal, &route, locks).await else {
+                return Ok(reply);
+            };
 
-        let AcquireReply::Granted(_) = reply else {
-            return Ok(reply);
-        };
-        let Err(unconfirmed) = replicas.confirm(renewal, &route, locks).await else {
-            return Ok(reply);
-        };
+            if kind != AcquireKind::Wait && locks.iter().all(|lock| lock.waits) {
+                // The caller has waited for each of these locks, and holds them already. It releases
+                // them itself.
+                return Err(unconfirmed.nothing_done());
+            }
 
-        if kind != AcquireKind::Wait && locks.iter().all(|lock| lock.waits) {
-            // The caller has waited for each of these locks, and holds them already. It releases
-            // them itself.
-            return Err(unconfirmed.nothing_done());
-        }
+            // Leave the release some time, even if `WAIT` has used up the timeout.
+            let locks: Vec<_> = locks
+                .iter()
+                .map(|lock| Lock {
+                    timeout: left(lock.timeout, route.sent).max(lock.timeout / 8),
+                    ..*lock
+                })
+                .collect();
 
-        // Leave the release some time, even if `WAIT` has used up the timeout.
-        let locks: Vec<_> = locks
-            .iter()
-            .map(|lock| Lock {
-                timeout: left(lock.timeout, route.sent).max(lock.timeout / 8),
-                ..*lock
-            })
-            .collect();
-
-        let released = self.run_all(&RELEASE, &locks).await;
-        if released.iter().any(Result::is_err) {
-            let text = format!("{unconfirmed}; whether it could be released again is not known");
-            return Err(StoreError::unsettled(text));
-        }
-        Err(unconfirmed.nothing_done())
+            let released = self.run_all(&RELEASE, &locks).await;
+            if released.iter().any(Result::is_err) {
+                let text =
+                    format!("{unconfirmed}; whether it could be released again is not known");
+                return Err(StoreError::unsettled(text));
+            }
+            Err(unconfirmed.nothing_done())
+        })
     }
 
     /// Waits until enough replicas have a saved result that was just read. Returns `false` if the
@@ -234,7 +238,7 @@ impl Server {
         let answer = connection
             .call(
                 &RAISE,
-                |eval| raise(eval, locks, token, connection.identity()),
+                &|eval| raise(eval, locks, token, connection.identity()),
                 timeout_of(locks),
             )
             .await?;
@@ -250,7 +254,7 @@ impl Server {
         let begin = Time::now();
         match self.connection(timeout_of(locks)).await {
             Ok(_) if locks.is_empty() => Vec::new(),
-            Ok(connection) => connection.run_all(|_| script, locks, begin).await,
+            Ok(connection) => connection.run_all(&|_| script, locks, begin).await,
             Err(error) => vec![Err(error); locks.len()],
         }
     }
@@ -261,7 +265,7 @@ impl Server {
             && lock.save.is_some()
         {
             return vec![
-                Box::pin(self.save_confirmed(replicas, lock))
+                boxed(self.save_confirmed(replicas, lock))
                     .await
                     .and_then(renewed),
             ];
@@ -487,9 +491,7 @@ impl Servers for Server {
     ) -> Result<AcquireReply> {
         match &self.replicas {
             None => self.acquire_unconfirmed(locks, kind, sent_on).await,
-            Some(replicas) => {
-                Box::pin(self.acquire_confirmed(replicas, locks, kind, sent_on)).await
-            }
+            Some(replicas) => self.acquire_confirmed(replicas, locks, kind, sent_on).await,
         }
     }
 
@@ -509,7 +511,7 @@ impl Servers for Server {
                     answer(index, self.release_one(lock).await);
                 }
             }
-            _ => Box::pin(self.release_all(locks, answer)).await,
+            _ => boxed(self.release_all(locks, answer)).await,
         }
     }
 
@@ -518,13 +520,13 @@ impl Servers for Server {
         let begin = Time::now();
         // Keep the lock until enough replicas have the result.
         if let (Some(_), Some(replicas)) = (&lock.save, &self.replicas) {
-            return match Box::pin(self.save_confirmed(replicas, lock)).await? {
+            return match boxed(self.save_confirmed(replicas, lock)).await? {
                 RenewReply::Extended => {
                     let lock = Lock {
                         save: None,
                         ..*lock
                     };
-                    Box::pin(self.release_by_script(&lock, Ok(()), begin)).await
+                    boxed(self.release_by_script(&lock, Ok(()), begin)).await
                 }
                 RenewReply::Lost => Ok(released(Freed::NotOurs)),
                 // An earlier request has saved the result and released the lock.
@@ -547,7 +549,7 @@ impl Servers for Server {
         }
 
         // Box the slow path to keep the future small.
-        Box::pin(self.release_by_script(lock, fast_path, begin)).await
+        boxed(self.release_by_script(lock, fast_path, begin)).await
     }
 
     async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<()> {

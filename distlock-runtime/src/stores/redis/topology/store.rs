@@ -10,13 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{join, join_all, join3};
+use futures_util::future::{join, join3};
 use futures_util::{FutureExt, TryFutureExt};
 
 use super::list::{about, list, list_keys};
 use super::part::Part;
 use super::server::Servers;
 use crate::FencingToken;
+use crate::erased::{boxed, join_all};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages,
     Released, Renewed, Replacement, Shard, Store, StoreError, Unsupported,
@@ -68,7 +69,7 @@ impl<S: Servers> RedisStore<S> {
                     AcquireKind::Retry
                 };
                 // Even if the retry fails cleanly, the first request may have set the lock.
-                Box::pin(self.acquire_once(locks, again))
+                boxed(self.acquire_once(locks, again))
                     .await
                     .map_err(StoreError::after_unanswered)
             }
@@ -204,7 +205,7 @@ impl<S: Servers> RedisStore<S> {
     /// Runs `STATUS` or `REVOKE`.
     async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus> {
         self.servers
-            .on_owner(lock, |server, lock| Box::pin(server.inspect(script, lock)))
+            .on_owner(lock, |server, lock| boxed(server.inspect(script, lock)))
             .await
     }
 
@@ -235,7 +236,7 @@ impl<S: Servers> RedisStore<S> {
 
         let answer = |index, released| answer(certain.outer_index(index), released);
         join(
-            self.servers.release(&certain.locks, &answer),
+            boxed(self.servers.release(&certain.locks, &answer)),
             join_all(each),
         )
         .await;
@@ -252,7 +253,7 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn connect(&self) -> Boxed<'_, Result<()>> {
-        Box::pin(self.servers.connect())
+        boxed(self.servers.connect())
     }
 
     fn shard(&self, key: &str) -> Option<Shard> {
@@ -272,15 +273,15 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {
-        Box::pin(async move {
+        boxed(async move {
             self.servers
-                .on_owner(&lock, |server, lock| Box::pin(server.ping(lock)))
+                .on_owner(&lock, |server, lock| boxed(server.ping(lock)))
                 .await
         })
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired>> {
-        Box::pin(async move {
+        boxed(async move {
             let kind = if locks.iter().any(|lock| lock.asked_before) {
                 AcquireKind::Retry
             } else {
@@ -288,7 +289,7 @@ impl<S: Servers> Store for RedisStore<S> {
             };
             let reply = match locks {
                 [_] => self.acquire_slot(locks, kind).await?,
-                _ => Box::pin(self.acquire_several(locks, kind)).await?,
+                _ => boxed(self.acquire_several(locks, kind)).await?,
             };
 
             let mut acquired = Acquired::from(reply);
@@ -310,20 +311,22 @@ impl<S: Servers> Store for RedisStore<S> {
             return None;
         }
 
-        Some(Box::pin(async move {
-            let attempt = || self.acquire_slot(from_ref(&lock), AcquireKind::Wait);
-            self.waiters.ask_until_granted(&lock, attempt, report).await
+        Some(boxed(async move {
+            let attempt = || boxed(self.acquire_slot(from_ref(&lock), AcquireKind::Wait));
+            self.waiters
+                .ask_until_granted(&lock, &attempt, report)
+                .await
         }))
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        Box::pin(self.servers.renew(locks, answer))
+        boxed(self.servers.renew(locks, answer))
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
-        Box::pin(async move {
+        boxed(async move {
             if self.unanswered.has(locks) {
-                Box::pin(self.release_unanswered(locks, answer)).await;
+                boxed(self.release_unanswered(locks, answer)).await;
             } else {
                 self.servers.release(locks, answer).await;
             }
@@ -331,10 +334,10 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>>> {
-        Box::pin(async move {
+        boxed(async move {
             let token = self
                 .servers
-                .on_owner(&lock, |server, lock| Box::pin(server.mint(lock)))
+                .on_owner(&lock, |server, lock| boxed(server.mint(lock)))
                 .await?;
             self.setup.identity.observe(token);
             Ok(token)
@@ -342,10 +345,10 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>>> {
-        Box::pin(async move {
+        boxed(async move {
             let read = || {
                 self.servers
-                    .on_owner(&lock, |server, lock| Box::pin(server.result(lock)))
+                    .on_owner(&lock, |server, lock| boxed(server.result(lock)))
             };
             match read().await {
                 // The server may have closed an idle connection.
@@ -356,9 +359,9 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool>> {
-        Box::pin(async move {
+        boxed(async move {
             self.servers
-                .on_owner(&lock, |server, lock| Box::pin(server.forget(lock)))
+                .on_owner(&lock, |server, lock| boxed(server.forget(lock)))
                 .await
         })
     }
@@ -370,12 +373,12 @@ impl<S: Servers> Store for RedisStore<S> {
         new: &'a str,
         keep: Duration,
     ) -> Boxed<'a, Result<Option<String>>> {
-        Box::pin(async move {
+        boxed(async move {
             // The request can borrow only from the lock, so it owns its texts.
             self.servers
                 .on_owner(&lock, |server, lock| {
                     let (old, new) = (old.map(str::to_owned), new.to_owned());
-                    Box::pin(async move {
+                    boxed(async move {
                         let replacement = Replacement {
                             old: old.as_deref(),
                             new: &new,
@@ -389,7 +392,7 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus>> {
-        Box::pin(async move {
+        boxed(async move {
             match self.inspect(&STATUS, &lock).await {
                 // The server may have closed an idle connection.
                 Err(error) if error.is_interrupted() => self.inspect(&STATUS, &lock).await,
@@ -401,9 +404,7 @@ impl<S: Servers> Store for RedisStore<S> {
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         let status =
             move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
-        let pages = self
-            .servers
-            .pools()
+        let pages = boxed(self.servers.pools())
             .map_ok(move |pools| list(pools, 0, prefix, timeout, status));
         Box::pin(pages.try_flatten_stream())
     }
@@ -414,7 +415,7 @@ impl<S: Servers> Store for RedisStore<S> {
         suffix: &'a str,
         timeout: Duration,
     ) -> Pages<'a, String> {
-        let pages = self.servers.pools().map_ok(move |pools| {
+        let pages = boxed(self.servers.pools()).map_ok(move |pools| {
             list_keys(
                 pools,
                 Pattern {
@@ -428,11 +429,11 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
-        Box::pin(async move { Ok(self.inspect(&REVOKE, &lock).await?.holders) })
+        boxed(async move { Ok(self.inspect(&REVOKE, &lock).await?.holders) })
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
-        Box::pin(async move {
+        boxed(async move {
             let mut findings = self.servers.diagnose(timeout).await;
             findings.push(self.setup.identity.layout_finding());
             findings
@@ -440,16 +441,17 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn run_in_background(&self, _lost: Lost) -> Boxed<'_, ()> {
-        let subscription = self
-            .waiters
-            .wakeups
-            .keep(|| self.servers.subscribe(&self.waiters.wakeups));
+        let subscription = boxed(
+            self.waiters
+                .wakeups
+                .keep(|| self.servers.subscribe(&self.waiters.wakeups)),
+        );
 
-        Box::pin(
+        boxed(
             join3(
-                self.servers.run_in_background(),
+                boxed(self.servers.run_in_background()),
                 subscription,
-                self.waiters.send_heartbeats(&self.servers),
+                boxed(self.waiters.send_heartbeats(&self.servers)),
             )
             .map(|_| ()),
         )

@@ -18,6 +18,7 @@ use super::client::Setup;
 use super::link::Link;
 use super::sentinel::Primary;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::store::{Lock, StoreError, WILL_QUEUE};
 use crate::stores::Result;
 use crate::stores::downloads::Downloads;
@@ -163,7 +164,7 @@ impl Connection {
         timeout: Duration,
     ) -> Result<Value, RedisError> {
         if self.asking {
-            let mut replies = Box::pin(self.send_all(from_ref(command), timeout)).await?;
+            let mut replies = boxed(self.send_all(from_ref(command), timeout)).await?;
             return replies.pop().unwrap_or(Ok(Value::Nil));
         }
 

@@ -9,7 +9,6 @@ use futures_util::future::select;
 use futures_util::{StreamExt, TryFutureExt};
 use redis::aio::PubSub;
 use redis::{Client, ConnectionAddr, ConnectionInfo, RedisError};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::client::{Setup, is_tls, with_login};
@@ -19,6 +18,7 @@ use super::sentinel::{Primary, Service};
 use super::stream::{Stream, connect};
 use super::trial;
 use super::trial::open;
+use crate::erased::boxed;
 use crate::store::{Finding, StoreError};
 use crate::stores::net::dial::{handshake, resolve};
 use crate::stores::net::names::NameWatch;
@@ -26,6 +26,7 @@ use crate::stores::redis::protocol::errors::{explain_connect, not_connected_with
 use crate::stores::redis::protocol::value;
 use crate::stores::wait::wakeups::Wakeups;
 use crate::stores::{Credentials, Result};
+use crate::task::{self, TaskSet};
 
 /// The server to connect to.
 #[derive(Clone)]
@@ -117,7 +118,7 @@ impl Connector {
         let login = self.endpoint.setup.config.credentials().await?;
 
         let mut stagger = Duration::from_millis(500);
-        let mut tries = JoinSet::new();
+        let mut tries = TaskSet::new();
         loop {
             // Keep the delay short at first. With a long connect timeout, a lease could otherwise
             // end before the second attempt.
@@ -138,7 +139,7 @@ impl Connector {
             if again && self.has_checks {
                 // Callers wait for the connection, so the check runs in the background.
                 let connection = connection.clone();
-                tokio::spawn(async move { connection.check().await });
+                task::spawn(async move { connection.check().await });
             }
             return Ok(connection);
         }
@@ -211,10 +212,10 @@ impl Connector {
         let trial = trial::of_server(&info, &endpoint.setup);
         let info = with_login(&info, login.as_ref());
         let opened = connect(&info, &endpoint.setup, trial, |stream, peer| {
-            subscribe(stream, &info, &endpoint).map_ok(|subscription| (subscription, peer))
+            boxed(subscribe(stream, &info, &endpoint)).map_ok(|subscription| (subscription, peer))
         });
 
-        match handshake(time, opened).await {
+        match handshake(time, boxed(opened)).await {
             Some(Ok((subscription, peer))) => Ok((subscription, peer, endpoint)),
             Some(Err(error)) => Err(endpoint.explain(error, None).nothing_done()),
             None => Err(not_connected_within(time, &endpoint.address)),
@@ -239,7 +240,7 @@ impl Connector {
         let (link, endpoint) = match &self.target {
             Target::Server(info) => {
                 let opening = open(info, &self.endpoint.setup, login);
-                let link = handshake(self.connect_timeout(), opening)
+                let link = handshake(self.connect_timeout(), boxed(opening))
                     .await
                     .ok_or_else(|| self.timed_out())?
                     .map_err(|error| explain_connect(error, &self.endpoint.address))?;

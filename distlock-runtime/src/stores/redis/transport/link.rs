@@ -12,6 +12,7 @@ use super::login::log_in;
 use super::socket::Socket;
 use super::stream::Stream;
 use crate::clock::MAX_TIMER;
+use crate::erased::boxed;
 use crate::stores::net::names::NameWatch;
 use crate::stores::net::silence::Silence;
 use crate::stores::redis::protocol::capabilities::Capabilities;
@@ -52,7 +53,7 @@ pub(super) async fn establish(
     let settings = info.redis_settings();
     let broken = peer.flag();
     let transport = if let Some(stream) = stream {
-        let stream = log_in(stream, settings).await?;
+        let stream = boxed(log_in(stream, settings)).await?;
         Transport::Socket(Socket::new(stream, broken.clone(), peer))
     } else {
         let mut config = AsyncConnectionConfig::new()
@@ -123,7 +124,7 @@ impl Link {
         let reply = match &self.transport {
             Transport::Socket(socket) => socket.send(command, timeout).await,
             Transport::Tls { redis, silence, .. } => {
-                Box::pin(with_timeout(redis, timeout).send_packed_command(&command.for_redis()))
+                boxed(with_timeout(redis, timeout).send_packed_command(&command.for_redis()))
                     .await
                     .inspect(|_| silence.end())
             }

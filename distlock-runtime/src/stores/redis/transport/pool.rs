@@ -18,6 +18,7 @@ use tokio::task::AbortHandle;
 use super::connection::Connection;
 use super::connector::Connector;
 use crate::clock::MAX_TIMER;
+use crate::erased::boxed;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::reconnect::{Reconnect, runtime};
@@ -67,7 +68,7 @@ impl Pool {
         match self.with_attempt(Reconnect::connection) {
             Some(connection) => Ok(connection),
             // Box the slow path to keep the future small.
-            None => Box::pin(self.connect(timeout)).await,
+            None => boxed(self.connect(timeout)).await,
         }
     }
 
@@ -133,9 +134,9 @@ impl Pool {
         let (attempt, sender) = slot.attempt.join();
         if let Some(sender) = sender {
             let pool = self.clone();
-            runtime.spawn(
-                async move { sender.send_replace(Some(pool.connector.connect(again).await)) },
-            );
+            runtime.spawn(boxed(async move {
+                sender.send_replace(Some(pool.connector.connect(again).await));
+            }));
         }
 
         Some(attempt)
@@ -170,10 +171,10 @@ impl Slot {
         };
 
         let connector = pool.connector.clone();
-        let watcher = runtime.spawn(async move {
+        let watcher = runtime.spawn(boxed(async move {
             let _remover = remover;
             connector.watch().await;
-        });
+        }));
 
         Slot {
             number,

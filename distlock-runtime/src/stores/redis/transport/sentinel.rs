@@ -29,6 +29,7 @@ use self::election::{Predecessor, PrimaryElection, Vote};
 use super::client::Setup;
 use super::link::Link;
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::store::Boxed;
 use crate::stores::net::dial::handshake;
 use crate::stores::net::url::Host;
@@ -124,9 +125,10 @@ impl Service {
         let mut election = PrimaryElection::new(self.sentinels.len());
         let mut queries = FuturesUnordered::<Boxed<'_, _>>::new();
         for (index, sentinel) in self.sentinels.iter().enumerate() {
-            queries.push(Box::pin(handshake(time, async move {
-                Event::Sentinel(index, self.vote_of(sentinel).await)
-            })));
+            queries.push(boxed(handshake(
+                time,
+                boxed(async move { Event::Sentinel(index, self.vote_of(sentinel).await) }),
+            )));
         }
 
         let mut grace = None;
@@ -152,10 +154,13 @@ impl Service {
             match next {
                 Ok(Some(Some(Event::Sentinel(sentinel, vote)))) => {
                     if let Some(address) = election.vote(sentinel, vote) {
-                        queries.push(Box::pin(handshake(time, async move {
-                            let link = query::primary(self, &address, login).await;
-                            Event::Server(address, link)
-                        })));
+                        queries.push(boxed(handshake(
+                            time,
+                            boxed(async move {
+                                let link = query::primary(self, &address, login).await;
+                                Event::Server(address, link)
+                            }),
+                        )));
                     }
                 }
                 Ok(Some(Some(Event::Server(address, outcome)))) => {

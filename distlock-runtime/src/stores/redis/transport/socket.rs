@@ -39,7 +39,6 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 use std::{io, mem};
 
-use futures_util::future::try_join_all;
 use redis::{RedisError, Value};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot::{self, error::RecvError};
@@ -47,6 +46,7 @@ use tokio::task::JoinSet;
 
 use self::queue::Queue;
 use super::stream::Stream;
+use crate::erased::boxed;
 use crate::stores::net::names::NameWatch;
 use crate::stores::net::silence::Silence;
 use crate::stores::redis::protocol::command::Command;
@@ -137,7 +137,7 @@ impl Socket {
         };
 
         let mut task = JoinSet::new();
-        task.spawn(reader);
+        task.spawn(boxed(reader));
         Socket {
             shared,
             _reader: Arc::new(task),
@@ -181,7 +181,15 @@ impl Socket {
             replies
         };
 
-        in_time(timeout, try_join_all(replies)).await
+        // The replies arrive in the order of their commands.
+        let all = async {
+            let mut values = Vec::with_capacity(replies.len());
+            for reply in replies {
+                values.push(reply.await?);
+            }
+            Ok(values)
+        };
+        in_time(timeout, all).await
     }
 
     pub(crate) fn silence(&self) -> &Silence {

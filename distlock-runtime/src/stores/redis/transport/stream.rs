@@ -8,6 +8,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use super::client::Setup;
+use crate::erased::boxed;
 use crate::stores::net::dial::dial;
 use crate::stores::net::names::{NameWatch, Trial};
 use crate::stores::net::tls::Tls;
@@ -42,26 +43,27 @@ impl Stream {
 ///
 /// `greet` gets `None` if the `redis` crate has to connect, because only the crate knows the
 /// certificates: those of the application's client, or compiled-in roots.
-pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
+pub(super) async fn connect<T: Send, F: Future<Output = Result<T, RedisError>> + Send>(
     info: &ConnectionInfo,
     setup: &Setup,
     trial: Trial,
-    greet: impl Fn(Option<Stream>, NameWatch) -> F,
+    greet: impl Fn(Option<Stream>, NameWatch) -> F + Sync,
 ) -> Result<T, RedisError> {
-    match connect_once(info, setup, &trial, &greet).await {
+    let greet = |stream, peer| boxed(greet(stream, peer));
+    match boxed(connect_once(info, setup, &trial, &greet)).await {
         Err(error) if lacks_tls(&error) => {
             CRATE_LACKS_TLS.store(true, Ordering::Relaxed);
-            Box::pin(connect_once(info, setup, &trial, &greet)).await
+            boxed(connect_once(info, setup, &trial, &greet)).await
         }
         connected => connected,
     }
 }
 
-async fn connect_once<T, F: Future<Output = Result<T, RedisError>>>(
+async fn connect_once<T: Send, F: Future<Output = Result<T, RedisError>> + Send>(
     info: &ConnectionInfo,
     setup: &Setup,
     trial: &Trial,
-    greet: &impl Fn(Option<Stream>, NameWatch) -> F,
+    greet: &(impl Fn(Option<Stream>, NameWatch) -> F + Sync),
 ) -> Result<T, RedisError> {
     // If the host name moves, `trial` tests whether its new address takes our login and writes.
     let with_hint = |error| with_hint_at_start(error, info.addr());
@@ -87,7 +89,7 @@ async fn connect_once<T, F: Future<Output = Result<T, RedisError>>>(
         let address = tcp.peer_addr()?;
 
         // A replica also passes the handshake, so test a new address if another one is in use.
-        let admitted = Box::pin(setup.names.admit(host, address)).await;
+        let admitted = boxed(setup.names.admit(host, address)).await;
         admitted.map_err(|error| std::io::Error::other(error.to_string()))?;
 
         let peer = setup.names.watch(host, address, trial.clone());

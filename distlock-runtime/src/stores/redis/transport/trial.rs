@@ -11,6 +11,7 @@ use super::client::{Setup, with_login};
 use super::link::{Link, establish};
 use super::stream::{connect, over_tcp};
 use crate::clock::MAX_TIMER;
+use crate::erased::boxed;
 use crate::store::{Cause, Lock};
 use crate::stores::net::dial;
 use crate::stores::net::names::{NameWatch, Trial};
@@ -35,7 +36,7 @@ pub(crate) async fn open(
 /// Returns the trial for a server with locks.
 pub(super) fn of_server(info: &ConnectionInfo, setup: &Arc<Setup>) -> Trial {
     let (info, setup) = (info.clone(), setup.clone());
-    Arc::new(move |address| Box::pin(try_to_write(info.clone(), setup.clone(), address)))
+    Arc::new(move |address| boxed(try_to_write(info.clone(), setup.clone(), address)))
 }
 
 /// Returns the trial for a sentinel, which has to know the service.
@@ -44,7 +45,7 @@ pub(super) fn of_sentinel(info: &ConnectionInfo, setup: &Arc<Setup>, service: &s
     let query = Command::new("SENTINEL").arg("MASTER").arg(service);
     Arc::new(move |address| {
         let (info, setup, query) = (info.clone(), setup.clone(), query.clone());
-        Box::pin(async move {
+        boxed(async move {
             let failed = |error| explain_connect(error, &address.to_string());
             let link = open_at(&info, &setup, address).await.map_err(failed)?;
             match link.send(&query, MAX_TIMER).await {

@@ -25,7 +25,6 @@ use std::time::Duration;
 
 use redis::ConnectionInfo;
 use tokio::sync::{Mutex, Notify};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::Server;
@@ -34,6 +33,7 @@ use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::url::Host;
+use crate::task::TaskSet;
 
 use crate::stores::redis::transport::client::Setup;
 use crate::stores::redis::transport::connector::Target;
@@ -197,8 +197,8 @@ impl Cluster {
 
 /// Collects the results and the errors of concurrent tasks. After the first success, waits at most
 /// [`GRACE`] for the others.
-pub(super) async fn gather<T: 'static>(
-    tries: &mut JoinSet<Result<T>>,
+pub(super) async fn gather<T: Send + 'static>(
+    tries: &mut TaskSet<Result<T>>,
 ) -> (Vec<T>, Vec<StoreError>) {
     let mut answers = Vec::new();
     let mut failures = Vec::new();

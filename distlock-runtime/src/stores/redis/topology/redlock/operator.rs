@@ -5,6 +5,7 @@ use futures_util::stream::FuturesUnordered;
 
 use super::Redlock;
 use super::quorum::Verdict;
+use crate::erased::boxed;
 use crate::store::{Holder, Lock, LockStatus};
 use crate::stores::Result;
 use crate::stores::redis::protocol::scripts::{STATUS, Script};
@@ -19,7 +20,9 @@ impl Redlock {
     ) -> Result<LockStatus> {
         let mut answers = FuturesUnordered::new();
         for node in &self.nodes {
-            answers.push(async move { (node.index, node.server.inspect(script, lock).await) });
+            answers.push(boxed(async move {
+                (node.index, node.server.inspect(script, lock).await)
+            }));
         }
 
         let mut count = self.votes();

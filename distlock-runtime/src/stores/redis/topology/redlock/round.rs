@@ -11,6 +11,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::runtime::Handle;
 
 use super::node::Node;
+use crate::erased::boxed;
 use crate::store::Boxed;
 
 /// One request to several servers.
@@ -92,9 +93,9 @@ where
     fn ask_node(&mut self, node: Arc<Node>, readiness: Readiness) {
         let ready = readiness == Readiness::Ready;
         let index = node.index;
-        self.pending.push(Box::pin(
-            (self.ask)(node, ready).map(move |answer| (index, answer)),
-        ));
+        let request = (self.ask)(node, ready);
+        self.pending
+            .push(boxed(async move { (index, request.await) }));
     }
 
     /// Returns the next reply with the index of its server, or `None` after the last. Once all
@@ -136,7 +137,9 @@ impl<A, T: Send + 'static> Drop for Round<A, T> {
 
         let mut pending = std::mem::take(&mut self.pending);
         if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(async move { while pending.next().await.is_some() {} });
+            runtime.spawn(boxed(
+                async move { while pending.next().await.is_some() {} },
+            ));
         }
     }
 }

@@ -5,11 +5,10 @@
 
 use std::sync::Arc;
 
-use futures_util::future::join_all;
-
 use super::node::Node;
 use super::placement::LockValue;
 use super::request::{Request, locks_of, timeout_of};
+use crate::erased::{boxed, join_all};
 
 use crate::FencingToken;
 use crate::store::{Lock, Renewed, StoreError};
@@ -71,10 +70,10 @@ pub(super) async fn acquire(
 
     // The connection was closed. Resend once, unless the attempt has been rolled back meanwhile.
     if answer.as_ref().is_err_and(StoreError::is_interrupted)
-        && Box::pin(node.server.pool.get(timeout)).await.is_ok()
+        && boxed(node.server.pool.get(timeout)).await.is_ok()
         && begin_all(&requests, index, LockValue::begin_resend)
     {
-        answer = Box::pin(
+        answer = boxed(
             node.server
                 .acquire_unconfirmed(&locks, AcquireKind::Retry, &mut None),
         )

@@ -3,9 +3,8 @@
 use std::borrow::Borrow;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-
 use super::Server;
+use crate::erased::{boxed, join_all};
 use crate::store::Finding;
 use crate::stores::redis::operations::diagnose::Replication;
 
@@ -66,7 +65,11 @@ impl Server {
                 .collect::<Vec<_>>()
         };
 
-        let all: Vec<_> = servers.iter().map(Borrow::borrow).map(of_one).collect();
+        let all: Vec<_> = servers
+            .iter()
+            .map(Borrow::borrow)
+            .map(|it| boxed(of_one(it)))
+            .collect();
         join_all(all).await.concat()
     }
 }

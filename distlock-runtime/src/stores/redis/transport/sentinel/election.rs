@@ -26,6 +26,7 @@
 
 use std::cmp::Reverse;
 
+use crate::erased::sort_by_key;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::url::Host;
@@ -152,7 +153,7 @@ impl<C: Clone> PrimaryElection<C> {
         }
 
         let mut order: Vec<_> = self.servers.iter().collect();
-        order.sort_unstable_by_key(|server| Reverse(server.support));
+        sort_by_key(&mut order, |server| Reverse(server.support));
 
         // The highest epoch among the candidates that were passed over.
         let mut latest = 0;

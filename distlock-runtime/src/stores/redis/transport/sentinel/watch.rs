@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::election::Vote;
 use super::query;
 use super::{KnownPrimary, Link, Primary, Service};
 use crate::clock::Time;
+use crate::erased::{boxed, join_all};
 use crate::stores::net::url::Host;
 
 /// The interval between polls. Sentinels notice a promotion within a second.
@@ -119,17 +119,17 @@ impl Service {
     async fn poll(&self, connections: &mut [Option<Link>]) -> Vec<Nomination> {
         let mut queries = Vec::new();
         for (index, (sentinel, connection)) in self.sentinels.iter().zip(connections).enumerate() {
-            queries.push(async move {
+            queries.push(boxed(async move {
                 let is_usable = |link: &Link| !link.broken.load(Ordering::Acquire);
                 let (vote, link) = match connection.take().filter(is_usable) {
                     Some(link) => (
-                        timeout(PERIOD, query::vote(&link, &self.name))
+                        timeout(PERIOD, boxed(query::vote(&link, &self.name)))
                             .await
                             .ok()?
                             .ok()?,
                         link,
                     ),
-                    None => timeout(PERIOD, query::sentinel(self, sentinel))
+                    None => timeout(PERIOD, boxed(query::sentinel(self, sentinel)))
                         .await
                         .ok()?
                         .ok()?,
@@ -142,7 +142,7 @@ impl Service {
                     return None;
                 };
                 Some((index, address, epoch))
-            });
+            }));
         }
 
         join_all(queries).await.into_iter().flatten().collect()

@@ -21,17 +21,18 @@ use std::time::Duration;
 
 use futures_util::future::{join, select_ok};
 use redis::Value;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{Cluster, Server, gather};
 use crate::clock::Time;
+use crate::erased::boxed;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::names;
 use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::topology::cluster::view::{View, of_one_cluster};
+use crate::task::TaskSet;
 
 /// The interval between background refreshes.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -51,8 +52,7 @@ const MAX_WAIT: Duration = Duration::from_millis(500);
 impl Cluster {
     /// Refreshes from all nodes, unless a refresh has just run.
     pub(crate) async fn discover(&self) -> Result<()> {
-        self.refresh(usize::MAX, MIN_INTERVAL, self.connect_timeout())
-            .await
+        boxed(self.refresh(usize::MAX, MIN_INTERVAL, self.connect_timeout())).await
     }
 
     /// Returns the owner of a slot. If it is unknown or stale, refreshes first, within `timeout`.
@@ -65,7 +65,7 @@ impl Cluster {
             return Ok(owner);
         }
 
-        Box::pin(self.refresh_all(MIN_INTERVAL, timeout)).await?;
+        boxed(self.refresh_all(MIN_INTERVAL, timeout)).await?;
         self.known_owner(slot).ok_or_else(|| {
             StoreError::transient(format!("of {self:?}, no node is known to have slot {slot}"))
         })
@@ -81,7 +81,7 @@ impl Cluster {
         }
 
         let query =
-            |node: Arc<Server>| Box::pin(async move { node.topology(PERIOD).await.map(|_| node) });
+            |node: Arc<Server>| boxed(async move { node.topology(PERIOD).await.map(|_| node) });
         select_ok(owners.into_iter().map(query))
             .await
             .map(|(node, _)| node)
@@ -100,7 +100,11 @@ impl Cluster {
 
     /// Refreshes in the background, and never returns.
     pub(crate) async fn watch(&self) {
-        join(self.refresh_periodically(), self.follow_seeds()).await;
+        join(
+            boxed(self.refresh_periodically()),
+            boxed(self.follow_seeds()),
+        )
+        .await;
     }
 
     /// Adopts another cluster if all seeds that reply belong to it, as new processes do.
@@ -134,8 +138,7 @@ impl Cluster {
             }
 
             let max_nodes = if is_urgent { usize::MAX } else { SAMPLE };
-            if self
-                .refresh(max_nodes, MIN_INTERVAL, self.connect_timeout())
+            if boxed(self.refresh(max_nodes, MIN_INTERVAL, self.connect_timeout()))
                 .await
                 .is_err()
             {
@@ -151,7 +154,7 @@ impl Cluster {
     pub(crate) async fn refresh_all(&self, age: Duration, within: Duration) -> Result<()> {
         let late =
             |_| StoreError::transient(format!("{self:?} could not be found out about in time"));
-        timeout(within, self.refresh(usize::MAX, age, within))
+        timeout(within, boxed(self.refresh(usize::MAX, age, within)))
             .await
             .map_err(late)?
     }
@@ -253,7 +256,7 @@ fn has_claims(views: &[View]) -> bool {
 
 /// Queries nodes concurrently for their views.
 async fn query(nodes: Vec<(Host, Arc<Server>)>, within: Duration) -> (Vec<View>, Vec<StoreError>) {
-    let mut queries = JoinSet::new();
+    let mut queries = TaskSet::new();
     for (address, node) in nodes {
         queries.spawn(async move {
             let (nodes, slots) = node.topology(within).await?;

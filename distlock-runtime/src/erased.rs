@@ -1,0 +1,140 @@
+//! Helpers that erase a type, so that the code behind them is compiled once.
+//!
+//! The compiler copies an `async fn`, with all that it awaits and with its drop glue, into each
+//! codegen unit that polls it, and combinators such as `select` and `timeout` have units of their
+//! own. So cold code passes only [`boxed`] futures to those.
+//!
+//! The compiler also compiles a task, a `FuturesUnordered` or a sort anew for each
+//! type. So the runtime uses these helpers, and those in `task.rs`, in place of `Box::pin`,
+//! `futures_util::future::join_all` and `slice::sort`. Each costs an allocation and a virtual call.
+
+use std::cmp::Ordering;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+
+/// Boxes a future, and erases its type.
+///
+/// Unlike `Box::pin`, this is never inlined. So the future is compiled in this module's codegen
+/// unit, where all boxed futures share one copy of each function that they await.
+#[inline(never)]
+pub(crate) fn boxed<'a, T>(future: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
+    Box::pin(future)
+}
+
+/// Runs futures concurrently, and returns their outputs in their order. They begin in that order.
+pub(crate) fn join_all<'a, T: Send + 'a>(
+    futures: impl IntoIterator<Item = impl Future<Output = T> + Send + 'a>,
+) -> BoxFuture<'a, Vec<T>> {
+    let mut all = Vec::new();
+    for future in futures {
+        all.push(boxed(future));
+    }
+    boxed(join_boxed(all))
+}
+
+async fn join_boxed<T: Send>(mut futures: Vec<BoxFuture<'_, T>>) -> Vec<T> {
+    // Most requests have one key, which needs no queue.
+    if let [only] = futures.as_mut_slice() {
+        return vec![only.await];
+    }
+
+    let mut slots = Vec::new();
+    slots.resize_with(futures.len(), || None);
+
+    let mut running = FuturesUnordered::new();
+    for (future, slot) in futures.into_iter().zip(&mut slots) {
+        running.push(boxed(future.map(|output| *slot = Some(output))));
+    }
+    while running.next().await.is_some() {}
+    drop(running);
+
+    let mut outputs = Vec::with_capacity(slots.len());
+    for slot in slots {
+        outputs.extend(slot);
+    }
+    outputs
+}
+
+/// Sorts `items` by `compare`, and keeps the order of equal ones.
+pub(crate) fn sort_by<T>(items: &mut [T], compare: impl Fn(&T, &T) -> Ordering) {
+    let by_index = |one: usize, other: usize| match (items.get(one), items.get(other)) {
+        (Some(one), Some(other)) => compare(one, other),
+        _ => Ordering::Equal,
+    };
+
+    for (one, other) in sorting_swaps(items.len(), &by_index) {
+        items.swap(one, other);
+    }
+}
+
+/// Like [`sort_by`], for the order of a key.
+pub(crate) fn sort_by_key<T, K: Ord>(items: &mut [T], key: impl Fn(&T) -> K) {
+    sort_by(items, |one, other| key(one).cmp(&key(other)));
+}
+
+/// Returns the swaps that sort `count` items. `compare` takes the indexes of two items.
+fn sorting_swaps(count: usize, compare: &dyn Fn(usize, usize) -> Ordering) -> Vec<(usize, usize)> {
+    if (1..count).all(|index| compare(index - 1, index).is_le()) {
+        return Vec::new();
+    }
+
+    // For each position, the index of the item that belongs there.
+    let mut sources: Vec<usize> = (0..count).collect();
+    sources.sort_by(|one, other| compare(*one, *other));
+
+    // Follow each cycle of that permutation. A position that is filled becomes its own source.
+    let mut swaps = Vec::new();
+    for start in 0..count {
+        let mut position = start;
+        while let Some(source) = sources.get_mut(position) {
+            let source = std::mem::replace(source, position);
+            if source == start {
+                break;
+            }
+            swaps.push((position, source));
+            position = source;
+        }
+    }
+    swaps
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::{Instant, sleep};
+
+    use super::{join_all, sort_by_key};
+
+    #[test]
+    fn the_sort_agrees_with_the_standard_one() {
+        let mut random = fastrand::Rng::with_seed(1);
+        for count in 0..200 {
+            let mut ours: Vec<_> = (0..count).map(|index| (random.u8(..20), index)).collect();
+            let mut standard = ours.clone();
+
+            sort_by_key(&mut ours, |item| item.0);
+            standard.sort_by_key(|item| item.0);
+            assert_eq!(ours, standard);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn joined_futures_run_concurrently_and_keep_their_order() {
+        for seconds in [&[][..], &[2], &[3, 1, 2]] {
+            let begin = Instant::now();
+            let outputs = join_all(seconds.iter().map(async |seconds| {
+                sleep(Duration::from_secs(*seconds)).await;
+                *seconds
+            }));
+
+            assert_eq!(outputs.await, seconds);
+            assert_eq!(
+                begin.elapsed().as_secs(),
+                seconds.first().copied().unwrap_or(0)
+            );
+        }
+    }
+}
