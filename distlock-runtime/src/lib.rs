@@ -13,13 +13,10 @@
     )
 )]
 
-mod compat;
+// The layers, from the top down. Each imports only those below it.
 #[doc(hidden)]
 pub mod private;
-#[cfg(feature = "postgres")]
-pub mod postgres;
-mod revoke;
-mod forget;
+mod operator;
 #[cfg(feature = "idempotent")]
 mod jobs;
 mod manager;
@@ -29,56 +26,47 @@ mod lease;
 mod admission;
 mod request;
 mod events;
-pub mod record;
+mod builtin;
+mod types;
 pub mod store;
-mod stores;
+mod base;
+
+// These see all layers, and no layer imports them.
+mod compat;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 #[cfg(feature = "test-util")]
 pub mod test_util;
-#[cfg(feature = "idempotent")]
-mod doubt;
-mod error;
-mod text;
-mod log_once;
-mod options;
-mod key;
-mod backoff;
-mod fence;
-mod token;
-mod gauge;
-mod clock;
-mod task;
-mod erased;
-mod sync;
 #[cfg(test)]
 mod sim;
 
-pub use backoff::Backoff;
+pub use builtin::{Credentials, KeyLayout, MemoryStore, ServerCheck, StoreConfig, record};
 #[cfg(feature = "idempotent")]
 pub use call::track_replay;
 pub use call::{BlockingGuard, LockGuard};
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use compat::backend;
-#[cfg(feature = "idempotent")]
-pub use doubt::{Doubt, Recovery};
-pub use error::{LockError, LostReason};
 pub use events::{LockEvent, LockEventKind};
-pub use fence::FencingToken;
 #[cfg(feature = "idempotent")]
 pub use jobs::{
     JobOutcome, JobPause, JobProblem, JobRun, JobRunStatus, JobStatus, Schedule, TriggeredRun,
 };
-pub use key::Key;
 pub use lease::Lease;
+#[cfg(feature = "postgres")]
+pub use manager::transaction as postgres;
 #[cfg(feature = "idempotent")]
 pub use manager::{AtMostOnceRequest, FinishOnDrop, IdempotentRequest, finish_on_drop};
 pub use manager::{
     Config, DetachableRequest, LockList, LockManager, LockManagerBuilder, LockRequest, OnDrop,
 };
-pub use options::{Mode, OnLost, Release};
+pub use store::fence::FencingToken;
 pub use store::{Finding, Holder, LockMode, LockStatus, SavedResult, Severity, Waiter};
-pub use stores::{Credentials, KeyLayout, MemoryStore, ServerCheck, StoreConfig};
+pub use types::backoff::Backoff;
+#[cfg(feature = "idempotent")]
+pub use types::doubt::{Doubt, Recovery};
+pub use types::error::{LockError, LostReason};
+pub use types::key::Key;
+pub use types::options::{Mode, OnLost, Release};
 #[cfg(fuzzing)]
-pub use {call::at_most_once::fuzz as fuzz_calls, stores::fuzz as fuzz_stores};
+pub use {builtin::fuzz as fuzz_stores, call::at_most_once::fuzz as fuzz_calls};

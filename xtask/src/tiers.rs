@@ -45,8 +45,8 @@ const LONG_TESTS: &[&str] = &[
 
 /// These tests have further cases with all features, so both tiers run them.
 const DEPEND_ON_FEATURES: &[&str] = &[
-    "stores::redis::urls::tests::urls_are_read_as_people_paste_them",
-    "stores::registry::tests::a_store_whose_feature_is_off_names_it",
+    "builtin::redis::urls::tests::urls_are_read_as_people_paste_them",
+    "builtin::registry::tests::a_store_whose_feature_is_off_names_it",
 ];
 
 const LEFT_OUT: &str = "\
@@ -173,7 +173,7 @@ pub(crate) fn store(run: &Run, store: &str) {
     let has_server = servers_for(&[store]);
     in_phases(programs, |program| match &*program.name {
         "distlock_runtime" => {
-            program.test(run, |test| test.starts_with(&format!("stores::{store}::")));
+            program.test(run, |test| test.starts_with(&format!("builtin::{store}::")));
         }
         "behavior" => program.test(run, |_| true),
         "it" => program.test(run, |test| {

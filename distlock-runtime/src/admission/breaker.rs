@@ -23,14 +23,14 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 use super::lanes::{Lane, Lanes};
-use crate::clock::Time;
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
+use crate::base::task;
 use crate::events::{FailureLog, OutageLog};
-use crate::key::{Key, Keys};
-use crate::options::Settings;
 use crate::request::key_only;
 use crate::store::{Released, Store, StoreError};
-use crate::sync::Mutex;
-use crate::task;
+use crate::types::key::{Key, Keys};
+use crate::types::options::Settings;
 
 /// How long a shard must fail before it counts as down. Replacing a closed connection takes less.
 const GRACE: Duration = Duration::from_millis(300);

@@ -15,10 +15,10 @@ use std::time::Duration;
 use tokio::runtime::{self, Handle};
 use tokio::sync::Semaphore;
 
-use crate::gauge::Gauge;
+use crate::base::gauge::Gauge;
+use crate::base::sync::Mutex;
+use crate::base::task;
 use crate::store::{SHORT_RESULT, Shard};
-use crate::sync::Mutex;
-use crate::task;
 
 /// The kind of a request, for admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

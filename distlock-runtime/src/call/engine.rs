@@ -32,18 +32,18 @@ use self::holders::Guards;
 use super::acquire::own_transaction::KeptLocks;
 use super::nested::order::LockOrder;
 use crate::admission::{Admission, Lane};
-use crate::clock::{MAX_TIMER, Time};
-use crate::error::invalid;
+use crate::base::clock::{MAX_TIMER, Time};
+use crate::base::gauge::{Counted, Gauge};
+use crate::base::sync::when;
+use crate::base::task::IoThread;
 use crate::events::{CallContext, FailureLog, Listener, ShownKeys};
-use crate::gauge::{Counted, Gauge};
-use crate::key::{Key, Keys};
 use crate::lease::Watchdog;
-use crate::options::{Defaults, Options};
 use crate::queue::LocalQueues;
 use crate::request::{Identity, Request, Site, key_only};
 use crate::store::{Lock, MAX_RESULT_BYTES, Store, StoreError, result_tail};
-use crate::sync::when;
-use crate::task::IoThread;
+use crate::types::error::invalid;
+use crate::types::key::{Key, Keys};
+use crate::types::options::{Defaults, Options};
 use crate::{LockError, LostReason, events};
 
 /// How long a shutdown waits in each step after its deadline.
@@ -77,7 +77,7 @@ pub(crate) struct Engine {
     conflicts: conflicts::Conflicts,
     /// For the text of each mark in doubt, when this lock manager first read it.
     #[cfg(feature = "idempotent")]
-    pub(super) seen_marks: crate::sync::Mutex<std::collections::HashMap<String, Time>>,
+    pub(super) seen_marks: crate::base::sync::Mutex<std::collections::HashMap<String, Time>>,
     /// The I/O thread of blocking calls. The first such call starts it.
     pub(super) blocking_thread: OnceLock<IoThread>,
     /// Whether a shutdown has begun. From then on, only holders get locks.
@@ -119,7 +119,7 @@ impl Engine {
             #[cfg(feature = "idempotent")]
             conflicts: conflicts::Conflicts::default(),
             #[cfg(feature = "idempotent")]
-            seen_marks: crate::sync::Mutex::default(),
+            seen_marks: crate::base::sync::Mutex::default(),
             blocking_thread: OnceLock::new(),
             is_closing: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),

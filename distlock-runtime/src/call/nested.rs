@@ -21,13 +21,13 @@ use super::acquire::claim::{NoLock, Refused};
 use super::engine::Engine;
 use super::release::guard::LockGuard;
 use crate::LockError;
-use crate::clock::Time;
-use crate::error::invalid;
-use crate::key::{Key, Keys};
+use crate::base::clock::Time;
 use crate::lease::Lease;
-use crate::options::Settings;
 use crate::request::{Acquisition, Request};
 use crate::store::{LockMode, Refusal};
+use crate::types::error::invalid;
+use crate::types::key::{Key, Keys};
+use crate::types::options::Settings;
 
 /// A call whose task already holds at least one of its keys.
 pub(super) struct NestedCall<'a> {

@@ -5,9 +5,9 @@ pub(super) mod replay;
 use std::sync::Arc;
 
 use crate::LockError;
+use crate::base::sync::Mutex;
 use crate::lease::Lease;
 use crate::request::{Request, ResultType};
-use crate::sync::Mutex;
 
 /// A return type that can represent a [`LockError`].
 #[diagnostic::on_unimplemented(

@@ -9,10 +9,11 @@ use futures_util::FutureExt;
 use tokio::runtime::Handle;
 
 use super::engine::{ActiveCall, Engine};
-use crate::erased::boxed;
+use crate::LostReason;
+use crate::base::erased::boxed;
+use crate::base::task;
 use crate::lease::{Lease, Parked, ReleaseOutcome, release};
 use crate::store::StoreError;
-use crate::{LostReason, task};
 
 /// The reason why a holder couldn't release its lock.
 pub(super) enum NotReleased {

@@ -1,7 +1,7 @@
 //! Chooses which part of a function's return value an idempotent call saves. The submodules have
 //! the record's format, and the checks before a replay.
 
-mod record;
+mod format;
 mod function;
 mod fingerprint;
 mod parameters;
@@ -16,13 +16,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(super) use self::fingerprint::hex;
+#[cfg(feature = "idempotent")]
+pub(crate) use self::format::member;
+use self::format::read;
+pub(crate) use self::format::write;
+pub(super) use self::format::{Record, identity_members, to_json, tombstone, why_unreadable};
 pub(super) use self::function::is_same_source;
 pub use self::parameters::Argument;
-#[cfg(feature = "idempotent")]
-pub(crate) use self::record::member;
-use self::record::read;
-pub(crate) use self::record::write;
-pub(super) use self::record::{Record, identity_members, to_json, tombstone, why_unreadable};
 use super::outcome::Saving;
 use crate::request::ResultType;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use super::engine::{Engine, RETRY_PAUSE};
 use crate::admission::{Lane, Permit};
-use crate::clock::Time;
-use crate::erased::boxed;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
 use crate::request::{Acquisition, Request, key_only};
 use crate::store::{Cause, Lock, LockStatus, Replacement, StoreError, key_is_busy};
 

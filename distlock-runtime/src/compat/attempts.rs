@@ -13,10 +13,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::backend::{Attempt, FORGET, Route, value};
-use crate::clock::Time;
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
 use crate::store::Lock;
-use crate::sync::Mutex;
-use crate::token::Token;
+use crate::store::token::Token;
 
 /// The records of all locks that the backend may hold, by token and key.
 #[derive(Default)]

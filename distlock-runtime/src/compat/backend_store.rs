@@ -14,13 +14,14 @@ use tracing::debug;
 
 use super::attempts::{Attempts, InFlight};
 use super::backend::{self, AcquiredAll, Backend, Entry, Fencing, Listener, Turn, WeakLost, split};
-use crate::erased::{boxed, join_all};
+use crate::FencingToken;
+use crate::base::erased::{boxed, join_all};
+use crate::base::task;
+use crate::builtin::wait::ask_until_granted;
 use crate::store::{
     Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed,
     Reply, Store, StoreError, Unsupported,
 };
-use crate::stores::wait::ask_until_granted;
-use crate::{FencingToken, task};
 
 /// The interval at which a waiter polls, to keep its place in the queue.
 const HEARTBEAT: Duration = Duration::from_millis(300);

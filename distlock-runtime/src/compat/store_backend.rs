@@ -14,11 +14,11 @@ use super::backend::{
     RouteSlot, Turn, WeakLost, split,
 };
 use super::waiters::Waiters;
-use crate::erased::boxed;
+use crate::base::erased::boxed;
+use crate::base::sync::Mutex;
 use crate::store::{
     self, Answer, Boxed, Grant, Lock, LockMode, Refusal, Reply, Store, StoreError, WaitEvent,
 };
-use crate::sync::Mutex;
 use crate::{FencingToken, LockManager};
 
 /// A placeholder for the holder's token, which a store's refusal doesn't have.

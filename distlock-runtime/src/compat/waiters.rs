@@ -6,8 +6,8 @@
 use tokio::sync::broadcast;
 
 use super::backend::{Entry, FORGET, Listener, PATIENCE, split};
-use crate::clock::Time;
-use crate::sync::Mutex;
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
 
 /// The waiters of all keys, in the order of their arrival.
 pub(super) struct Waiters {

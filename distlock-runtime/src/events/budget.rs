@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::clock::Time;
-use crate::sync::Mutex;
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
 
 const PERIOD: Duration = Duration::from_secs(10);
 

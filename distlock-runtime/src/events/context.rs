@@ -10,9 +10,9 @@ use tracing::{Span, debug_span};
 
 use super::listener::Listener;
 use super::{FailureLog, HAS_METRICS};
-use crate::clock::Time;
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
 use crate::store::StoreError;
-use crate::sync::Mutex;
 
 /// The caller's span, the listener and the counters of one call.
 pub(crate) struct CallContext {

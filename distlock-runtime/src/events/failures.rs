@@ -10,8 +10,8 @@ use std::time::Duration;
 use tracing::{info, warn};
 
 use super::budget::Budget;
-use crate::clock::Time;
-use crate::gauge::{Counted, Gauge};
+use crate::base::clock::Time;
+use crate::base::gauge::{Counted, Gauge};
 use crate::store::StoreError;
 
 /// The number of warnings allowed in each period of the budget.

@@ -8,7 +8,7 @@ use tracing::{Span, error, info, info_span, warn};
 use super::ShownKeys;
 use super::meters::recorders;
 use crate::LockError;
-use crate::text::OneLine;
+use crate::base::text::OneLine;
 
 /// The gauge of the time at which the run in progress counts as hanging.
 const OVERRUN: &str = "distlock_job_overrun_timestamp_seconds";

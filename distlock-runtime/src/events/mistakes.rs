@@ -6,7 +6,7 @@ use tracing::{error, info, warn};
 
 use super::ShownKeys;
 use crate::LockError;
-use crate::log_once::LogOnce;
+use crate::base::log_once::LogOnce;
 
 /// Logs that an annotated function didn't run. Its caller gets the error, too, but `or_else` may
 /// discard it.

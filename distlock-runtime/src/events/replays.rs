@@ -3,9 +3,9 @@
 
 use tracing::warn;
 
-use crate::erased::sort_by;
-use crate::log_once::LogOnce;
-use crate::text::OneLine;
+use crate::base::erased::sort_by;
+use crate::base::log_once::LogOnce;
+use crate::base::text::OneLine;
 
 static LOGGED: LogOnce = LogOnce::new();
 

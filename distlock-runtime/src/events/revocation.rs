@@ -3,8 +3,8 @@
 use tracing::info;
 
 use super::ShownKeys;
-use crate::key::Key;
 use crate::store::Holder;
+use crate::types::key::Key;
 
 /// Logs each revoked holder, in the process that has revoked the lock.
 pub(crate) fn revoked(shown: ShownKeys, key: &Key, holders: &[Holder]) {

@@ -26,13 +26,13 @@ use super::state::{State, Wait};
 use super::time::{Millis, Seconds};
 use super::value::RESULT_NAME;
 use super::{Job, JobRun, MAX_SLEEP, Work};
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::base::sync::Mutex;
 use crate::call::Purpose;
 use crate::call::{Started, finishers};
-use crate::clock::Time;
-use crate::erased::boxed;
 use crate::events::contained;
-use crate::options::Options;
-use crate::sync::Mutex;
+use crate::types::options::Options;
 use crate::{Lease, LockError, LockRequest, LostReason, OnLost, Release};
 
 /// The shortest wait for a lock. With zero, a call wouldn't wait at all.

@@ -8,8 +8,8 @@ use jiff::Timestamp;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 use crate::LockError;
-use crate::error::invalid;
-use crate::text::OneLine;
+use crate::base::text::OneLine;
+use crate::types::error::invalid;
 
 /// A parsed cron expression with its time zone.
 #[derive(Clone, Debug)]

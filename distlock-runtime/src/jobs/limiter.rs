@@ -30,10 +30,11 @@ use tokio::sync::oneshot;
 
 use super::per_manager;
 use super::time::Seconds;
-use crate::clock::Time;
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
+use crate::base::task;
 use crate::events::JobLog;
-use crate::sync::Mutex;
-use crate::{LockError, LockManager, task};
+use crate::{LockError, LockManager};
 
 /// The upper limit for a store without admission control.
 const DEFAULT_MAX_STEPS: usize = 128;

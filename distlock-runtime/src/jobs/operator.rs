@@ -9,12 +9,12 @@ use super::state::{State, StateRecord, Wait};
 use super::status::PATIENCE;
 use super::time::{Millis, Seconds};
 use super::triggers::Announcements;
+use crate::base::clock::Time;
 use crate::call::Purpose;
-use crate::clock::Time;
-use crate::error::invalid;
 use crate::events::JobLog;
-use crate::options::{Options, TRIGGER_POLL};
 use crate::store::{Holder, StoreError};
+use crate::types::error::invalid;
+use crate::types::options::{Options, TRIGGER_POLL};
 use crate::{LockError, LockManager};
 
 /// How long the author of a trigger waits for a replica while no run is in progress, if the

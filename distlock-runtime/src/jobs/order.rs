@@ -22,7 +22,7 @@ use std::time::Duration;
 use super::Job;
 use super::schedule::MAX_SKEW;
 use super::time::{Millis, Seconds};
-use crate::clock::Time;
+use crate::base::clock::Time;
 
 /// The time by which the next run of the other replica may start late.
 const MARGIN: Duration = Duration::from_secs(5);

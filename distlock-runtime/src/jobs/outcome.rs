@@ -23,9 +23,9 @@ use super::state::{State, Wait};
 use super::time::Seconds;
 use super::{Job, JobRun, Work};
 use crate::LockError;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
 use crate::call::Purpose;
-use crate::clock::Time;
-use crate::erased::boxed;
 
 /// The longest time until a replica first looks at the run of another. A run that a shutdown
 /// interrupts within that time waits for this look.

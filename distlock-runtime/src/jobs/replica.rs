@@ -26,9 +26,9 @@ use super::status::PATIENCE;
 use super::time::{Millis, Seconds};
 use super::{Job, JobRun, MAX_SLEEP, Work};
 use crate::LockError;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
 use crate::call::Purpose;
-use crate::clock::Time;
-use crate::erased::boxed;
 
 /// The threshold above which the wall clock counts as set back. A smaller step only delays the next
 /// run.

@@ -7,9 +7,9 @@ use std::sync::{Arc, LazyLock};
 use super::Job;
 use super::status::PATIENCE;
 use super::stop::StopSignal;
-use crate::clock::Time;
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
 use crate::events::JobLog;
-use crate::sync::Mutex;
 use crate::{Lease, LockManager};
 
 /// The jobs whose futures haven't ended, by their key. A key has several while a stopped job

@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use super::cron::Cron;
 use super::time::Seconds;
 use crate::LockError;
-use crate::error::invalid;
-use crate::options::Options;
+use crate::types::error::invalid;
+use crate::types::options::Options;
 
 const MAX_ATTEMPTS: u32 = 100;
 

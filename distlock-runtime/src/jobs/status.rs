@@ -9,7 +9,7 @@ use super::run::{JobOutcome, Run};
 use super::state::{JobProblem, LISTED, State, StateRecord, Wait};
 use super::time::{Millis, Seconds};
 use super::value::SharedValue;
-use crate::erased::sort_by;
+use crate::base::erased::sort_by;
 use crate::{LockError, LockManager};
 
 /// How long an operator's request is repeated, and the timeout for each page of the list.

@@ -10,7 +10,7 @@ use futures_util::future::{Either, select};
 use tokio::sync::Notify;
 
 use crate::LockError;
-use crate::sync::when;
+use crate::base::sync::when;
 
 /// The state that a job shares with `stop_job`.
 #[derive(Default)]

@@ -4,7 +4,7 @@
 use std::ops::Add;
 use std::time::{Duration, SystemTime};
 
-use crate::clock::{from_unix_millis, unix_millis};
+use crate::base::clock::{from_unix_millis, unix_millis};
 
 /// A time in seconds since 1970.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -21,11 +21,12 @@ use self::list::{Announcement, List, hash};
 use super::per_manager;
 use super::time::Seconds;
 use super::value::SharedValue;
+use crate::base::clock::{self, Time};
+use crate::base::erased::boxed;
+use crate::base::sync::Mutex;
+use crate::base::task;
 use crate::call::Purpose;
-use crate::clock::{self, Time};
-use crate::erased::boxed;
-use crate::sync::Mutex;
-use crate::{LockError, LockManager, events, task};
+use crate::{LockError, LockManager, events};
 
 /// The key of the list of announcements.
 const KEY: &str = "jobs%distlock.triggers";

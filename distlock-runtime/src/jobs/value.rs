@@ -12,14 +12,15 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::base::sync::Mutex;
+use crate::base::task;
 use crate::call::{Purpose, Retry, Swap, member};
-use crate::clock::Time;
-use crate::erased::boxed;
-use crate::options::Options;
 use crate::request::{Identity, Request};
 use crate::store::{Cause, Replacement, StoreError, key_is_busy};
-use crate::sync::Mutex;
-use crate::{LockError, LockManager, Release, task};
+use crate::types::options::Options;
+use crate::{LockError, LockManager, Release};
 
 /// The name under which all jobs save their results. With one name, an annotated function and the
 /// command `distlock` can share a job.

@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 
 use super::pending::PendingRelease;
 use super::{Lease, Retention};
-use crate::clock::Time;
+use crate::base::clock::Time;
 use crate::request::Acquisition;
 use crate::store::{Released, StoreError};
 

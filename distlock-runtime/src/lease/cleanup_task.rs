@@ -22,11 +22,11 @@ use super::release::release;
 use super::save::{renew_unsaved, save, save_tombstone};
 use super::shared::Shared;
 use crate::admission::{Lane, Permit};
-use crate::clock::Time;
-use crate::erased::boxed;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::base::task;
 use crate::request::{Acquisition, SaveOutcome};
 use crate::store::{Released, Store, StoreError};
-use crate::task;
 
 const NOT_ACCEPTED: &str = "the store didn't accept it in time";
 const NO_ANSWER: &str = "no answer within its ttl";

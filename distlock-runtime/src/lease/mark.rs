@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::Lease;
 use crate::LostReason;
-use crate::clock::Time;
+use crate::base::clock::Time;
 use crate::request::Mark;
 
 /// The part of a lease that only at-most-once calls and stacked attributes use.
@@ -38,7 +38,7 @@ pub(crate) struct EarlyOutcome {
 
 impl Lease {
     #[cfg(feature = "idempotent")]
-    fn attempts(&self) -> &crate::sync::Mutex<Attempts> {
+    fn attempts(&self) -> &crate::base::sync::Mutex<Attempts> {
         self.0.attempts.get_or_init(Box::default)
     }
 
@@ -119,7 +119,10 @@ impl Lease {
 
     /// Returns the deletion of the mark of `key`, for the transaction that saves its result.
     #[cfg(all(feature = "postgres", feature = "idempotent"))]
-    pub(crate) fn mark_deletion(&self, key: &crate::key::Key) -> Option<crate::store::MarkChange> {
+    pub(crate) fn mark_deletion(
+        &self,
+        key: &crate::types::key::Key,
+    ) -> Option<crate::store::MarkChange> {
         let marks = self.root_of(key).marks();
         marks.iter().rev().find_map(|mark| mark.deletion(key))
     }

@@ -11,10 +11,10 @@ use tokio::sync::Semaphore;
 use super::Lease;
 use super::phase::Phase;
 use crate::FencingToken;
-use crate::clock::Time;
-use crate::key::Key;
+use crate::base::clock::Time;
 use crate::request::Request;
 use crate::store::LockMode;
+use crate::types::key::Key;
 
 /// The permits of the semaphore that serves as a key's read-write lock. Tokio's `RwLock` has as
 /// many.

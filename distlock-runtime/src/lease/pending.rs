@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Notify;
 
-use crate::key::{Key, Keys};
+use crate::base::sync::{Mutex, when};
 use crate::request::Request;
-use crate::sync::{Mutex, when};
+use crate::types::key::{Key, Keys};
 
 /// The background releases in flight.
 #[derive(Default)]

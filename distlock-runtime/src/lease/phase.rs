@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::LostReason;
-use crate::clock::Time;
+use crate::base::clock::Time;
 
 /// The state of a lease.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::base::sync::Mutex;
+use crate::base::task;
 use crate::store::{Store, StoreError};
-use crate::sync::Mutex;
-use crate::task;
 
 /// The outcome of an attempt, or `None` while it is in progress.
 type Outcome = Option<Result<(), StoreError>>;

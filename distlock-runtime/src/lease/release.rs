@@ -4,11 +4,11 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
-use crate::erased::boxed;
-use crate::options::Options;
+use crate::base::erased::boxed;
+use crate::base::sync::Mutex;
 use crate::request::Acquisition;
 use crate::store::{Answer, Lock, Released, Renewed, Store, StoreError};
-use crate::sync::Mutex;
+use crate::types::options::Options;
 
 /// The merged replies to a release.
 #[derive(Clone)]

@@ -26,12 +26,13 @@ use super::Lease;
 use super::schedule::MAX_RENEWALS;
 use super::shared::Shared;
 use super::timing::Verdict;
-use crate::clock::Time;
-use crate::erased::sort_by_key;
-use crate::options::COMMAND_TIMEOUT;
+use crate::LostReason;
+use crate::base::clock::Time;
+use crate::base::erased::sort_by_key;
+use crate::base::task;
 use crate::request::key_only;
 use crate::store::{Lock, Renewed, StoreError};
-use crate::{LostReason, task};
+use crate::types::options::COMMAND_TIMEOUT;
 
 /// The pause after a ping that has failed.
 const PING_PAUSE: Duration = Duration::from_millis(200);

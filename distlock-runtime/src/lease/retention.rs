@@ -9,7 +9,7 @@
 use std::sync::{Arc, Weak};
 
 use super::Lease;
-use crate::sync::Mutex;
+use crate::base::sync::Mutex;
 
 /// Keeps a lease and its outer leases from being released. They can still be lost.
 pub(crate) struct Retention {

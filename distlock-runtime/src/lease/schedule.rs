@@ -15,7 +15,7 @@ use super::Lease;
 use super::cleanup::Cleanup;
 use super::timing::{Action, Progress, Verdict};
 use crate::LostReason;
-use crate::clock::Time;
+use crate::base::clock::Time;
 
 /// The maximum number of scheduled cleanups. Reaching it takes a long outage during which calls
 /// keep failing.
@@ -241,8 +241,8 @@ mod tests {
 
     use super::*;
     use crate::lease::phase::Phase;
-    use crate::options::Settings;
     use crate::request::{Acquisition, Request};
+    use crate::types::options::Settings;
 
     #[test]
     fn a_lease_that_nobody_watches_keeps_no_other_one_from_being_renewed() {

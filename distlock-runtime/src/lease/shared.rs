@@ -8,9 +8,9 @@ use super::cleanup::Cleanup;
 use super::schedule::{Schedule, Work};
 use crate::LostReason;
 use crate::admission::Admission;
-use crate::clock::Time;
+use crate::base::clock::Time;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::store::Store;
-use crate::sync::{Mutex, MutexGuard};
 
 /// The watchdog's shared state.
 pub(super) struct Shared {

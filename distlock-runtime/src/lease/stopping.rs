@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 use futures_util::future::select_all;
 
 use super::Lease;
-use crate::erased::boxed;
-use crate::sync::when;
+use crate::base::erased::boxed;
+use crate::base::sync::when;
 
 /// The flags behind [`Lease::stopping`].
 #[derive(Default)]

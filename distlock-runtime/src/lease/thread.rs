@@ -6,8 +6,9 @@ use std::time::Duration;
 use super::cleanup_task::CleanupTask;
 use super::renewals::Renewals;
 use super::shared::Shared;
+use crate::LostReason;
+use crate::base::task;
 use crate::store::Store;
-use crate::{LostReason, task};
 
 /// Starts the work that is due, and sleeps until more is. Returns once the lock manager is gone and
 /// all cleanups are done.

@@ -11,8 +11,8 @@
 use std::time::Duration;
 
 use crate::LostReason;
-use crate::clock::Time;
-use crate::options::Settings;
+use crate::base::clock::Time;
+use crate::types::options::Settings;
 
 /// Returns the deadline of a lease that was set or extended by a request sent at `sent`.
 ///
@@ -213,7 +213,7 @@ fn pause(ttl: Duration, jitter: f64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::options::{Defaults, Options};
+    use crate::types::options::{Defaults, Options};
 
     const SENT: Time = Time::from_nanos(1_000_000_000_000);
 

@@ -4,11 +4,11 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use crate::base::sync::Mutex;
 use crate::events::Reporter;
-use crate::key::Key;
 use crate::request::{Acquisition, CallResult, Request};
-use crate::sync::Mutex;
-use crate::token::Token;
+use crate::store::token::Token;
+use crate::types::key::Key;
 
 /// Weak references to the unsaved results. Their cleanups own them.
 #[derive(Default)]

@@ -24,11 +24,12 @@ use super::shared::Shared;
 use super::unsaved::UnsavedResults;
 use super::{Lease, Phase, Progress, thread};
 use crate::admission::Admission;
-use crate::clock::{MAX_TIMER, Time};
+use crate::base::clock::{MAX_TIMER, Time};
+use crate::base::sync::when;
+use crate::base::task;
 use crate::request::{Acquisition, CallResult, Request};
 use crate::store::{Store, StoreError};
-use crate::sync::when;
-use crate::{FencingToken, LockError, LostReason, task};
+use crate::{FencingToken, LockError, LostReason};
 
 /// How long a lock stays parked for a hand-over or a background release, before the watchdog
 /// releases it.

@@ -10,9 +10,9 @@ use serde::de::DeserializeOwned;
 use super::or_else::{Failed, converted};
 use super::{DetachableRequest, IdempotentRequest, OnDrop};
 use crate::LockError;
+use crate::base::erased::boxed;
 use crate::call::at_most_once::Gate;
 use crate::call::{LeaseCell, Started};
-use crate::erased::boxed;
 
 type Definite<'a, E> = Box<dyn Fn(&E) -> bool + Send + 'a>;
 type Describe<E> = fn(&E) -> String;

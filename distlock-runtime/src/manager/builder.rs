@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use super::config::{Config, NEVER};
 use super::default_owner;
+use crate::builtin::registry::Source;
+use crate::builtin::{Certificates, StoreConfig};
 use crate::call::Engine;
-use crate::error::invalid;
 use crate::events::{Callback, Listener, LockEvent, ShownKeys};
-use crate::options::{Defaults, Release, check_timeout, check_ttl, check_wait};
 use crate::store::{Store, StoreError};
-use crate::stores::registry::Source;
-use crate::stores::{Certificates, StoreConfig};
+use crate::types::error::invalid;
+use crate::types::options::{Defaults, Release, check_timeout, check_ttl, check_wait};
 use crate::{Backoff, LockError, LockManager};
 
 /// Sets up a [`LockManager`]. Say where the locks are, most often with [`url`](Self::url).

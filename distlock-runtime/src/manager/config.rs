@@ -7,8 +7,8 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::LockError;
-use crate::error::invalid;
-use crate::stores::{EmptyPrefix, KeyLayout, Pem, paste, unquoted};
+use crate::builtin::{EmptyPrefix, KeyLayout, Pem, paste, unquoted};
+use crate::types::error::invalid;
 
 /// The environment variables of the command `distlock`, each with the setting that it fills.
 const VARIABLES: [(&str, &str); 9] = [

@@ -13,11 +13,12 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use futures_util::future::ok;
 
-use crate::clock::{Time, unix_millis};
-use crate::erased::sort_by;
+use crate::base::clock::{Time, unix_millis};
+use crate::base::erased::sort_by;
+use crate::base::task;
+use crate::store::token::Token;
 use crate::store::{Acquired, Cause, Finding, Lock, LockMode, Severity, Store, StoreError};
-use crate::token::Token;
-use crate::{FencingToken, LockManager, task};
+use crate::{FencingToken, LockManager};
 
 /// The number of pings. Their median is reported as the latency.
 const PINGS: usize = 9;

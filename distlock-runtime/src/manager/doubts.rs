@@ -3,9 +3,9 @@
 
 use serde::Serialize;
 
+use crate::base::erased::boxed;
 use crate::call::at_most_once::{Forget, PendingRecovery};
-use crate::erased::boxed;
-use crate::key::Key;
+use crate::types::key::Key;
 use crate::{Doubt, Lease, LockError, LockManager, Recovery};
 
 impl LockManager {

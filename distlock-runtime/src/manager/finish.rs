@@ -26,8 +26,9 @@ use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, Instrument, Span};
 
 use super::{LockManager, scope};
+use crate::base::task;
 use crate::call::{HeldLocks, Started, finishers};
-use crate::{events, task};
+use crate::events;
 
 /// Lets `call` run to its end if it is dropped after its function has `started`.
 pub fn finish_on_drop<F>(started: Started, call: F) -> Finishing<F, F::Output>

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use futures_util::future::select_ok;
 
-use crate::erased::boxed;
-use crate::key::Key;
-use crate::{LockError, LockManager, events, task};
+use crate::base::erased::boxed;
+use crate::base::task;
+use crate::types::key::Key;
+use crate::{LockError, LockManager, events};
 
 /// The number of sample keys that `ping` maps to shards, to find the nodes of a cluster.
 const SAMPLES: u32 = 16;

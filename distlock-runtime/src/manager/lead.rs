@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 
 use super::LockRequest;
+use crate::base::clock::Time;
 use crate::call::{Engine, LeaseCell, by_outcome, of_prepared, run};
-use crate::clock::Time;
 use crate::request::Identity;
 use crate::{Lease, LockError, LostReason};
 

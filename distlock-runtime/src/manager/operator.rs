@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 
-use crate::key::Key;
 use crate::store::{Holder, Lock, LockStatus, MARK_SUFFIX, StoreError};
+use crate::types::key::Key;
 use crate::{LockError, LockManager, events};
 
 /// The shortest timeout for these requests. They do more work than a call's requests, and no lease

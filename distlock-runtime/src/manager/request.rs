@@ -9,9 +9,9 @@ use std::time::Duration;
 use crate::call::{
     BlockingGuard, Engine, LockGuard, Prepared, acquire_guard, by_outcome, of_prepared, run,
 };
-use crate::key::{Key, Keys};
-use crate::options::{Mode, OnLost, Options, Release};
 use crate::request::{Acquisition, Identity};
+use crate::types::key::{Key, Keys};
+use crate::types::options::{Mode, OnLost, Options, Release};
 use crate::{Backoff, LockError};
 
 /// Asks for a lock without the attribute. The options have the same names as the attribute's

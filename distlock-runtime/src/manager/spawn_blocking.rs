@@ -7,9 +7,10 @@ use tokio::sync::oneshot;
 use tracing::Span;
 
 use super::scope;
+use crate::base::task;
 use crate::call::HeldLocks;
 use crate::lease::Lease;
-use crate::{LockError, LostReason, task};
+use crate::{LockError, LostReason};
 
 impl Lease {
     /// Runs `work` on Tokio's blocking pool, and keeps the lock until it ends.

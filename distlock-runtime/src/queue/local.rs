@@ -47,11 +47,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::StoreWait;
 use crate::FencingToken;
-use crate::clock::Time;
-use crate::key::Key;
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
 use crate::lease::{Lease, Parked, Progress, WeakLease};
 use crate::store::{LockMode, Refusal, StoreError};
-use crate::sync::Mutex;
+use crate::types::key::Key;
 
 /// How long the caller at the front may be inactive. After that, the waiters assume that nobody
 /// polls it, and move to a new queue.

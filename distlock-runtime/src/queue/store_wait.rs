@@ -10,13 +10,13 @@ use std::sync::{Arc, Weak};
 
 use super::LocalQueue;
 use crate::admission::{Admission, Outage};
-use crate::clock::Time;
-use crate::erased::boxed;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
 use crate::events::Finality;
 use crate::lease::{Parked, Watchdog};
-use crate::options::Settings;
 use crate::request::{Acquisition, Request};
 use crate::store::{Acquired, Boxed, Lock, Store, StoreError, WaitEvent};
+use crate::types::options::Settings;
 
 /// The result of waiting in the store's queue. `None` if the store has no queue.
 pub(crate) type Waited = Option<Result<Acquired, StoreError>>;

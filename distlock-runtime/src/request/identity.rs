@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use crate::LockError;
-use crate::error::invalid;
+use crate::types::error::invalid;
 
 /// The maximum length of the option `name`.
 const MAX_NAME_BYTES: usize = 1_024;

@@ -4,9 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock::Time;
-use crate::key::Key;
+use crate::base::clock::Time;
 use crate::store::{Boxed, MarkChange, Reply};
+use crate::types::key::Key;
 
 /// The mark of a call with `at_most_once`. `call/at_most_once/closing.rs` implements it.
 pub(crate) trait Mark: fmt::Debug + Send + Sync {

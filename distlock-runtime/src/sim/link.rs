@@ -15,11 +15,11 @@ use self::batches::{Batches, Kind};
 use self::fault::PlannedFault;
 use super::Process;
 use crate::FencingToken;
+use crate::builtin::MemoryStore;
 use crate::store::{
     Acquired, Answer, Boxed, Holder, Lock, LockStatus, MarkChange, OnWaitEvent, OwnedLock,
     Released, Renewed, Shard, Store, StoreError, Unsupported, WaitEvent,
 };
-use crate::stores::MemoryStore;
 
 /// A store that is reached over a network: requests and answers are late, or get lost. A request
 /// that is on its way arrives, whatever becomes of its sender.

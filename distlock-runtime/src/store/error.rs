@@ -5,7 +5,7 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::text::OneLine;
+use crate::base::text::OneLine;
 
 /// Describes why a request to a store failed.
 ///

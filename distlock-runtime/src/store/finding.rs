@@ -1,7 +1,7 @@
 //! The findings of `LockManager::diagnose`, and the checks that several stores share.
 
 use super::StoreError;
-use crate::text::OneLine;
+use crate::base::text::OneLine;
 
 /// Describes the outcome of one check of [`LockManager::diagnose`](crate::LockManager::diagnose).
 /// It contains no secret.

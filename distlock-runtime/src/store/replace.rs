@@ -16,7 +16,7 @@ use std::slice::from_ref;
 use std::time::Duration;
 
 use super::{Acquired, Answer, Boxed, Cause, Lock, Released, Renewed, Save, Store, StoreError};
-use crate::sync::Mutex;
+use crate::base::sync::Mutex;
 
 /// How long the text that stands for a deleted result is kept. `Store::forget` can't delete it,
 /// because a late request would delete a newer result.

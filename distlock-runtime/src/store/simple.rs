@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures_util::{StreamExt, stream};
 
 use super::{Acquired, Answer, Boxed, Grant, Lock, Refusal, Released, Store, StoreError};
-use crate::erased::boxed;
+use crate::base::erased::boxed;
 
 /// Calls `one` for each lock in turn, and passes each result to `answer`. Use it for
 /// [`Store::renew`] and [`Store::release`].

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::{Stream, TryFutureExt, stream};
 
 use super::{LockMode, StoreError};
-use crate::erased::boxed;
+use crate::base::erased::boxed;
 
 /// Describes who holds a lock and who waits for it, at one moment. Don't decide by it whether work
 /// may run: take the lock.
@@ -123,7 +123,7 @@ impl SavedResult {
     pub(crate) fn lasting(remaining: Option<Duration>) -> SavedResult {
         SavedResult {
             expires: remaining
-                .and_then(|remaining| crate::clock::wall_time().checked_add(remaining)),
+                .and_then(|remaining| crate::base::clock::wall_time().checked_add(remaining)),
             remaining,
         }
     }

@@ -21,10 +21,10 @@ use tokio::sync::watch;
 use super::TestStore;
 use super::crash_points::Round;
 use crate::LockManager;
+use crate::base::sync::Mutex;
 use crate::call::Engine;
 use crate::manager::scope::{INTERCEPTOR, Interceptor};
 use crate::store::{Lock, Store};
-use crate::sync::Mutex;
 
 impl TestStore {
     /// Runs an idempotent call in a process of its own, and kills that at the worst moment: the

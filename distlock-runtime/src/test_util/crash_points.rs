@@ -6,7 +6,7 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
-use crate::sync::Mutex;
+use crate::base::sync::Mutex;
 
 /// One run of a scenario, with a crash at one point.
 #[derive(Debug)]

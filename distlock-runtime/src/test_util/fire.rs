@@ -9,8 +9,9 @@ use futures_util::future::{Either, select};
 use tokio::sync::Notify;
 
 use super::TestStore;
+use crate::base::clock;
 use crate::manager::scope::{INTERCEPTOR, Interceptor};
-use crate::{JobStatus, LockManager, clock};
+use crate::{JobStatus, LockManager};
 
 /// How long to wait for a job's first write after it has used another store, which may wrap this
 /// one.

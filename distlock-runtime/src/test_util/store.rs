@@ -11,14 +11,14 @@ use tokio::sync::watch;
 #[cfg(feature = "idempotent")]
 use super::crash_points::Round;
 use crate::FencingToken;
+use crate::base::sync::Mutex;
+use crate::builtin::memory::MemoryStore;
 #[cfg(feature = "idempotent")]
 use crate::manager::scope::INTERCEPTOR;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal,
     Released, Renewed, Reply, Store, StoreError, Unsupported, WaitEvent,
 };
-use crate::stores::memory::MemoryStore;
-use crate::sync::Mutex;
 
 /// The pause after a failed or refused attempt of a waiting caller.
 const PAUSE: Duration = Duration::from_millis(50);

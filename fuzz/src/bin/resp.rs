@@ -3,7 +3,7 @@
 #![no_main]
 
 #[rustfmt::skip]
-#[path = "../../../distlock-runtime/src/stores/redis/protocol/replies.rs"]
+#[path = "../../../distlock-runtime/src/builtin/redis/protocol/replies.rs"]
 mod replies;
 
 use redis::{Value, parse_redis_value};

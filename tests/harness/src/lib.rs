@@ -4,35 +4,22 @@
 //! Everything that a test starts ends with it: on drop, also when the test panics, and by the
 //! kernel's hand when the test process itself is killed (see [`tied`]).
 
-pub mod runtime;
-pub mod admission;
-pub mod certificates;
-pub mod cluster;
-pub mod daemon;
-pub mod dns;
-pub mod etcd;
-pub mod eventually;
-pub mod faketime;
-pub mod folder;
-mod forward;
-pub mod faults;
-pub mod holders;
-pub mod inspect;
-pub mod kubernetes;
+mod servers;
+mod injection;
+mod processes;
+mod waiting;
 pub mod machine;
-pub mod monitor;
+pub mod runtime;
+
+// Tests name each module without its folder, as in `harness::proxy::Proxy`.
+pub use injection::{dns, faketime, proxy, tmpfs};
+pub use processes::{daemon, holders, process, tied};
 #[cfg(feature = "mysql")]
-pub mod mysql;
+pub use servers::mysql;
 #[cfg(feature = "postgres")]
-pub mod postgres;
-mod preload;
-pub mod process;
-pub mod proxy;
-pub mod quorum;
-pub mod sentinel;
-pub mod server;
-pub mod shared;
-pub mod tied;
-pub mod tmpfs;
+pub use servers::postgres;
+pub use servers::redis::{cluster, faults, inspect, monitor, sentinel, server};
 #[cfg(feature = "zookeeper")]
-pub mod zookeeper;
+pub use servers::zookeeper;
+pub use servers::{certificates, etcd, folder, kubernetes, quorum, shared};
+pub use waiting::{admission, eventually};

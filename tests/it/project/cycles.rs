@@ -43,6 +43,7 @@ fn module(file: &File) -> Module {
         .iter()
         .rev()
         .take_while(|part| *part != "src")
+        .filter(|part| *part != "mod")
         .map(|part| part.to_str().unwrap().to_owned());
     parts.collect::<Vec<_>>().into_iter().rev().collect()
 }

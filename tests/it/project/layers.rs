@@ -8,9 +8,7 @@ use super::files::{File, files, none_of};
 /// them.
 const LAYERS: &[&str] = &[
     "private",
-    "postgres",
-    "revoke",
-    "forget",
+    "operator",
     "jobs",
     "manager",
     "call",
@@ -19,15 +17,17 @@ const LAYERS: &[&str] = &[
     "admission",
     "request",
     "events",
-    "record",
-    "stores",
+    "builtin",
 ];
 
 /// What everybody may import, from the top down, too.
 const GROUND: &[&str] = &[
-    "options", "backoff", "key", "doubt", "error", "store", "text", "log_once", "fence", "token",
-    "gauge", "task", "clock", "erased", "sync",
+    "options", "backoff", "key", "doubt", "error", "store", "text", "log_once", "gauge", "task",
+    "clock", "erased", "sync",
 ];
+
+/// The folders that have the modules of `GROUND`, except `store`.
+const GROUPS: [&str; 2] = ["types", "base"];
 
 /// What only some layers may name. The simulation puts something in their place, so that it can
 /// repeat a run exactly. It has no real store, and no listener.
@@ -47,14 +47,14 @@ const OUTSIDE: &[&str] = &["compat", "conformance", "sim", "test_util"];
 #[test]
 fn each_layer_imports_only_what_stands_below_it() {
     let files = files(&["distlock-runtime/src"], "rs");
-    let exports = &files.iter().find(|file| layer(file) == "lib").unwrap().text;
+    let exports = &ungrouped(&files.iter().find(|file| layer(file) == "lib").unwrap().text);
     let mut wrong = Vec::new();
     for file in files
         .iter()
         .filter(|file| layer(file) != "lib" && !OUTSIDE.contains(&layer(file)))
     {
         let from = layer(file);
-        for (line, number) in lines(file.code()) {
+        for (line, number) in lines(&ungrouped(file.code())) {
             let imported = imports(&line)
                 .into_iter()
                 .map(|name| layer_of(name, exports));
@@ -68,7 +68,7 @@ fn each_layer_imports_only_what_stands_below_it() {
 #[test]
 fn only_the_seams_have_time_threads_and_chance() {
     let mut wrong = Vec::new();
-    let is_simulated = |file: &&File| layer(file) != "stores" && !OUTSIDE.contains(&layer(file));
+    let is_simulated = |file: &&File| layer(file) != "builtin" && !OUTSIDE.contains(&layer(file));
     for file in files(&["distlock-runtime/src"], "rs")
         .iter()
         .filter(is_simulated)
@@ -88,8 +88,8 @@ fn only_the_seams_have_time_threads_and_chance() {
 fn may_import(from: &str, to: &str) -> bool {
     let place = |list: &[&str], layer| list.iter().position(|known| *known == layer);
     match (place(LAYERS, from), place(LAYERS, to)) {
-        // Only a lock manager knows which stores there are. `record` publishes a part of them.
-        (Some(_), Some(_)) if to == "stores" => ["manager", "record"].contains(&from),
+        // Only a lock manager knows which stores there are.
+        (Some(_), Some(_)) if to == "builtin" => from == "manager",
         (Some(from), Some(to)) => from < to,
         (Some(_), None) => GROUND.contains(&to),
         // In unit tests alone.
@@ -98,15 +98,17 @@ fn may_import(from: &str, to: &str) -> bool {
     }
 }
 
-/// The first folder or file below `src`.
+/// The first folder or file below `src`. In one of the `GROUPS`, each module counts by itself.
 fn layer(file: &File) -> &str {
-    let path = file
-        .path
-        .iter()
-        .skip_while(|part| *part != "src")
-        .nth(1)
-        .unwrap();
-    Path::new(path).file_stem().unwrap().to_str().unwrap()
+    let below = file.path.iter().skip_while(|part| *part != "src").skip(1);
+    let mut names = below.map(|part| Path::new(part).file_stem().unwrap().to_str().unwrap());
+    names.find(|name| !GROUPS.contains(name)).unwrap()
+}
+
+/// Removes the `GROUPS` from the paths in `code`.
+fn ungrouped(code: &str) -> String {
+    let remove = |code: String, group| code.replace(&format!("{group}::"), "");
+    GROUPS.iter().fold(code.to_owned(), remove)
 }
 
 /// Returns the lines of `code` with their numbers, without comments. A list of imports that spans
@@ -170,14 +172,14 @@ mod tests {
         assert_eq!(layer_of("Lease", "pub use lease::Lease;"), "lease");
         assert!(
             may_import("call", "lease")
-                && may_import("stores", "store")
-                && may_import("manager", "stores")
+                && may_import("builtin", "store")
+                && may_import("manager", "builtin")
         );
         assert!(
             !may_import("lease", "call")
-                && !may_import("stores", "events")
+                && !may_import("builtin", "events")
                 && !may_import("store", "options")
         );
-        assert!(!may_import("call", "stores") && !may_import("error", "lease"));
+        assert!(!may_import("call", "builtin") && !may_import("error", "lease"));
     }
 }

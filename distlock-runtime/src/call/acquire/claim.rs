@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use crate::LockError;
 use crate::admission::Permit;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
 use crate::call::at_most_once::FirstWrite;
 use crate::call::engine::Engine;
 use crate::call::nested::frames;
-use crate::clock::Time;
-use crate::erased::boxed;
 use crate::events::Finality;
 use crate::lease::{Lease, deadline};
 use crate::request::{Acquisition, Request};

@@ -9,8 +9,8 @@ use futures_util::future::{Either, select};
 use super::acquiring::{Acquiring, stretched};
 use super::claim::NoLock;
 use super::result_poll::result_for_queue;
+use crate::base::clock::Time;
 use crate::call::engine::Engine;
-use crate::clock::Time;
 use crate::queue::{Front, LocalWaiter, MAX_SILENCE};
 use crate::request::Request;
 

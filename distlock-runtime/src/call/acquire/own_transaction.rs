@@ -23,9 +23,9 @@ use std::time::Duration;
 use tokio::task;
 
 use crate::LockError;
+use crate::base::sync::Mutex;
 use crate::request::{Acquisition, Request};
 use crate::store::{Holder, Lock, Store};
-use crate::sync::Mutex;
 
 /// How long a call waits before it asks who keeps its lock. A driver rolls a dropped transaction
 /// back in the background, which takes a moment.

@@ -11,9 +11,9 @@ use futures_util::future::select;
 
 use super::claim::NoLock;
 use crate::admission::Lane;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
 use crate::call::engine::Engine;
-use crate::clock::Time;
-use crate::erased::boxed;
 use crate::queue::LocalQueue;
 use crate::request::Request;
 

@@ -27,8 +27,8 @@ use std::sync::Arc;
 
 use super::acquiring::{Acquiring, MIN_WAIT};
 use super::claim::{NoLock, Refused, accept, granted};
+use crate::base::erased::boxed;
 use crate::call::engine::{Engine, RETRY_PAUSE};
-use crate::erased::boxed;
 use crate::lease::Lease;
 use crate::queue::{Front, HandOver, HandOvers, LocalQueue, PassedLock, StoreWait};
 use crate::request::{Acquisition, Request};

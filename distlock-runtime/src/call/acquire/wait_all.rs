@@ -17,10 +17,10 @@ use super::acquiring::Acquiring;
 use super::claim::{NoLock, Refused};
 use super::result_poll::poll_for_result;
 use crate::admission::Lane;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
 use crate::call::engine::RETRY_PAUSE;
 use crate::call::release::guard::LockGuard;
-use crate::clock::Time;
-use crate::erased::boxed;
 use crate::lease::Lease;
 use crate::request::Acquisition;
 

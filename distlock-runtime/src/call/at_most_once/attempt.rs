@@ -21,15 +21,16 @@ use tokio::sync::Notify;
 use super::first_write::{FirstWrite, first_horizon};
 use super::format::{OwnMark, StoredMark, Write, mark_key};
 use super::slot::{MAX_SWAPS, MarkSlot};
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
+use crate::base::task;
 use crate::call::engine::Engine;
 use crate::call::{Purpose, Swap};
-use crate::clock::Time;
 use crate::lease::{Lease, deadline};
-use crate::options::Options;
 use crate::request::Mark;
 use crate::store::{MarkChange, StoreError, key_is_busy};
-use crate::sync::Mutex;
-use crate::{LostReason, events, task};
+use crate::types::options::Options;
+use crate::{LostReason, events};
 
 /// The state of an at-most-once call from its grant until its mark is closed.
 #[derive(Debug)]

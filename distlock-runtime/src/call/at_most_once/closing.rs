@@ -12,15 +12,15 @@ use std::time::Duration;
 use super::attempt::{AttemptPhase, MarkedAttempt};
 use super::format::{Write, mark_key};
 use super::slot::{MAX_SWAPS, MarkSlot};
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::base::sync::when;
 use crate::call::values::MAX_BACKGROUND_PAUSE;
 use crate::call::{Purpose, Swap, finishers, saved};
-use crate::clock::Time;
-use crate::erased::boxed;
-use crate::key::Key;
 use crate::lease::Lease;
 use crate::request::{Mark, ResultMark, SaveOutcome};
 use crate::store::{Boxed, MarkChange, Reply, StoreError, key_is_busy};
-use crate::sync::when;
+use crate::types::key::Key;
 use crate::{LostReason, events};
 
 /// How long an attempt waits for the commit of the transaction that saves its result.

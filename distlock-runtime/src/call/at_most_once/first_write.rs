@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use super::format::{OwnMark, Write, mark_key};
 use super::slot::MarkSlot;
+use crate::base::clock::Time;
+use crate::base::task;
 use crate::call::engine::Engine;
-use crate::clock::Time;
 use crate::request::Acquisition;
 use crate::store::MarkChange;
-use crate::task;
 
 /// The shortest first horizon. A payment ends long before its mark has to be written again.
 const MIN_HORIZON: Duration = Duration::from_secs(60);

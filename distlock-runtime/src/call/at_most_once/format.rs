@@ -7,11 +7,11 @@ use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
 use crate::Doubt;
+use crate::base::clock::{from_unix_millis, unix_millis, wall_time};
 use crate::call::saved::{Record, hex, identity_members, member};
-use crate::clock::{from_unix_millis, unix_millis, wall_time};
-use crate::options::Options;
 use crate::request::Request;
 use crate::store::{CLEARED_MARK, MARK_SUFFIX};
+use crate::types::options::Options;
 
 /// How long a cleared mark is kept. Meanwhile, the store refuses a first write that was still in
 /// flight. One that arrives even later causes a false doubt, but no repeat.

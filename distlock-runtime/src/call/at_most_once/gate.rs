@@ -25,15 +25,15 @@ use futures_util::future::{BoxFuture, ready, select};
 use super::attempt::{AttemptPhase, MarkedAttempt};
 use super::format::StoredMark;
 use super::slot::DatedMark;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
 use crate::call::nested::frames;
 use crate::call::run::lifecycle::Held;
 use crate::call::saved::Record;
 use crate::call::{Engine, Purpose, Started, finishers};
-use crate::clock::Time;
-use crate::erased::boxed;
-use crate::error::{IN_DOUBT, invalid};
-use crate::options::Settings;
 use crate::store::StoreError;
+use crate::types::error::{IN_DOUBT, invalid};
+use crate::types::options::Settings;
 use crate::{Lease, LockError, LostReason, events};
 
 /// The pause before `recover` is called again.

@@ -10,17 +10,17 @@ use serde_json::value::RawValue;
 
 use super::format::{StoredMark, Write, cut, mark_key};
 use super::slot::{DatedMark, MAX_SWAPS, MarkSlot, is_running};
+use crate::base::clock::Time;
+use crate::base::erased::sort_by;
 use crate::call::engine::Engine;
 use crate::call::saved::{Record, to_json};
 use crate::call::{Purpose, Retry, Swap};
-use crate::clock::Time;
-use crate::erased::sort_by;
-use crate::error::invalid;
-use crate::key::Key;
 use crate::lease::{Lease, save};
-use crate::options::Options;
 use crate::request::{CallResult, Identity, key_only};
 use crate::store::{MARK_SUFFIX, StoreError, key_is_busy};
+use crate::types::error::invalid;
+use crate::types::key::Key;
+use crate::types::options::Options;
 use crate::{Doubt, LockError};
 
 /// How many keys a listing checks concurrently.

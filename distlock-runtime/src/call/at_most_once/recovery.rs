@@ -21,14 +21,14 @@ use serde::Serialize;
 use super::format::StoredMark;
 use super::operator::{MAX_SETTLE_WAIT, may_still_run, save_resolved};
 use super::slot::{DatedMark, MarkSlot};
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
 use crate::call::engine::Engine;
 use crate::call::saved::to_json;
 use crate::call::{Purpose, Swap};
-use crate::clock::Time;
-use crate::erased::boxed;
-use crate::error::invalid;
-use crate::options::Options;
 use crate::store::StoreError;
+use crate::types::error::invalid;
+use crate::types::options::Options;
 use crate::{Doubt, Lease, LockError, Recovery};
 
 /// A doubt whose key is locked, and whose look-up may begin.

@@ -5,13 +5,13 @@ use std::time::{Duration, SystemTime};
 
 use super::format::{OwnMark, StoredMark, Write, mark_key};
 use crate::LockError;
+use crate::base::clock::Time;
 use crate::call::engine::Engine;
 use crate::call::{Purpose, Retry, Swap};
-use crate::clock::Time;
-use crate::key::Key;
-use crate::options::{Options, Settings};
 use crate::request::{Request, key_only};
 use crate::store::{LockStatus, Replacement, StoreError, key_is_busy};
+use crate::types::key::Key;
+use crate::types::options::{Options, Settings};
 
 /// The limit on the compare-and-swaps of one change. Only few requests can race for a mark.
 pub(super) const MAX_SWAPS: usize = 4;

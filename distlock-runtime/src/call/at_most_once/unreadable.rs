@@ -7,11 +7,11 @@
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
+use crate::base::clock::wall_time;
 use crate::call::engine::Engine;
 use crate::call::saved::{Record, why_unreadable};
-use crate::clock::wall_time;
-use crate::options::Settings;
 use crate::request::{Acquisition, Request, key_only};
+use crate::types::options::Settings;
 use crate::{Doubt, Lease};
 
 /// A record of the call's own request whose result can't be replayed.

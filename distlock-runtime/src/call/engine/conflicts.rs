@@ -7,10 +7,10 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
+use crate::base::sync::RwLock;
 use crate::call::saved::is_same_source;
 use crate::events;
 use crate::request::Request;
-use crate::sync::RwLock;
 
 /// The idempotent functions that have used one lock manager, by the address of their path and that
 /// of their site. They come from the source code, so their number is bounded.

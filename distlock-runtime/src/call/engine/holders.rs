@@ -6,10 +6,10 @@ use std::thread::{self, ThreadId};
 
 use tokio::task;
 
+use crate::base::sync::Mutex;
 use crate::call::nested::frames;
 use crate::call::run::finishers;
 use crate::lease::Lease;
-use crate::sync::Mutex;
 
 /// The number of live guards that each task or thread has acquired. A guard can't tell when it
 /// moves to another task, so it counts for the one that acquired it.

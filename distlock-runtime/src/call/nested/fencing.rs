@@ -1,7 +1,7 @@
 //! Issues the fencing token of a nested call, if no outer call has one for all of its keys.
 
+use crate::base::clock::Time;
 use crate::call::engine::Engine;
-use crate::clock::Time;
 use crate::lease::Lease;
 use crate::store::{Lock, StoreError};
 use crate::{FencingToken, LockError, LostReason};

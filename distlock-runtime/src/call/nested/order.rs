@@ -11,10 +11,10 @@
 use std::collections::{BTreeMap, HashSet};
 
 use super::frames;
+use crate::base::sync::RwLock;
 use crate::events;
-use crate::key::Key;
 use crate::request::Request;
-use crate::sync::RwLock;
+use crate::types::key::Key;
 
 /// A class that is held, and a class that is awaited meanwhile. Classes come from the source code,
 /// so their number is bounded.

@@ -29,11 +29,11 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::{NotReleased, release_in_background, report};
 use crate::admission::Lane;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
 use crate::call::at_most_once::MarkedAttempt;
 use crate::call::engine::holders::CountedGuard;
 use crate::call::engine::{ActiveCall, Engine};
-use crate::clock::Time;
-use crate::erased::boxed;
 use crate::lease::{Lease, Parked, Progress, ReleaseOutcome, release};
 use crate::queue::{Front, HandOver, HandOvers, MAX_SILENCE, PassedLock};
 use crate::request::{Acquisition, CallResult, ResultMark, SaveOutcome};

@@ -4,8 +4,8 @@
 //! release becomes a last renewal, with which the lock expires at the end of `min_hold`.
 
 use super::guard::LockGuard;
-use crate::clock::Time;
-use crate::task;
+use crate::base::clock::Time;
+use crate::base::task;
 
 /// Keeps the guard's locks until their `min_hold` has passed, counted from now.
 pub(in crate::call) fn begin(guard: &LockGuard) {

@@ -17,16 +17,16 @@ use tokio::task::unconstrained;
 
 use super::Function;
 use super::lifecycle::{Body, Ending, Prepared, free, with_steps};
+use crate::base::erased::boxed;
+use crate::base::sync::Mutex;
+use crate::base::task::IoThread;
 use crate::call::acquire::acquire;
 use crate::call::acquire::claim::NoLock;
 use crate::call::engine::Engine;
 use crate::call::outcome::Fallback;
 use crate::call::release::guard::LockGuard;
-use crate::erased::boxed;
-use crate::error::invalid;
 use crate::request::Acquisition;
-use crate::sync::Mutex;
-use crate::task::IoThread;
+use crate::types::error::invalid;
 use crate::{Lease, LockError};
 
 /// The longest time between two polls. Inside a task, a custom store's `yield_now` leaves its

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 
 use pin_project_lite::pin_project;
 
-use crate::sync::Mutex;
+use crate::base::sync::Mutex;
 
 /// A handle to the state that says whether the function of a call has started.
 #[derive(Clone, Debug, Default)]

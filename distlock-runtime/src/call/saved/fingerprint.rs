@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use super::canonical::{Form, encode};
 use crate::LockError;
-use crate::error::invalid;
 use crate::request::{Fingerprint, Identity};
+use crate::types::error::invalid;
 
 /// The longest fingerprint that format 1 stores as plain JSON. It hashes longer ones.
 const MAX_CLEAR_BYTES: usize = 100;

@@ -25,9 +25,9 @@ use sha2::{Digest, Sha256};
 use super::canonical::{Form, encode};
 use super::fingerprint::{hex, hex_digits};
 use crate::LockError;
-use crate::erased::sort_by_key;
-use crate::error::invalid;
+use crate::base::erased::sort_by_key;
 use crate::request::{Fingerprint, Identity, Parameter, Parameters, Role};
+use crate::types::error::invalid;
 
 /// How many bytes of a parameter's salted hash a record has. A caller doesn't know the salt, so it
 /// can't search for a collision.

@@ -13,7 +13,7 @@ use crate::call::member;
 use crate::jobs::run::Run;
 use crate::jobs::time::{Millis, Seconds};
 use crate::jobs::value::{Format, number, text};
-use crate::options::{Options, TRIGGER_POLL};
+use crate::types::options::{Options, TRIGGER_POLL};
 
 /// How long the state of a removed job stays. It tells the replicas that still have the job that
 /// the store hasn't lost it.

@@ -6,11 +6,11 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::{Repair, State};
+use crate::base::sync::Mutex;
 use crate::call::Purpose;
 use crate::jobs::run::Run;
 use crate::jobs::time::Seconds;
 use crate::jobs::value::{Seen, SharedValue};
-use crate::sync::Mutex;
 use crate::{LockError, LockManager};
 
 /// The suffix of the key that lists a job.

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::LockManagerBuilder;
-use crate::erased::boxed;
+use crate::base::erased::boxed;
 #[cfg(feature = "tls-no-provider")]
-use crate::stores::Pem;
-use crate::stores::{Credentials, CredentialsProvider, KeyLayout, ServerCheck};
+use crate::builtin::Pem;
+use crate::builtin::{Credentials, CredentialsProvider, KeyLayout, ServerCheck};
 #[cfg(doc)]
 use crate::{LockError, LockManager};
 

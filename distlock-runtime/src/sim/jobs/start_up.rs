@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::older::get_or_save;
 use super::*;
-use crate::clock::unix_millis;
+use crate::base::clock::unix_millis;
 use crate::sim::link::now;
 use crate::store::Store;
 

@@ -197,7 +197,7 @@ fn a_holder_does_not_campaign() {
 #[test]
 fn a_sleep_may_outlast_the_longest_timer() {
     run(0, async || {
-        let time = crate::clock::MAX_TIMER * 5 / 2;
+        let time = crate::base::clock::MAX_TIMER * 5 / 2;
         let process = async {
             let locks = manager(&TestStore::new()).await;
             locks.sleep(time).await.unwrap();

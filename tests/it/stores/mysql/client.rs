@@ -447,7 +447,7 @@ async fn calls_queue_at_the_connection_limit() {
     server
         .run(concat!(
             "USE shop;",
-            include_str!("../../../../distlock-runtime/src/stores/mysql/table.sql")
+            include_str!("../../../../distlock-runtime/src/builtin/mysql/table.sql")
         ))
         .await;
     let locks = connect(&server.url()).await;

@@ -80,7 +80,7 @@ async fn a_renewal_follows_a_server_clock_that_was_set_back() {
 #[tokio::test]
 async fn a_clock_that_is_set_back_during_a_script_leaves_no_endless_key() {
     const SHARES: &str = include_str!(
-        "../../../../distlock-runtime/src/stores/redis/protocol/scripts/parts/shares.lua"
+        "../../../../distlock-runtime/src/builtin/redis/protocol/scripts/parts/shares.lua"
     );
     let clock = FakeClock::new();
     let server = Server::options()

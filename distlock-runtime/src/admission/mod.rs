@@ -1,0 +1,145 @@
+//! Admission control: decides when a request may go to the store.
+//!
+//! Each shard has a circuit breaker (`breaker.rs`), and limits on its requests in flight
+//! (`lanes.rs`). Renewals and the releases of running calls bypass both, so they never queue behind
+//! more than a few acquisitions. The exception is a release with a long result, which waits for a
+//! slot. If the store has no shards, every request is admitted at once.
+
+mod waiter;
+mod breaker;
+mod lanes;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+
+use self::breaker::Breaker;
+pub(crate) use self::breaker::Outage;
+pub(crate) use self::lanes::Lane;
+use self::lanes::{LaneSlot, Lanes};
+use crate::events::FailureLog;
+use crate::request::Request;
+use crate::store::Store;
+use crate::types::key::Keys;
+
+/// The circuit breaker and the lanes of one lock manager.
+pub(crate) struct Admission {
+    pub(crate) breaker: Arc<Breaker>,
+    /// The lock manager's command timeout. That of a call with a short ttl is shorter.
+    pub(crate) timeout: Duration,
+    lanes: Arc<Lanes>,
+    store: Arc<dyn Store>,
+}
+
+/// The permission to send one request. Keep it until the request has ended.
+#[derive(Default)]
+pub(crate) struct Permit {
+    /// The slot in the request's own lane, and one in [`Lane::Yielding`] if that was needed.
+    _slots: [Option<LaneSlot>; 2],
+}
+
+impl Admission {
+    /// Creates the admission control for a store. `timeout` is the lock manager's command timeout.
+    pub(crate) fn new(store: Arc<dyn Store>, timeout: Duration, log: Arc<FailureLog>) -> Admission {
+        let lanes = Arc::new(Lanes::new(timeout));
+        Admission {
+            breaker: Arc::new(Breaker::new(store.clone(), timeout, lanes.clone(), log)),
+            timeout,
+            lanes,
+            store,
+        }
+    }
+
+    /// Sets the runtime on which probes and timers run.
+    pub(crate) fn run_on(&self, runtime: &Handle) {
+        let _ = self.lanes.runtime.set(runtime.clone());
+    }
+
+    /// Returns a permit if one is available without waiting.
+    pub(crate) fn try_admit(&self, keys: &Keys, lane: Lane) -> Option<Permit> {
+        let Some(shard) = self.store.shard(keys.first().as_str()) else {
+            return Some(Permit::default());
+        };
+
+        if self.outage(keys, lane).is_some() || self.lanes.must_yield(shard, lane) {
+            return None;
+        }
+
+        Some(Permit {
+            _slots: [Some(self.lanes.try_enter(shard, lane)?), None],
+        })
+    }
+
+    /// Waits for a free slot, in FIFO order.
+    ///
+    /// # Errors
+    ///
+    /// Fails as soon as the store is known to be down.
+    pub(crate) async fn admit(&self, keys: &Keys, lane: Lane) -> Result<Permit, Outage> {
+        let mut permit = None;
+        loop {
+            // Also checked after `enter`: the shard may have gone down while this request queued.
+            if let Some(outage) = self.outage(keys, lane) {
+                return Err(outage);
+            }
+
+            match permit {
+                Some(permit) => return Ok(permit),
+                None => permit = self.enter(keys, lane).await,
+            }
+        }
+    }
+
+    /// Waits for a free slot, and also for the end of each outage. Calls `on_outage` before it
+    /// waits one out.
+    pub(crate) async fn admit_when_up(
+        &self,
+        request: &Request,
+        lane: Lane,
+        mut on_outage: impl FnMut(&Outage),
+    ) -> Permit {
+        loop {
+            match self.admit(&request.keys, lane).await {
+                Ok(permit) => return permit,
+                Err(outage) => {
+                    on_outage(&outage);
+                    outage.ended(&request.settings, lane).await;
+                }
+            }
+        }
+    }
+
+    /// Queues for the slots of one request. Returns `None` if the lane is reset meanwhile.
+    async fn enter(&self, keys: &Keys, lane: Lane) -> Option<Permit> {
+        let Some(shard) = self.store.shard(keys.first().as_str()) else {
+            return Some(Permit::default());
+        };
+
+        let own = self.lanes.enter(shard, lane).await?;
+        let yielding = if self.lanes.must_yield(shard, lane) {
+            Some(self.lanes.enter(shard, Lane::Yielding).await?)
+        } else {
+            None
+        };
+
+        Some(Permit {
+            _slots: [Some(own), yielding],
+        })
+    }
+
+    /// Returns the outage that blocks a request, if there is one. An acquisition needs the shards
+    /// of all its keys. A release is useful as long as one of the shards is up.
+    pub(crate) fn outage(&self, keys: &Keys, lane: Lane) -> Option<Outage> {
+        let mut outages = keys
+            .iter()
+            .enumerate()
+            .map(|(index, key)| self.breaker.outage(key, index));
+
+        if lane.frees_locks() {
+            outages.reduce(Option::and).flatten()
+        } else {
+            outages.find_map(|outage| outage)
+        }
+    }
+}

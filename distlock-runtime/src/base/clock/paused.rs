@@ -1,0 +1,54 @@
+//! Lets the clocks of a Tokio runtime follow its paused time, in tests of applications.
+
+use std::future::pending;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::runtime::{Handle, Id};
+use tokio::time::Instant;
+
+use crate::base::sync::Mutex;
+
+/// Whether `follow` was ever called. If not, `now` skips the mutex.
+static IS_USED: AtomicBool = AtomicBool::new(false);
+
+/// The runtimes that follow Tokio's clock, each with the instant of the call to `follow` and its
+/// wall clock at that instant.
+static RUNTIMES: Mutex<Vec<(Id, Instant, Duration)>> = Mutex::new(Vec::new());
+
+/// Makes distlock follow Tokio's clock on the current runtime, until that shuts down. `start` is
+/// the wall clock now, as the time since 1970.
+pub(crate) fn follow(start: Duration) {
+    let runtime = Handle::current();
+    let registration = Registration(runtime.id());
+    RUNTIMES
+        .lock()
+        .push((registration.0, Instant::now(), start));
+    IS_USED.store(true, Ordering::Relaxed);
+
+    // The task never ends, so the registration is dropped when the runtime shuts down.
+    runtime.spawn(async move {
+        let _registration = registration;
+        pending::<()>().await;
+    });
+}
+
+/// Returns the time since 1970, if the current runtime follows Tokio's clock.
+pub(crate) fn now() -> Option<Duration> {
+    if !IS_USED.load(Ordering::Relaxed) {
+        return None;
+    }
+
+    let id = Handle::try_current().ok()?.id();
+    let (_, begin, start) = *RUNTIMES.lock().iter().find(|(known, ..)| *known == id)?;
+    Some(start + begin.elapsed())
+}
+
+/// Removes a runtime from `RUNTIMES` when dropped.
+struct Registration(Id);
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        RUNTIMES.lock().retain(|(id, ..)| *id != self.0);
+    }
+}

@@ -1,0 +1,162 @@
+//! Spawning of tasks and threads, and UUIDs. They go through this module, so that the simulation
+//! can replace them with deterministic ones.
+//!
+//! Each task is a boxed future without an output, so that Tokio's code for tasks is compiled once.
+
+use std::collections::VecDeque;
+use std::mem::ManuallyDrop;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{io, thread};
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::Timeout;
+use uuid::Uuid;
+
+use crate::base::erased::boxed;
+use crate::base::sync::Mutex;
+
+/// The name of the thread that renews the leases.
+pub(crate) const WATCHDOG: &str = "distlock-watchdog";
+
+/// Returns whether the current thread is a watchdog's.
+#[cfg(feature = "postgres")]
+pub(crate) fn is_watchdog() -> bool {
+    thread::current().name() == Some(WATCHDOG)
+}
+
+/// Runs `work` as a task of the running runtime.
+pub(crate) fn spawn(work: impl Future<Output = ()> + Send + 'static) {
+    #[cfg(test)]
+    let work = crate::sim::beside(work);
+    tokio::spawn(boxed(work));
+}
+
+/// Runs `work` as a task of another runtime.
+pub(crate) fn spawn_on(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
+    #[cfg(test)]
+    let work = crate::sim::on_watchdog(work);
+    runtime.spawn(boxed(work));
+}
+
+/// Runs `work` as a task of `runtime`, and returns the receiver of its output. That gets an error if
+/// the task panics, or its runtime ends. Dropping the receiver doesn't cancel the task.
+pub(crate) fn spawn_with_output<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl Future<Output = T> + Send + 'static,
+) -> oneshot::Receiver<T> {
+    let (sender, output) = oneshot::channel();
+    runtime.spawn(boxed(boxed(work).map(|output| _ = sender.send(output))));
+    output
+}
+
+/// Tasks that are cancelled when this is dropped, as those of Tokio's `JoinSet` are.
+pub(crate) struct TaskSet<T> {
+    tasks: JoinSet<()>,
+    /// Each task adds its output before it ends.
+    outputs: Arc<Mutex<VecDeque<T>>>,
+}
+
+impl<T: Send + 'static> TaskSet<T> {
+    pub(crate) fn new() -> TaskSet<T> {
+        TaskSet {
+            tasks: JoinSet::new(),
+            outputs: Arc::default(),
+        }
+    }
+
+    pub(crate) fn spawn(&mut self, work: impl Future<Output = T> + Send + 'static) {
+        let outputs = self.outputs.clone();
+        let work = boxed(work).map(move |output| outputs.lock().push_back(output));
+        self.tasks.spawn(boxed(work));
+    }
+
+    /// Waits for the next task to end. Returns `None` if there is none. This is cancel safe.
+    pub(crate) async fn join_next(&mut self) -> Option<Result<T, JoinError>> {
+        match self.tasks.join_next().await? {
+            Ok(()) => self.outputs.lock().pop_front().map(Ok),
+            Err(error) => Some(Err(error)),
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.tasks.is_empty()
+    }
+
+    /// Lets the remaining tasks run to their end.
+    pub(crate) fn detach_all(mut self) {
+        self.tasks.detach_all();
+    }
+}
+
+/// Runs `work` on a new thread with a runtime of its own. Both end when `work` does.
+pub(crate) fn start(
+    name: &str,
+    work: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<Handle> {
+    start_with(&mut Builder::new_current_thread(), name, boxed(work))
+}
+
+/// Like [`start`], for a current-thread runtime with the settings of `builder`.
+pub(crate) fn start_with(
+    builder: &mut Builder,
+    name: &str,
+    work: BoxFuture<'static, ()>,
+) -> io::Result<Handle> {
+    #[cfg(test)]
+    if crate::sim::now().is_some() {
+        tokio::spawn(boxed(crate::sim::on_watchdog(work)));
+        return Ok(Handle::current());
+    }
+    #[cfg(feature = "test-util")]
+    if crate::base::clock::paused::now().is_some() {
+        // A new runtime wouldn't share the test's paused time.
+        spawn(work);
+        return Ok(Handle::current());
+    }
+
+    let runtime = builder.enable_io().enable_time().build()?;
+    let handle = runtime.handle().clone();
+
+    // A failed spawn drops the closure here, and dropping a runtime in an async context panics.
+    let runtime = ManuallyDrop::new(runtime);
+    thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(move || ManuallyDrop::into_inner(runtime).block_on(work))?;
+    Ok(handle)
+}
+
+/// A thread that drives sockets, timers and tasks. It ends when this is dropped.
+pub(crate) struct IoThread {
+    pub(crate) runtime: Handle,
+    _alive: oneshot::Sender<()>,
+}
+
+impl IoThread {
+    pub(crate) fn start(name: &str) -> io::Result<IoThread> {
+        let (alive, dropped) = oneshot::channel();
+        Ok(IoThread {
+            runtime: start(name, async { _ = dropped.await })?,
+            _alive: alive,
+        })
+    }
+
+    /// Wraps `future` in a timeout on this thread's timer, so the caller needs no Tokio timer.
+    pub(crate) fn timeout<F: Future>(&self, time: Duration, future: F) -> Timeout<F> {
+        let _entered = self.runtime.enter();
+        tokio::time::timeout(time, future)
+    }
+}
+
+/// Returns a random UUID. In a simulation, it comes from the seeded generator.
+pub(crate) fn uuid() -> Uuid {
+    #[cfg(test)]
+    if crate::sim::now().is_some() {
+        return uuid::Builder::from_random_bytes(fastrand::u128(..).to_ne_bytes()).into_uuid();
+    }
+    Uuid::new_v4()
+}

@@ -1,0 +1,382 @@
+//! One attempt to acquire one key.
+//!
+//! A caller without a node first tries [`Service::create_first`], which is all that a free key
+//! takes. Otherwise, and for a waiter, the attempt gets a view of the key, and repeats these steps:
+//!
+//! 1. Find the caller's node in the view. Without one, the caller stands at the end of the queue.
+//! 2. If the view has a saved result, remove the caller's node, and return the result.
+//! 3. If the nodes ahead admit the caller, take the lock. A caller with a node writes it as a
+//!    holder's. A caller without one appends a node and starts over, because another caller may
+//!    have appended first.
+//! 4. If nodes ahead can be evicted, remove them, read again, and start over.
+//! 5. Return a refusal. [`OnRefusal`] says whether the caller keeps a node in the queue.
+//!
+//! A write that loses its compare-and-swap also leads to a new read, up to [`MAX_ROUNDS`] times.
+//!
+//! Step 3 is safe although the view may be old. No node can get ahead of an existing one, so the
+//! caller's node stays admitted for as long as it exists. The write proves that it exists.
+//!
+//! # Reservations
+//!
+//! A writer with `retry` has no node between its attempts, so overlapping readers could starve it.
+//! At step 5 it therefore leaves a *reservation*: a waiter's node with a short ttl, behind which
+//! new readers are refused. A caller that the reservation isn't meant to keep out, such as another
+//! writer, evicts it at step 4. A caller of this store with the same mode may also adopt it as its
+//! own node at step 1. That is safe, because step 3 writes the node by compare-and-swap, so only
+//! one caller gets it.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+
+use super::registry::CallerState;
+use super::{CoordinatedStore, Entry, EntryState, First, Node, Service, View, rules};
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::builtin::Result;
+use crate::store::{Acquired, Grant, Lock, StoreError};
+
+/// The limit on the rounds of a compare-and-swap loop.
+pub(super) const MAX_ROUNDS: usize = 12;
+
+/// The node that a refused caller keeps in the queue.
+pub(super) enum OnRefusal {
+    /// No node.
+    Leave,
+    /// A [reservation](Entry::reserves), but only if callers of another mode share the lock. A
+    /// reservation is never renewed, and stays if its call is dropped.
+    Reserve(Entry),
+    /// A waiter's node, which later attempts keep alive.
+    Wait(Entry),
+}
+
+/// The outcome of an attempt, still without a fencing token. For a refusal, the duration says when
+/// to read again, because no watch reports that a node ahead has become evictable.
+type Decision = (Acquired, Duration);
+
+/// The outcome of one round of an attempt.
+enum Step {
+    End(Decision),
+    /// Start over with this view. `is_fresh` is set if the caller has just created its node as a
+    /// holder, so that a grant needs no second write.
+    Again {
+        view: View,
+        is_fresh: bool,
+    },
+}
+
+impl<S: Service> CoordinatedStore<S> {
+    /// Makes one attempt to acquire `lock`. Never saves a result.
+    ///
+    /// # Cancel safety
+    ///
+    /// If this future is dropped, the registry keeps a record of any node that it may have created.
+    pub(super) async fn attempt(
+        &self,
+        lock: &Lock<'_>,
+        on_refusal: &OnRefusal,
+    ) -> Result<Decision> {
+        let lock = &Lock {
+            save: None,
+            ..*lock
+        };
+
+        let (attempt, known) = self.registry.begin(lock);
+        let is_new = known.node.is_none()
+            && known.unanswered_since.is_none()
+            && !matches!(on_refusal, OnRefusal::Wait(_));
+
+        let decision = self.decide(lock, on_refusal, is_new).await;
+        self.registry.end(attempt);
+        decision
+    }
+
+    /// Gets the first view, and runs rounds until one of them decides. `is_new` selects the fast
+    /// path, for a caller that has no node and doesn't queue.
+    async fn decide(
+        &self,
+        lock: &Lock<'_>,
+        on_refusal: &OnRefusal,
+        is_new: bool,
+    ) -> Result<Decision> {
+        let holding = Entry::holding(lock);
+        let mut view = if is_new {
+            match self
+                .create(lock, self.service.create_first(lock, &holding))
+                .await?
+            {
+                First::Created(node) => {
+                    let grant = Grant {
+                        fencing_token: None,
+                        contended: false,
+                    };
+                    return Ok(self.grant(lock, node, grant));
+                }
+                First::Found(view) => view,
+            }
+        } else {
+            self.service.read(lock).await?
+        };
+
+        let mut is_fresh = false;
+        for _ in 0..MAX_ROUNDS {
+            // Box the slow path to keep the future of an uncontended lock small.
+            (view, is_fresh) = match boxed(self.step(lock, on_refusal, view, is_fresh)).await? {
+                Step::End(decision) => return Ok(decision),
+                Step::Again { view, is_fresh } => (view, is_fresh),
+            };
+        }
+
+        Err(lost_races())
+    }
+
+    /// Runs one round of the steps in the module's documentation.
+    async fn step(
+        &self,
+        lock: &Lock<'_>,
+        on_refusal: &OnRefusal,
+        mut view: View,
+        is_fresh: bool,
+    ) -> Result<Step> {
+        let is_ours = |node: &&Node| node.entry.is_of(lock);
+        let own = view
+            .nodes
+            .iter()
+            .enumerate()
+            .find(|(_, node)| is_ours(node) && !self.service.is_orphaned(node));
+        let own = own.or_else(|| self.usable_reservation(lock, &view.nodes));
+        let position = own.map_or(view.nodes.len(), |(position, _)| position);
+        let own = own.map(|(_, node)| node);
+        self.registry.change(lock, |caller| caller.found(own));
+
+        if let Some(result) = view.result.take() {
+            return self
+                .leave(lock, own, (Acquired::Done(result), Duration::ZERO))
+                .await;
+        }
+
+        debug_assert!(
+            position <= view.nodes.len(),
+            "the caller stands in the queue or at its end"
+        );
+        let ahead = view.nodes.get(..position).unwrap_or_default();
+        let remaining = self.observations.remaining(lock.key, ahead, Time::now());
+        let entries: Vec<_> = ahead
+            .iter()
+            .map(|node| &node.entry)
+            .zip(remaining)
+            .collect();
+
+        let Some(refusal) = rules::refusal(&entries, lock.mode) else {
+            // A delayed earlier request may have created a second node with this token. Then `own`
+            // may be that older node, whose ttl has begun earlier, so it has to be written again.
+            let is_fresh = is_fresh && view.nodes.iter().filter(is_ours).count() == 1;
+            return self.take(lock, own, &view, is_fresh).await;
+        };
+
+        let obstacles: Vec<_> = entries
+            .iter()
+            .copied()
+            .filter(|(entry, _)| !rules::may_pass(entry, lock.mode))
+            .collect();
+        // Evict reservations only if they alone keep the caller out.
+        let passes = rules::refusal(&obstacles, lock.mode).is_none();
+
+        // A node with our token that stands ahead of `own` is left from an ended session.
+        let evicted = ahead.iter().zip(&entries).filter(|(node, (entry, left))| {
+            left.is_zero() || is_ours(node) || passes && rules::may_pass(entry, lock.mode)
+        });
+        if !try_join_all(evicted.map(|(node, _)| self.service.remove(lock, node)))
+            .await?
+            .is_empty()
+        {
+            return self.read_again(lock).await;
+        }
+
+        // A node's ttl counts from when we first see its version. With three reads per ttl, we see
+        // a holder's last renewal at most a third of its ttl late.
+        let recheck = |(entry, left): &(&Entry, Duration)| {
+            if entry.ttl.is_zero() {
+                *left
+            } else {
+                (entry.ttl / 3).min(*left)
+            }
+        };
+        let refused = (
+            Acquired::Refused(refusal),
+            entries.iter().map(recheck).min().unwrap_or_default(),
+        );
+
+        match on_refusal {
+            OnRefusal::Wait(entry) => self.enqueue(lock, own, entry, &view, refused).await,
+            OnRefusal::Reserve(entry) if rules::is_shared_by_others(&entries, lock.mode) => {
+                let may_reserve = self.observations.may_reserve(lock.key, &view.nodes);
+                match own {
+                    None if may_reserve => self.append(lock, entry, &view).await,
+                    // Keep the reservation until its ttl ends, without renewing it.
+                    Some(node) if self.age(lock).is_some_and(|age| age < node.entry.ttl) => {
+                        Ok(Step::End(refused))
+                    }
+                    _ => self.leave(lock, own, refused).await,
+                }
+            }
+            _ => self.leave(lock, own, refused).await,
+        }
+    }
+
+    /// Finds an admitted reservation that another caller of this store has made for the same kind
+    /// of mode. The caller takes that node over, and so passes the waiters behind the reservation.
+    fn usable_reservation<'a>(
+        &self,
+        lock: &Lock<'_>,
+        nodes: &'a [Node],
+    ) -> Option<(usize, &'a Node)> {
+        nodes.iter().enumerate().find(|(position, node)| {
+            let modes = nodes.iter().take(*position).map(|node| node.entry.mode);
+            node.entry.reserves()
+                && node.entry.mode.is_like(lock.mode)
+                && rules::admitted(modes.chain([lock.mode])) > *position
+                // The registry has only the nodes of this store.
+                && self.registry.get(&Lock { token: &node.entry.token, ..*lock }).is_some()
+                && !self.service.is_orphaned(node)
+        })
+    }
+
+    /// Returns the time since the caller's node was last written.
+    fn age(&self, lock: &Lock<'_>) -> Option<Duration> {
+        self.registry.get(lock).map(|caller| caller.written.age())
+    }
+
+    /// Takes a lock that the view admits the caller to. The write proves that the caller's node
+    /// still exists, and restarts its ttl. A node that `is_fresh` has just been written.
+    async fn take(
+        &self,
+        lock: &Lock<'_>,
+        own: Option<&Node>,
+        view: &View,
+        is_fresh: bool,
+    ) -> Result<Step> {
+        let contended = view
+            .nodes
+            .iter()
+            .any(|node| !node.entry.is_of(lock) && node.entry.state != EntryState::Holds);
+
+        let node = match own {
+            None => return self.append(lock, &Entry::holding(lock), view).await,
+            Some(node) if is_fresh => Some(node.clone()),
+            Some(node) => {
+                self.service
+                    .update(lock, node, &node.entry.renewed(lock))
+                    .await?
+            }
+        };
+
+        match node {
+            Some(node) => {
+                let grant = Grant {
+                    fencing_token: None,
+                    contended,
+                };
+                Ok(Step::End(self.grant(lock, node, grant)))
+            }
+            None => self.read_again(lock).await,
+        }
+    }
+
+    /// Appends a node for a refused waiter, or keeps the waiter's node alive.
+    async fn enqueue(
+        &self,
+        lock: &Lock<'_>,
+        own: Option<&Node>,
+        entry: &Entry,
+        view: &View,
+        end: Decision,
+    ) -> Result<Step> {
+        let Some(node) = own else {
+            return self.append(lock, entry, view).await;
+        };
+
+        // Each watch event causes an attempt, so write only once a quarter of the ttl has passed.
+        if node.entry != *entry || self.age(lock).is_none_or(|age| age > node.entry.ttl / 4) {
+            let Some(node) = self.service.update(lock, node, entry).await? else {
+                return self.read_again(lock).await;
+            };
+            self.registry.change(lock, |caller| caller.wrote(node));
+        }
+
+        Ok(Step::End(end))
+    }
+
+    /// Removes the caller's node, if it has one, and ends the attempt with `end`.
+    async fn leave(&self, lock: &Lock<'_>, own: Option<&Node>, end: Decision) -> Result<Step> {
+        if let Some(node) = own {
+            if !self.service.remove(lock, node).await? {
+                return self.read_again(lock).await;
+            }
+            self.registry.change(lock, CallerState::clear_node);
+        }
+
+        Ok(Step::End(end))
+    }
+
+    /// Appends a node with `entry`. The next round decides from the new view.
+    async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Result<Step> {
+        let (is_created, view) = self
+            .create(lock, self.service.append(lock, entry, seen))
+            .await?;
+        if let Some(node) = view.nodes.iter().find(|node| node.entry.is_of(lock)) {
+            self.registry
+                .change(lock, |caller| caller.wrote(node.clone()));
+        }
+
+        Ok(Step::Again {
+            view,
+            is_fresh: is_created && !entry.waits(),
+        })
+    }
+
+    async fn read_again(&self, lock: &Lock<'_>) -> Result<Step> {
+        Ok(Step::Again {
+            view: self.service.read(lock).await?,
+            is_fresh: false,
+        })
+    }
+
+    /// Sends a request that creates a node. The caller's state counts it as unanswered until the
+    /// reply arrives.
+    async fn create<T>(
+        &self,
+        lock: &Lock<'_>,
+        request: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let earlier = self
+            .registry
+            .begin_create(lock, |used| self.service.charge(lock.key, used))?;
+        let answer = request.await;
+
+        // The reply answers only this request. An earlier one stays unanswered.
+        if !answer.as_ref().is_err_and(StoreError::is_unanswered) {
+            self.registry
+                .change(lock, |caller| caller.unanswered_since = earlier);
+        }
+
+        answer
+    }
+
+    /// Records that the caller holds the lock by `node`.
+    fn grant(&self, lock: &Lock<'_>, node: Node, grant: Grant) -> Decision {
+        self.registry.change(lock, |caller| {
+            caller.wrote(node);
+            caller.is_granted = true;
+        });
+
+        (Acquired::Granted(grant), Duration::ZERO)
+    }
+}
+
+/// Returns the error for a compare-and-swap loop that has used up its rounds.
+pub(super) fn lost_races() -> StoreError {
+    StoreError::transient(format!(
+        "other callers changed the lock {MAX_ROUNDS} times during one request"
+    ))
+}

@@ -1,0 +1,225 @@
+//! Makes fencing tokens from the revisions of the service.
+//!
+//! A token is `base + STEP * revision`. All keys share one stored base. A holder makes its token in
+//! two steps:
+//!
+//! 1. Read the base. If the token would be below the wall clock in microseconds, raise the base by
+//!    compare-and-swap.
+//! 2. Write the holder's node again, and take the revision of that write.
+//!
+//! The write proves that the lock was still held after the base was read. So the next holder reads
+//! the same base or a higher one, and gets a higher revision. Tokens rise whatever the clocks say.
+//!
+//! The clock serves only to keep tokens in the range that Redis and PostgreSQL use. So tokens keep
+//! rising after a move from another store, and after a backup is restored.
+//!
+//! On Kubernetes, a revision may be too large for this, or no number. From the first such revision
+//! on, step 1 increments a counter beside the base, and the counter is the token.
+
+use tokio::time::timeout;
+
+use super::attempt::{MAX_ROUNDS, lost_races};
+use super::held::OnRevoked;
+use super::{CoordinatedStore, Service};
+use crate::FencingToken;
+use crate::base::clock::unix_micros;
+use crate::builtin::Result;
+use crate::store::{Lock, StoreError};
+
+/// How far a raise puts the token ahead of the clock, in microseconds. So the base needs at most
+/// about one write per second.
+const LEAD: i128 = 1_000_000;
+
+const STEP: i128 = FencingToken::STEP as i128;
+
+const MAX_TOKEN: i128 = FencingToken::MAX.get() as i128;
+
+/// The smallest revision that is taken for a timestamp, because no store counts this many writes. A
+/// timestamp may rise too fast for `STEP * revision`.
+const LARGE_REVISION: i64 = 1 << 40;
+
+/// The stored state from which tokens are made.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Base {
+    /// The offset that is added to `STEP * revision`.
+    pub(crate) value: i64,
+    /// The last token, once tokens come from the counter.
+    pub(crate) last: Option<i64>,
+}
+
+/// A base as it was read, with the version for its compare-and-swap.
+pub(crate) struct StoredBase {
+    pub(crate) base: Base,
+    pub(crate) version: String,
+}
+
+impl StoredBase {
+    pub(crate) fn parse(value: &[u8], last: Option<&str>, version: String) -> Result<StoredBase> {
+        let damaged = || {
+            StoreError::permanent(
+                "the stored base of the fencing tokens is no number; restore or delete it",
+            )
+        };
+        let number = |text: &str| text.trim().parse().map_err(|_| damaged());
+
+        let base = Base {
+            value: number(&String::from_utf8_lossy(value))?,
+            last: last.map(number).transpose()?,
+        };
+        Ok(StoredBase { base, version })
+    }
+}
+
+impl<S: Service> CoordinatedStore<S> {
+    /// Makes a fencing token for a held lock. Returns `None` if the lock isn't held.
+    pub(super) async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>> {
+        let lock = &Lock {
+            save: None,
+            ..*lock
+        };
+        let Some(revision) = self
+            .registry
+            .get(lock)
+            .and_then(|caller| Some(caller.granted()?.revision))
+        else {
+            return Ok(None);
+        };
+
+        let base = self.next_base(revision, lock).await?;
+        let Some(node) = self.rewrite(lock, OnRevoked::Write).await? else {
+            return Ok(None);
+        };
+
+        let token = base
+            .last
+            .map(i128::from)
+            .or_else(|| Some(sum(base.value, node.revision?)));
+        token
+            .and_then(|token| FencingToken::new(token.try_into().ok()?))
+            .map(Some)
+            .ok_or_else(used_up)
+    }
+
+    /// Reads the base, and raises it or increments its counter if needed. `revision` is that of the
+    /// holder's last write.
+    async fn next_base(&self, revision: Option<i64>, lock: &Lock<'_>) -> Result<Base> {
+        let mut turn = None;
+        // Read the clock only once. On a slow store, the base that another caller has just written
+        // would otherwise be too low again in every round.
+        let now = unix_micros().into();
+
+        for _ in 0..MAX_ROUNDS {
+            let stored = self.service.base(lock.timeout).await?;
+            let old = stored.as_ref().map(|stored| stored.base);
+            let new = next(old, revision, now, S::HAS_COUNTER).ok_or_else(used_up)?;
+
+            if old == Some(new)
+                || self
+                    .service
+                    .set_base(stored.as_ref(), new, lock.timeout)
+                    .await?
+            {
+                return Ok(new);
+            }
+
+            if new.last.is_some() && turn.is_none() {
+                // Each token needs a write of the counter, so after a lost race the callers of this
+                // store queue for it. Go on after the timeout: the mutex's holder may be stalled.
+                turn = timeout(lock.timeout, self.counter.lock()).await.ok();
+            }
+        }
+
+        Err(lost_races())
+    }
+}
+
+/// Returns the base for the next token, or `None` on overflow. `now` is in microseconds since 1970.
+fn next(old: Option<Base>, revision: Option<i64>, now: i128, has_counter: bool) -> Option<Base> {
+    let Base { value, last } = old.unwrap_or_default();
+    let by_revision = revision.map(|revision| sum(value, revision));
+    let counted = |after: i128| {
+        Some(Base {
+            value,
+            last: Some((after + STEP).max(now).try_into().ok()?),
+        })
+    };
+
+    if let Some(last) = last {
+        return counted(last.into());
+    }
+
+    // The base and the token, after a raise if the token would be below the clock.
+    let raised = by_revision.map(|token| match old {
+        Some(_) if token >= now => (value.into(), token),
+        _ => (i128::from(value) + now + LEAD - token, now + LEAD),
+    });
+    match raised {
+        Some((value, _)) if !has_counter || revision < Some(LARGE_REVISION) => Some(Base {
+            value: value.try_into().ok()?,
+            last: None,
+        }),
+        // Start the counter above every token that revisions can have made.
+        Some((_, token)) if token <= MAX_TOKEN => counted(token),
+        // No valid token can come from such a revision, and earlier tokens were near the clock.
+        _ => counted((now + LEAD).max(value.into())),
+    }
+}
+
+/// Returns the token for a base and a revision.
+fn sum(base: i64, revision: i64) -> i128 {
+    i128::from(base) + STEP * i128::from(revision)
+}
+
+fn used_up() -> StoreError {
+    StoreError::permanent(
+        "the store's fencing tokens have passed 2^53, or its revision is too large to make one",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: i64 = 1_800_000_000_000_000;
+    const NANOSECONDS: i64 = 1_768_821_682_186_527_019;
+
+    #[test]
+    fn a_revision_makes_a_token_or_starts_the_counter() {
+        let base = |value, last| Some(Base { value, last });
+        let first = NOW + 1_000_016;
+        for (old, revision, has_counter, expected) in [
+            (None, Some(1), true, base(NOW + 999_984, None)),
+            (base(NOW, None), Some(1), true, base(NOW, None)),
+            (base(5, None), Some(1), false, base(NOW + 999_984, None)),
+            (None, Some(NANOSECONDS), false, None),
+            (None, Some(NANOSECONDS), true, base(0, Some(first))),
+            (None, None, true, base(0, Some(first))),
+            (
+                base(NOW, None),
+                Some(NANOSECONDS),
+                true,
+                base(NOW, Some(first)),
+            ),
+            (
+                base(NOW, None),
+                Some(1 << 48),
+                true,
+                base(NOW, Some(NOW + (1 << 52) + 16)),
+            ),
+            (
+                base(0, Some(first)),
+                Some(1),
+                true,
+                base(0, Some(first + 16)),
+            ),
+            (base(0, Some(7)), None, true, base(0, Some(NOW))),
+            (base(0, Some(i64::MAX)), None, true, None),
+        ] {
+            assert_eq!(
+                next(old, revision, NOW.into(), has_counter),
+                expected,
+                "{old:?} at {revision:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! Tracks the nodes that this store has created for its callers, or may have created.
+//!
+//! There is one [`CallerState`] per key and token. It caches the caller's node, so that a renewal
+//! or release is one compare-and-swap without a read. It also lets the background task find and
+//! remove the nodes of callers that are gone.
+//!
+//! # Invariants
+//!
+//! - A request that creates a node is *unanswered* from before it is sent, until its reply
+//!   arrives. If the reply is lost or the future is dropped, it stays so. A release then has to
+//!   search the key for nodes with the caller's token.
+//! - A grant belongs to one node. A later node with the same token doesn't inherit the grant,
+//!   because somebody else may have held the lock in between.
+//! - No caller is removed while one of its attempts exists. A stalled attempt may resume and create
+//!   a node, which the registry would otherwise not know.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use super::{Node, bare_lock};
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::store::{Lock, OwnedLock};
+
+/// The state of all callers of one store.
+#[derive(Default)]
+pub(super) struct Registry(Mutex<Callers>);
+
+/// The data behind the registry's mutex.
+#[derive(Default)]
+struct Callers {
+    /// The callers by key and token.
+    callers: HashMap<(String, String), CallerState>,
+    /// The sum of the callers' charges. See [`Service::charge`](super::Service::charge).
+    used: usize,
+}
+
+/// The local state of one caller of one key.
+#[derive(Clone, Default)]
+pub(super) struct CallerState {
+    /// The caller's node, as it was last seen.
+    pub(super) node: Option<Node>,
+    /// Whether the caller was told that it holds the lock by that node.
+    pub(super) is_granted: bool,
+    /// The send time of the earliest request that may have created a node, and has had no reply.
+    pub(super) unanswered_since: Option<Time>,
+    /// When the last write of `node` was confirmed.
+    pub(super) written: Time,
+    /// The caller doesn't expire before this time, even if the node's ttl has passed. This covers
+    /// writes in flight, and a result that is still unsaved.
+    pub(super) keep_until: Time,
+    /// How many requests this caller has sent to create a node.
+    creations: usize,
+    /// The ttl that the caller last asked for.
+    ttl: Duration,
+    /// The number of live [`AttemptGuard`]s.
+    attempts: usize,
+    /// The caller's share of [`Callers::used`]. It is set before the first node is created.
+    charge: Option<usize>,
+}
+
+/// Keeps a caller from being removed while an attempt runs.
+pub(super) struct AttemptGuard<'a> {
+    registry: &'a Registry,
+    lock: &'a Lock<'a>,
+}
+
+impl Drop for AttemptGuard<'_> {
+    fn drop(&mut self) {
+        self.registry
+            .change(self.lock, |caller| caller.attempts -= 1);
+    }
+}
+
+impl CallerState {
+    /// Returns `true` if the caller can no longer rely on its node, so that the node may be
+    /// removed.
+    pub(super) fn is_expired(&self, now: Time) -> bool {
+        let ttl = self
+            .node
+            .as_ref()
+            .map(|node| node.entry.ttl)
+            .unwrap_or_default();
+        now >= self.keep_until.max(self.written.saturating_add(ttl))
+    }
+
+    /// Returns the node by which the caller was granted the lock.
+    pub(super) fn granted(&self) -> Option<&Node> {
+        if self.is_granted {
+            self.node.as_ref()
+        } else {
+            None
+        }
+    }
+
+    /// Records a confirmed write of the caller's node.
+    pub(super) fn wrote(&mut self, node: Node) {
+        self.node = Some(node);
+        self.written = Time::now();
+    }
+
+    /// Records the caller's node as a read has found it. The grant ends unless this is the known
+    /// node.
+    pub(super) fn found(&mut self, node: Option<&Node>) {
+        self.is_granted &= self
+            .node
+            .as_ref()
+            .zip(node)
+            .is_some_and(|(known, found)| known.is_same(found));
+        self.node = node.cloned();
+    }
+
+    /// Records that a read has found `node`, which only a request of this caller can have created.
+    /// If there was only one such request, it can't take effect again.
+    pub(super) fn found_created(&mut self, node: &Node) {
+        if self.creations == 1 {
+            self.unanswered_since = None;
+            self.found(Some(node));
+        }
+    }
+
+    /// Records the outcome of renewing `old`. `new` is `None` if the node is gone.
+    ///
+    /// Does nothing if a concurrent attempt has replaced `old` meanwhile. That happens when a call
+    /// with several keys acquires them again while the watchdog renews them.
+    pub(super) fn renewed(&mut self, old: &Node, new: Option<Node>) {
+        if self.node.as_ref().is_some_and(|known| known.is_same(old)) {
+            match new {
+                Some(new) => self.wrote(new),
+                None => self.clear_node(),
+            }
+        }
+    }
+
+    /// Records that the nodes of this expired caller were removed. If an attempt keeps the caller
+    /// registered, it expires again after one ttl.
+    pub(super) fn cleaned(&mut self, now: Time) {
+        self.keep_until = now.saturating_add(self.ttl);
+    }
+
+    pub(super) fn clear_node(&mut self) {
+        self.node = None;
+        self.is_granted = false;
+    }
+}
+
+impl Registry {
+    pub(super) fn get(&self, lock: &Lock<'_>) -> Option<CallerState> {
+        self.0.lock().callers.get(&id(lock)).cloned()
+    }
+
+    /// Begins an attempt. Returns its guard, and a copy of the caller's state.
+    ///
+    /// The background task leaves the caller's node alone for one ttl, which outlasts any lease
+    /// that begins now.
+    pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (AttemptGuard<'a>, CallerState) {
+        let mut registry = self.0.lock();
+        let caller = registry.callers.entry(id(lock)).or_default();
+        caller.keep_until = Time::after(lock.ttl);
+        caller.ttl = lock.ttl;
+        caller.attempts += 1;
+
+        (
+            AttemptGuard {
+                registry: self,
+                lock,
+            },
+            caller.clone(),
+        )
+    }
+
+    /// Ends an attempt. Removes the caller if it has no node and no unanswered request.
+    pub(super) fn end(&self, attempt: AttemptGuard<'_>) {
+        let lock = attempt.lock;
+        drop(attempt);
+
+        self.remove_if(lock, |caller| {
+            // No creation is outstanding, so from here on only the node's own ttl counts.
+            if caller.unanswered_since.is_none() {
+                caller.keep_until = Time::default();
+            }
+            caller.unanswered_since.is_none() && caller.node.is_none()
+        });
+    }
+
+    /// Records a request that creates a node as unanswered, before it is sent. Returns the previous
+    /// `unanswered_since`, which the caller restores when the reply arrives.
+    ///
+    /// `charge` gets the used part of the session's budget, and returns the cost of the node. A
+    /// caller is charged only once.
+    pub(super) fn begin_create(
+        &self,
+        lock: &Lock<'_>,
+        charge: impl FnOnce(usize) -> Result<usize>,
+    ) -> Result<Option<Time>> {
+        let Callers { callers, used } = &mut *self.0.lock();
+        let now = Time::now();
+        let caller = callers.entry(id(lock)).or_default();
+
+        if caller.charge.is_none() {
+            *used += *caller.charge.insert(charge(*used)?);
+        }
+
+        caller.keep_until = now.saturating_add(lock.ttl);
+        caller.creations += 1;
+        let before = caller.unanswered_since;
+        caller.unanswered_since = before.or(Some(now));
+        Ok(before)
+    }
+
+    /// Changes a caller's state. Does nothing if a release has removed the caller meanwhile.
+    pub(super) fn change(&self, lock: &Lock<'_>, change: impl FnOnce(&mut CallerState)) {
+        if let Some(caller) = self.0.lock().callers.get_mut(&id(lock)) {
+            change(caller);
+        }
+    }
+
+    /// Calls `is_over`, which may change the caller's state. Removes the caller if that returns
+    /// `true` and no attempt is running.
+    pub(super) fn remove_if(
+        &self,
+        lock: &Lock<'_>,
+        is_over: impl FnOnce(&mut CallerState) -> bool,
+    ) {
+        let mut registry = self.0.lock();
+        let id = id(lock);
+        let may_go = |caller: &mut CallerState| is_over(caller) && caller.attempts == 0;
+        if registry.callers.get_mut(&id).is_some_and(may_go)
+            && let Some(caller) = registry.callers.remove(&id)
+        {
+            registry.used -= caller.charge.unwrap_or(0);
+        }
+    }
+
+    /// Returns the key and token of each matching caller, as a lock with this `timeout`.
+    pub(super) fn select(
+        &self,
+        timeout: Duration,
+        is_wanted: impl Fn(&CallerState) -> bool,
+    ) -> Vec<OwnedLock> {
+        let registry = self.0.lock();
+        let wanted = registry
+            .callers
+            .iter()
+            .filter(|(_, caller)| is_wanted(caller));
+        wanted
+            .map(|((key, token), _)| OwnedLock::new(&bare_lock(key, token, timeout)))
+            .collect()
+    }
+
+    /// Returns whether any caller matches.
+    pub(super) fn any(&self, is_wanted: impl Fn(&CallerState) -> bool) -> bool {
+        self.0.lock().callers.values().any(is_wanted)
+    }
+}
+
+fn id(lock: &Lock<'_>) -> (String, String) {
+    (lock.key.to_owned(), lock.token.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::builtin::coordination::Entry;
+
+    /// A call with several keys acquires them again while the watchdog renews them.
+    #[test]
+    fn an_attempt_and_a_renewal_keep_each_others_grant() {
+        let node = |created| {
+            Node::new(
+                "a".to_owned(),
+                Entry::holding(&Lock::new("k", "t", Duration::ZERO)),
+                created,
+                created,
+            )
+        };
+        let mut caller = CallerState {
+            node: Some(node(2)),
+            is_granted: true,
+            ..CallerState::default()
+        };
+        caller.found(Some(&node(2)));
+        caller.renewed(&node(1), None);
+        caller.renewed(&node(1), Some(node(1)));
+        assert_eq!(caller.granted().map(|node| node.created), Some(2));
+        caller.found(Some(&node(3)));
+        assert!(caller.granted().is_none());
+    }
+}

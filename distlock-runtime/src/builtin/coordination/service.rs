@@ -1,0 +1,286 @@
+//! The trait that etcd, ZooKeeper and Kubernetes implement, and the types that it returns.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use super::Entry;
+use super::fencing::{Base, StoredBase};
+use crate::base::clock::Time;
+use crate::builtin::Result;
+use crate::store::{Finding, Lock, MAX_RESULT_BYTES, Replacement, SavedResult, Unsupported};
+
+/// One page of a list, and the cursor of the next page. The last page has no cursor.
+pub(crate) type Page<T> = (Vec<T>, Option<String>);
+
+/// A client of a coordination service.
+///
+/// Each method gives up after its timeout, or that of its lock. A read may be stale, but it sees
+/// every write that was confirmed before this client's last write. So no grant rests on a read
+/// alone.
+pub(crate) trait Service: Send + Sync + 'static {
+    /// Whether a key can have several nodes, so that waiters can queue.
+    const HAS_QUEUE: bool;
+
+    /// The limit on concurrent requests. This many are enough to keep the service busy.
+    const MAX_IN_FLIGHT: usize;
+
+    /// The size of the longest result that the service can save.
+    const MAX_RESULT_BYTES: usize = MAX_RESULT_BYTES;
+
+    /// Whether revisions can be too large for a fencing token, or no numbers. Tokens then come from
+    /// a [counter](Base::last).
+    const HAS_COUNTER: bool = false;
+
+    /// Checks that the service supports the lock's mode and ttl. Sends nothing.
+    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported>;
+
+    fn connect(&self) -> impl Future<Output = Result<()>> + Send;
+
+    /// Ends the service's session, if it has one and `is_idle` says that the store has no node.
+    fn disconnect(&self, _is_idle: impl Fn() -> bool + Send) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
+    /// Checks that the service accepts writes, without changing anything.
+    fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Result<()>> + Send;
+
+    /// Replaces the connection if it was silent while a renewal, or a ping for one, has waited for
+    /// `time`.
+    fn retire_if_silent_for(&self, time: Duration);
+
+    /// Reads the nodes of a key, and the result if the lock is idempotent.
+    ///
+    /// The result must not be read before the nodes. A holder could otherwise save its result and
+    /// release in between, and the view would show a free key without a result.
+    fn read(&self, lock: &Lock<'_>) -> impl Future<Output = Result<View>> + Send;
+
+    /// Creates a node if the key has no nodes and, for an idempotent lock, no result. This is the
+    /// fast path for an uncontended lock.
+    fn create_first(
+        &self,
+        lock: &Lock<'_>,
+        entry: &Entry,
+    ) -> impl Future<Output = Result<First>> + Send;
+
+    /// Creates a node at the end of the queue, and then reads the key. `seen` is the caller's last
+    /// view.
+    ///
+    /// Returns whether the node was created, and the new view. The creation may lose a race.
+    fn append(
+        &self,
+        lock: &Lock<'_>,
+        entry: &Entry,
+        seen: &View,
+    ) -> impl Future<Output = Result<(bool, View)>> + Send;
+
+    /// Writes `entry` into our own node by compare-and-swap, and saves `lock.save` in the same
+    /// step. Returns the new node, or `None` if the node has changed or is gone.
+    fn update(
+        &self,
+        lock: &Lock<'_>,
+        node: &Node,
+        entry: &Entry,
+    ) -> impl Future<Output = Result<Option<Node>>> + Send;
+
+    /// Like [`update`](Self::update), for a node that may belong to another process. Returns
+    /// whether the node was written.
+    fn overwrite(
+        &self,
+        lock: &Lock<'_>,
+        node: &Node,
+        entry: &Entry,
+    ) -> impl Future<Output = Result<bool>> + Send {
+        async { Ok(self.update(lock, node, entry).await?.is_some()) }
+    }
+
+    /// Deletes a node by compare-and-swap, and saves `lock.save` in the same step. Returns `false`
+    /// if the node has changed or is gone.
+    fn remove(&self, lock: &Lock<'_>, node: &Node) -> impl Future<Output = Result<bool>> + Send;
+
+    /// Reads the base of the fencing tokens. Returns `None` if none is stored yet.
+    fn base(&self, timeout: Duration) -> impl Future<Output = Result<Option<StoredBase>>> + Send;
+
+    /// Replaces the base of the fencing tokens by compare-and-swap. Returns `false` if the stored
+    /// base is no longer `old`.
+    fn set_base(
+        &self,
+        old: Option<&StoredBase>,
+        new: Base,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<bool>> + Send;
+
+    /// Deletes the key's result if [`Lock::may_forget`] allows it. Returns whether it did.
+    fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Result<bool>> + Send;
+
+    /// Replaces or deletes the key's result in one write, if it is the expected one and the key has
+    /// no nodes.
+    fn replace_result(
+        &self,
+        lock: &Lock<'_>,
+        replacement: Replacement<'_>,
+    ) -> impl Future<Output = Result<Replaced>> + Send;
+
+    /// Returns when the key's result expires, or `None` if the key has no result.
+    fn saved(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Option<SavedResult>>> + Send;
+
+    /// Lists one page of the keys that may have nodes, each key once. The first cursor is empty.
+    /// The page may include keys without `prefix`.
+    fn keys(
+        &self,
+        prefix: &str,
+        cursor: &str,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Page<Listed>>> + Send;
+
+    /// Lists one page of the keys that have a result. Together, the pages include every such key
+    /// that has `prefix` and passes [`is_listed`](crate::store::is_listed). They may include
+    /// others.
+    fn results(
+        &self,
+        prefix: &str,
+        cursor: &str,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Page<String>>> + Send;
+
+    fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
+
+    /// Watches a key until the watch breaks. Notifies `wakeup` when the watch begins, when a node
+    /// of the key is deleted, and when a result is saved.
+    fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) -> impl Future<Output = ()> + Send;
+
+    /// Waits, for at most the lock's timeout, until no request that creates a node with its token
+    /// is in flight. Returns `true` if all that were sent after `since` have had a reply.
+    ///
+    /// Only a service whose reads can overtake such a request needs this.
+    fn await_creations(&self, _lock: &Lock<'_>, _since: Time) -> impl Future<Output = bool> + Send {
+        async { false }
+    }
+
+    /// Returns `true` if no request sent after `since` can still take effect. The caller must have
+    /// had the reply to a later read.
+    fn is_settled(&self, since: Time) -> bool;
+
+    /// Returns `true` if one of our nodes belongs to a session that has ended.
+    fn is_orphaned(&self, _node: &Node) -> bool {
+        false
+    }
+
+    /// Returns how much of the session's budget a new node of `key` takes. `used` is the sum for
+    /// our other nodes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node would exceed the budget.
+    fn charge(&self, _key: &str, _used: usize) -> Result<usize> {
+        Ok(0)
+    }
+
+    /// Does the service's background work, for as long as a lock manager exists.
+    fn maintain(&self) -> impl Future<Output = ()> + Send;
+}
+
+/// Returns a `Lock` for a request that needs only a key, a token and a timeout.
+pub(crate) fn bare_lock<'a>(key: &'a str, token: &'a str, timeout: Duration) -> Lock<'a> {
+    Lock {
+        timeout,
+        ..Lock::new(key, token, Duration::ZERO)
+    }
+}
+
+/// The outcome of [`Service::create_first`].
+pub(crate) enum First {
+    /// The key was free. The caller holds the lock by this node.
+    Created(Node),
+    /// The key may be taken or have a result, so the caller has to decide from this view.
+    Found(View),
+}
+
+/// The outcome of [`Service::replace_result`].
+pub(crate) enum Replaced {
+    Done,
+    /// The key has this result, which isn't the expected one.
+    Found(Option<String>),
+    /// The key may have nodes, or has changed during the request. Nothing was written.
+    Contended,
+}
+
+/// A key in a page of [`Service::keys`].
+pub(crate) struct Listed {
+    pub(crate) key: String,
+    /// The key's nodes and its result, if the list request has returned them. This saves two reads.
+    pub(crate) view: Option<(View, Option<SavedResult>)>,
+}
+
+/// The state of a key, as one read has found it.
+#[derive(Default)]
+pub(crate) struct View {
+    /// The key's queue, in the order of creation.
+    pub(crate) nodes: Vec<Node>,
+    /// The saved result. Only reads for an idempotent lock fill it in.
+    pub(crate) result: Option<String>,
+    /// The object that contains the nodes, if one exists: a parent znode, or a Lease.
+    pub(crate) container: Option<Container>,
+}
+
+/// The fields that a caller needs to take over a free Lease. ZooKeeper leaves them empty.
+#[derive(Default)]
+pub(crate) struct Container {
+    /// The Lease's `resourceVersion`.
+    pub(crate) version: String,
+    /// How often the holder has changed.
+    pub(crate) transitions: u64,
+}
+
+/// One caller's position in the queue of a key.
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    /// The etcd key, the path of the znode, or the name of the Lease.
+    pub(crate) name: String,
+    pub(crate) entry: Entry,
+    /// The revision of the node's creation, or a hash of the Lease's UID. It distinguishes nodes
+    /// that have had the same name.
+    pub(crate) created: i64,
+    /// The revision of the last write, which rises across all keys. `None` if the server's version
+    /// is no such number.
+    pub(crate) revision: Option<i64>,
+    /// The value that a compare-and-swap compares. It changes with each write.
+    pub(crate) version: String,
+    /// The ZooKeeper session that owns the node. 0 on other services.
+    pub(crate) session: i64,
+    /// A lower bound on the time since the last write. Only Kubernetes reports one.
+    pub(crate) age: Duration,
+    /// Whether distlock has created the key's container, and may delete it.
+    pub(crate) owns_container: bool,
+    /// Whether the node was the only one in its container.
+    pub(crate) is_alone: bool,
+}
+
+impl Node {
+    pub(crate) fn new(name: String, entry: Entry, created: i64, revision: i64) -> Node {
+        Node {
+            name,
+            entry,
+            created,
+            revision: Some(revision),
+            version: revision.to_string(),
+            session: 0,
+            age: Duration::ZERO,
+            owns_container: false,
+            is_alone: false,
+        }
+    }
+
+    /// Returns `true` if writing `entry` only extends a held lock: the write saves no result, and
+    /// neither entry is a waiter's.
+    pub(crate) fn is_renewed_by(&self, lock: &Lock<'_>, entry: &Entry) -> bool {
+        lock.save.is_none() && !self.entry.waits() && !entry.waits()
+    }
+
+    /// Returns `true` if both are versions of one node, with the same token.
+    pub(super) fn is_same(&self, other: &Node) -> bool {
+        (&self.name, self.created, &self.entry.token)
+            == (&other.name, other.created, &other.entry.token)
+    }
+}

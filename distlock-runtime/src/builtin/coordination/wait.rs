@@ -1,0 +1,108 @@
+//! Waits for a lock.
+//!
+//! A waiter repeats its attempt when a watch reports a change of the key. It also does so on a
+//! timer, to keep its node in the queue alive and to evict expired nodes ahead. On a service
+//! without a queue, a waiter has no node, and all waiters race for the free lock.
+
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::select;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::attempt::OnRefusal;
+use super::{CoordinatedStore, Entry, Service};
+use crate::builtin::Result;
+use crate::builtin::wait::ask_until_granted;
+use crate::builtin::wait::pace::waiter_timeout;
+use crate::store::{Acquired, Lock, OnWaitEvent, Refusal};
+
+/// The shortest ttl of a waiter's node. A crashed waiter doesn't block the queue for that long: the
+/// waiters behind it evict it when it misses its turn.
+const MIN_TTL_SECS: u64 = 21;
+
+/// The number of waiters in this store per second of a waiter's ttl. A waiter writes about three
+/// times per ttl, so all of them write about three times this number per second at most.
+const WAITERS_PER_SECOND: u64 = 150;
+
+/// The pause before a process asks for a lock that it has just released, on a service without a
+/// queue. The pause gives other processes a chance.
+const YIELD_MILLIS: std::ops::Range<u64> = 25..75;
+
+/// The pause after a watch has broken. While no watch works, the waiter polls at this interval.
+const POLL: Duration = Duration::from_millis(300);
+
+/// The longest pause between two attempts. A watch on a dead connection reports nothing.
+const MAX_PAUSE: Duration = Duration::from_secs(20);
+
+impl<S: Service> CoordinatedStore<S> {
+    /// Waits until the lock is granted, or the key has a saved result.
+    pub(super) async fn wait_for(
+        &self,
+        lock: &Lock<'_>,
+        report: OnWaitEvent<'_>,
+    ) -> Result<Acquired> {
+        let lock = &Lock {
+            asked_before: true,
+            ..*lock
+        };
+        let wakeup = Arc::new(Notify::new());
+        let _counted = self.waiters.count();
+
+        if !S::HAS_QUEUE && lock.was_ours {
+            sleep(Duration::from_millis(fastrand::u64(YIELD_MILLIS))).await;
+        }
+
+        let watching = async {
+            loop {
+                self.service.watch(lock, &wakeup).await;
+                sleep(POLL).await;
+                // The key may have changed while there was no watch.
+                wakeup.notify_one();
+            }
+        };
+
+        let wait = |refusal: Refusal, recheck: Duration| {
+            let pause = if S::HAS_QUEUE {
+                recheck.min(self.until_heartbeat(lock))
+            } else {
+                refusal.remaining
+            };
+            timeout(pause.min(MAX_PAUSE), wakeup.notified()).map(drop)
+        };
+
+        let asking = ask_until_granted(report, || self.ask_in_queue(lock), wait, pending);
+        select(pin!(asking), pin!(watching)).await.factor_first().0
+    }
+
+    /// Makes one attempt as a waiter. For a refusal, the duration says when to read again.
+    async fn ask_in_queue(&self, lock: &Lock<'_>) -> Result<(Acquired, Duration)> {
+        let ttl =
+            Duration::from_secs((self.waiters.get() as u64 / WAITERS_PER_SECOND).max(MIN_TTL_SECS));
+        let on_refusal = if S::HAS_QUEUE {
+            OnRefusal::Wait(Entry::waiting(lock, ttl, waiter_timeout(lock)))
+        } else {
+            OnRefusal::Leave
+        };
+
+        let (mut acquired, recheck) = self.attempt(lock, &on_refusal).await?;
+        if let Acquired::Granted(grant) = acquired {
+            // Without a queue, nobody can tell whether others wait.
+            acquired = self
+                .granted(Some(lock), grant.contended || !S::HAS_QUEUE)
+                .await?;
+        }
+
+        Ok((acquired, recheck))
+    }
+
+    /// Returns the time after which the waiter has to write its node again, or zero if it has none.
+    fn until_heartbeat(&self, lock: &Lock<'_>) -> Duration {
+        let node = self.registry.get(lock).and_then(|caller| caller.node);
+        node.map(|node| node.entry.ttl / 3).unwrap_or_default()
+    }
+}

@@ -1,0 +1,99 @@
+//! Checks etcd's version, members and compaction, for `distlock doctor`.
+
+use std::time::Duration;
+
+use super::Client;
+use super::messages::{Alarms, Members, Range, Status, Txn};
+use crate::builtin::Result;
+use crate::store::{Cause, Finding};
+
+/// The number of revisions from which an uncompacted history causes a warning.
+const LONG_HISTORY: i64 = 10_000;
+
+pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {
+    let version = client
+        .call("/etcdserverpb.Maintenance/Status", &(), time)
+        .await
+        .map(version);
+
+    let members = client
+        .call("/etcdserverpb.Cluster/MemberList", &(), time)
+        .await;
+    let members = members.map(|Members { members }| {
+        let voters = members.iter().filter(|one| !one.is_learner).count();
+        Finding::of_quorum(voters, members.len(), client.target.hosts.len())
+    });
+
+    let checked = [
+        ("version", version),
+        ("replicas", members),
+        ("compaction", compaction(client, time).await),
+    ];
+    let judged = checked.map(|(check, finding)| {
+        finding.unwrap_or_else(|error| {
+            Finding::unknown(check, error.to_string(), "look it up with `etcdctl`")
+        })
+    });
+    judged
+        .into_iter()
+        .chain([client.target.transport()])
+        .collect()
+}
+
+/// Checks the version. After a crash, 3.5.0 to 3.5.2 may lose a write on one member.
+fn version(Status { version }: Status) -> Finding {
+    if ["3.5.0", "3.5.1", "3.5.2"].contains(&version.as_str()) {
+        return Finding::error(
+            "version",
+            format!("etcd {version}"),
+            "upgrade to 3.5.3 or later",
+        );
+    }
+
+    Finding::of_version("etcd", &version, "3.4.20")
+}
+
+/// Checks for alarms, and that the history gets compacted. etcd doesn't report its flags, so this
+/// tries to read the first revision, which fails after a compaction.
+async fn compaction(client: &Client, time: Duration) -> Result<Finding> {
+    let fix = "run etcd with `--auto-compaction-retention=1h`";
+
+    // Ignore an error: in later versions only root may list alarms. An alarm also shows in the
+    // error of an acquisition.
+    let alarms: Alarms = client
+        .call("/etcdserverpb.Maintenance/Alarm", &(), time)
+        .await
+        .unwrap_or_default();
+    if !alarms.alarms.is_empty() {
+        let fix = format!(
+            "{fix}, then compact, defragment and disarm; `etcdctl alarm list` has the cause"
+        );
+        return Ok(Finding::error(
+            "compaction",
+            "etcd has raised an alarm, and takes no writes",
+            fix,
+        ));
+    }
+
+    let first = Txn::of(vec![
+        Range {
+            revision: 1,
+            ..client.layout.base()
+        }
+        .get(),
+    ]);
+    let revision = match client.txn(&first, time).await {
+        Err(error) if error.is(Cause::Compacted) => {
+            return Ok(Finding::ok("compaction", "the history is compacted"));
+        }
+        answer => answer?.revision(),
+    };
+
+    Ok(if revision < LONG_HISTORY {
+        Finding::ok("compaction", format!("only {revision} revisions so far"))
+    } else {
+        let found =
+            format!("none of {revision} revisions was compacted; a full database takes no locks");
+        Finding::warning("compaction", found, fix)
+    })
+}

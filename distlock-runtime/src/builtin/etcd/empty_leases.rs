@@ -1,0 +1,194 @@
+//! Revokes the leases whose keys are gone.
+//!
+//! The lease of a mark or of a job's state lasts for up to a year, and its keys are usually deleted
+//! or moved to a newer lease within seconds. A revocation deletes all keys of a lease, and etcd
+//! can't make it conditional. So a lease is closed for further keys before it is revoked.
+//!
+//! # Data
+//!
+//! A *revocable* lease has a state key below `%leases/revocable/`, which ends with `.open` or
+//! `.closed`. Each transaction that attaches a key to the lease requires that it is open.
+//!
+//! # Steps
+//!
+//! 1. Look up the keys of the lease. Leave it alone if it has others than its state and its listing.
+//! 2. Close the lease. From then on, no transaction can attach a key, however late it arrives.
+//! 3. Look up the keys again. If they include the closed state, the member that has answered has
+//!    applied all earlier transactions. Revoke the lease if it is still empty.
+//!
+//! A process does that for its own leases soon after their grant, and at its shutdown. It does it
+//! for all leases when it starts, and periodically.
+//!
+//! # Leases of earlier versions
+//!
+//! These have no state, and can't be closed. Their process may still attach a mark, so they are left
+//! to expire.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::Client;
+use super::messages::{KeyValue, LeaseLookup, Op, Range, TimeToLive, Txn};
+use crate::base::erased::sort_by_key;
+use crate::builtin::Result;
+use crate::store::{Cause, StoreError};
+
+/// The timeout of each request here.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How many leases a process examines at once.
+const CONCURRENCY: usize = 8;
+
+/// The limit on the keys that one request lists.
+const MAX_PAGE_LEN: i64 = 1_000;
+
+/// The age from which another process's lease is revoked. A younger one may be about to get its
+/// first key, and its process asks for a new lease only once.
+const MIN_AGE: Duration = Duration::from_secs(2);
+
+/// When a process examines its own lease, counted from the previous try. After that, the lease has a
+/// long-lived key, and is left to the periodic pass.
+const OWN_TRIES_SECS: [u64; 4] = [15, 30, 60, 120];
+
+impl Client {
+    /// Revokes a lease of this process once it is empty.
+    pub(super) async fn revoke_when_empty(self: Arc<Self>, id: i64) {
+        self.own_leases.lock().insert(id);
+
+        for seconds in OWN_TRIES_SECS {
+            sleep(Duration::from_secs(seconds)).await;
+            if let Ok(true) = self.revoke_if_empty(id, Duration::ZERO).await {
+                break;
+            }
+        }
+
+        self.own_leases.lock().remove(&id);
+    }
+
+    /// Revokes the empty leases of this process, however young they are.
+    pub(super) async fn revoke_own(&self) {
+        let own: Vec<i64> = self.own_leases.lock().iter().copied().collect();
+        // The cached leases are about to be closed, so later puts need new ones.
+        self.leases.lock().retain(|class, _| !class.is_revocable);
+        self.revoke_each(own, Duration::ZERO).await;
+    }
+
+    /// Revokes the empty leases of all processes.
+    pub(super) async fn revoke_empty(&self) -> Result<()> {
+        let mut rest = Some(self.layout.lease_states());
+        while let Some(range) = rest {
+            let mut states;
+            (states, rest) = self.page(range).await?;
+
+            // Older leases have survived a pass, and a short-lived process gets through only a few.
+            sort_by_key(&mut states, |state| Reverse(state.mod_revision));
+            let ids = states.iter().map(|state| state.lease).collect();
+            self.revoke_each(ids, MIN_AGE).await;
+        }
+        Ok(())
+    }
+
+    async fn revoke_each(&self, ids: Vec<i64>, min_age: Duration) {
+        let revoke = |id| self.revoke_if_empty(id, min_age);
+        let mut revoking = stream::iter(ids).map(revoke).buffer_unordered(CONCURRENCY);
+        while let Some(revoked) = revoking.next().await {
+            if revoked.is_err_and(|error| is_outage(&error)) {
+                break;
+            }
+        }
+    }
+
+    /// Takes the module's steps for one lease. Returns whether the lease is gone.
+    async fn revoke_if_empty(&self, id: i64, min_age: Duration) -> Result<bool> {
+        let closed = self.layout.closed_lease(id).key;
+        let is_closed = |found: &TimeToLive| found.keys.iter().any(|key| key == closed.as_bytes());
+
+        let Some(mut found) = self.look_up(id).await? else {
+            return Ok(true);
+        };
+        if found.age() < min_age || !self.is_empty(&found) {
+            return Ok(false);
+        }
+
+        if !is_closed(&found) {
+            let close = vec![
+                self.layout.open_lease(id).delete(),
+                Op::put(closed.clone(), String::new(), id),
+            ];
+            match self.txn(&Txn::of(close), TIMEOUT).await {
+                Err(error) if error.is(Cause::LeaseNotFound) => return Ok(true),
+                closing => closing?,
+            };
+            found = self.look_up(id).await?.unwrap_or_default();
+        }
+
+        if !is_closed(&found) || !self.is_empty(&found) {
+            return Ok(false);
+        }
+        self.revoke(id, TIMEOUT).await.map(|()| true)
+    }
+
+    /// Revokes a lease, unless it has expired, or another process has revoked it.
+    pub(super) async fn revoke(&self, id: i64, time: Duration) -> Result<()> {
+        match self
+            .call("/etcdserverpb.Lease/LeaseRevoke", &id, time)
+            .await
+        {
+            Err(error) if error.is(Cause::LeaseNotFound) => Ok(()),
+            revoked => revoked,
+        }
+    }
+
+    /// Returns the times and the keys of a lease, or `None` if it is gone.
+    async fn look_up(&self, id: i64) -> Result<Option<TimeToLive>> {
+        let lookup = LeaseLookup {
+            id,
+            with_keys: true,
+        };
+        let found: TimeToLive = self
+            .call("/etcdserverpb.Lease/LeaseTimeToLive", &lookup, TIMEOUT)
+            .await?;
+        Ok((found.granted > 0).then_some(found))
+    }
+
+    /// Returns whether a lease has no other keys than its listing and its state.
+    fn is_empty(&self, found: &TimeToLive) -> bool {
+        let folder = self.layout.leases_folder();
+        found
+            .keys
+            .iter()
+            .all(|key| key.starts_with(folder.as_bytes()))
+    }
+
+    /// Reads the first page of a range. Also returns the rest of the range.
+    async fn page(&self, range: Range) -> Result<(Vec<KeyValue>, Option<Range>)> {
+        let first = Range {
+            limit: MAX_PAGE_LEN,
+            ..range.clone()
+        };
+        let mut answer = self.txn(&Txn::of(vec![first.get()]), TIMEOUT).await?;
+        let page = answer.take_range(0);
+
+        let is_full = i64::try_from(page.len()) == Ok(MAX_PAGE_LEN);
+        if !is_full {
+            return Ok((page, None));
+        }
+
+        let rest = page.last().map(|last| Range {
+            key: format!("{}\0", String::from_utf8_lossy(&last.key)),
+            ..range
+        });
+        Ok((page, rest))
+    }
+}
+
+/// Logs the error for one lease, and returns whether the others would fail, too.
+fn is_outage(error: &StoreError) -> bool {
+    debug!(target: "distlock", %error, "an empty lease was not revoked");
+    error.is_transient()
+}

@@ -1,0 +1,353 @@
+//! Gives keys an expiry through etcd's leases.
+//!
+//! # Shared leases
+//!
+//! Keys with about the same ttl share a lease, so most writes need no grant of their own. A lease
+//! is a little longer than the ttl ([`seconds`]). The newest lease of each length is cached, and
+//! gets more keys while it has room and its remaining time covers their ttl. That time counts from
+//! before the grant was requested, so a key never expires before its ttl.
+//!
+//! No lease is kept alive. A renewal writes its key again, with a newer lease. So an unrenewed lock
+//! ends by itself, and no lock depends on a keep-alive, which a leader without a quorum still
+//! confirms.
+//!
+//! # Revoking overdue leases
+//!
+//! A restart or an election resets every lease to its full length, so a long lease might never end.
+//! The store therefore counts hours in etcd itself, where no wall clock can end a result early:
+//!
+//! 1. The key `%hour` has a lease of one hour. Once it has expired, the next process that notices
+//!    creates it again and writes `%hours`, by compare-and-swap. The version of `%hours` is the
+//!    number of the current hour.
+//! 2. A lease of more than an hour, or one for results, is *listed*: a key below `%leases/` names
+//!    the hour by which it must have ended.
+//! 3. Each process periodically revokes the listed leases whose hour has come.
+//!
+//! An hour can take too long, but never too short. So no lease is revoked early.
+//!
+//! A long lease for marks or the state of jobs is revoked once it is empty (`empty_leases.rs`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{OptionFuture, join};
+use tokio::sync::watch;
+
+use super::Client;
+use super::messages::{Granted, Op, Txn};
+use crate::base::clock::Time;
+use crate::builtin::Result;
+use crate::builtin::coordination::repeat_if_interrupted;
+use crate::store::StoreError;
+
+/// One hour in seconds.
+const HOUR: i64 = 3_600;
+
+/// The limit on the keys of one lease. With more keys, etcd stalls when the lease expires.
+const MAX_KEYS: u32 = 1_000;
+
+/// The same limit for a client with a login or a certificate. At each put of a user other than
+/// root, current versions of etcd check the user's right to every key of the lease.
+const MAX_CHECKED_KEYS: u32 = 50;
+
+/// The age from which a pending grant is no longer shared. Its connection may be dead.
+const SLOW_GRANT: Duration = Duration::from_secs(2);
+
+/// The longest time for which an exact lease is shared. See [`seconds`].
+const MAX_EXACT_SHARING: Duration = Duration::from_secs(10);
+
+/// The length in seconds up to which an empty lease is left to expire.
+const MAX_UNREVOKED_SECS: i64 = 300;
+
+/// The value of a listing. Some earlier versions revoke a lease whose listing is empty, without
+/// closing it.
+pub(super) const LISTED: &str = "2";
+
+/// How closely a lease fits the ttl of its keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LeaseFit {
+    /// The lease may outlast a long ttl by a hundredth of it, so that many keys share the lease.
+    Loose,
+    /// The lease is shared for at most [`MAX_EXACT_SHARING`], however long the ttl is. Its
+    /// remaining time then tells a mark's age. A long exact lease is revoked once it is empty.
+    Exact,
+}
+
+/// The properties that the keys on one lease have in common.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Class {
+    /// The length of the lease.
+    seconds: i64,
+    is_listed: bool,
+    /// Whether the lease is revoked once it is empty.
+    pub(super) is_revocable: bool,
+}
+
+/// A lease that etcd has granted.
+#[derive(Clone, Copy)]
+pub(super) struct Lease {
+    pub(super) id: i64,
+    pub(super) terms: Terms,
+}
+
+/// The listing or the comparison that a transaction needs in order to attach a key to a lease.
+#[derive(Clone, Copy)]
+pub(super) enum Terms {
+    None,
+    /// It lists the lease for revocation in this hour.
+    Listed {
+        last_hour: i64,
+    },
+    /// It requires that the lease is still open, which it has been since this revision.
+    Open {
+        revision: i64,
+    },
+}
+
+/// The newest lease of a class, to which more keys can be attached.
+pub(super) struct SharedLease {
+    grant: LeaseGrant,
+    /// When the grant was requested. The lease has begun no earlier.
+    asked: Time,
+    /// The number of keys that room is reserved for.
+    keys: u32,
+}
+
+/// A pending or finished request for a lease. The request runs on the store's thread, so a stalled
+/// caller can't delay the others that share it.
+#[derive(Clone)]
+pub(super) struct LeaseGrant(watch::Receiver<Option<Result<Lease>>>);
+
+/// One reading of the hour count in etcd.
+pub(super) struct Hour {
+    number: i64,
+    /// The revision of the key `%hour`, or 0 if that key has expired.
+    revision: i64,
+    first_seen: Time,
+}
+
+impl Client {
+    /// Reserves room for one key on a lease that lasts for at least `ttl` from now.
+    pub(super) fn reserve_lease(
+        self: &Arc<Self>,
+        ttl: Duration,
+        fit: LeaseFit,
+        name: &str,
+        time: Duration,
+    ) -> LeaseGrant {
+        let now = Time::now();
+        let lease = seconds(ttl, fit);
+        let class = Class {
+            seconds: lease,
+            is_listed: self.layout.is_result(name) || lease > HOUR,
+            // Exact leases are shared only briefly, and a mark is usually deleted long before its
+            // ttl. Without a revocation, empty leases would pile up in etcd.
+            is_revocable: fit == LeaseFit::Exact && lease > MAX_UNREVOKED_SECS,
+        };
+
+        let length = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
+        let max_keys = if self.target.has_identity {
+            MAX_CHECKED_KEYS
+        } else {
+            MAX_KEYS
+        };
+        let is_usable = |shared: &SharedLease| {
+            let age = now.saturating_since(shared.asked);
+            let works = shared
+                .grant
+                .0
+                .borrow()
+                .as_ref()
+                .map_or(age < SLOW_GRANT, Result::is_ok);
+            works && shared.keys < max_keys && age + ttl <= length(lease)
+        };
+
+        let mut latest = self.leases.lock();
+        if let Some(shared) = latest.get_mut(&class)
+            && is_usable(shared)
+        {
+            shared.keys += 1;
+            return shared.grant.clone();
+        }
+
+        // Other callers share a pending grant for up to `SLOW_GRANT`, and may be more patient than
+        // this one.
+        let time = time.max(self.target.command_timeout).max(SLOW_GRANT);
+        let grant = self.ask_for_lease(class, time);
+
+        // Forget the classes whose newest lease has expired.
+        latest.retain(|class, shared| now.saturating_since(shared.asked) < length(class.seconds));
+        // The keys that describe the lease are attached to it, too.
+        latest.insert(
+            class,
+            SharedLease {
+                grant: grant.clone(),
+                asked: now,
+                keys: 1 + u32::from(class.is_listed) + u32::from(class.is_revocable),
+            },
+        );
+        grant
+    }
+
+    /// Starts the grant of a lease on the store's thread.
+    fn ask_for_lease(self: &Arc<Self>, class: Class, time: Duration) -> LeaseGrant {
+        let (sender, receiver) = watch::channel(None);
+        let client = self.clone();
+        self.runtime.spawn(async move {
+            // These are a call's first requests, so their connection may have died while it was idle.
+            let grant = repeat_if_interrupted(|| client.grant(class.seconds, time));
+            let read_hour = || repeat_if_interrupted(|| client.read_hour(time));
+            let hour = OptionFuture::from(class.is_listed.then(read_hour));
+            let (id, hour) = match join(grant, hour).await {
+                (Ok(Granted { id }), hour) => (id, hour),
+                (Err(error), _) => return drop(sender.send_replace(Some(Err(error)))),
+            };
+
+            let terms = match hour {
+                Some(Ok(hour)) => client.list(id, class, &hour, time).await,
+                Some(Err(error)) => Err(error),
+                None => Ok(Terms::None),
+            };
+            let is_usable = terms.is_ok();
+            sender.send_replace(Some(terms.map(|terms| Lease { id, terms })));
+
+            if !is_usable {
+                // No caller has got this lease, and no listing may ever lead to it.
+                let _ = client.revoke(id, time).await;
+            } else if class.is_revocable {
+                client.revoke_when_empty(id).await;
+            }
+        });
+
+        LeaseGrant(receiver)
+    }
+
+    /// Returns the terms of a new lease that has to be listed. Lists a revocable one, and opens it.
+    async fn list(&self, id: i64, class: Class, now: &Hour, time: Duration) -> Result<Terms> {
+        // One more hour because the division rounds down, and one because the current hour may be
+        // almost over.
+        let last_hour = now.number + class.seconds / HOUR + 2;
+        if !class.is_revocable {
+            return Ok(Terms::Listed { last_hour });
+        }
+
+        let open = Txn::of(vec![
+            Op::put(self.layout.long_lease(last_hour, id), LISTED.to_owned(), id),
+            Op::put(self.layout.open_lease(id).key, String::new(), id),
+        ]);
+        let revision = self.txn(&open, time).await?.revision();
+        Ok(Terms::Open { revision })
+    }
+
+    async fn grant(&self, seconds: i64, time: Duration) -> Result<Granted> {
+        self.call("/etcdserverpb.Lease/LeaseGrant", &seconds, time)
+            .await
+    }
+
+    async fn read_hour(&self, time: Duration) -> Result<Hour> {
+        let read = Txn::of(vec![self.layout.hours().get(), self.layout.timer().get()]);
+        let mut answer = self.txn(&read, time).await?;
+
+        let number = answer
+            .take_range(0)
+            .first()
+            .map_or(0, |hours| hours.version);
+        let revision = answer
+            .take_range(1)
+            .first()
+            .map_or(0, |hour| hour.mod_revision);
+        Ok(Hour {
+            number,
+            revision,
+            first_seen: Time::now(),
+        })
+    }
+
+    /// Begins the next hour if the current one is over, and revokes the overdue leases.
+    ///
+    /// Restarts also prolong the lease of `%hour`. So an hour is also over once this process has
+    /// seen it unchanged for an hour. `seen` carries that observation from call to call.
+    pub(super) async fn revoke_overdue(
+        &self,
+        seen: &mut Option<Hour>,
+        time: Duration,
+    ) -> Result<()> {
+        let found = self.read_hour(time).await?;
+
+        if let Some(old) = seen
+            && (old.revision != found.revision || old.number != found.number)
+        {
+            *seen = None;
+        }
+        let Hour {
+            number: mut hour,
+            revision,
+            first_seen,
+        } = *seen.get_or_insert(found);
+
+        if revision == 0 || first_seen.age().as_secs() >= HOUR.unsigned_abs() {
+            let lease = self.grant(HOUR, time).await?.id;
+            let success = vec![
+                Op::put(self.layout.timer().key, String::new(), lease),
+                Op::put(self.layout.hours().key, String::new(), 0),
+            ];
+            let next = Txn::when(self.layout.timer().has_revision(revision), success);
+            // The comparison fails if another process has begun the hour first.
+            hour += i64::from(self.txn(&next, time).await?.succeeded);
+        }
+
+        for listed in self.get(self.layout.long_leases_until(hour), time).await? {
+            self.revoke(listed.lease, time).await?;
+        }
+        Ok(())
+    }
+}
+
+impl LeaseGrant {
+    /// Waits for the grant. After an error, the caller's own request hasn't been sent.
+    pub(super) async fn lease(mut self) -> Result<Lease> {
+        match self.0.wait_for(Option::is_some).await.as_deref() {
+            Ok(Some(Ok(lease))) => Ok(*lease),
+            Ok(Some(Err(error))) => Err(error.clone().nothing_done()),
+            _ => Err(StoreError::transient("the store's thread has ended")),
+        }
+    }
+}
+
+/// Returns the length of the lease for a ttl. The time beyond the ttl is how long the lease can be
+/// shared. The length is rounded down, so that similar ttls get the same one.
+fn seconds(ttl: Duration, fit: LeaseFit) -> i64 {
+    let floor = match fit {
+        LeaseFit::Loose => ttl / 100,
+        LeaseFit::Exact => Duration::ZERO,
+    };
+    let shared = (ttl / 10)
+        .min(MAX_EXACT_SHARING)
+        .max(floor)
+        .max(Duration::from_millis(500));
+
+    let step: u128 = 1 << (shared.as_secs() / 2).max(1).ilog2();
+    i64::try_from(ttl.saturating_add(shared).as_millis().div_ceil(1_000) / step * step)
+        .unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_outlasts_its_ttl_by_a_little() {
+        for (millis, expected) in [
+            (100, 1),
+            (800, 2),
+            (30_000, 33),
+            (600_000, 608),
+            (86_400_000, 87_040),
+        ] {
+            assert_eq!(
+                seconds(Duration::from_millis(millis), LeaseFit::Loose),
+                expected
+            );
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Checks the right to save a result, before an idempotent function starts.
+//!
+//! A role may cover a key's nodes, and not its result. The function would then run in every call.
+//! `connect` can't refuse such a role, because it is enough for plain locks and for replays.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use super::Etcd;
+use super::layout::Layout;
+use super::messages::{Op, Txn};
+use crate::builtin::Result;
+use crate::store::Lock;
+
+impl Etcd {
+    /// Returns `true` if `lock` may lead to a save whose right isn't proved yet. An operator's
+    /// lookup has no ttl, and saves nothing.
+    pub(super) fn must_check_rights(&self, lock: &Lock<'_>) -> bool {
+        lock.idempotent && !lock.ttl.is_zero() && !self.may_save.load(Relaxed)
+    }
+
+    /// Fails if the user may not save the result of `lock`.
+    pub(super) async fn check_rights(&self, lock: &Lock<'_>) -> Result<()> {
+        let layout = &self.layout;
+        // A save also reads the hour, and lists its lease for revocation. See `leases`.
+        let save = |key| {
+            vec![
+                Op::put(layout.result(key).key, String::new(), 0),
+                Op::put(layout.long_lease(0, 0), String::new(), 0),
+                layout.hours().get(),
+                layout.timer().get(),
+            ]
+        };
+
+        // The empty key stands for the prefix of all results. A role that covers only some results
+        // is checked in each call.
+        match self.probe(save(""), lock.timeout).await {
+            Err(error) if !error.is_transient() => self.probe(save(lock.key), lock.timeout).await,
+            probed => {
+                self.may_save.store(probed.is_ok(), Relaxed);
+                probed
+            }
+        }
+    }
+
+    async fn probe(&self, operations: Vec<Op>, time: Duration) -> Result<()> {
+        let probe = self.layout.dry_run(operations);
+        self.client.txn(&probe, time).await.map(drop)
+    }
+}
+
+impl Layout {
+    /// Returns a write that changes nothing.
+    pub(super) fn ping(&self) -> Txn {
+        self.dry_run(vec![Op::put(self.base().key, String::new(), 0)])
+    }
+
+    /// Puts operations under a condition that never holds. etcd still needs its quorum, and checks
+    /// the rights and the space to write. It skips those checks for a nested put, so this mustn't
+    /// be batched.
+    fn dry_run(&self, operations: Vec<Op>) -> Txn {
+        Txn::when(self.base().has_revision(-1), operations)
+    }
+}

@@ -1,0 +1,105 @@
+//! A pool of threads for `fsync` and other slow file operations, so that the store's threads can go
+//! on with other keys.
+//!
+//! Tokio's `spawn_blocking` isn't used, because it panics if no thread can be started.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Condvar, PoisonError};
+use std::time::Duration;
+use std::{io, thread};
+
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::base::sync::Mutex;
+
+/// The limit on concurrent operations. Each has a thread, and up to three file descriptors.
+const MAX_OPERATIONS: usize = 32;
+
+/// The time after which a thread without work ends.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Job = Box<dyn FnOnce() + Send>;
+
+pub(super) struct Disk {
+    permits: Arc<Semaphore>,
+    threads: Arc<Threads>,
+}
+
+#[derive(Default)]
+struct Threads {
+    queue: Mutex<Queue>,
+    has_jobs: Condvar,
+}
+
+/// Never has more jobs than idle threads, so no job waits for another one.
+#[derive(Default)]
+struct Queue {
+    jobs: VecDeque<Job>,
+    idle_threads: usize,
+}
+
+impl Disk {
+    pub(super) fn new() -> Disk {
+        Disk {
+            permits: Arc::new(Semaphore::new(MAX_OPERATIONS)),
+            threads: Arc::default(),
+        }
+    }
+
+    /// Runs `work` on a thread of the pool. Work that hangs keeps its permit, even after this
+    /// future was dropped.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let permit = self.permits.clone().acquire_owned().await;
+        let (sender, result) = oneshot::channel();
+        self.threads.start(Box::new(move || {
+            // The caller may have timed out while the work ran.
+            let _ = sender.send(work());
+            drop(permit);
+        }))?;
+        result.await.map_err(io::Error::other)?
+    }
+}
+
+impl Threads {
+    /// Hands a job to an idle thread, or else to a new one.
+    fn start(self: &Arc<Self>, job: Job) -> io::Result<()> {
+        let mut queue = self.queue.lock();
+        if queue.idle_threads > queue.jobs.len() {
+            queue.jobs.push_back(job);
+            drop(queue);
+            self.has_jobs.notify_one();
+            return Ok(());
+        }
+        drop(queue);
+
+        let threads = self.clone();
+        let work = move || {
+            job();
+            while let Some(job) = threads.next() {
+                job();
+            }
+        };
+
+        let started = thread::Builder::new()
+            .name("distlock-disk".to_owned())
+            .spawn(work);
+        started
+            .map(drop)
+            .map_err(|error| io::Error::other(format!("no thread can be started: {error}")))
+    }
+
+    /// Waits for a job. Returns `None` after [`IDLE_TIMEOUT`].
+    fn next(&self) -> Option<Job> {
+        let mut queue = self.queue.lock();
+        queue.idle_threads += 1;
+        let (mut queue, _) = self
+            .has_jobs
+            .wait_timeout_while(queue, IDLE_TIMEOUT, |queue| queue.jobs.is_empty())
+            .unwrap_or_else(PoisonError::into_inner);
+        queue.idle_threads -= 1;
+        queue.jobs.pop_front()
+    }
+}

@@ -1,0 +1,97 @@
+//! The names of the store's folders and files: `<root>[/prefix=<prefix>]/<00..ff>/<SHA-256 of the
+//! key>`.
+
+use std::fmt::Write;
+
+use sha2::{Digest, Sha256};
+
+use super::envelope::Head;
+use crate::builtin::record::backend::Search;
+use crate::builtin::record::format::push_hex;
+
+/// The age at which a temporary file counts as left behind by a killed process.
+pub(super) const ABANDONED_SECS: u64 = 3_600;
+
+/// The number of keys at which the first page of a sweep ends. A short-lived process might
+/// otherwise exit before it has read a large subfolder, and delete nothing.
+const MAX_FIRST_KEYS: usize = 64;
+
+/// The part of the store that one page of a search reads.
+#[derive(Clone, Copy)]
+pub(super) struct Scan {
+    pub(super) search: Search,
+    /// The number of the subfolder.
+    pub(super) number: u8,
+    /// The number of found keys at which the rest of the subfolder is skipped.
+    pub(super) max_keys: usize,
+}
+
+/// Returns the name of a prefix's folder. The empty prefix has none.
+pub(super) fn prefix_folder(prefix: &str) -> Option<String> {
+    let mut name = "prefix=".to_owned();
+    for byte in prefix.bytes() {
+        // Capitals are escaped, too, since some file systems ignore case.
+        if byte.is_ascii_lowercase() || byte.is_ascii_digit() {
+            name.push(byte.into());
+        } else {
+            // Writing to a `String` can't fail.
+            let _ = write!(name, "%{byte:02X}");
+        }
+    }
+
+    (!prefix.is_empty()).then_some(name)
+}
+
+pub(super) fn subfolder(number: u8) -> String {
+    format!("{number:02x}")
+}
+
+/// Returns the number of a key's subfolder, and the name of its file.
+pub(super) fn hash(key: &str) -> (u8, String) {
+    let hash = Sha256::digest(key);
+    let mut name = String::with_capacity(2 * hash.len());
+    push_hex(&mut name, &hash);
+    (hash.first().copied().unwrap_or_default(), name)
+}
+
+/// Returns whether a file's name is that of a record.
+pub(super) fn is_record(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|digit| digit.is_ascii_hexdigit())
+}
+
+/// Returns what a page of a search reads, and the subfolder of the next page.
+///
+/// A sweep starts at a random subfolder and wraps around, because a short-lived process sweeps only
+/// one.
+pub(super) fn page(search: Search, from: Option<u8>) -> (Scan, Option<u8>) {
+    let (number, max_keys) = match (from, search) {
+        (Some(number), _) => (number, usize::MAX),
+        (None, Search::Held) => (0, usize::MAX),
+        (None, Search::Expired) => (fastrand::u8(..), MAX_FIRST_KEYS),
+    };
+    let next = match search {
+        Search::Held => number.checked_add(1),
+        Search::Expired => Some(number.wrapping_add(1)),
+    };
+
+    (
+        Scan {
+            search,
+            number,
+            max_keys,
+        },
+        next,
+    )
+}
+
+/// Returns whether `search` finds the file `name` of the subfolder `number`, whose first line is
+/// `head`.
+pub(super) fn is_found(search: Search, head: &Head, now: u64, number: u8, name: &str) -> bool {
+    let is_match = match search {
+        Search::Held => head.held_until > now,
+        Search::Expired => head.expires <= now,
+    };
+
+    // The checksum isn't verified here, so check the key against the file's name.
+    is_match && hash(&head.key) == (number, name.to_owned())
+}

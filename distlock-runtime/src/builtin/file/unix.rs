@@ -1,0 +1,171 @@
+//! The file store's [`Backend`] on Unix.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Once};
+use std::{fmt, io};
+
+use tracing::warn;
+
+use super::folder::Folder;
+use super::tree::Tree;
+use super::written::Written;
+use super::{diagnose, envelope, explain, is_full, layout};
+use crate::base::clock::unix_micros;
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::builtin::record::backend::{Backend, Change, Found, Page, Search, damaged};
+use crate::store::{Finding, StoreError};
+
+/// The number of cached files at which the cache is emptied.
+const MAX_CACHED_FILES: usize = 4_096;
+
+/// The size above which a file isn't cached.
+const MAX_CACHED_BYTES: usize = 1_024;
+
+/// The [`Backend`]. It calls [`Folder`], and converts its I/O errors.
+pub(super) struct Files {
+    folder: Arc<Folder>,
+    /// Limits the warning about the file system to one.
+    warning: Once,
+    /// The files that this process has last read or written, so that a write needs no read before
+    /// it. A stale entry is harmless, because the write compares the bytes.
+    cache: Mutex<HashMap<String, Vec<u8>>>,
+}
+
+impl Files {
+    pub(super) fn new(root: PathBuf, prefix: &str) -> Files {
+        Files {
+            folder: Arc::new(Folder::new(Tree::new(root, prefix))),
+            warning: Once::new(),
+            cache: Mutex::default(),
+        }
+    }
+
+    /// Caches a key's file. `None` means that the key has none.
+    fn remember(&self, key: &str, file: Option<&[u8]>) {
+        let mut cache = self.cache.lock();
+        if cache.len() == MAX_CACHED_FILES {
+            cache.clear();
+        }
+
+        match file.filter(|file| file.len() <= MAX_CACHED_BYTES) {
+            Some(file) => cache.insert(key.to_owned(), file.to_vec()),
+            None => cache.remove(key),
+        };
+    }
+
+    /// Ends a request: reopens the spare file descriptors that the request has used up, and adds
+    /// `path` to its error.
+    fn finish<T>(&self, result: io::Result<T>, path: impl FnOnce(&Folder) -> PathBuf) -> Result<T> {
+        self.folder.tree.refill_spares();
+        result.map_err(|error| explain(&path(&self.folder), &error))
+    }
+}
+
+impl Backend for Files {
+    /// The bytes of the file. Files with the same bytes are the same state, so a step needs no open
+    /// descriptor between its read and its write.
+    type Version = Vec<u8>;
+    /// The number of a subfolder.
+    type Cursor = u8;
+
+    /// File operations that usually hit the page cache run on the store's threads, since a switch of
+    /// threads would take longer.
+    const MAY_BLOCK: bool = true;
+
+    /// The files are on this machine, so a second write costs no round trip.
+    const DELETES_MARKS: bool = true;
+
+    async fn connect(&self) -> Result<()> {
+        let root = |folder: &Folder| folder.tree.root.clone();
+        self.finish(self.folder.tree.root().map(drop), root)?;
+
+        let risk = diagnose::risk(&self.folder.tree.root);
+        // A local disk can sync, and trying it would make each start wait for the disk.
+        self.finish(self.folder.connect(risk.is_some()), root)?;
+
+        if let Some(Finding { found, fix, .. }) = risk {
+            self.warning
+                .call_once(|| warn!(target: "distlock", advice = fix, "{found}"));
+        }
+        Ok(())
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.finish(self.folder.ping().await, |folder| folder.tree.records())
+    }
+
+    /// A key that isn't in the cache is assumed to have no file.
+    fn guess(&self, key: &str) -> Option<Found<Vec<u8>>> {
+        let record = match self.cache.lock().get(key) {
+            Some(file) => Some((envelope::unwrap(key, file)?.to_owned(), file.clone())),
+            None => None,
+        };
+        let now = unix_micros();
+        Some(Found { record, now })
+    }
+
+    async fn get(&self, key: &str) -> Result<Found<Vec<u8>>> {
+        let found = self.finish(self.folder.get(key).await, |folder| folder.path(key))?;
+        let found = found.ok_or_else(|| damaged(&self.locate(key)))?;
+        self.remember(key, found.record.as_ref().map(|(_, file)| &file[..]));
+        Ok(found)
+    }
+
+    async fn put_if(&self, key: &str, old: Option<Vec<u8>>, change: Change) -> Result<bool> {
+        let path = |folder: &Folder| folder.path(key);
+        let new = envelope::wrap(key, &change);
+
+        // After a conflict, the step reads the file, which corrects this.
+        self.remember(key, new.as_deref().map(str::as_bytes));
+
+        // On a full disk, a record that only keeps a fencing token is deleted, so that `forget` and
+        // releases free space. Tokens are times, so they keep rising unless the clock is set back.
+        let to_delete = change.is_only_token.then(|| old.clone());
+        let mut written = self.folder.put_if(key, old, new, &change).await;
+        if let Some(old) = to_delete
+            && written.as_ref().is_err_and(is_full)
+        {
+            self.remember(key, None);
+            written = self.folder.put_if(key, old, None, &change).await;
+        }
+
+        match self.finish(written, path)? {
+            Written::Conflict => Ok(false),
+            Written::Done => Ok(true),
+            // Other processes already see the record. So the error must say that the write may have
+            // happened, or nobody would release a lock that it has granted.
+            Written::Unsynced(error) => self
+                .finish(Err(error), path)
+                .map_err(StoreError::after_unanswered),
+        }
+    }
+
+    async fn keys(&self, search: Search, from: Option<u8>) -> Result<Page<u8>> {
+        let (scan, next) = layout::page(search, from);
+        let keys = self
+            .folder
+            .off_thread(move |folder| folder.keys(scan))
+            .await;
+        let keys = self.finish(keys, |folder| folder.tree.subfolder_path(scan.number))?;
+        Ok((keys, next))
+    }
+
+    async fn diagnose(&self) -> Vec<Finding> {
+        self.folder
+            .off_thread(|folder| Ok(diagnose::diagnose(&folder.tree)))
+            .await
+            .unwrap_or_else(|error| vec![diagnose::unchecked(&error)])
+    }
+
+    fn locate(&self, key: &str) -> String {
+        format!("the file `{}`", self.folder.path(key).display())
+    }
+}
+
+impl fmt::Debug for Files {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the folder `{}`", self.folder.tree.records().display())
+    }
+}

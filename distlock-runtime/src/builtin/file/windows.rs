@@ -1,0 +1,468 @@
+//! The file store's [`Backend`] on Windows.
+//!
+//! The version of a record is its file's content. A write takes these steps:
+//!
+//! 1. Open `<record>.lock` without sharing it. That fails while another writer has it open. Windows
+//!    deletes the file when it is closed, also if the process is killed.
+//! 2. Read the record, and compare its bytes.
+//! 3. Write `<record>.new`, flush it, and rename it over the record. Or delete the record.
+//! 4. Flush again if a result or a fencing token has changed. Windows can't flush a folder, but
+//!    NTFS writes its log with the file, and that log has the rename.
+//!
+//! # Invariants
+//!
+//! - A file is complete and flushed before it gets a record's name, and is never modified. So a
+//!   reader that finds the file needs no lock, and a killed process leaves either the old record or
+//!   the new one.
+//! - Windows may report a file as missing while it is being replaced. So a record counts as missing
+//!   only if it is so under its lock file. A reader that can't create that file reads twice, with a
+//!   pause that outlasts a rename.
+//! - Only the writer that has the lock file open changes a record or its `.new` file. So of two
+//!   writers that have read the same version, at most one succeeds.
+//! - A file that another program has open, such as a virus scanner, makes a write count as a
+//!   conflict, which the store repeats. A read waits for up to [`MAX_WAIT`].
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::windows::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
+
+use tracing::warn;
+
+use super::disk::Disk;
+use super::envelope::{self, MAX_FILE_BYTES, MAX_HEAD_BYTES};
+use super::layout::ABANDONED_SECS;
+use super::written::Written;
+use super::{diagnose_location, drive, existing, explain, is_full, layout, root_is_gone};
+use crate::base::clock::unix_micros;
+use crate::base::task;
+use crate::builtin::Result;
+use crate::builtin::record::backend::{Backend, Change, Found, Page, Search, damaged};
+use crate::store::{Finding, StoreError};
+
+const FILE_FLAG_DELETE_ON_CLOSE: u32 = 0x0400_0000;
+
+const ERROR_ACCESS_DENIED: i32 = 5;
+const ERROR_SHARING_VIOLATION: i32 = 32;
+const ERROR_LOCK_VIOLATION: i32 = 33;
+const ERROR_DELETE_PENDING: i32 = 303;
+
+/// How long a read waits for a file that is in use.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a rename or a deletion waits. The readers of other processes need far less.
+const MAX_WRITE_WAIT: Duration = Duration::from_millis(20);
+
+/// The [`Backend`]. All file operations run on the threads of [`Disk`], since a virus scanner can
+/// delay each of them.
+pub(super) struct Files {
+    folder: Arc<Folder>,
+    disk: Disk,
+    /// Limits the warning about the drive to one.
+    warning: Once,
+}
+
+struct Folder {
+    /// The folder that the URL names.
+    root: PathBuf,
+    /// The folder that contains the subfolders.
+    records: PathBuf,
+    /// Whether the root was checked and created. From then on, a missing root is an error.
+    has_seen_root: AtomicBool,
+    /// Whether the disk had no room for the test file of `connect`.
+    owes_test: AtomicBool,
+}
+
+impl Files {
+    pub(super) fn new(root: PathBuf, prefix: &str) -> Files {
+        let mut records = root.clone();
+        records.extend(layout::prefix_folder(prefix));
+        Files {
+            folder: Arc::new(Folder {
+                root,
+                records,
+                has_seen_root: AtomicBool::new(false),
+                owes_test: AtomicBool::new(false),
+            }),
+            disk: Disk::new(),
+            warning: Once::new(),
+        }
+    }
+
+    /// Checks the root, and then runs `work` for `path` on another thread.
+    async fn run<T: Send + 'static>(
+        &self,
+        path: PathBuf,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (folder, given) = (self.folder.clone(), path.clone());
+        // The outer error is about the root, and the inner one about `path`.
+        let work = move || folder.check_root().map(|()| work(&given));
+        let done = self.disk.run(work).await;
+        done.map_err(|error| explain(&self.folder.root, &error))?
+            .map_err(|error| explain(&path, &error))
+    }
+
+    fn path(&self, key: &str) -> PathBuf {
+        let (number, name) = layout::hash(key);
+        self.subfolder(number).join(name)
+    }
+
+    fn subfolder(&self, number: u8) -> PathBuf {
+        self.folder.records.join(layout::subfolder(number))
+    }
+
+    /// Returns a path that no record has.
+    fn test_path(&self) -> PathBuf {
+        self.subfolder(0).join(task::uuid().to_string())
+    }
+}
+
+impl Folder {
+    /// The first call refuses a network drive, and creates the root.
+    fn check_root(&self) -> io::Result<()> {
+        if self.has_seen_root.load(Ordering::Relaxed) {
+            return existing(self.root.metadata())?
+                .map(drop)
+                .ok_or_else(root_is_gone);
+        }
+
+        drive::refuse_network(&self.root)?;
+        fs::create_dir_all(&self.root)?;
+        self.has_seen_root.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl Backend for Files {
+    /// The bytes of the file.
+    type Version = Vec<u8>;
+    /// The number of a subfolder.
+    type Cursor = u8;
+
+    /// The store has the same threads as on Unix, although [`Disk`] runs all file operations here.
+    const MAY_BLOCK: bool = true;
+
+    /// The files are on this machine, so a second write costs no round trip.
+    const DELETES_MARKS: bool = true;
+
+    async fn connect(&self) -> Result<()> {
+        let folder = self.folder.clone();
+        let test = move |path: &Path| {
+            match try_all_steps(path) {
+                // A user who can't create files may still inspect locks, and can't acquire any.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+                // A full disk can still be read and cleaned, so the test waits for the first write.
+                Err(error) if is_full(&error) => folder.owes_test.store(true, Ordering::Relaxed),
+                tried => tried?,
+            }
+            Ok(drive::risk(&folder.root))
+        };
+
+        if let Some(Finding { found, fix, .. }) = self.run(self.test_path(), test).await? {
+            self.warning
+                .call_once(|| warn!(target: "distlock", advice = fix, "{found}"));
+        }
+        Ok(())
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.run(self.test_path(), try_all_steps).await
+    }
+
+    async fn get(&self, key: &str) -> Result<Found<Vec<u8>>> {
+        let now = unix_micros();
+        let read = self.run(self.path(key), |path| read_record(path, MAX_FILE_BYTES));
+        let Some(bytes) = read.await? else {
+            return Ok(Found { record: None, now });
+        };
+
+        let text = envelope::unwrap(key, &bytes).ok_or_else(|| damaged(&self.locate(key)))?;
+        Ok(Found {
+            record: Some((text.to_owned(), bytes)),
+            now,
+        })
+    }
+
+    async fn put_if(&self, key: &str, old: Option<Vec<u8>>, change: Change) -> Result<bool> {
+        let new = envelope::wrap(key, &change);
+
+        if !change.is_only_token && self.folder.owes_test.load(Ordering::Relaxed) {
+            self.ping().await?;
+            self.folder.owes_test.store(false, Ordering::Relaxed);
+        }
+
+        let write = move |path: &Path| {
+            let swap_to = |new| swap(path, old.as_deref(), new, change.is_durable);
+            match swap_to(new.as_deref()) {
+                // Free space. Fencing tokens are times, so they keep rising without the record.
+                Err(error) if is_full(&error) && change.is_only_token => swap_to(None),
+                written => written,
+            }
+        };
+
+        match self.run(self.path(key), write).await? {
+            Written::Conflict => Ok(false),
+            Written::Done => Ok(true),
+            // Other processes already see the record. So the error must say that the write may have
+            // happened, or nobody would release a lock that it has granted.
+            Written::Unsynced(error) => {
+                let error = explain(&self.path(key), &error);
+                Err(StoreError::after_unanswered(error))
+            }
+        }
+    }
+
+    async fn keys(&self, search: Search, from: Option<u8>) -> Result<Page<u8>> {
+        let (scan, next) = layout::page(search, from);
+        let keys = move |subfolder: &Path| keys(subfolder, scan);
+        Ok((self.run(self.subfolder(scan.number), keys).await?, next))
+    }
+
+    async fn diagnose(&self) -> Vec<Finding> {
+        let root = self.folder.root.clone();
+        let check = move |test_file: &Path| {
+            let drive = drive::diagnose(&root, test_file);
+            Ok([drive]
+                .into_iter()
+                .chain(diagnose_location(&root))
+                .collect())
+        };
+        let findings = self.run(self.test_path(), check).await;
+        findings.unwrap_or_else(|error| vec![drive::unchecked(&error)])
+    }
+
+    fn locate(&self, key: &str) -> String {
+        format!("the file `{}`", self.path(key).display())
+    }
+}
+
+impl fmt::Debug for Files {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the folder `{}`", self.folder.records.display())
+    }
+}
+
+/// Replaces the record `old` with `new`, where `None` means no file.
+fn swap(
+    path: &Path,
+    old: Option<&[u8]>,
+    new: Option<&str>,
+    is_durable: bool,
+) -> io::Result<Written> {
+    let Some(_lock) = lock(path)? else {
+        return Ok(Written::Conflict);
+    };
+    if read(path, MAX_FILE_BYTES)?.as_deref() != old {
+        return Ok(Written::Conflict);
+    }
+
+    // Windows would refuse the change with the same error as for a file that is in use.
+    if old.is_some() && path.metadata()?.permissions().readonly() {
+        let reason = "it is read-only";
+        return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
+    }
+
+    let Some(new) = new else {
+        let deleted = patiently(MAX_WRITE_WAIT, || existing(fs::remove_file(path)));
+        return Ok(match unless_in_use(deleted)? {
+            Some(_) => Written::Done,
+            None => Written::Conflict,
+        });
+    };
+
+    let temporary = path.with_extension("new");
+    let Some(mut file) = unless_in_use(File::create(&temporary))? else {
+        return Ok(Written::Conflict);
+    };
+    file.write_all(new.as_bytes())?;
+    file.sync_all()?;
+
+    let renamed = unless_in_use(patiently(MAX_WRITE_WAIT, || fs::rename(&temporary, path)))?;
+    Ok(match renamed {
+        None => Written::Conflict,
+        // The first flush came before the rename, so it hasn't covered the new name.
+        Some(()) if is_durable => Written::after_syncing(&file),
+        Some(()) => Written::Done,
+    })
+}
+
+/// Opens a record's lock file, and creates its subfolder if that is missing. Returns `None` if
+/// another writer has the lock.
+fn lock(record: &Path) -> io::Result<Option<File>> {
+    let open = |path: &Path| {
+        File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .share_mode(0)
+            .custom_flags(FILE_FLAG_DELETE_ON_CLOSE)
+            .open(path)
+    };
+
+    let path = record.with_extension("lock");
+    match open(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            fs::create_dir_all(record.parent().unwrap_or(record))?;
+            unless_in_use(open(&path))
+        }
+        // This also is the error for a file that is being deleted. A new name tells the two apart.
+        Err(error) if error.raw_os_error() == Some(ERROR_ACCESS_DENIED) => {
+            open(&record.with_file_name(format!("{}.lock", task::uuid()))).map(|_| None)
+        }
+        opened => unless_in_use(opened),
+    }
+}
+
+/// Takes a test file through the steps of a record: lock, create, replace and delete.
+fn try_all_steps(path: &Path) -> io::Result<()> {
+    let excludes = lock(path)?.is_none_or(|_first| !matches!(lock(path), Ok(Some(_))));
+    if !excludes {
+        return Err(io::Error::new(
+            ErrorKind::Unsupported,
+            "its file system lets two writers open one lock file; use a local disk",
+        ));
+    }
+
+    let is_durable = false;
+    for (old, new) in [(None, Some("1")), (Some("1"), Some("2")), (Some("2"), None)] {
+        let step = || -> io::Result<()> {
+            match swap(path, old.map(str::as_bytes), new, is_durable)? {
+                // No other writer knows this name, so another program has the file open.
+                // `patiently` repeats the step after this error.
+                Written::Conflict => Err(io::Error::from_raw_os_error(ERROR_SHARING_VIOLATION)),
+                Written::Done => Ok(()),
+                Written::Unsynced(error) => Err(error),
+            }
+        };
+        patiently(MAX_WAIT, step)?;
+    }
+    Ok(())
+}
+
+/// Returns the keys of one subfolder that match the search. A sweep also deletes what killed writers
+/// have left.
+///
+/// Skips a file whose first line is damaged. The calls for its key report the error.
+fn keys(subfolder: &Path, scan: layout::Scan) -> io::Result<Vec<String>> {
+    let layout::Scan { search, number, .. } = scan;
+    let (mut keys, now) = (Vec::new(), unix_micros());
+    for entry in existing(fs::read_dir(subfolder))?.into_iter().flatten() {
+        if keys.len() == scan.max_keys {
+            break;
+        }
+
+        let entry = entry?;
+        let (path, name) = (entry.path(), entry.file_name());
+        let name = name.to_str().unwrap_or_default();
+        if layout::is_record(name) {
+            // A listing must not silently omit a lock, but one unreadable file must not stop a
+            // sweep.
+            let bytes = match (read_record(&path, MAX_HEAD_BYTES), search) {
+                (bytes, Search::Held) => bytes.map_err(|error| {
+                    io::Error::new(error.kind(), format!("its file `{name}`: {error}"))
+                })?,
+                (bytes, Search::Expired) => bytes.unwrap_or_default(),
+            };
+
+            let head = bytes.and_then(|bytes| envelope::head(&bytes));
+            let found = head.filter(|head| layout::is_found(search, head, now, number, name));
+            keys.extend(found.map(|head| head.key));
+        } else if search == Search::Expired
+            && name.strip_suffix(".new").is_some_and(layout::is_record)
+            && let Ok(Some(_lock)) = lock(&path)
+        {
+            // The lock file proves that no writer is using this file. After a failure, the file
+            // stays for a later sweep.
+            let _ = fs::remove_file(path);
+        } else if search == Search::Expired && is_abandoned_test_file(&path) {
+            let _ = fs::remove_file(path);
+        }
+    }
+
+    Ok(keys)
+}
+
+/// Returns whether a process that was killed in [`try_all_steps`] has left this file.
+fn is_abandoned_test_file(path: &Path) -> bool {
+    let stem = path.file_stem().and_then(|stem| stem.to_str());
+    let age = || path.metadata().ok()?.modified().ok()?.elapsed().ok();
+    stem.is_some_and(|stem| uuid::Uuid::try_parse(stem).is_ok())
+        && age().is_some_and(|age| age.as_secs() > ABANDONED_SECS)
+}
+
+/// Like [`read`], for a caller that doesn't have the record's lock file.
+fn read_record(path: &Path, limit: u64) -> io::Result<Option<Vec<u8>>> {
+    let begin = Instant::now();
+    loop {
+        let found = read(path, limit)?;
+        // No subfolder is ever renamed, so a missing one is believed.
+        if found.is_some() || !path.parent().unwrap_or(path).try_exists()? {
+            return Ok(found);
+        }
+
+        match lock(path) {
+            Ok(Some(_lock)) => return read(path, limit),
+            Ok(None) if begin.elapsed() < MAX_WAIT => thread::sleep(Duration::from_millis(1)),
+            Ok(None) => return Err(io::Error::from_raw_os_error(ERROR_SHARING_VIOLATION)),
+            // Without the right or the space to create the lock file, wait out a rename instead.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied || is_full(&error) => {
+                thread::sleep(MAX_WRITE_WAIT);
+                return read(path, limit);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Reads up to `limit` bytes of a file. Returns `None` if the file is missing.
+fn read(path: &Path, limit: u64) -> io::Result<Option<Vec<u8>>> {
+    patiently(MAX_WAIT, || {
+        let Some(file) = existing(File::open(path))? else {
+            return Ok(None);
+        };
+
+        let mut bytes = Vec::with_capacity(1_024);
+        file.take(limit).read_to_end(&mut bytes)?;
+        Ok(Some(bytes))
+    })
+}
+
+/// Repeats an operation for up to `time`, while its file is in use.
+fn patiently<T>(time: Duration, operation: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    let begin = Instant::now();
+    loop {
+        match operation() {
+            Err(error) if is_in_use(&error) && begin.elapsed() < time => {
+                thread::sleep((begin.elapsed() / 4).max(Duration::from_millis(1)));
+            }
+            done => return done,
+        }
+    }
+}
+
+/// Turns the error for a file that is in use into `None`.
+fn unless_in_use<T>(done: io::Result<T>) -> io::Result<Option<T>> {
+    match done {
+        Err(error) if is_in_use(&error) => Ok(None),
+        done => done.map(Some),
+    }
+}
+
+/// Returns whether an error may mean that another handle has the file open. Windows denies access
+/// to a file that is being deleted, and a rename over one that is open.
+fn is_in_use(error: &io::Error) -> bool {
+    matches!(
+        error.raw_os_error(),
+        Some(
+            ERROR_ACCESS_DENIED
+                | ERROR_SHARING_VIOLATION
+                | ERROR_LOCK_VIOLATION
+                | ERROR_DELETE_PENDING
+        )
+    )
+}

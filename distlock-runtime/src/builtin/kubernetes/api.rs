@@ -1,0 +1,401 @@
+//! Sends requests to the API server, with the bearer token, retries and throttling.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use http::request::Builder;
+use http::{Method, StatusCode};
+use serde_json::Value;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::Cluster;
+use super::client::Client;
+use super::creations::Creations;
+use super::throttle::Throttle;
+use crate::LockError;
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
+use crate::base::task::IoThread;
+use crate::builtin::Result;
+use crate::builtin::net::http2::{Broken, Response};
+use crate::builtin::net::link::{Connection, Link};
+use crate::builtin::net::target::Target;
+use crate::builtin::sweeping::Sweeping;
+use crate::store::{Cause, StoreError};
+
+/// The age at which the token is read again. The kubelet replaces a token long before it expires.
+const MAX_TOKEN_AGE: Duration = Duration::from_secs(60);
+
+/// The part of its timeout that a request must have left to be retried.
+const MIN_RETRY_TIME: Duration = Duration::from_millis(100);
+
+/// The time since 1970 beyond which the `Date` of a reply is ignored: a thousand years.
+const MAX_DATE: Duration = Duration::from_secs(1_000 * 365 * 24 * 60 * 60);
+
+/// The fix in an error about a missing right.
+pub(super) const ROLE: &str = "a Role must grant `create` on `leases`, and `get`, `patch` and \
+    `delete` on the Lease of each key; fencing tokens need the Lease \
+    `distlock-tokens`, too";
+
+const THROTTLED: &str = "API Priority and Fairness, or a proxy, limits our requests";
+
+/// The client for the Leases of one namespace.
+pub(super) struct Kubernetes {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) rights: Mutex<Rights>,
+    /// The bearer token, and when its last refresh has begun.
+    token: Mutex<Option<(String, Time)>>,
+    pub(super) link: Link<Client>,
+    pub(super) creations: Arc<Creations>,
+    throttle: Throttle,
+    /// The `Date` of the last successful reply, and when that has arrived.
+    date: Mutex<Option<(SystemTime, Time)>>,
+    pub(super) sweeping: Sweeping,
+    /// The thread that drives the connections.
+    thread: IoThread,
+}
+
+/// What is known of our user's rights to renew and release a Lease.
+#[derive(Default)]
+pub(super) enum Rights {
+    /// The store hasn't connected yet.
+    #[default]
+    Unread,
+    /// The server has listed all RBAC rules of our user.
+    Rules(Vec<Value>),
+    /// The server lists no complete rules, but has allowed dry runs on a Lease that no Role names.
+    All,
+    /// The server has refused those, too. The Role may name single Leases, so each is tried before
+    /// its first use. These have passed.
+    Tried(BTreeSet<String>),
+}
+
+/// An object that the API server has returned, usually a Lease.
+pub(super) struct Found {
+    pub(super) object: Value,
+    /// The server's time, from the reply's `Date` header.
+    pub(super) date: Option<SystemTime>,
+}
+
+/// A request without its path.
+pub(super) struct Call {
+    method: Method,
+    body: Bytes,
+    /// The timeout, including retries and pauses.
+    time: Duration,
+    /// Whether the request serves a renewal or release, which throttling may delay but not refuse.
+    is_of_holder: bool,
+    /// The token of the caller that the request makes the holder.
+    new_holder: Option<String>,
+}
+
+impl Found {
+    /// Returns the string at a JSON pointer.
+    pub(super) fn text(&self, path: &str) -> Option<&str> {
+        self.object.pointer(path)?.as_str()
+    }
+
+    /// Returns the annotation `distlock/<name>`.
+    pub(super) fn annotation(&self, name: &str) -> Option<&str> {
+        self.text(&format!("/metadata/annotations/distlock~1{name}"))
+    }
+}
+
+impl Call {
+    pub(super) fn of_holder(self, is_of_holder: bool) -> Call {
+        Call {
+            is_of_holder,
+            ..self
+        }
+    }
+
+    /// Marks the request as one that makes the caller with `token` the holder, if there is one.
+    pub(super) fn acquiring(self, token: Option<&str>) -> Call {
+        Call {
+            new_holder: token.map(str::to_owned),
+            ..self
+        }
+    }
+
+    pub(super) fn get(time: Duration) -> Call {
+        Call {
+            method: Method::GET,
+            body: Bytes::new(),
+            time,
+            is_of_holder: false,
+            new_holder: None,
+        }
+    }
+
+    pub(super) fn with_body(method: Method, body: &Value, time: Duration) -> Call {
+        Call {
+            method,
+            body: body.to_string().into(),
+            ..Call::get(time)
+        }
+    }
+}
+
+impl Kubernetes {
+    pub(super) fn new(cluster: Cluster) -> Result<Kubernetes, LockError> {
+        let thread = IoThread::start("distlock-kubernetes")
+            .map_err(|error| LockError::no_thread("the store", &error))?;
+
+        let cluster = Arc::new(cluster);
+        let (runtime, shared) = (thread.runtime.clone(), cluster.clone());
+        let link = Link::new(cluster.target.to_string(), move |attempt| {
+            runtime.spawn(shared.clone().serve(attempt));
+        });
+
+        Ok(Kubernetes {
+            cluster,
+            rights: Mutex::default(),
+            token: Mutex::default(),
+            link,
+            creations: Arc::default(),
+            throttle: Throttle::default(),
+            date: Mutex::default(),
+            sweeping: Sweeping::default(),
+            thread,
+        })
+    }
+
+    /// Sends a request to the path of the Leases, followed by `rest`. Returns `None` if the Lease
+    /// is missing, exists already or has changed.
+    pub(super) async fn call(&self, rest: &str, call: Call) -> Result<Option<Found>> {
+        self.call_path(&self.cluster.path(rest), call).await
+    }
+
+    /// Returns the later of our time and the server's. A result's expiry counts from it, so that no
+    /// single clock that is behind ends the result early.
+    pub(super) fn latest_time(&self) -> SystemTime {
+        let date = *self.date.lock();
+        let of_server = date.and_then(|(date, arrived)| date.checked_add(arrived.age()));
+        let now = SystemTime::now();
+        of_server.map_or(now, |time| time.max(now))
+    }
+
+    pub(super) async fn server_version(&self, time: Duration) -> Result<String> {
+        let found = self.call_path("/version", Call::get(time)).await?;
+        let version = found.and_then(|found| found.text("/gitVersion").map(str::to_owned));
+        version.ok_or_else(|| {
+            StoreError::permanent(format!("{} tells no version", self.cluster.target))
+        })
+    }
+
+    /// Watches a Lease. Notifies `wakeup` when the watch has begun, and of each change. Returns the
+    /// HTTP status when the watch ends, or `None` if it has failed without one.
+    pub(super) async fn watch_lease(
+        &self,
+        name: &str,
+        wakeup: &Notify,
+        time: Duration,
+    ) -> Option<StatusCode> {
+        sleep(self.throttle.pause()).await;
+        let connection = self.link.get().await.ok()?;
+
+        // With version 0, the server's cache starts the watch before it replies. So no change after
+        // the reply is missed.
+        let path = self.cluster.path(&format!(
+            "?watch=1&resourceVersion=0&fieldSelector=metadata.name%3D{name}"
+        ));
+        let token = self.token(time).await.ok()?;
+        let request = self
+            .cluster
+            .request(&connection, &Method::GET, &path, token);
+
+        let (status, headers) = connection.watch(request, || wakeup.notify_one()).await?;
+        self.throttle.record(status, &headers);
+        Some(status)
+    }
+
+    /// Like [`call`](Self::call), for any path of the API.
+    pub(super) async fn call_path(&self, path: &str, call: Call) -> Result<Option<Found>> {
+        let mut response = self.send(path, &call).await?;
+        if response.status() == StatusCode::UNAUTHORIZED {
+            // The token may have been rotated. Read it again, and retry once.
+            *self.token.lock() = None;
+            response = self.send(path, &call).await?;
+        }
+
+        let found = parse(&self.cluster.target, &response)?;
+        // A date near the year 9999 would give an expiry that RFC 3339 can't express.
+        let date = found.as_ref().and_then(|found| found.date);
+        if let Some(date) = date.filter(|date| *date < SystemTime::UNIX_EPOCH + MAX_DATE) {
+            *self.date.lock() = Some((date, Time::now()));
+        }
+        Ok(found)
+    }
+
+    /// Sends a request. Retries while time is left, if the server hasn't processed the request or
+    /// has replied with 429.
+    async fn send(&self, path: &str, call: &Call) -> Result<Response> {
+        let deadline = Time::after(call.time);
+        let mut time = call.time;
+        loop {
+            time -= self.await_retry_after(call.is_of_holder, time).await?;
+
+            let connection = self.link.get_within(time).await?;
+            let token = self.token(time).await?;
+            let request = self.cluster.request(&connection, &call.method, path, token);
+            let response = self.exchange(&connection, request, call, time).await?;
+
+            // The server closes a connection after a 401. After a 5xx, another server may do
+            // better.
+            let is_usable = |status: StatusCode| {
+                status != StatusCode::UNAUTHORIZED && !status.is_server_error()
+            };
+            if !response
+                .as_ref()
+                .is_ok_and(|response| is_usable(response.status()))
+            {
+                connection.retire();
+            }
+
+            let may_retry = match &response {
+                Ok(response) => {
+                    self.throttle.record(response.status(), response.headers());
+                    response.status() == StatusCode::TOO_MANY_REQUESTS
+                }
+                Err(broken) => broken.is_unprocessed,
+            };
+            time = deadline.remaining();
+            if !may_retry || time < MIN_RETRY_TIME {
+                return response.map_err(|broken| broken.explain(&connection.name));
+            }
+        }
+    }
+
+    /// Sends a request once, and waits at most `time` for its reply.
+    ///
+    /// # Cancel safety
+    ///
+    /// An acquisition goes on after that time, and if this future is dropped. `creations` says why.
+    async fn exchange(
+        &self,
+        connection: &Arc<Connection<Client>>,
+        request: Builder,
+        call: &Call,
+        time: Duration,
+    ) -> Result<Result<Response, Broken>> {
+        let body = call.body.clone();
+        let Some(token) = &call.new_holder else {
+            return connection
+                .within(time, connection.call(request, body))
+                .await;
+        };
+
+        let creation = self.creations.begin(token);
+        let own_time = time.max(self.cluster.target.command_timeout);
+        let used = connection.clone();
+        let task = self.thread.runtime.spawn(async move {
+            let response = used.within(own_time, used.call(request, body)).await;
+            // After a 5xx, the server may still apply the request.
+            if matches!(&response, Ok(Ok(response)) if !response.status().is_server_error()) {
+                creation.answered();
+            }
+            response
+        });
+
+        match timeout(time, task).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(_)) => Err(StoreError::unanswered("the store's thread has ended")),
+            Err(_) => Err(connection.timed_out(time)),
+        }
+    }
+
+    /// Sleeps for the pause that the server has asked for, and returns the time slept.
+    ///
+    /// If the pause exceeds half of `time`, the request fails. A holder can't put off its renewal
+    /// or release, so it sleeps for half of `time` and goes on.
+    async fn await_retry_after(&self, is_of_holder: bool, time: Duration) -> Result<Duration> {
+        let asked = self.throttle.pause();
+        if asked > time / 2 && !is_of_holder {
+            let seconds = asked.as_secs() + 1;
+            let text = format!(
+                "{} has asked for a pause, which lasts another {seconds}s; {THROTTLED}",
+                self.cluster.target
+            );
+            return Err(StoreError::transient(text));
+        }
+
+        let pause = asked.min(time / 2);
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+        Ok(pause)
+    }
+
+    /// Returns the bearer token, and refreshes it if it is old. If the refresh fails or is slow,
+    /// the old token is used: only a 401 proves that it has expired.
+    async fn token(&self, time: Duration) -> Result<Option<String>> {
+        let now = Time::now();
+        let old = self.token.lock().clone();
+        let new = match old {
+            Some((token, read)) if now.saturating_since(read) < MAX_TOKEN_AGE => {
+                return Ok(Some(token));
+            }
+            Some((token, _)) => {
+                // Reset the age first, so that concurrent requests don't refresh the token, too.
+                *self.token.lock() = Some((token.clone(), now));
+                match timeout(time / 2, self.cluster.read_token()).await {
+                    Ok(Ok(Some(new))) => Some(new),
+                    _ => Some(token),
+                }
+            }
+            None => self.cluster.read_token().await?,
+        };
+
+        *self.token.lock() = new.clone().map(|token| (token, now));
+        Ok(new)
+    }
+}
+
+/// Returns the object in a reply, or `None` if the Lease is missing, exists already or has changed.
+pub(super) fn parse(server: &Target, response: &Response) -> Result<Option<Found>> {
+    let date = response
+        .headers()
+        .get("date")
+        .and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+    let found = serde_json::from_slice(response.body())
+        .ok()
+        .map(|object| Found { object, date });
+
+    let detail = |path| found.as_ref()?.text(path);
+    match response.status().as_u16() {
+        // A missing namespace is an error, and so is a reply that names no kind of object.
+        404 | 409 if detail("/details/kind").is_some_and(|kind| kind != "namespaces") => Ok(None),
+        200..300 if found.is_some() => Ok(found),
+        _ => Err(explain(
+            server,
+            response.status(),
+            detail("/message").unwrap_or("no reason"),
+        )),
+    }
+}
+
+/// Converts an error status to a `StoreError`, with a fix where one is known. After a 5xx, the
+/// request may have been applied.
+fn explain(name: &Target, status: StatusCode, message: &str) -> StoreError {
+    let text = format!("{name} answered {status}: {message}");
+    let with_fix = |fix| StoreError::permanent(format!("{text}; {fix}"));
+    match status.as_u16() {
+        401 => with_fix("the token is wrong or has expired"),
+        403 if message.contains("system:anonymous") => {
+            with_fix("no token was sent, so check `token_file`")
+        }
+        403 if message.contains("cannot list") => {
+            with_fix("a Role must grant `list` on `leases` for this")
+        }
+        403 if message.contains("cannot") => with_fix(ROLE).because(Cause::Forbidden),
+        403 if message.contains("exceeded quota") => {
+            with_fix("raise the ResourceQuota, or `forget` saved results").because(Cause::Full)
+        }
+        429 => StoreError::transient(format!("{name} answered {status}: {THROTTLED}")),
+        400..500 => StoreError::permanent(text),
+        _ => StoreError::unanswered(text),
+    }
+}

@@ -1,0 +1,308 @@
+//! Merges concurrent requests of one kind into batches. A batch takes one round trip and one
+//! commit.
+//!
+//! Callers put their requests into an unbounded FIFO channel. One worker task loops:
+//!
+//! 1. Wait until fewer than [`MAX_IN_FLIGHT`] batches are in flight.
+//! 2. Wait for a request, and then for a connection: one that is reserved for this batcher, or one
+//!    of the pool's spare ones. Take all requests that have queued by then, up to the maximum length
+//!    of a batch.
+//! 3. Sort the batch by key, and spawn a task that sends it.
+//! 4. Unless the batch was full, wait for that task, but only for [`STALL_TIMEOUT`], or a quarter
+//!    of the last round trip if that is longer.
+//!
+//! So usually one batch is in flight while the next one fills, and a lone request waits for no
+//! timer. Further batches overlap only if there is a backlog, or if a connection is slow or dead.
+//!
+//! # Invariants
+//!
+//! - All members of a batch get the same reply or error. Each caller picks its own part from the
+//!   result sets.
+//! - A request that was cancelled before its batch is sent is left out. Cancelling it later doesn't
+//!   affect the other members.
+//! - All batches lock rows in key order, so two batches can't deadlock.
+//! - A connection returns to the pool only after a successful reply. Otherwise it is closed, which
+//!   rolls back an open transaction.
+//! - Only a repeatable batch is ever resent, and only if a reused connection turns out to be
+//!   closed.
+
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::future::{Either, join, select};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+
+use super::connection::{Connection, ResultSet};
+use super::errors::explain;
+use super::pool::Pool;
+use super::sql::{self, Compose, Request};
+use crate::base::clock::Time;
+use crate::base::erased::sort_by;
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::store::StoreError;
+
+/// How long the next batch waits for the one in flight. It then takes another connection, so a dead
+/// connection or a slow link delays it no further.
+const STALL_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The limit on one batcher's batches in flight.
+pub(super) const MAX_IN_FLIGHT: u32 = 4;
+
+/// A request, and the channel to its caller.
+struct Queued {
+    request: Request,
+    reply: oneshot::Sender<Result<BatchReply>>,
+}
+
+/// The server's reply to a batch.
+#[derive(Clone)]
+pub(super) struct BatchReply {
+    /// One result set for each statement of the batch.
+    pub(super) sets: Arc<[ResultSet]>,
+    /// The time just before the batch was sent.
+    pub(super) sent: Time,
+}
+
+/// How the requests of a batcher may be sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// A batch may be sent twice.
+    Repeatable,
+    /// A batch is sent at most once.
+    Write,
+    /// Like `Write`, and a lone request may go as a prepared statement.
+    PreparedWrite,
+}
+
+/// The queue for one kind of request.
+pub(super) struct Batcher {
+    worker: Arc<Worker>,
+    /// Created with the worker task by the first request, which runs on the store's runtime.
+    queue: OnceLock<mpsc::UnboundedSender<Queued>>,
+}
+
+/// The settings and state that the worker task shares with the tasks of its batches.
+struct Worker {
+    pool: Arc<Pool>,
+    /// The key prefix, as an SQL literal.
+    prefix: String,
+    /// The maximum number of requests in a batch.
+    max_len: usize,
+    /// One permit for each connection that only this batcher may use. So slow requests of another
+    /// kind can't stall it.
+    reserved: Arc<Semaphore>,
+    kind: Kind,
+    compose: Compose,
+    /// The round-trip time of the last successful batch.
+    round_trip: Mutex<Duration>,
+}
+
+impl Batcher {
+    pub(super) fn new(
+        pool: &Arc<Pool>,
+        prefix: &str,
+        max_len: usize,
+        reserved: u32,
+        kind: Kind,
+        compose: Compose,
+    ) -> Batcher {
+        let taken = pool.spare.forget_permits(reserved as usize);
+        debug_assert_eq!(taken, reserved as usize, "the pool has too few connections");
+
+        Batcher {
+            worker: Arc::new(Worker {
+                pool: pool.clone(),
+                prefix: prefix.to_owned(),
+                max_len,
+                reserved: Arc::new(Semaphore::new(reserved as usize)),
+                kind,
+                compose,
+                round_trip: Mutex::default(),
+            }),
+            queue: OnceLock::new(),
+        }
+    }
+
+    /// Queues a request, and returns the reply to its batch. If this future is dropped while the
+    /// request is queued, the request is never sent.
+    pub(super) async fn submit(&self, request: Request) -> Result<BatchReply> {
+        let queue = self.queue.get_or_init(|| {
+            let (sender, requests) = mpsc::unbounded_channel();
+            tokio::spawn(self.worker.clone().run(requests));
+            sender
+        });
+
+        let (reply, result) = oneshot::channel();
+        // A failed send drops `reply`, so the caller gets the error below.
+        let _ = queue.send(Queued { request, reply });
+        result
+            .await
+            .unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
+    }
+}
+
+impl Worker {
+    /// Forms and dispatches batches until the [`Batcher`] is dropped.
+    async fn run(self: Arc<Self>, mut queue: mpsc::UnboundedReceiver<Queued>) {
+        let slots = Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize));
+        while let Ok(slot) = slots.clone().acquire_owned().await {
+            let mut batch = Vec::new();
+            if queue.recv_many(&mut batch, self.max_len).await == 0 {
+                return;
+            }
+
+            // During an outage, each batch of cancelled requests would cost an attempt to connect.
+            if batch.iter().all(|queued| queued.reply.is_closed()) {
+                continue;
+            }
+
+            // Requests join the batch until it has a connection. Otherwise, many small batches
+            // would queue where connections are scarce.
+            let reserved = self.reserved.clone().acquire_owned();
+            let spare = self.pool.spare.clone().acquire_owned();
+            let permit = match select(pin!(reserved), pin!(spare)).await {
+                Either::Left((permit, _)) | Either::Right((permit, _)) => permit,
+            };
+            let connection = self.pool.get().await;
+            while connection.is_ok()
+                && batch.len() < self.max_len
+                && let Ok(request) = queue.try_recv()
+            {
+                batch.push(request);
+            }
+
+            sort_by(&mut batch, |one, other| {
+                one.request.name.cmp(&other.request.name)
+            });
+            // Whether other requests are in this batch or in flight. One slot is this batch's own.
+            let is_busy = batch.len() > 1 || slots.available_permits() + 1 < MAX_IN_FLIGHT as usize;
+            let is_full = batch.len() > 1 && batch.len() == self.max_len;
+
+            let worker = self.clone();
+            let task = tokio::spawn(async move {
+                let result = worker.send(connection, &mut batch, is_busy).await;
+                for queued in batch {
+                    // The caller may have been cancelled while the batch was in flight.
+                    let _ = queued.reply.send(result.clone());
+                }
+                drop((permit, slot));
+            });
+
+            // On a slow link, spread the batches evenly over a round trip.
+            let spacing = *self.round_trip.lock() / MAX_IN_FLIGHT;
+            if !is_full {
+                let _ = timeout(STALL_TIMEOUT.max(spacing), task).await;
+            }
+        }
+    }
+
+    /// Sends a batch over the connection `next`, and waits for the reply.
+    async fn send(
+        &self,
+        mut next: Result<Connection>,
+        batch: &mut Vec<Queued>,
+        is_busy: bool,
+    ) -> Result<BatchReply> {
+        loop {
+            let mut connection = next?;
+            // The server may have closed a reused connection while it was idle. A new connection
+            // gets no retry, which ends this loop.
+            let may_repeat = connection.was_idle && self.kind == Kind::Repeatable;
+
+            batch.retain(|request| !request.reply.is_closed());
+            if batch.is_empty() {
+                self.pool.put(connection);
+                return Err(StoreError::transient("the callers are gone"));
+            }
+
+            let sent = Time::now();
+            let (requests, callers): (Vec<_>, Vec<_>) = batch
+                .iter_mut()
+                .map(|queued| (&queued.request, &mut queued.reply))
+                .unzip();
+            let all_gone = async {
+                for caller in callers {
+                    caller.closed().await;
+                }
+            };
+
+            // A batch has no timeout of its own. It is abandoned once all its callers are gone and
+            // `connect_timeout` has passed.
+            let given_up = join(all_gone, sleep(self.pool.address().target.connect_timeout));
+            let asked = self.ask(&mut connection, &requests, is_busy);
+            let reply = match select(pin!(asked), pin!(given_up)).await {
+                Either::Left((reply, _)) => Some(reply),
+                Either::Right(_) => None,
+            };
+
+            let server = &connection.server;
+            let result = match reply {
+                Some(Ok(sets)) => Ok(BatchReply { sets, sent }),
+                Some(Err(error)) => Err(explain(error, server)),
+                None => Err(StoreError::unanswered(format!("{server} did not answer"))),
+            };
+
+            // After an error, the connection is dropped, which rolls the batch back.
+            let Err(error) = &result else {
+                *self.round_trip.lock() = sent.age();
+                self.pool.put(connection);
+                return result;
+            };
+
+            if error.is_unanswered() {
+                self.pool.clear();
+            }
+            if !(may_repeat && error.is_interrupted()) {
+                return result;
+            }
+            next = self.pool.get().await;
+        }
+    }
+
+    /// Sends the requests as a prepared statement if possible, and otherwise as text.
+    async fn ask(
+        &self,
+        connection: &mut Connection,
+        requests: &[&Request],
+        is_busy: bool,
+    ) -> mysql_async::Result<Arc<[ResultSet]>> {
+        if let [write] = requests
+            && self.kind == Kind::PreparedWrite
+            && !is_busy
+            && connection.should_prepare()
+            && let prepared = sql::prepared(&self.prefix, write)
+            && let Some(written) = connection.execute(prepared).await?
+        {
+            return Ok([written].into());
+        }
+
+        let sql = (self.compose)(&self.prefix, requests, is_busy);
+        connection.query(sql).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::builtin::StoreConfig;
+    use crate::builtin::mysql::url;
+
+    #[tokio::test]
+    async fn a_cancelled_request_opens_no_connection() {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("mysql://app@{}/shop", server.local_addr().unwrap());
+        let address = url::read(&StoreConfig::of(&url).unwrap()).unwrap();
+        let pool = Arc::new(Pool::new(address));
+        let batcher = Batcher::new(&pool, "''", 1, 1, Kind::Repeatable, sql::verbatim);
+        assert!(batcher.submit(Request::default()).now_or_never().is_none());
+        // No event shows that nothing happens. A slow machine can only hide a connection.
+        let accepted = timeout(Duration::from_millis(500), server.accept()).await;
+        assert!(accepted.is_err());
+    }
+}

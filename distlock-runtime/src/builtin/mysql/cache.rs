@@ -1,0 +1,80 @@
+//! Caches the server's clock and the rows that this process has last read or written, so that a
+//! write needs no read before it.
+//!
+//! A stale entry is harmless: the write compares the row's stamp and checks the time on the server,
+//! and the step reads the row after a conflict.
+
+use std::collections::HashMap;
+
+use super::sql::MAX_GUESS_LAG_MICROS;
+use crate::base::clock::Time;
+use crate::builtin::record::backend::Found;
+
+/// The number of rows at which the cache is emptied.
+const MAX_ROWS: usize = 4_096;
+
+/// The size above which a record isn't cached.
+const MAX_RECORD_BYTES: usize = 1_024;
+
+/// Subtracted from the estimated time, so that jitter rarely puts a guess ahead of the server's
+/// clock. A lease's allowance for drift covers it.
+const JITTER_MICROS: u64 = 1_000;
+
+#[derive(Default)]
+pub(super) struct Cache {
+    /// A reading of the server's clock in microseconds, and the time at which its request was sent.
+    clock: Option<(u64, Time)>,
+    /// Each record with its stamp, or `None` if the record is too long. A key without an entry is
+    /// assumed to have no row.
+    rows: HashMap<String, Option<(String, u64)>>,
+}
+
+impl Cache {
+    /// Predicts a read. Returns `None` without a reading of the clock, or for a long record.
+    ///
+    /// The estimate of the clock errs on the late side, so that no lease ends early: it counts from
+    /// before the reading, and runs 0.05 % fast.
+    pub(super) fn guess(&self, key: &str) -> Option<Found<u64>> {
+        let (reading, sent) = self.clock?;
+        let elapsed = u64::try_from(sent.age().as_micros()).ok()?;
+
+        let record = match self.rows.get(key) {
+            Some(row) => Some(row.clone()?),
+            None => None,
+        };
+
+        Some(Found {
+            record,
+            now: reading
+                .saturating_add(elapsed + elapsed / 2_000)
+                .saturating_sub(JITTER_MICROS),
+        })
+    }
+
+    /// Saves a reading of the server's clock. A slow reply turns guessing off instead: the
+    /// estimate would be so rough that guesses often fail, which costs a third round trip.
+    pub(super) fn set_clock(&mut self, reading: Option<u64>, sent: Time) {
+        self.clock = if let Some(reading) = reading
+            && sent.age().as_micros() < MAX_GUESS_LAG_MICROS.into()
+        {
+            Some((reading, sent))
+        } else {
+            None
+        };
+    }
+
+    /// Caches a key's record and stamp. `None` means that the key has no row.
+    pub(super) fn set_row(&mut self, key: &str, row: Option<&(String, u64)>) {
+        if self.rows.len() == MAX_ROWS {
+            self.rows.clear();
+        }
+
+        match row {
+            Some(row) => self.rows.insert(
+                key.to_owned(),
+                (row.0.len() <= MAX_RECORD_BYTES).then(|| row.clone()),
+            ),
+            None => self.rows.remove(key),
+        };
+    }
+}

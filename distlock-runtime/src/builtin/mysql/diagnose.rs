@@ -1,0 +1,316 @@
+//! The checks of `doctor` for MySQL. There is none for `read_only`, since connecting to a read-only
+//! server already fails.
+
+use std::collections::HashMap;
+
+use futures_util::future::try_join;
+
+use super::connection::{Endpoint, Rows};
+use super::servers::{FIX, Servers};
+use super::url::Address;
+use crate::builtin::Result;
+use crate::builtin::net::tls::Trust;
+use crate::store::{Finding, Severity};
+
+/// Returns the table's storage engine, or no row if the table is missing.
+pub(super) const ENGINE: &str = "SELECT engine FROM information_schema.tables \
+    WHERE table_schema = DATABASE() AND table_name = 'distlock_records'";
+
+const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE variable_name IN ('version', \
+    'innodb_flush_log_at_trx_commit', 'log_bin', 'sync_binlog', 'binlog_format', \
+    'max_allowed_packet', 'wsrep_on', 'group_replication_single_primary_mode', \
+    'group_replication_group_name', 'group_replication_unreachable_majority_timeout', \
+    'rpl_semi_sync_master_wait_for_slave_count', 'rpl_semi_sync_source_wait_for_replica_count')";
+
+/// Returns the status of semi-synchronous replication. The settings prove nothing, since a server
+/// falls back to asynchronous replication by itself.
+const SEMI_SYNC: &str = "SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_%'";
+
+/// The server's settings and status variables, by name.
+type Variables = HashMap<String, String>;
+
+/// Runs all checks. `query` sends a statement to the chosen server.
+pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
+    servers: &Servers,
+    query: impl Fn(&'static str) -> F,
+) -> Vec<Finding> {
+    let text = |cell: Option<&Vec<u8>>| {
+        cell.map(|cell| String::from_utf8_lossy(cell).into_owned())
+            .unwrap_or_default()
+    };
+    let variables: Variables = match try_join(query(VARIABLES), query(SEMI_SYNC)).await {
+        Ok((settings, state)) => settings
+            .iter()
+            .chain(&state)
+            .map(|row| (text(row.first()), text(row.last())))
+            .collect(),
+        Err(error) => {
+            return Finding::of_connection(&error);
+        }
+    };
+
+    let table = match query(ENGINE)
+        .await
+        .map(|rows| text(rows.iter().flatten().next()))
+        .as_deref()
+    {
+        Ok("InnoDB") => Finding::ok("tables", "`distlock_records` is there"),
+        Ok("") => Finding::error(
+            "tables",
+            "`distlock_records` is missing, or we have no right on it",
+            "run `migrate`",
+        ),
+        Ok(other) => Finding::error(
+            "tables",
+            format!("`distlock_records` has the engine {other}"),
+            "change it to InnoDB",
+        ),
+        Err(error) => Finding::unknown("tables", error.to_string(), "look for `distlock_records`"),
+    };
+
+    let list = if is_mariadb(&variables) {
+        "SHOW REPLICA HOSTS"
+    } else {
+        "SHOW REPLICAS"
+    };
+    // Our user may lack the privilege for this list. `replicas` then reports that as unknown.
+    let count = query(list).await.ok().map(|rows| rows.len());
+
+    let Address {
+        target,
+        socket,
+        is_tls_optional,
+        ..
+    } = &servers.dialer.address;
+    let is_verified = target
+        .tls
+        .as_ref()
+        .is_some_and(|tls| tls.trust != Trust::Anybody && !is_tls_optional);
+    let hosts = target
+        .hosts
+        .iter()
+        .map(|host| socket.as_ref().map_or(host.name.as_str(), |_| "localhost"));
+    let mut tls = Finding::of_transport(
+        is_verified,
+        hosts,
+        "write `ssl-mode=VERIFY_IDENTITY` in the URL",
+    );
+    if tls.severity != Severity::Ok && target.tls.is_some() {
+        "TLS is optional, or the server's certificate isn't verified".clone_into(&mut tls.found);
+    }
+
+    let mut findings = settings(&variables);
+    findings.extend([table, replicas(&variables, count, target.hosts.len()), tls]);
+    for rival in servers.rivals.lock().values() {
+        findings.push(Finding::error("replicas", rival, FIX));
+    }
+
+    for host in &target.hosts {
+        // One address is enough, since a server may listen only on IPv4.
+        let is_up = servers.reachable.lock().iter().any(|found| match found {
+            (Endpoint::Tcp(name, _), is_up) => name == host && *is_up,
+            (Endpoint::Socket(_), _) => true,
+        });
+        if !is_up {
+            findings.push(Finding::warning(
+                "replicas",
+                format!("can't log in at {host}, so it can't take over"),
+                "run `doctor` with only that host",
+            ));
+        }
+    }
+
+    findings
+}
+
+fn is_mariadb(variables: &Variables) -> bool {
+    variables
+        .get("version")
+        .is_some_and(|version| version.contains("MariaDB"))
+}
+
+/// Checks the server's version, durability, binary log format and packet size.
+fn settings(variables: &Variables) -> Vec<Finding> {
+    let get = |name: &str| variables.get(name).map_or("", String::as_str);
+    let (server, oldest) = if is_mariadb(variables) {
+        ("MariaDB", "10.6")
+    } else {
+        ("MySQL", "8.0.22")
+    };
+
+    let flush = get("innodb_flush_log_at_trx_commit");
+    let has_log = get("log_bin") == "ON";
+    let persistence = if ["0", "2"].contains(&flush) {
+        let found = format!(
+            "`innodb_flush_log_at_trx_commit = {flush}`: a crash can lose locks and results"
+        );
+        Finding::error("persistence", found, "set it to 1")
+    } else if has_log && get("sync_binlog") != "1" {
+        let found = "the binary log isn't synced at each commit: a power failure can lose locks \
+            and results";
+        Finding::warning("persistence", found, "set `sync_binlog = 1`")
+    } else {
+        Finding::ok(
+            "persistence",
+            "each lock is on the disk before it's granted",
+        )
+    };
+
+    let mut findings = vec![
+        Finding::of_version(server, get("version"), oldest),
+        persistence,
+    ];
+    if has_log && get("binlog_format") == "STATEMENT" {
+        findings.push(Finding::error(
+            "settings",
+            "`binlog_format = STATEMENT` refuses our writes",
+            "set it to `ROW`",
+        ));
+    }
+
+    if get("max_allowed_packet")
+        .parse()
+        .is_ok_and(|bytes: u64| bytes < 4 << 20)
+    {
+        findings.push(Finding::warning(
+            "settings",
+            "`max_allowed_packet` is too small for long results",
+            "set it to 4 MiB or more",
+        ));
+    }
+    findings
+}
+
+/// Checks whether a failover can lose locks. `count` is the number of replicas, or `None` if the
+/// user may not list them. `hosts` is the number of hosts in the URL.
+fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Finding {
+    let is = |name: &str, value: &str| variables.get(name).is_some_and(|found| found == value);
+    let number = |name: &str| variables.get(name)?.parse::<usize>().ok();
+    let semi_sync_replicas = ["master", "source"]
+        .iter()
+        .filter(|role| is(&format!("Rpl_semi_sync_{role}_status"), "ON"))
+        .map(|role| number(&format!("Rpl_semi_sync_{role}_clients")).unwrap_or(1))
+        .find(|replicas| *replicas > 0);
+    let is_group = variables
+        .get("group_replication_group_name")
+        .is_some_and(|name| !name.is_empty());
+
+    let fix = "turn on semi-synchronous replication, or use fencing tokens";
+    match count {
+        _ if is("wsrep_on", "ON") || is("group_replication_single_primary_mode", "OFF") => {
+            Finding::warning(
+                "replicas",
+                "Galera or a group with several primaries, where two writing nodes can give a lock \
+                 two holders",
+                "send all processes to one node, and use fencing tokens",
+            )
+        }
+        _ if is_group && is("group_replication_unreachable_majority_timeout", "0") => {
+            Finding::warning(
+                "replicas",
+                "Group Replication, whose primary blocks all writes for ever if it loses the majority",
+                "set `group_replication_unreachable_majority_timeout`",
+            )
+        }
+        _ if is_group => Finding::unknown(
+            "replicas",
+            "Group Replication, which keeps locks in a failover only if the new primary applies \
+             its backlog first",
+            "check that `group_replication_consistency` is `BEFORE_ON_PRIMARY_FAILOVER` or stronger",
+        ),
+        _ if semi_sync_replicas.is_some() => {
+            // MariaDB has no such setting, and waits for one replica.
+            let awaited = number("rpl_semi_sync_source_wait_for_replica_count")
+                .or(number("rpl_semi_sync_master_wait_for_slave_count"));
+            semi_sync(awaited.unwrap_or(1), count, semi_sync_replicas)
+        }
+        _ if is("log_bin", "OFF") || count == Some(0) => match hosts {
+            0 | 1 => Finding::ok("replicas", "none, so no failover loses a lock"),
+            _ => Finding::warning(
+                "replicas",
+                "none, so the URL's other hosts may lack all results",
+                "name only hosts that replicate",
+            ),
+        },
+        Some(count) => Finding::warning(
+            "replicas",
+            format!("{count}, all asynchronous, so a failover can lose a lock or a result"),
+            fix,
+        ),
+        None => Finding::unknown(
+            "replicas",
+            "our user may not list them",
+            format!("if there are any, {fix}"),
+        ),
+    }
+}
+
+/// Checks whether each replica that may be promoted has confirmed each write. The server waits for
+/// `awaited` replicas, of the `all` that it lists and the `semi_sync` ones among them.
+fn semi_sync(awaited: usize, all: Option<usize>, semi_sync: Option<usize>) -> Finding {
+    match all.max(semi_sync) {
+        Some(replicas) if replicas > awaited => Finding::warning(
+            "replicas",
+            format!(
+                "{replicas}, of which {awaited} confirm each write, so a failover to another one \
+                 can lose a lock or a result"
+            ),
+            "promote only the replica that has received the most, or use fencing tokens",
+        ),
+        _ if all.is_none() => Finding::unknown(
+            "replicas",
+            "semi-synchronous, but our user may not list the asynchronous ones",
+            "check that no asynchronous replica can be promoted",
+        ),
+        _ => Finding::ok(
+            "replicas",
+            "semi-synchronous, until a replica is later than the timeout of the server",
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replication_is_judged() {
+        for (name, value, count, expected) in [
+            ("wsrep_on", "ON", Some(0), Severity::Warning),
+            ("log_bin", "ON", Some(1), Severity::Warning),
+            ("log_bin", "OFF", None, Severity::Ok),
+            ("Rpl_semi_sync_source_status", "ON", Some(1), Severity::Ok),
+            (
+                "Rpl_semi_sync_source_status",
+                "ON",
+                Some(2),
+                Severity::Warning,
+            ),
+            ("Rpl_semi_sync_source_status", "ON", None, Severity::Unknown),
+            (
+                "group_replication_group_name",
+                "aaaa",
+                Some(0),
+                Severity::Unknown,
+            ),
+            (
+                "Rpl_semi_sync_source_status",
+                "OFF",
+                Some(1),
+                Severity::Warning,
+            ),
+            (
+                "rpl_semi_sync_source_enabled",
+                "ON",
+                Some(1),
+                Severity::Warning,
+            ),
+        ] {
+            assert_eq!(
+                replicas(&[(name.to_owned(), value.to_owned())].into(), count, 1).severity,
+                expected,
+                "{name}"
+            );
+        }
+    }
+}

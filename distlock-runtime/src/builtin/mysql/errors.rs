@@ -1,0 +1,167 @@
+//! Classifies MySQL errors: may the request have been carried out, and may a retry succeed?
+
+use mysql_async::{DriverError, Error, IoError, ServerError};
+
+use crate::builtin::net::certificates::hint;
+use crate::builtin::net::tls::is_about_certificates;
+use crate::store::{Cause, StoreError};
+
+/// The error code of a Galera node that has no quorum, or is still joining.
+pub(super) const NOT_READY: u16 = 1047;
+
+/// Converts an error of the driver into a store error.
+pub(super) fn explain(error: Error, server: &str) -> StoreError {
+    let text = format!(
+        "the connection to {server} failed ({})",
+        error.to_string().replace("Input/output error: ", "")
+    );
+
+    match &error {
+        Error::Server(reply) => classify(reply, server),
+        Error::Io(IoError::Io(cause)) if !is_about_certificates(cause) => {
+            StoreError::interrupted(text)
+        }
+        Error::Driver(DriverError::ConnectionClosed) => StoreError::interrupted(text),
+        Error::Driver(DriverError::NoClientSslFlagFromServer) => StoreError::permanent(format!(
+            "{server} has no TLS, and the URL or a certificate asks for it"
+        )),
+        Error::Io(_) | Error::Driver(DriverError::CleartextPluginDisabled) => {
+            StoreError::permanent(format!("{text}{}", hint(&text)))
+        }
+        _ => StoreError::unanswered(text),
+    }
+    .with_source(error)
+}
+
+/// Like [`explain`], for a login. Recognizes the several ways in which the driver fails on an
+/// authentication plugin that it lacks.
+pub(super) fn explain_login(error: Error, server: &str) -> StoreError {
+    match error {
+        Error::Driver(
+            DriverError::UnknownAuthPlugin { .. } | DriverError::UnexpectedPacket { .. },
+        ) => StoreError::permanent(format!(
+            "{server} asks for a login that distlock lacks; check the user's name and its \
+                 authentication plugin"
+        ))
+        .with_source(error),
+        // `log_in` has found no crypto provider.
+        Error::Other(cause) if cause.is::<crate::LockError>() => {
+            StoreError::permanent(cause.to_string())
+        }
+        error => explain(error, server),
+    }
+}
+
+/// Returns the error for a server that can't parse the statements that set up a session.
+pub(super) fn explain_syntax_error(
+    server: &str,
+    version: (u16, u16, u16),
+    message: &str,
+) -> StoreError {
+    // MySQL has no version 10 or 11, so these are MariaDB.
+    let is_old = version < (8, 0, 22) || ((10, 0, 0)..(10, 6, 0)).contains(&version);
+
+    let (major, minor, patch) = version;
+    StoreError::permanent(if is_old {
+        format!(
+            "{server} has version {major}.{minor}.{patch}, which lacks `SKIP LOCKED`; distlock \
+             needs MySQL 8.0.22 or MariaDB 10.6"
+        )
+    } else {
+        format!(
+            "{server} answered: {message} (1064); a proxy must pass on requests with several \
+             statements, and MySQL Router does so only without connection sharing"
+        )
+    })
+}
+
+/// Returns whether a connection has failed although the server is up: permanently, or at the
+/// connection limit.
+pub(super) fn is_refusal(error: &StoreError) -> bool {
+    !error.is_transient() || error.is(Cause::ConnectionLimit)
+}
+
+/// Returns the error for a read-only server.
+pub(super) fn read_only(server: &str) -> StoreError {
+    StoreError::transient(format!(
+        "{server} is read-only, as a replica is; connect to the primary"
+    ))
+}
+
+/// Converts an error reply of the server, by its code or SQLSTATE class.
+fn classify(
+    ServerError {
+        code,
+        message,
+        state,
+    }: &ServerError,
+    server: &str,
+) -> StoreError {
+    let text = format!("{server} answered: {message} ({code})");
+    match code {
+        // The table is missing.
+        1146 => StoreError::permanent(format!(
+            "{server} has no table of distlock: call `LockManager::migrate` once ({message})"
+        )),
+        // An unknown column.
+        1054 => StoreError::permanent(format!(
+            "{text}; somebody has changed the columns of `distlock_records`"
+        )),
+        // A missing privilege.
+        1142 | 1143 => StoreError::permanent(format!(
+            "{text}; our user needs SELECT, INSERT, UPDATE and DELETE on `distlock_records`, and \
+             CREATE for `migrate`"
+        ))
+        .because(
+            ["UPDATE", "DELETE"]
+                .iter()
+                .any(|right| message.contains(right))
+                .then_some(Cause::IncompleteRights),
+        ),
+        // A lock wait timeout.
+        1205 => StoreError::transient(format!(
+            "{text}; another session, such as a backup, has locked the table of distlock"
+        )),
+        // A deadlock, whose transaction is rolled back.
+        1213 => StoreError::transient(text).because(Cause::LockTimeout),
+        // The server or the transaction is read-only.
+        1290 | 1792 | 1836 => StoreError::transient(format!("{text}; connect to the primary")),
+        // The request exceeds `max_allowed_packet`.
+        1153 => StoreError::permanent(format!("{text}; set it to 4 MiB or more")),
+        // A limit on connections or resources, of the server or the user.
+        1040 | 1203 | 1226 => StoreError::transient(text).because(Cause::ConnectionLimit),
+        &NOT_READY => StoreError::transient(format!("{text}; this node may have lost its quorum")),
+        // A full disk.
+        1114 => StoreError::transient(text),
+        // A host, an account or a password that is refused, a server that needs TLS, and
+        // `binlog_format = STATEMENT`.
+        1129 | 1130 | 1820 | 1862 | 3118 | 3955 | 4151 | 3159 | 1665 => StoreError::permanent(text),
+        // Wrong data, wrong logins, missing databases and rights, and exceptions of triggers.
+        _ if ["22", "23", "28", "42", "45"]
+            .iter()
+            .any(|class| state.starts_with(class)) =>
+        {
+            StoreError::permanent(text)
+        }
+        // The server ends our connection, or the commit has failed halfway.
+        _ => StoreError::interrupted(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_old_server_is_blamed_for_its_version() {
+        for (version, cause) in [
+            ((5, 7, 44), "lacks `SKIP LOCKED`"),
+            ((10, 5, 9), "lacks `SKIP LOCKED`"),
+            ((9, 6, 0), "near ';' (1064); a proxy"),
+            ((10, 11, 0), "near ';' (1064); a proxy"),
+        ] {
+            let error = explain_syntax_error("MySQL", version, "near ';'").to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! The connection pool: a LIFO stack of idle connections, and the rules for opening new ones.
+//!
+//! A caller takes a connection, and puts it back only after a successful request. The batchers have
+//! at most [`MAX_CONNECTIONS`] batches in flight together, so none waits for another's connection.
+
+use std::pin::pin;
+use std::sync::{Arc, Once};
+use std::time::{Duration, Instant};
+
+use futures_util::future::{Either, select};
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{sleep, timeout};
+
+use super::connection::Connection;
+use super::errors::is_refusal;
+use super::servers::Servers;
+use super::url::Address;
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::store::StoreError;
+
+/// The idle time after which a connection is discarded. It is less than the session's
+/// `wait_timeout`.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
+
+/// The limit on the pool's connections.
+const MAX_CONNECTIONS: usize = 12;
+
+/// The limit on concurrent logins.
+const MAX_CONNECTING: usize = 8;
+
+/// The backoff after a refused login.
+const LOGIN_PAUSE: Duration = Duration::from_secs(1);
+
+pub(super) struct Pool {
+    pub(super) servers: Servers,
+    /// The idle connections, each with the time of its return.
+    idle: Mutex<Vec<(Connection, Instant)>>,
+    /// Notified when a connection becomes idle.
+    returned: Notify,
+    /// One permit for each connection that is open, or is being opened.
+    capacity: Arc<Semaphore>,
+    /// One permit for each batch in flight beyond its batcher's reserved connections. Each batcher
+    /// takes those out of here when it is made.
+    pub(super) spare: Arc<Semaphore>,
+    /// Limits concurrent logins. It has one permit until the first login has succeeded, so a
+    /// process that is refused leaves no second handshake unfinished.
+    connecting: Semaphore,
+    has_logged_in: Once,
+    /// The last refused login, which callers get during the backoff.
+    refusal: Mutex<Option<(StoreError, Instant)>>,
+}
+
+impl Pool {
+    pub(super) fn new(address: Address) -> Pool {
+        Pool {
+            servers: Servers::new(address),
+            idle: Mutex::default(),
+            returned: Notify::new(),
+            capacity: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            spare: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            connecting: Semaphore::new(1),
+            has_logged_in: Once::new(),
+            refusal: Mutex::default(),
+        }
+    }
+
+    pub(super) fn address(&self) -> &Address {
+        &self.servers.dialer.address
+    }
+
+    /// Takes an idle connection. If there is none, starts to open one, and takes whichever
+    /// connection is available first.
+    pub(super) async fn get(self: &Arc<Self>) -> Result<Connection> {
+        let mut connecting = None;
+        loop {
+            // Register before the check, so that a connection that returns in between wakes us.
+            let returned = pin!(self.returned.notified());
+            if let Some(idle) = self.take() {
+                return Ok(idle);
+            }
+
+            // Connect in a task that outlives a cancelled caller. Otherwise, a server that is
+            // slower than the timeout could never be connected to.
+            let task = connecting.get_or_insert_with(|| tokio::spawn(self.clone().grow()));
+            if let Either::Right((connected, returned)) = select(returned, task).await {
+                connecting = None;
+                match connected.map_err(|_| {
+                    StoreError::permanent("the MySQL driver has panicked while it logged in")
+                })? {
+                    // The server refuses a further connection, so wait for a busy one to return.
+                    Err(error) if is_refusal(&error) && self.servers.dialer.open.get() > 0 => {
+                        let _ = timeout(LOGIN_PAUSE / 10, returned).await;
+                    }
+                    connected => connected?,
+                }
+            }
+        }
+    }
+
+    /// Opens a connection, and adds it to the idle ones.
+    async fn grow(self: Arc<Self>) -> Result<()> {
+        let _turn = self.connecting.acquire().await;
+
+        // A connection may have become idle while this task waited for its permit.
+        if !self.idle.lock().is_empty() {
+            return Ok(());
+        }
+
+        if let Some((error, time)) = &*self.refusal.lock()
+            && time.elapsed() < LOGIN_PAUSE
+        {
+            return Err(error.clone());
+        }
+
+        let Ok(permit) = self.capacity.clone().try_acquire_owned() else {
+            // The pool is full only while a login for an earlier caller is in progress. The caller
+            // gets that connection, or tries again after the login has failed.
+            sleep(LOGIN_PAUSE / 100).await;
+            return Ok(());
+        };
+
+        let connected = self.servers.connect().await;
+        if let Err(error) = &connected
+            && is_refusal(error)
+        {
+            *self.refusal.lock() = Some((error.clone(), Instant::now()));
+        }
+
+        let mut connection = connected?;
+        connection.permit = Some(permit);
+        self.put(connection);
+
+        self.has_logged_in
+            .call_once(|| self.connecting.add_permits(MAX_CONNECTING - 1));
+        Ok(())
+    }
+
+    /// Pops an idle connection. First discards those that are too old, or not to the chosen server.
+    fn take(&self) -> Option<Connection> {
+        let mut idle = self.idle.lock();
+        idle.retain(|(connection, since)| {
+            since.elapsed() < MAX_IDLE_TIME && self.servers.is_chosen(connection)
+        });
+        idle.pop().map(|(connection, _)| connection)
+    }
+
+    /// Adds an idle connection, and wakes the callers that wait for one.
+    pub(super) fn put(&self, mut connection: Connection) {
+        connection.was_idle = true;
+
+        let mut idle = self.idle.lock();
+        // A relayed connection is slower, so it goes to the bottom of the stack.
+        let position = if connection.is_relayed { 0 } else { idle.len() };
+        idle.insert(position, (connection, Instant::now()));
+        self.returned.notify_waiters();
+    }
+
+    /// Drops the idle connections. After one has failed, the others are usually dead, too.
+    pub(super) fn clear(&self) {
+        self.idle.lock().clear();
+    }
+
+    /// Closes each connection as it becomes idle, until none is left. The caller sets the timeout.
+    pub(super) async fn close(&self) {
+        while self.servers.dialer.open.get() > 0 {
+            self.clear();
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+}

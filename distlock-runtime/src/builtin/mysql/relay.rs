@@ -1,0 +1,64 @@
+//! Detects whether a server offers TLS, without wasting a connection.
+//!
+//! The driver has to be told before it connects, and drops the connection if it was told wrong. The
+//! server counts that as an error of this host, and blocks the host after a hundred. So this module
+//! opens the first connection itself, peeks at the server's greeting, and relays the connection to
+//! the driver through a loopback port.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::select;
+use tokio::io::copy;
+use tokio::net::TcpListener;
+use tokio::time::timeout;
+
+use crate::base::gauge::Counted;
+use crate::builtin::net::dial;
+
+/// How long the loopback port waits for the driver.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Connects to a server, and starts the relay. Returns whether the server offers TLS, and the
+/// loopback address for the driver. `open` is dropped when the connection has ended.
+pub(super) async fn start(address: SocketAddr, open: Counted) -> io::Result<(bool, SocketAddr)> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let mut server = dial::connect(address).await?;
+
+    let mut greeting = [0; 256];
+    let length = server.peek(&mut greeting).await?;
+
+    let local = listener.local_addr()?;
+    tokio::spawn(async move {
+        let (mut driver, _) = timeout(ACCEPT_TIMEOUT, listener.accept()).await??;
+        drop(listener);
+        driver.set_nodelay(true)?;
+
+        let (mut requests, mut to_driver) = driver.split();
+        let (mut replies, mut to_server) = server.split();
+        let sending = pin!(copy(&mut requests, &mut to_server));
+        let receiving = pin!(copy(&mut replies, &mut to_driver));
+        // The relay ends with either direction. The driver sees a failure as a closed connection.
+        let _ = select(sending, receiving).await;
+
+        drop(open);
+        io::Result::Ok(())
+    });
+
+    Ok((
+        greeting.get(..length).and_then(offers_tls) != Some(false),
+        local,
+    ))
+}
+
+/// Reads the flag `CLIENT_SSL` from a server's greeting. Returns `None` if the greeting is too
+/// short.
+fn offers_tls(greeting: &[u8]) -> Option<bool> {
+    // The version follows a header of 5 bytes, and ends with a zero. The 15th byte after that has
+    // the flag.
+    let rest = greeting.get(5..)?;
+    let end_of_version = rest.iter().position(|byte| *byte == 0)?;
+    rest.get(end_of_version + 15).map(|flags| flags & 0x08 != 0)
+}

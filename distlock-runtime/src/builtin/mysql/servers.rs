@@ -1,0 +1,391 @@
+//! Chooses the one server that gets all connections, and guards against split brain.
+//!
+//! A replica accepts writes unless `read_only` is set, and two writable servers can both grant a
+//! lock. So a connect tries one host at a time:
+//!
+//! 1. A new connection tries the chosen server first, and then the others in the order of the URL.
+//! 2. It moves on only if a server is down, silent, read-only or without a quorum. A refused login
+//!    ends the search, since that server may be the primary.
+//! 3. The first writable server becomes the chosen one, unless it is a known rival.
+//!
+//! A *rival* is a server that was writable while the chosen server committed a write. A periodic
+//! probe of the other hosts finds rivals. A rival is never chosen until a probe has seen it
+//! read-only. If a rival comes earlier in the URL, new processes would choose it, so this process
+//! fails all requests until a probe finds the rival down or read-only.
+//!
+//! In two cases this process follows the new processes instead:
+//!
+//! - The chosen address has left the answer for its host name. The name's new addresses are then no
+//!   rivals, and the old address stays in use only while there is no other server.
+//! - Both servers are members of one Galera cluster, and so have the same data.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use futures_util::future::join;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
+
+use super::connection::{Connection, Dialer, Endpoint};
+use super::errors::{is_refusal, read_only};
+use super::url::Address;
+use crate::base::erased::{join_all, sort_by_key};
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::builtin::net::dial::resolve;
+use crate::builtin::net::names;
+use crate::builtin::net::url::Host;
+use crate::store::StoreError;
+
+/// The advice that goes with each report of a rival.
+pub(super) const FIX: &str =
+    "set `read_only = ON` in the configuration of every server but the primary";
+
+/// The URL's servers, and which of them is in use.
+pub(super) struct Servers {
+    pub(super) dialer: Dialer,
+    /// The endpoint and identity of the server in use.
+    chosen: Mutex<Option<(Endpoint, Vec<u8>)>>,
+    /// The message about each rival, by the rival's identity.
+    pub(super) rivals: Mutex<HashMap<Vec<u8>, String>>,
+    /// The message about a rival that comes before the chosen server in the URL. While this is set,
+    /// no connection is handed out.
+    conflict: Mutex<Option<String>>,
+    /// Whether each endpoint has accepted our login when it was last probed or chosen.
+    pub(super) reachable: Mutex<HashMap<Endpoint, bool>>,
+    /// Locked during a probe, so that only one runs.
+    probed: tokio::sync::Mutex<Probed>,
+}
+
+/// When a probe last resolved the hosts, and last looked for rivals.
+#[derive(Default)]
+struct Probed {
+    names: Option<Instant>,
+    rivals: Option<Instant>,
+}
+
+/// Another server that is writable while the chosen one is.
+enum Writable {
+    /// A member of the chosen server's cluster.
+    Member(Endpoint, Box<Connection>),
+    /// A rival, with the message about it.
+    Rival(String),
+}
+
+impl Servers {
+    pub(super) fn new(address: Address) -> Servers {
+        Servers {
+            dialer: Dialer::new(address),
+            chosen: Mutex::default(),
+            rivals: Mutex::default(),
+            conflict: Mutex::default(),
+            reachable: Mutex::default(),
+            probed: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Returns whether a connection may be used: it goes to the chosen server, and there is no
+    /// conflict.
+    pub(super) fn is_chosen(&self, connection: &Connection) -> bool {
+        self.chosen
+            .lock()
+            .as_ref()
+            .is_some_and(|(_, identity)| *identity == connection.identity)
+            && self.conflict.lock().is_none()
+    }
+
+    /// Connects to the chosen server, or fails over to the next writable one.
+    pub(super) async fn connect(&self) -> Result<Connection> {
+        if let Some(rival) = self.conflict.lock().as_ref() {
+            return Err(StoreError::transient(format!(
+                "{rival}, and other processes may use it; {FIX}"
+            )));
+        }
+
+        let (first, before) = self.chosen.lock().clone().unzip();
+        let (mut endpoints, mut errors) = self.endpoints().await;
+        // The chosen endpoint moves to the front. The sort is stable, so the others keep their
+        // order.
+        sort_by_key(&mut endpoints, |endpoint| Some(endpoint) != first.as_ref());
+
+        let unlisted = first.filter(|first| !endpoints.contains(first));
+        let mut moved = None;
+        if let Some(first) = unlisted.clone() {
+            if self.has_left(&first, &endpoints).await {
+                moved = Some(first.clone());
+                endpoints.push(first);
+            } else {
+                // A failed DNS lookup is no reason to leave the chosen server.
+                endpoints.insert(0, first);
+            }
+        }
+
+        let has_choice = endpoints.len() > 1;
+        for endpoint in endpoints {
+            let found = if has_choice {
+                self.connect_with_quorum(&endpoint).await
+            } else {
+                self.dialer.connect(&endpoint).await
+            };
+
+            // The address of a dead server may belong to an unrelated one by now.
+            if let Ok(found) = &found
+                && unlisted.as_ref() == Some(&endpoint)
+                && before.as_ref() != Some(&found.identity)
+            {
+                let text = format!(
+                    "{} is another server, at an address that its name lacks",
+                    found.server
+                );
+                errors.push(StoreError::transient(text));
+                continue;
+            }
+
+            if let (Ok(found), Some(old)) = (&found, &moved)
+                && is_same_host(old, &endpoint)
+            {
+                self.rivals.lock().remove(&found.identity);
+            }
+
+            match found.and_then(|found| self.choose(endpoint, found, before.as_ref())) {
+                // A server that refuses us is up, and may be the primary.
+                Err(error) if !is_refusal(&error) => errors.push(error),
+                result => return result,
+            }
+        }
+
+        Err(StoreError::of_all(errors))
+    }
+
+    /// Connects to an endpoint, and fails if its server has no quorum.
+    async fn connect_with_quorum(&self, endpoint: &Endpoint) -> Result<Connection> {
+        let mut connection = self.dialer.connect(endpoint).await?;
+
+        let time = self.dialer.address.target.connect_timeout;
+        let silent = StoreError::transient(format!(
+            "{} did not answer within {time:?}",
+            connection.server
+        ));
+        timeout(time, connection.check_quorum())
+            .await
+            .map_err(|_| silent)??;
+
+        Ok(connection)
+    }
+
+    /// Makes a connection's server the chosen one, unless it is read-only or a rival. `before` is
+    /// the identity of the server that was chosen when this attempt began.
+    fn choose(
+        &self,
+        endpoint: Endpoint,
+        connection: Connection,
+        before: Option<&Vec<u8>>,
+    ) -> Result<Connection> {
+        let Connection {
+            server,
+            identity,
+            is_read_only,
+            ..
+        } = &connection;
+
+        if *is_read_only {
+            return Err(read_only(server));
+        }
+
+        if let Some(rival) = self.rivals.lock().get(identity) {
+            return Err(StoreError::transient(format!(
+                "{rival}; if it is the primary now, restart this process"
+            )));
+        }
+
+        let mut chosen = self.chosen.lock();
+        if let Some((_, current)) = &*chosen
+            && current != identity
+        {
+            // Another attempt has chosen a server while this one was connecting. That choice
+            // stands.
+            if Some(current) != before {
+                return Err(StoreError::transient(
+                    "a concurrent connection has chosen another server",
+                ));
+            }
+            warn!(target: "distlock", server, "the locks are on another server from now on");
+        }
+
+        self.reachable.lock().insert(endpoint.clone(), true);
+        *chosen = Some((endpoint, identity.clone()));
+        Ok(connection)
+    }
+
+    /// Checks the other endpoints for rivals, unless that was done within `period`. Looks for a
+    /// name that has moved more often.
+    pub(super) async fn probe(&self, period: Duration) {
+        let mut probed = self.probed.lock().await;
+        let is_recent =
+            |time: Option<Instant>, period| time.is_some_and(|time| time.elapsed() < period);
+        // The sweep calls this every two seconds, so this looks up names every four.
+        if is_recent(probed.names, period.min(names::PERIOD / 2)) {
+            return;
+        }
+
+        let Some((chosen, identity)) = self.chosen.lock().clone() else {
+            return;
+        };
+
+        probed.names = Some(Instant::now());
+        let (endpoints, _) = self.endpoints().await;
+        if self.has_left(&chosen, &endpoints).await {
+            *self.conflict.lock() = None;
+            // The connection only makes the choice. The pool then drops those to the old server.
+            let _ = self.connect().await;
+            return;
+        }
+
+        if is_recent(probed.rivals, period) {
+            return;
+        }
+
+        // Forget the addresses that a host no longer has.
+        self.reachable
+            .lock()
+            .retain(|known, _| *known == chosen || endpoints.contains(known));
+        let others = join_all(
+            endpoints
+                .iter()
+                .map(|endpoint| self.writable_at(endpoint, &chosen, &identity)),
+        )
+        .await;
+
+        let earlier = endpoints
+            .iter()
+            .position(|endpoint| *endpoint == chosen)
+            .unwrap_or_default();
+        let first = others.into_iter().take(earlier).flatten().next();
+        *self.conflict.lock() = match first {
+            Some(Writable::Rival(text)) => Some(text),
+            Some(Writable::Member(endpoint, connection)) => {
+                let _ = self.choose(endpoint, *connection, Some(&identity));
+                None
+            }
+            None => None,
+        };
+
+        probed.rivals = Some(Instant::now());
+    }
+
+    /// Checks whether the server at `endpoint` is writable beside the chosen one, and updates
+    /// `rivals` and `reachable`.
+    async fn writable_at(
+        &self,
+        endpoint: &Endpoint,
+        chosen: &Endpoint,
+        identity: &[u8],
+    ) -> Option<Writable> {
+        if endpoint == chosen {
+            return None;
+        }
+
+        let other = self.connect_with_quorum(endpoint).await;
+        self.reachable
+            .lock()
+            .insert(endpoint.clone(), other.is_ok());
+        let mut other = other.ok().filter(|other| other.identity != identity)?;
+
+        if other.is_read_only {
+            self.rivals.lock().remove(&other.identity);
+            return None;
+        }
+
+        // Check the chosen server last. If it is no longer writable, the other server was promoted
+        // in a failover, and is no rival.
+        let mut ours = self
+            .connect_with_quorum(chosen)
+            .await
+            .ok()
+            .filter(|ours| !ours.is_read_only && ours.identity == identity)?;
+
+        let time = self.dialer.address.target.connect_timeout;
+        let clusters = timeout(time, join(ours.cluster(), other.cluster())).await;
+        if clusters.is_ok_and(|(ours, theirs)| ours.is_some() && ours == theirs) {
+            self.rivals.lock().remove(&other.identity);
+            return Some(Writable::Member(endpoint.clone(), Box::new(other)));
+        }
+
+        // The other server is a rival only if the chosen one can commit. A primary that has lost
+        // its group's majority still seems writable.
+        if timeout(time, ours.try_commit()).await != Ok(true) {
+            return None;
+        }
+
+        let text = format!(
+            "{} took writes while the server in use did, so distlock won't fail over to it",
+            other.server
+        );
+        if self
+            .rivals
+            .lock()
+            .insert(other.identity.clone(), text.clone())
+            .is_none()
+        {
+            warn!(target: "distlock", advice = FIX, "{text}");
+        }
+
+        Some(Writable::Rival(text))
+    }
+
+    /// Returns whether the host of `chosen` has only other addresses, in `endpoints` and in further
+    /// lookups. A single answer proves nothing, because answers may rotate.
+    async fn has_left(&self, chosen: &Endpoint, endpoints: &[Endpoint]) -> bool {
+        let lacks_it = |endpoints: &[Endpoint]| {
+            !endpoints.contains(chosen) && endpoints.iter().any(|other| is_same_host(chosen, other))
+        };
+
+        let mut has_left = lacks_it(endpoints);
+        for _ in 1..names::LOOKUPS {
+            has_left = has_left && lacks_it(&self.endpoints().await.0);
+        }
+        has_left
+    }
+
+    /// Resolves the hosts. Returns the endpoints in the order of the URL, and an error for each
+    /// host that can't be resolved.
+    async fn endpoints(&self) -> (Vec<Endpoint>, Vec<StoreError>) {
+        let Address { target, socket, .. } = &self.dialer.address;
+        let mut endpoints = Vec::new();
+        let mut errors = Vec::new();
+        if let Some(path) = socket {
+            return (vec![Endpoint::Socket(path.clone())], errors);
+        }
+
+        let look_up = async |host: &Host| {
+            timeout(
+                target.connect_timeout,
+                resolve((host.name.as_str(), host.port)),
+            )
+            .await?
+        };
+
+        for (host, found) in target
+            .hosts
+            .iter()
+            .zip(join_all(target.hosts.iter().map(look_up)).await)
+        {
+            match found {
+                Ok(found) => {
+                    for address in found {
+                        endpoints.push(Endpoint::Tcp(host.clone(), address));
+                    }
+                }
+                Err(error) => errors.push(StoreError::transient(format!(
+                    "MySQL at {host} can't be found: {error}"
+                ))),
+            }
+        }
+
+        (endpoints, errors)
+    }
+}
+
+fn is_same_host(one: &Endpoint, other: &Endpoint) -> bool {
+    matches!((one, other), (Endpoint::Tcp(one, _), Endpoint::Tcp(other, _)) if one == other)
+}

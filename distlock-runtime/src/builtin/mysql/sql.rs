@@ -1,0 +1,323 @@
+//! Builds the SQL of a batch. Keys and records are hexadecimal literals, so no character set and no
+//! `sql_mode` can change them.
+//!
+//! A batch is one multi-statement request that includes its `COMMIT`, so a client that is paused or
+//! partitioned holds no row lock. A transaction returns a list of stamps, from which each caller
+//! learns whether its write was made. A lone write runs in autocommit mode, and its count of
+//! affected rows tells the same.
+//!
+//! A lone write also has a [`Prepared`] form, which spares the server from parsing it.
+
+use std::fmt::{self, Display, Write};
+use std::sync::LazyLock;
+
+use mysql_async::Value;
+
+use crate::base::clock::Time;
+use crate::builtin::record::format::push_hex;
+
+/// An expression for whether the server is read-only, as a replica is. Without this check, a user
+/// with all privileges could write there.
+pub(super) const IS_READ_ONLY: &str =
+    "CONCAT(@@read_only) NOT IN ('0', 'OFF') OR @@innodb_read_only";
+
+/// An expression for the server's time, in microseconds since 1970.
+pub(super) const NOW: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))";
+
+/// The size limit for a record in a batch. Longer records are sent alone, so that they don't delay
+/// renewals.
+pub(super) const MAX_SHORT_BYTES: usize = 16 << 10;
+
+/// How far the server's clock may be ahead of our estimate. Beyond this, a guessed write fails.
+pub(super) const MAX_GUESS_LAG_MICROS: u64 = 100_000;
+
+/// A request in a batch: a read, a write, or complete SQL.
+#[derive(Default)]
+pub(super) struct Request {
+    /// The key, as an SQL literal. A batch is sorted by it, so two batches can't deadlock.
+    pub(super) name: String,
+    /// The complete SQL for [`verbatim`].
+    pub(super) sql: String,
+    /// The stamp that an update or a deletion expects. An insert has none.
+    pub(super) old: Option<u64>,
+    /// The columns that an insert or an update sets.
+    pub(super) new: Option<Columns>,
+    /// The time that the write assumes, if no read came before it.
+    pub(super) guess: Option<Guess>,
+}
+
+/// The columns that a write sets.
+pub(super) struct Columns {
+    pub(super) stamp: u64,
+    pub(super) held_until: u64,
+    pub(super) expires: u64,
+    /// An SQL literal.
+    pub(super) record: String,
+}
+
+/// An estimate of the server's clock, which the server has to confirm.
+#[derive(Clone, Copy)]
+pub(super) struct Guess {
+    /// The estimate, in microseconds since 1970.
+    pub(super) now: u64,
+    /// A local time that is no earlier than the estimate was made.
+    pub(super) made: Time,
+}
+
+impl Guess {
+    /// Returns the first and last time that the server's clock may show if the write is sent now.
+    ///
+    /// The last time moves on while the write waits for a connection. That wait doesn't make the
+    /// estimate wrong, and failing for it would cost a slow link two more round trips.
+    fn window(self) -> (u64, u64) {
+        let waited = u64::try_from(self.made.age().as_micros()).unwrap_or_default();
+        let last = self.now.saturating_add(waited + MAX_GUESS_LAG_MICROS);
+        (self.now, last)
+    }
+}
+
+/// A write as one statement with parameters. It waits if another session has locked its row, so it
+/// is only for a batcher that isn't busy.
+pub(super) struct Prepared {
+    pub(super) statement: &'static str,
+    pub(super) parameters: Vec<Value>,
+}
+
+/// Builds the prepared form of a write. `prefix` is an SQL literal.
+pub(super) fn prepared(prefix: &str, write: &Request) -> Prepared {
+    static STATEMENTS: LazyLock<[String; 3]> = LazyLock::new(|| {
+        let guard = format!("NOT ({IS_READ_ONLY}) AND {NOW} BETWEEN ? AND ?");
+        let row = format!("prefix = UNHEX(?) AND name = UNHEX(?) AND stamp = ? AND {guard}");
+        [
+            format!(
+                "INSERT INTO distlock_records (stamp, held_until, expires, record, prefix, name) \
+                 SELECT ?, ?, ?, UNHEX(?), UNHEX(?), UNHEX(?) FROM DUAL WHERE {guard} \
+                 ON DUPLICATE KEY UPDATE stamp = LAST_INSERT_ID(stamp)"
+            ),
+            format!(
+                "UPDATE distlock_records \
+                 SET stamp = ?, held_until = ?, expires = ?, record = UNHEX(?) WHERE {row}"
+            ),
+            format!("DELETE FROM distlock_records WHERE {row}"),
+        ]
+    });
+    let [insert, update, delete] = &*STATEMENTS;
+
+    let digits = |literal: &str| Value::from(literal.trim_matches(['x', '\'']));
+    let mut parameters = Vec::with_capacity(9);
+    if let Some(new) = &write.new {
+        parameters.extend([new.stamp, new.held_until, new.expires].map(Value::from));
+        parameters.push(digits(&new.record));
+    }
+    parameters.extend([digits(prefix), digits(&write.name)]);
+    parameters.extend(write.old.map(Value::from));
+
+    let any_time = (0, i64::MAX.cast_unsigned());
+    let (first, last) = write.guess.map_or(any_time, Guess::window);
+    parameters.extend([first, last].map(Value::from));
+
+    let statement = match (write.old, &write.new) {
+        (None, _) => insert,
+        (Some(_), Some(_)) => update,
+        (Some(_), None) => delete,
+    };
+    Prepared {
+        statement,
+        parameters,
+    }
+}
+
+/// Builds the SQL of a batch from the prefix (as a literal) and the members. The flag tells whether
+/// the batcher is busy: it has several requests, in this batch or in flight.
+pub(super) type Compose = fn(&str, &[&Request], bool) -> String;
+
+/// Returns the members' SQL as it is.
+pub(super) fn verbatim(_: &str, batch: &[&Request], _: bool) -> String {
+    joined(batch, ";", |sql, request| sql.write_str(&request.sql))
+}
+
+/// Builds the `SELECT` for a batch of reads.
+pub(super) fn read(prefix: &str, batch: &[&Request], _: bool) -> String {
+    select(prefix, &names(batch), MAX_SHORT_BYTES)
+}
+
+/// Builds a `SELECT` of the rows `names`. Its columns are the time, the read-only flag, the name,
+/// the stamp, whether the record exceeds `max_len`, and the record unless it does. The outer join
+/// returns the first two even if no row matches.
+pub(super) fn select(prefix: &str, names: &str, max_len: impl Display) -> String {
+    format!(
+        "SELECT {NOW}, {IS_READ_ONLY}, name, stamp, LENGTH(record) > {max_len}, \
+         IF(LENGTH(record) > {max_len}, '', record) \
+         FROM (SELECT 1) one LEFT JOIN distlock_records ON prefix = {prefix} AND name IN ({names})"
+    )
+}
+
+/// Builds the SQL for a batch of inserts.
+///
+/// An insert waits if another session has locked the row. That must not delay other keys, so a busy
+/// batcher first collects the names that have a row, and leaves those out. The `READ COMMITTED`
+/// read finds a row that is being deleted, and the `READ UNCOMMITTED` read a row that is being
+/// inserted.
+pub(super) fn insert(prefix: &str, batch: &[&Request], is_busy: bool) -> String {
+    let into = "INSERT INTO distlock_records (prefix, name, stamp, held_until, expires, record)";
+    let values = joined(batch, " UNION ALL ", |sql, Request { name, new, .. }| {
+        new.iter().try_for_each(|new| {
+            write!(
+                sql,
+                "SELECT {prefix} p, {name} n, {} s, {} h, {} e, {} r",
+                new.stamp, new.held_until, new.expires, new.record
+            )
+        })
+    });
+
+    // A plain duplicate-key error would take a shared lock, and two of those deadlock. If a proxy
+    // sets `CLIENT_FOUND_ROWS`, a duplicate counts as an affected row, so `LAST_INSERT_ID` marks it
+    // with an insert id.
+    let end = format!(
+        "{} ON DUPLICATE KEY UPDATE stamp = LAST_INSERT_ID(stamp)",
+        guard(batch, "n")
+    );
+
+    if !is_busy {
+        return format!("{into} {values} FROM DUAL WHERE {end}");
+    }
+
+    let rows = rows(prefix, batch);
+    format!(
+        "SELECT GROUP_CONCAT(CRC32(name)) INTO @taken {rows}; \
+         SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED; \
+         SELECT CONCAT_WS(',', @taken, GROUP_CONCAT(CRC32(name))) INTO @taken {rows}; \
+         START TRANSACTION; \
+         {into} SELECT * FROM ({values}) new \
+         WHERE NOT FIND_IN_SET(CRC32(n), @taken) AND {end}; \
+         SELECT GROUP_CONCAT(stamp) {rows}; COMMIT"
+    )
+}
+
+/// Builds the SQL for a batch of updates and deletions.
+///
+/// It first locks the rows with `SKIP LOCKED`, and saves their stamps in `@stamps`. Each write then
+/// names its row only if the expected stamp is in that list, and NULL otherwise. So no write waits
+/// for another session's row lock.
+pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
+    debug_assert!(
+        batch.iter().all(|request| request.old.is_some()),
+        "a write without an expected stamp is an insert"
+    );
+
+    let stamps = if batch.len() == 1 {
+        "CONCAT(MAX(stamp))"
+    } else {
+        "GROUP_CONCAT(stamp)"
+    };
+    let mut sql = format!(
+        "SELECT {stamps} INTO @stamps {} AND {} FOR UPDATE SKIP LOCKED",
+        rows(prefix, batch),
+        guard(batch, "name")
+    );
+
+    let claimed = |batch: &[&Request]| {
+        let stamp = |request: &Request| request.old.unwrap_or_default();
+        let names = joined(batch, ",", |sql, request| {
+            let (name, stamp) = (&request.name, stamp(request));
+            write!(sql, "IF(FIND_IN_SET('{stamp}', @stamps), {name}, NULL)")
+        });
+        let stamps = joined(batch, ",", |sql, request| write!(sql, "{}", stamp(request)));
+        format!("WHERE prefix = {prefix} AND name IN ({names}) AND stamp IN ({stamps})")
+    };
+
+    let mut deletions = Vec::new();
+    for request in batch {
+        let Some(new) = &request.new else {
+            deletions.push(*request);
+            continue;
+        };
+        let _ = write!(
+            sql,
+            "; UPDATE distlock_records \
+             SET stamp = {}, held_until = {}, expires = {}, record = {} {}",
+            new.stamp,
+            new.held_until,
+            new.expires,
+            new.record,
+            claimed(&[request])
+        );
+    }
+
+    if !deletions.is_empty() {
+        // Force the index, because a table scan would wait for the row locks of other keys.
+        let _ = write!(
+            sql,
+            "; DELETE d FROM distlock_records d FORCE INDEX (PRIMARY) {}",
+            claimed(&deletions)
+        );
+    }
+
+    if batch.len() == 1 {
+        sql
+    } else {
+        format!("START TRANSACTION; {sql}; SELECT @stamps; COMMIT")
+    }
+}
+
+/// Builds the condition for the writes that are based on a guess, and so had no read to check the
+/// server: the server must be writable, and its clock must confirm all guesses. The other writes
+/// always pass, by their key in `column`.
+fn guard(batch: &[&Request], column: &str) -> String {
+    let windows = batch.iter().filter_map(|request| request.guess);
+    let common = windows
+        .map(Guess::window)
+        .reduce(|one, other| (one.0.max(other.0), one.1.min(other.1)));
+    let Some((first, last)) = common else {
+        return "1".to_owned();
+    };
+
+    let guard = format!("NOT ({IS_READ_ONLY}) AND {NOW} BETWEEN {first} AND {last}");
+    let mut others = batch.to_vec();
+    others.retain(|request| request.guess.is_none());
+    if others.is_empty() {
+        guard
+    } else {
+        format!("({guard} OR {column} IN ({}))", names(&others))
+    }
+}
+
+/// Builds the `FROM` and `WHERE` clauses for the rows of a batch.
+fn rows(prefix: &str, batch: &[&Request]) -> String {
+    let names = names(batch);
+    format!(
+        "FROM distlock_records FORCE INDEX (PRIMARY) WHERE prefix = {prefix} AND name IN ({names})"
+    )
+}
+
+/// Lists the keys of a batch.
+fn names(batch: &[&Request]) -> String {
+    joined(batch, ",", |sql, request| sql.write_str(&request.name))
+}
+
+/// Writes each member with `part`, and `separator` between them.
+fn joined(
+    batch: &[&Request],
+    separator: &str,
+    part: impl Fn(&mut String, &Request) -> fmt::Result,
+) -> String {
+    let mut sql = String::with_capacity(64 * batch.len());
+    for (index, request) in batch.iter().enumerate() {
+        if index > 0 {
+            sql.push_str(separator);
+        }
+        // Writing to a `String` can't fail.
+        let _ = part(&mut sql, request);
+    }
+    sql
+}
+
+/// Returns a hexadecimal SQL literal.
+pub(super) fn literal(text: impl AsRef<[u8]>) -> String {
+    let bytes = text.as_ref();
+    let mut literal = String::with_capacity(2 * bytes.len() + 3);
+    literal.push_str("x'");
+    push_hex(&mut literal, bytes);
+    literal.push('\'');
+    literal
+}

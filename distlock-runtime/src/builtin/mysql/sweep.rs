@@ -1,0 +1,128 @@
+//! The position of the sweep among the keys of a prefix.
+//!
+//! A process begins at a random key, because it may live for only one page. A *pass* ends at the
+//! key that was the last when the pass began, and the next pass begins at the first key. Without
+//! that bound, a pass could follow ascending keys for ever.
+//!
+//! SQL can't pick a random row without a scan. So [`Position::random`] bisects the keys, and keeps
+//! a random half until that fits into a page. Each step is one query along the primary key.
+
+use super::connection::Rows;
+use super::sql::literal;
+use crate::base::erased::sort_by;
+use crate::builtin::Result;
+
+/// The number of rows that one page of a search scans.
+pub(super) const PAGE_ROWS: usize = 1_000;
+
+/// The limit on the steps of a bisection.
+const MAX_STEPS: usize = 32;
+
+/// A byte that UTF-8 doesn't have. It sorts after every key.
+const END: u8 = 0xff;
+
+/// The default is the beginning of a pass.
+#[derive(Clone, Default)]
+pub(super) struct Position {
+    /// The next page has the keys after this.
+    pub(super) after: Vec<u8>,
+    /// The last key of the pass, once a page was full.
+    last: Option<Vec<u8>>,
+}
+
+impl Position {
+    /// Returns a random position. `prefix` is an SQL literal, and `query` runs SQL.
+    pub(super) async fn random<F: Future<Output = Result<Rows>>>(
+        prefix: &str,
+        query: impl Fn(String) -> F,
+    ) -> Result<Position> {
+        let (mut after, mut until) = (Vec::new(), vec![END]);
+        for _ in 0..MAX_STEPS {
+            let keys = select(prefix, &after, &until);
+            let sql = format!(
+                "({keys} LIMIT 1) UNION ALL ({keys} LIMIT 1 OFFSET {PAGE_ROWS}) \
+                 UNION ALL ({keys} DESC LIMIT 1)"
+            );
+            let mut found = query(sql).await?.concat();
+            sort_by(&mut found, Ord::cmp);
+
+            let [first, _, last] = &found[..] else { break };
+            if fastrand::bool() {
+                after = middle(first, last);
+            } else {
+                until = middle(first, last);
+            }
+        }
+
+        Ok(Position { after, last: None })
+    }
+
+    /// Returns the position after a page. `end` is the page's last key, if the page was full.
+    pub(super) async fn next<F: Future<Output = Result<Rows>>>(
+        self,
+        end: Option<Vec<u8>>,
+        prefix: &str,
+        query: impl Fn(String) -> F,
+    ) -> Result<Position> {
+        let Some(after) = end else {
+            return Ok(Position::default());
+        };
+
+        let mut last = self.last;
+        if last.is_none() {
+            let sql = format!("{} DESC LIMIT 1", select(prefix, &[], &[END]));
+            last = query(sql).await?.concat().pop();
+        }
+
+        if last.as_ref().is_some_and(|last| after < *last) {
+            Ok(Position { after, last })
+        } else {
+            Ok(Position::default())
+        }
+    }
+}
+
+/// Returns a query for the keys of a range, which ends with `ORDER BY name`.
+fn select(prefix: &str, after: &[u8], until: &[u8]) -> String {
+    format!(
+        "SELECT name FROM distlock_records WHERE prefix = {prefix} AND name > {} AND name <= {} \
+         ORDER BY name",
+        literal(after),
+        literal(until)
+    )
+}
+
+/// Returns bytes that are at least `first`, and below `last`.
+fn middle(first: &[u8], last: &[u8]) -> Vec<u8> {
+    let mut middle = Vec::new();
+    for (&low, &high) in first.iter().zip(last) {
+        middle.push(low.midpoint(high));
+        if low != high {
+            middle.push(END);
+            break;
+        }
+    }
+    middle
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_middle_separates_two_keys() {
+        for (first, last) in [
+            ("a", "z"),
+            ("az", "b"),
+            ("a", "a\0"),
+            ("k:19", "k:2"),
+            ("z", "ä"),
+        ] {
+            let range = first.as_bytes()..last.as_bytes();
+            assert!(
+                range.contains(&&middle(range.start, range.end)[..]),
+                "{first}"
+            );
+        }
+    }
+}

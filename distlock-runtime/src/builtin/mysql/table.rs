@@ -1,0 +1,376 @@
+//! The table `distlock_records` as a record [`Backend`].
+//!
+//! Each row has a random `stamp`, which every write replaces. A compare-and-swap is an `UPDATE` or
+//! `DELETE` that requires the old stamp, or an `INSERT` that requires the row to be missing. Each
+//! kind of request has its own [`Batcher`], so a slow kind doesn't delay the others.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::batcher::{BatchReply, Batcher, Kind, MAX_IN_FLIGHT};
+use super::cache::Cache;
+use super::connection::Rows;
+use super::diagnose;
+use super::errors::read_only;
+use super::pool::Pool;
+use super::sql::{
+    self, Columns, Compose, Guess, MAX_SHORT_BYTES, NOW, Request, literal, select, verbatim,
+};
+use super::sweep::{PAGE_ROWS, Position};
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::builtin::record::backend::{Backend, Change, Found, Page, Search, damaged};
+use crate::store::{Cause, Finding, StoreError};
+
+/// Statements that change nothing, but need every write privilege that a lock needs. `INSERT` comes
+/// first: a user without it can't acquire a lock, so its other privileges don't matter.
+const RIGHTS: &str = "INSERT INTO distlock_records SELECT * FROM distlock_records WHERE 0; \
+    UPDATE distlock_records SET stamp = stamp WHERE 0; DELETE FROM distlock_records WHERE 0";
+
+/// How often the other hosts are checked for being writable.
+const PROBE_PERIOD: Duration = Duration::from_secs(30);
+
+/// How long `connect` waits for that check.
+const PROBE_WAIT: Duration = Duration::from_millis(250);
+
+/// The [`Backend`] for one key prefix.
+pub(super) struct Table {
+    pool: Arc<Pool>,
+    cache: Mutex<Cache>,
+    /// Whether [`RIGHTS`] has succeeded once.
+    has_rights: AtomicBool,
+    /// Where the sweep continues, also after an error. `None` before its first page.
+    sweep: Mutex<Option<Position>>,
+    /// The key prefix, as an SQL literal.
+    prefix: String,
+    reads: Batcher,
+    /// Inserts can wait for another session's row lock, so they share no batch with renewals.
+    inserts: Batcher,
+    /// Renewals, which must not queue behind a burst of releases.
+    renewals: Batcher,
+    /// Other updates, and deletions.
+    changes: Batcher,
+    /// Reads and writes of records above [`MAX_SHORT_BYTES`], one in each batch.
+    long: Batcher,
+    /// Searches, checks and the migration, one in each batch.
+    other: Batcher,
+}
+
+impl Table {
+    pub(super) fn new(pool: Pool, prefix: &str) -> Table {
+        let pool = Arc::new(pool);
+        let prefix = literal(prefix);
+        let batcher = |max_len, reserved, kind, compose| {
+            Batcher::new(&pool, &prefix, max_len, reserved, kind, compose)
+        };
+        Table {
+            reads: batcher(256, 1, Kind::Repeatable, sql::read),
+            inserts: batcher(32, 1, Kind::PreparedWrite, sql::insert),
+            // A renewal must never wait for a row lock, since other renewals may follow it.
+            renewals: batcher(32, MAX_IN_FLIGHT, Kind::Write, sql::change),
+            changes: batcher(32, 1, Kind::PreparedWrite, sql::change),
+            long: batcher(1, 1, Kind::Write, verbatim),
+            other: batcher(1, 1, Kind::Repeatable, verbatim),
+            pool,
+            cache: Mutex::default(),
+            has_rights: false.into(),
+            sweep: Mutex::default(),
+            prefix,
+        }
+    }
+
+    /// Runs SQL that is safe to repeat, and returns the rows of its first statement. Also refreshes
+    /// the cached reading of the server's clock.
+    async fn query(&self, sql: &str) -> Result<Rows> {
+        let BatchReply { sets, sent } = self
+            .other
+            .submit(raw(format!("SELECT {NOW}; {sql}")))
+            .await?;
+
+        let now = sets
+            .first()
+            .and_then(|clock| parse(clock.rows.first()?.first()?));
+        self.cache.lock().set_clock(now, sent);
+
+        Ok(sets
+            .get(1)
+            .map(|first| first.rows.clone())
+            .unwrap_or_default())
+    }
+
+    /// Checks the user's privileges until that has succeeded once, so that it never acquires a lock
+    /// that it can't renew or release.
+    async fn check_rights(&self) -> Result<()> {
+        if !self.has_rights.load(Ordering::Relaxed) {
+            self.query(RIGHTS).await.map_err(StoreError::nothing_done)?;
+            self.has_rights.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Probes the other hosts in a task, unless that was done within `period`. Waits at most `time`
+    /// for the task.
+    async fn probe(&self, period: Duration, time: Duration) {
+        let pool = self.pool.clone();
+        let _ = timeout(
+            time,
+            tokio::spawn(async move { pool.servers.probe(period).await }),
+        )
+        .await;
+    }
+
+    /// Scans one page along the primary key, and returns the keys whose time passes `test`. An index
+    /// on the times would deadlock with the writers.
+    async fn scan(&self, test: &str, after: &[u8]) -> Result<Page<Vec<u8>>> {
+        let (prefix, after) = (&self.prefix, literal(after));
+        let sql = format!(
+            "SELECT name, {test} {NOW} FROM distlock_records \
+             WHERE prefix = {prefix} AND name > {after} ORDER BY name LIMIT {PAGE_ROWS}"
+        );
+        let rows = self.query(&sql).await?;
+
+        let found = rows
+            .iter()
+            .filter(|row| row.last().is_some_and(|is_found| is_found == b"1"));
+        let next = rows
+            .get(PAGE_ROWS - 1)
+            .and_then(|last| last.first().cloned());
+        Ok((found.filter_map(|row| parse(row.first()?)).collect(), next))
+    }
+
+    /// Extracts a key's record from the reply to [`select`], and caches it. Returns `None` if the
+    /// record was left out for its length.
+    fn found(
+        &self,
+        key: &str,
+        BatchReply { sets, sent }: &BatchReply,
+    ) -> Result<Option<Found<u64>>> {
+        let unreadable = || damaged(&self.locate(key));
+        let rows = sets.first().map_or(&[][..], |first| &first.rows);
+        let Some([now, is_read_only, ..]) = rows.first().map(Vec::as_slice) else {
+            return Err(unreadable());
+        };
+
+        if is_read_only != b"0" {
+            // The server has become a replica. New connections will look for the primary.
+            self.pool.clear();
+            return Err(read_only(&self.pool.address().target.to_string()));
+        }
+
+        let is_ours = |row: &&[Vec<u8>]| row.first().is_some_and(|name| name == key.as_bytes());
+        let record = match rows.iter().filter_map(|row| row.get(2..)).find(is_ours) {
+            None => None,
+            Some([_, _, is_long, _]) if is_long == b"1" => return Ok(None),
+            Some([_, stamp, _, record]) => {
+                Some(parse(record).zip(parse(stamp)).ok_or_else(unreadable)?)
+            }
+            Some(_) => return Err(unreadable()),
+        };
+        let now = parse(now).ok_or_else(unreadable)?;
+
+        let mut cache = self.cache.lock();
+        cache.set_clock(Some(now), *sent);
+        cache.set_row(key, record.as_ref());
+        Ok(Some(Found { record, now }))
+    }
+}
+
+impl Backend for Table {
+    /// The row's `stamp`: a random number that each write replaces.
+    type Version = u64;
+    /// The last key of the previous page.
+    type Cursor = Vec<u8>;
+
+    fn guess(&self, key: &str) -> Option<Found<u64>> {
+        self.cache.lock().guess(key)
+    }
+
+    async fn get(&self, key: &str) -> Result<Found<u64>> {
+        let request = Request {
+            name: literal(key),
+            ..Request::default()
+        };
+        if let Some(found) = self.found(key, &self.reads.submit(request).await?)? {
+            return Ok(found);
+        }
+
+        // The record is too long for a batch, so read it alone.
+        let reply = self
+            .long
+            .submit(raw(select(&self.prefix, &literal(key), u32::MAX)))
+            .await;
+        self.found(key, &reply.map_err(StoreError::nothing_done)?)?
+            .ok_or_else(|| damaged(&self.locate(key)))
+    }
+
+    async fn put_if(&self, key: &str, old: Option<u64>, change: Change) -> Result<bool> {
+        self.check_rights().await?;
+
+        let Change {
+            record,
+            held_until,
+            expires,
+            is_renewal,
+            guessed_now,
+            ..
+        } = change;
+
+        // A UUID is the source, because `fastrand` may have the same seed in two processes.
+        let (high, low) = crate::base::task::uuid().as_u64_pair();
+        // A stamp is never 0, because a duplicate insert reports the row's stamp as its insert id.
+        let new = (high ^ low).max(1);
+
+        if old.is_none() && record.is_none() {
+            return Ok(true);
+        }
+
+        let stamp = old.unwrap_or(new);
+        let request = Request {
+            name: literal(key),
+            sql: String::new(),
+            old,
+            new: record.as_ref().map(|record| Columns {
+                stamp: new,
+                held_until,
+                expires,
+                record: literal(record),
+            }),
+            guess: guessed_now.map(|now| Guess {
+                now,
+                made: Time::now(),
+            }),
+        };
+
+        let (batcher, compose): (_, Compose) = match old {
+            None => (&self.inserts, sql::insert),
+            Some(_) if is_renewal => (&self.renewals, sql::change),
+            Some(_) => (&self.changes, sql::change),
+        };
+        let reply = if record
+            .as_ref()
+            .is_some_and(|record| record.len() > MAX_SHORT_BYTES)
+        {
+            // The write is sent alone, so an insert may wait for a row lock. Updates never do.
+            let is_busy = false;
+
+            // This fixes the times that confirm a guess before the wait for a connection. A long
+            // wait then costs a retry.
+            self.long
+                .submit(raw(compose(&self.prefix, &[&request], is_busy)))
+                .await
+        } else {
+            batcher.submit(request).await
+        };
+
+        let sets = match reply {
+            // The server has rolled back a deadlock. Report a conflict, so that the step retries.
+            // Only a deadlock has this cause. MySQL's lock wait timeout stays an error.
+            Err(error) if error.is(Cause::LockTimeout) => return Ok(false),
+            reply => reply?.sets,
+        };
+
+        // A batch returns a list of stamps, which has ours if our write was made. A lone write
+        // returns no rows, and only its count of affected rows. See `sql::insert` for the insert
+        // id.
+        let is_written = match sets.iter().find_map(|set| set.rows.first()?.first()) {
+            Some(stamps) => stamps
+                .split(|byte| *byte == b',')
+                .any(|found| parse(found) == Some(stamp)),
+            None => sets
+                .last()
+                .is_some_and(|own| own.affected == 1 && !own.has_insert_id),
+        };
+
+        if is_written {
+            self.cache
+                .lock()
+                .set_row(key, record.map(|record| (record, new)).as_ref());
+        }
+        Ok(is_written)
+    }
+
+    async fn keys(&self, search: Search, from: Option<Vec<u8>>) -> Result<Page<Vec<u8>>> {
+        if search == Search::Held {
+            return self.scan("held_until >", &from.unwrap_or_default()).await;
+        }
+
+        // The sweep calls this regularly, so it also drives the periodic probe.
+        self.probe(PROBE_PERIOD, Duration::ZERO).await;
+
+        let query = |sql: String| async move { self.query(&sql).await };
+        let known = self.sweep.lock().clone();
+        let position = match known {
+            Some(position) => position,
+            None => Position::random(&self.prefix, query).await?,
+        };
+
+        let (keys, end) = self.scan("expires <=", &position.after).await?;
+        let next = position.next(end, &self.prefix, query).await?;
+        *self.sweep.lock() = Some(next);
+        Ok((keys, None))
+    }
+
+    async fn connect(&self) -> Result<()> {
+        self.query("DO 0").await.map_err(StoreError::nothing_done)?;
+        self.probe(PROBE_PERIOD, PROBE_WAIT).await;
+
+        // Other errors are ignored: the table may still be missing, and a read-only user can
+        // inspect locks.
+        match self.check_rights().await {
+            Err(error) if error.is(Cause::IncompleteRights) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    async fn disconnect(&self) {
+        self.pool.close().await;
+    }
+
+    /// Creates the table if it is missing. Checks first, so that a user without `CREATE` can call
+    /// this.
+    async fn migrate(&self) -> Result<()> {
+        if self.query(diagnose::ENGINE).await?.is_empty() {
+            self.query(include_str!("table.sql").trim_end().trim_end_matches(';'))
+                .await?;
+        }
+        self.ping().await
+    }
+
+    async fn diagnose(&self) -> Vec<Finding> {
+        self.probe(
+            Duration::ZERO,
+            self.pool.address().target.connect_timeout / 2,
+        )
+        .await;
+        diagnose::diagnose(&self.pool.servers, |sql| self.query(sql)).await
+    }
+
+    fn locate(&self, _: &str) -> String {
+        format!("the key's row of `distlock_records` in {self:?}")
+    }
+}
+
+impl fmt::Debug for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.pool.address().target, f)
+    }
+}
+
+/// Makes a request from complete SQL, for [`verbatim`].
+fn raw(sql: String) -> Request {
+    Request {
+        sql,
+        ..Request::default()
+    }
+}
+
+/// Parses a cell of the text protocol.
+fn parse<T: FromStr>(cell: &[u8]) -> Option<T> {
+    str::from_utf8(cell).ok()?.parse().ok()
+}

@@ -1,0 +1,97 @@
+//! Credentials that rotate while the process runs, through a callback of the application.
+
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+
+use crate::base::task::spawn_with_output;
+use crate::store::{Boxed, StoreError};
+
+/// How long a slow callback may go on beyond the connect timeout.
+const OVERTIME: Duration = Duration::from_secs(30);
+
+/// A login, as the callback of
+/// [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials) returns it.
+#[derive(Clone)]
+pub struct Credentials {
+    pub(crate) user: Option<String>,
+    pub(crate) password: String,
+}
+
+impl Credentials {
+    /// Replaces the user and the password of the URL.
+    pub fn new(user: impl Into<String>, password: impl Into<String>) -> Credentials {
+        Credentials {
+            user: Some(user.into()),
+            password: password.into(),
+        }
+    }
+
+    /// Replaces only the password, for example with an access token.
+    pub fn password(password: impl Into<String>) -> Credentials {
+        Credentials {
+            user: None,
+            password: password.into(),
+        }
+    }
+
+    /// Returns the user, for a store. `None` means the user of the URL.
+    pub fn user(&self) -> Option<&str> {
+        self.user.as_deref()
+    }
+
+    /// Returns the password, for a store.
+    pub fn expose_password(&self) -> &str {
+        &self.password
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials")
+            .field("user", &self.user)
+            .finish_non_exhaustive()
+    }
+}
+
+type Callback =
+    dyn Fn() -> Boxed<'static, Result<Credentials, Box<dyn Error + Send + Sync>>> + Send + Sync;
+
+/// The application's `credentials` callback, if it has set one.
+#[derive(Clone, Default)]
+pub(crate) struct CredentialsProvider(pub(crate) Option<Arc<Callback>>);
+
+impl CredentialsProvider {
+    /// Calls the callback. Returns `None` if there is none. Its failures are transient, since a
+    /// callback usually asks another service.
+    pub(crate) async fn fetch(
+        &self,
+        connect_timeout: Duration,
+    ) -> Result<Option<Credentials>, StoreError> {
+        let Some(callback) = self.0.clone() else {
+            return Ok(None);
+        };
+
+        // A separate task catches a panic. It also lets a slow callback finish, and fill its cache
+        // for the next connect.
+        let fetch = timeout(connect_timeout + OVERTIME, async move { callback().await });
+        let task = spawn_with_output(&Handle::current(), fetch);
+
+        // Time out before the caller does, whose error wouldn't name the callback.
+        let problem = match timeout(connect_timeout * 3 / 4, task).await {
+            Ok(Ok(Ok(Ok(credentials)))) => return Ok(Some(credentials)),
+            Ok(Ok(Ok(Err(error)))) => format!("failed: {error}"),
+            Ok(Err(_)) => "panicked".to_owned(),
+            Ok(Ok(Err(_))) | Err(_) => {
+                format!("is too slow for the `connect_timeout` of {connect_timeout:?}")
+            }
+        };
+        Err(StoreError::transient(format!(
+            "the `credentials` callback {problem}"
+        )))
+    }
+}

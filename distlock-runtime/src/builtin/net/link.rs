@@ -1,0 +1,329 @@
+//! One connection that all callers and runtimes share, and that is replaced when it breaks.
+//!
+//! A [`Link`] holds the latest attempt to connect, and so the current [`Connection`]. A thread of
+//! the store makes the attempt and drives the connection. So a caller that is blocked or cancelled
+//! can't stall either.
+//!
+//! # Life of a connection
+//!
+//! 1. [`Link::get`] finds no open connection and no attempt in progress, and starts a
+//!    [`ConnectAttempt`]. Concurrent callers wait for the same attempt, and share its outcome.
+//!    There is no backoff here: after a failure, the next `get` starts another attempt.
+//! 2. *Open.* Callers await their requests through [`Connection::within`], which applies a timeout
+//!    and tracks whether the server replies at all.
+//! 3. *Retired.* The connection has been silent for too long, the store has seen an error
+//!    that suggests another server, or the host name has moved. New requests get a new connection.
+//!    Requests in flight go on, because they may have longer timeouts.
+//! 4. *Closed.* The connection has drained or broken, or the store has closed it. Requests that are
+//!    still in flight fail at once.
+//!
+//! # Invariants
+//!
+//! - At most one attempt is in progress, and at most one connection is open.
+//! - The phase only moves forward.
+//! - A timeout alone doesn't retire a connection. `silence` has the rules for that.
+
+use std::future::pending;
+use std::ops::Deref;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{Either, select};
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinHandle};
+use tokio::time::{sleep, timeout};
+
+use super::names::NameWatch;
+use super::reconnect::{Progress, Reconnect, Usable};
+use super::silence::{MIN_SILENCE, Silence, Tolerance};
+use crate::base::gauge::Gauge;
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::store::StoreError;
+
+/// The longest time that requests may go on after their connection was retired.
+const MAX_DRAIN: Duration = Duration::from_secs(60);
+
+/// The interval at which a retired connection checks for requests in flight.
+const DRAIN_CHECK: Duration = Duration::from_millis(250);
+
+/// A connection to one of a store's servers, opened on demand. `C` is the protocol's client.
+pub(crate) struct Link<C> {
+    /// The store and all its servers, for messages.
+    name: String,
+    /// Starts an attempt on a thread of the store.
+    begin: Box<dyn Fn(ConnectAttempt<C>) + Send + Sync>,
+    /// The latest attempt, with its connection if it has succeeded.
+    attempt: Mutex<Reconnect<Connection<C>>>,
+}
+
+/// The sending side of an attempt to connect. It ends with [`fail`](Self::fail) or
+/// [`serve`](Self::serve). If it is dropped before, the waiting callers get an error.
+pub(crate) struct ConnectAttempt<C>(watch::Sender<Progress<Connection<C>>>);
+
+/// A client with the health of its connection. Dereferences to the client.
+pub(crate) struct Connection<C> {
+    inner: C,
+    /// The server, for messages. For example `etcd at host:2379`.
+    pub(crate) name: String,
+    silence: Silence,
+    tolerance: Tolerance,
+    phase: watch::Sender<ConnectionPhase>,
+    /// Counts the requests in flight.
+    requests: Gauge,
+    /// Counts the requests that pin the connection. While there is one, a timeout doesn't retire
+    /// it.
+    pub(crate) pins: Gauge,
+}
+
+/// The phases in the module's documentation, in their order.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum ConnectionPhase {
+    #[default]
+    Open,
+    Retired,
+    Closed,
+}
+
+impl<C> Link<C> {
+    /// Creates a link without connecting. `begin` must start an attempt, and return without waiting
+    /// for it.
+    pub(crate) fn new(
+        name: String,
+        begin: impl Fn(ConnectAttempt<C>) + Send + Sync + 'static,
+    ) -> Link<C> {
+        Link {
+            name,
+            begin: Box::new(begin),
+            attempt: Mutex::new(Reconnect::new()),
+        }
+    }
+
+    /// Returns the open connection. If there is none, this joins or starts an attempt to connect.
+    /// The attempt goes on if this future is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns the attempt's error. The caller's own request hasn't been sent.
+    pub(crate) async fn get(&self) -> Result<Arc<Connection<C>>> {
+        let (mut attempt, sender) = self.attempt.lock().join();
+        if let Some(sender) = sender {
+            (self.begin)(ConnectAttempt(sender));
+        }
+
+        match attempt.wait_for(Option::is_some).await.as_deref() {
+            Ok(Some(Ok(connection))) => Ok(connection.clone()),
+            Ok(Some(Err(error))) => Err(error.clone()),
+            _ => Err(StoreError::transient(
+                "the store's thread has ended, or could not be started",
+            )),
+        }
+    }
+
+    /// Like [`get`](Self::get), with a timeout.
+    pub(crate) async fn get_within(&self, time: Duration) -> Result<Arc<Connection<C>>> {
+        let late = |_| {
+            Err(StoreError::transient(format!(
+                "{} could not be connected to within {time:?}",
+                self.name
+            )))
+        };
+        timeout(time, self.get()).await.unwrap_or_else(late)
+    }
+
+    /// Retires the open connection if it was silent while a renewal, or a ping for one, has waited
+    /// for `time`. A pin doesn't prevent this.
+    pub(crate) fn retire_if_silent_for(&self, time: Duration) {
+        let connection = self.attempt.lock().connection();
+        // A ping is sent when its renewal has waited for as long again, so half the minimum is enough.
+        if let Some(connection) = connection
+            && connection.silence.record_timeout(time) >= time.max(MIN_SILENCE / 2)
+        {
+            connection.retire();
+        }
+    }
+}
+
+impl<C> ConnectAttempt<C> {
+    /// Fails all callers that wait for this attempt.
+    pub(crate) fn fail(self, error: StoreError) {
+        self.0.send_replace(Some(Err(error.nothing_done())));
+    }
+
+    /// Hands `connection` to the callers, and polls `driver`, which must end when the connection
+    /// breaks. Returns when the connection is closed.
+    pub(crate) async fn serve(self, connection: Arc<Connection<C>>, driver: impl Future) {
+        self.0.send_replace(Some(Ok(connection.clone())));
+
+        // The channel closes when the link is dropped, or has moved on to another attempt.
+        let unused = async {
+            select(pin!(self.0.closed()), pin!(connection.retired())).await;
+            let _ = timeout(MAX_DRAIN, connection.drained(DRAIN_CHECK)).await;
+        };
+        select(
+            select(pin!(driver), pin!(connection.closed())),
+            pin!(unused),
+        )
+        .await;
+
+        connection.close();
+    }
+}
+
+impl<C> Deref for Connection<C> {
+    type Target = C;
+
+    fn deref(&self) -> &C {
+        &self.inner
+    }
+}
+
+impl<C> Usable for Connection<C> {
+    fn is_usable(&self) -> bool {
+        *self.phase.borrow() == ConnectionPhase::Open
+    }
+}
+
+impl<C> Connection<C> {
+    pub(crate) fn new(inner: C, name: String, tolerance: Tolerance) -> Arc<Connection<C>> {
+        Arc::new(Connection {
+            inner,
+            name,
+            silence: Silence::new(),
+            tolerance,
+            phase: watch::Sender::default(),
+            requests: Gauge::default(),
+            pins: Gauge::default(),
+        })
+    }
+
+    /// Awaits `request` for at most `time`. Fails early if the connection is closed.
+    pub(crate) async fn within<T>(
+        &self,
+        time: Duration,
+        request: impl Future<Output = T>,
+    ) -> Result<T> {
+        let _counted = self.requests.count();
+
+        match timeout(time, select(pin!(request), pin!(self.closed()))).await {
+            Ok(Either::Left((answer, _))) => {
+                self.silence.end();
+                Ok(answer)
+            }
+            // Poll the request once more. Between its last poll and that of `closed`, the store's
+            // thread may have delivered the reply and then closed the connection.
+            Ok(Either::Right(((), request))) => request.now_or_never().ok_or_else(|| {
+                StoreError::interrupted(format!("the connection to {} was closed", self.name))
+            }),
+            Err(_) => Err(self.timed_out(time)),
+        }
+    }
+
+    /// Records that a request has had no reply within `time`, and returns its error. Retires the
+    /// connection if that has been silent for too long, unless it is pinned.
+    pub(crate) fn timed_out(&self, time: Duration) -> StoreError {
+        self.silence.record_timeout(time);
+        if self.silence.is_too_long(self.tolerance, time) && self.pins.get() == 0 {
+            self.retire();
+        }
+        StoreError::unanswered(format!("{} did not answer within {time:?}", self.name))
+    }
+
+    /// Makes new requests use a new connection, and lets those in flight finish.
+    pub(crate) fn retire(&self) {
+        self.phase
+            .send_modify(|phase| *phase = ConnectionPhase::Retired.max(*phase));
+    }
+
+    /// Retires the connection once its host name has moved. Never returns.
+    pub(crate) async fn retire_when_moved(&self, peer: &NameWatch) {
+        peer.moved().await;
+        self.retire();
+        pending::<()>().await;
+    }
+
+    /// Ends the connection, and fails the requests in flight.
+    pub(crate) fn close(&self) {
+        self.phase.send_replace(ConnectionPhase::Closed);
+    }
+
+    /// Waits until the connection is retired or closed.
+    pub(crate) async fn retired(&self) {
+        // The wait can't fail, because `self` owns the sender.
+        let _ = self
+            .phase
+            .subscribe()
+            .wait_for(|phase| *phase >= ConnectionPhase::Retired)
+            .await;
+    }
+
+    /// Waits until the connection is closed.
+    pub(crate) async fn closed(&self) {
+        // The wait can't fail, because `self` owns the sender.
+        let _ = self
+            .phase
+            .subscribe()
+            .wait_for(|phase| *phase == ConnectionPhase::Closed)
+            .await;
+    }
+
+    /// Waits until no request is in flight, and checks that at each `interval`.
+    pub(crate) async fn drained(&self, interval: Duration) {
+        loop {
+            // Sleep first: a caller may have just got the connection, and not yet have sent its
+            // request.
+            sleep(interval).await;
+            if self.requests.get() == 0 {
+                return;
+            }
+        }
+    }
+}
+
+/// A guard that aborts a task when it is dropped.
+pub(crate) struct Task(AbortHandle);
+
+impl Task {
+    pub(crate) fn of<T>(task: &JoinHandle<T>) -> Task {
+        Task(task.abort_handle())
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_close_fails_only_unanswered_requests() {
+        let tolerance = Tolerance {
+            command_timeout: MAX_DRAIN,
+            handshake: Duration::ZERO,
+        };
+        let connection = Connection::new((), "a server".to_owned(), tolerance);
+        let answered_while_closing = async {
+            connection.close();
+            tokio::task::yield_now().await;
+            "answer"
+        };
+        assert_eq!(
+            connection
+                .within(MAX_DRAIN, answered_while_closing)
+                .await
+                .unwrap(),
+            "answer"
+        );
+        let error = connection
+            .within(MAX_DRAIN, pending::<()>())
+            .await
+            .unwrap_err();
+        assert!(error.to_string().contains("was closed"), "{error}");
+    }
+}

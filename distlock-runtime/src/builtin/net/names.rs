@@ -1,0 +1,334 @@
+//! Follows a host name that has moved away from the address of an open connection.
+//!
+//! New processes follow a changed DNS record at once. If an old process kept its connection, the
+//! two would grant locks on different servers. But a name also lies: for some time after a
+//! failover, it swings between the new primary and the demoted one. So a process leaves a server
+//! that it is connected to only if both hold:
+//!
+//! 1. The name's answer lacks that server's address. A resolver that is down moves nothing.
+//! 2. One of the name's new addresses passes the store's [`Trial`]: it accepts our login, and takes
+//!    writes. A replica grants no locks, so staying is safe. A server that only refuses our login
+//!    may grant locks to others, so the log has a warning.
+//!
+//! A thread of the store applies that rule to each name every [`PERIOD`]. The store then opens new
+//! connections, and lets the requests on the old ones finish. If the new address leads to the same
+//! server, that costs no lock. [`Names::addresses`] applies the rule to each further connection.
+//!
+//! MySQL has the same rule in its `servers`, which also guards against two writable servers.
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::thread;
+use std::time::Duration;
+
+use tokio::runtime;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
+use tracing::{debug, info, warn};
+
+use super::dial::{first_of, handshake, resolve};
+use crate::base::erased::{boxed, sort_by_key};
+use crate::base::sync::{Mutex, when};
+use crate::builtin::Result;
+use crate::store::{Boxed, Cause, StoreError};
+
+/// The interval between two lookups of a name.
+pub(crate) const PERIOD: Duration = Duration::from_secs(5);
+
+/// The number of answers in a row that must lack an address, since answers may rotate.
+pub(crate) const LOOKUPS: usize = 3;
+
+/// Connects to an address of a name, and succeeds if that server accepts our login and takes
+/// writes. An error has the cause `Forbidden` if only our user's rights keep it from writing.
+pub(crate) type Trial = Arc<dyn Fn(SocketAddr) -> Boxed<'static, Result<()>> + Send + Sync>;
+
+/// The addresses that are in use, each with its host name.
+type Peers = Mutex<HashMap<(String, SocketAddr), Peer>>;
+
+/// The host names that one store is connected to.
+#[derive(Default)]
+pub(crate) struct Names {
+    peers: Arc<Peers>,
+    /// Set once the thread runs. Dropping this ends the thread.
+    thread: Mutex<Option<oneshot::Sender<()>>>,
+}
+
+/// Tells a connection whether its host name has moved. The default never moves.
+///
+/// The address counts as in use while the watch lives. So drop it when the socket ends: the
+/// address of a dead server may soon belong to an unrelated one.
+#[derive(Clone, Default)]
+pub(crate) struct NameWatch(Option<Arc<Moved>>);
+
+/// One address of a host name.
+#[derive(Default)]
+struct Peer {
+    /// The connections that may use the address.
+    connections: Vec<Weak<Moved>>,
+    /// Whether the name has moved here since the thread's last round. The address then counts as in
+    /// use, so that the new connections come here even if the name swings back.
+    is_destination: bool,
+    /// Whether the log has a warning that the name has left this address for a worse one.
+    has_warned: bool,
+}
+
+struct Moved {
+    is_set: Arc<AtomicBool>,
+    notify: Notify,
+    /// The connection owns the trial, because the trial owns the store's [`Names`].
+    trial: Trial,
+}
+
+impl Names {
+    /// Resolves a host, and returns the addresses in the order in which a new connection should try
+    /// them. `time` is the timeout of that connection.
+    pub(crate) async fn addresses(
+        &self,
+        host: &str,
+        port: u16,
+        time: Duration,
+    ) -> io::Result<Vec<SocketAddr>> {
+        let answer = resolve((host, port)).await;
+        let (in_use, trial) = self.in_use(host, port);
+        let Some(&old) = in_use.first() else {
+            return answer;
+        };
+
+        // A failed lookup moves nothing: the addresses that are in use remain.
+        let mut answer = answer.unwrap_or_default();
+        if answer.iter().any(|address| in_use.contains(address)) {
+            // The other addresses have passed no trial, and may be those of replicas.
+            sort_by_key(&mut answer, |address| !in_use.contains(address));
+            return Ok(answer);
+        }
+
+        // The server in use may have just died, so a silent address must leave time for the others.
+        if let Some(trial) = trial
+            && let Ok(Ok(new)) =
+                timeout(time / 3, boxed(better_address(&trial, old, &answer))).await
+        {
+            return Ok(vec![new]);
+        }
+
+        Ok([in_use, answer].concat())
+    }
+
+    /// Fails if a connection to `address` would leave a server in use for one that fails the trial.
+    /// When the server in use is slow, a later one of the [`addresses`](Self::addresses) may reply
+    /// first. A store whose handshake doesn't reject a replica has to call this.
+    pub(crate) async fn admit(&self, host: &str, address: SocketAddr) -> Result<()> {
+        let (in_use, trial) = self.in_use(host, address.port());
+        if let Some((old, trial)) = in_use.first().zip(trial)
+            && !in_use.contains(&address)
+        {
+            boxed(better_address(&trial, *old, &[address])).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the addresses of a host that are in use, and the trial of one of their connections.
+    fn in_use(&self, host: &str, port: u16) -> (Vec<SocketAddr>, Option<Trial>) {
+        let mut addresses = Vec::new();
+        let mut trial = None;
+        for ((name, address), peer) in &*self.peers.lock() {
+            if name == host && address.port() == port && peer.is_in_use() {
+                addresses.push(*address);
+                trial = trial.or_else(|| peer.trial());
+            }
+        }
+        (addresses, trial)
+    }
+
+    /// Watches a connection to `address`, which `host` has resolved to.
+    pub(crate) fn watch(&self, host: &str, address: SocketAddr, trial: Trial) -> NameWatch {
+        self.watch_any(host, &[address], trial)
+    }
+
+    /// Watches a connection whose library doesn't tell which of the host's addresses it uses.
+    pub(crate) async fn watch_all(&self, host: &str, port: u16, trial: Trial) -> NameWatch {
+        if !may_move(host) {
+            return NameWatch::default();
+        }
+
+        match timeout(PERIOD, resolve((host, port))).await {
+            Ok(Ok(addresses)) => self.watch_any(host, &addresses, trial),
+            _ => NameWatch::default(),
+        }
+    }
+
+    /// The name counts as moved when it has left any of `addresses`.
+    fn watch_any(&self, host: &str, addresses: &[SocketAddr], trial: Trial) -> NameWatch {
+        if !may_move(host) {
+            return NameWatch::default();
+        }
+
+        self.start_thread();
+        let moved = Arc::new(Moved {
+            is_set: Arc::default(),
+            notify: Notify::new(),
+            trial,
+        });
+
+        let mut peers = self.peers.lock();
+        for address in addresses {
+            let peer = peers.entry((host.to_owned(), *address)).or_default();
+            peer.connections.push(Arc::downgrade(&moved));
+        }
+        NameWatch(Some(moved))
+    }
+
+    /// A lookup may block for long. On a runtime's blocking pool, it would delay the end of that
+    /// runtime. The thread's own runtime also runs between the rounds, because a trial may leave
+    /// tasks there, such as those of a provider of credentials.
+    fn start_thread(&self) {
+        let mut running = self.thread.lock();
+        if running.as_ref().is_some_and(|alive| !alive.is_closed()) {
+            return;
+        }
+
+        let (alive, mut dropped) = oneshot::channel();
+        let peers = self.peers.clone();
+        let rounds = boxed(async move {
+            while timeout(PERIOD, &mut dropped).await.is_err() {
+                check_all(&peers).await;
+            }
+        });
+        let watch = move || match runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime.block_on(rounds),
+            Err(error) => debug!(target: "distlock", %error, "host names aren't watched"),
+        };
+
+        let builder = thread::Builder::new().name("distlock-names".to_owned());
+        match builder.spawn(watch) {
+            Ok(_) => *running = Some(alive),
+            // The next connection tries again.
+            Err(error) => debug!(target: "distlock", %error, "host names aren't watched"),
+        }
+    }
+}
+
+impl Peer {
+    fn is_in_use(&self) -> bool {
+        self.is_destination || self.connections.iter().any(|it| it.strong_count() > 0)
+    }
+
+    fn trial(&self) -> Option<Trial> {
+        let connection = self.connections.iter().find_map(Weak::upgrade)?;
+        Some(connection.trial.clone())
+    }
+}
+
+impl NameWatch {
+    /// Returns the flag that is set when the name moves. The flag doesn't keep the address in use.
+    pub(crate) fn flag(&self) -> Arc<AtomicBool> {
+        let flag = self.0.as_ref().map(|moved| moved.is_set.clone());
+        flag.unwrap_or_default()
+    }
+
+    /// Waits until the name has moved.
+    pub(crate) async fn moved(&self) {
+        let Some(moved) = &self.0 else {
+            return pending().await;
+        };
+        let has_moved = || moved.is_set.load(Ordering::Relaxed).then_some(());
+        when(&moved.notify, has_moved).await;
+    }
+}
+
+/// Returns whether `host` is a name whose addresses can change.
+pub(crate) fn may_move(host: &str) -> bool {
+    host != "localhost" && host.parse::<IpAddr>().is_err()
+}
+
+/// Makes one round over all addresses that are in use.
+async fn check_all(peers: &Peers) {
+    let mut watched = Vec::new();
+    peers.lock().retain(|key, peer| {
+        peer.is_destination = false;
+        peer.connections.retain(|moved| moved.strong_count() > 0);
+        watched.extend(peer.trial().map(|trial| (key.clone(), trial)));
+        peer.is_in_use()
+    });
+
+    for (key, trial) in watched {
+        check(peers, &key, &trial).await;
+    }
+}
+
+/// Tells the connections to an address if their name has left it for a better one.
+async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial) {
+    let (host, from) = (&key.0, key.1);
+    let Some(answer) = answer_without(host, from) else {
+        if let Some(peer) = peers.lock().get_mut(key) {
+            peer.has_warned = false;
+        }
+        return;
+    };
+
+    let found = handshake(PERIOD, boxed(better_address(trial, from, &answer))).await;
+    let to = match found.unwrap_or_else(|| Err(StoreError::transient("it doesn't answer"))) {
+        Ok(to) => to,
+        Err(error) => {
+            let had_warned = peers
+                .lock()
+                .get_mut(key)
+                .is_none_or(|peer| std::mem::replace(&mut peer.has_warned, true));
+            if !had_warned {
+                let text = "the store's name has moved to a server that this process can't use; \
+                    staying with the old one";
+                let advice = "if other processes get locks from the new server, a lock can have \
+                    two holders: stop writes on the old one, and fix this process's login";
+                warn!(target: "distlock", host, %from, %error, advice, "{text}");
+            }
+            return;
+        }
+    };
+
+    info!(target: "distlock", host, %from, %to, "the store's name has moved; following it");
+    // Record the destination before waking the connections, so that their successors go there.
+    let left = {
+        let mut peers = peers.lock();
+        peers.entry((host.clone(), to)).or_default().is_destination = true;
+        peers.remove(key).unwrap_or_default()
+    };
+
+    for moved in left.connections.iter().filter_map(Weak::upgrade) {
+        moved.is_set.store(true, Ordering::Relaxed);
+        moved.notify.notify_waiters();
+    }
+}
+
+/// Returns the addresses of `host`, if [`LOOKUPS`] answers in a row lack `old`.
+fn answer_without(host: &str, old: SocketAddr) -> Option<Vec<SocketAddr>> {
+    let mut addresses = Vec::new();
+    for _ in 0..LOOKUPS {
+        addresses = (host, old.port()).to_socket_addrs().ok()?.collect();
+        if addresses.iter().any(|address| address.ip() == old.ip()) {
+            return None;
+        }
+    }
+    Some(addresses)
+}
+
+/// Returns the first address of `answer` for which the server at `old` may be left.
+async fn better_address(
+    trial: &Trial,
+    old: SocketAddr,
+    answer: &[SocketAddr],
+) -> Result<SocketAddr> {
+    let attempt = async |new| match trial(new).await {
+        // A user who may write only its own keys can't pass the trial anywhere. Its login decides.
+        Err(error) if error.is(Cause::Forbidden) => match timeout(PERIOD / 2, trial(old)).await {
+            Ok(Ok(())) => Err(error),
+            _ => Ok(new),
+        },
+        tried => tried.map(|()| new),
+    };
+
+    let found = first_of(answer.to_vec(), PERIOD, |_| false, attempt).await;
+    found.map_err(StoreError::of_all)
+}

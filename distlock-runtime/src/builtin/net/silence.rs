@@ -1,0 +1,140 @@
+//! Decides when a connection without replies counts as dead.
+//!
+//! All calls share a connection, and each has its own timeout: a short `wait` or ttl shortens it.
+//! So a timeout alone proves nothing, and what counts is how long *no* request has had a reply.
+//!
+//! | The connection | It is replaced after a silence of |
+//! |---|---|
+//! | is in use | the lock manager's command timeout |
+//! | was idle, so that a firewall may have forgotten it | the request's timeout, if connecting is much quicker than that |
+//! | carries a renewal | the renewal's timeout, because the lease can't wait |
+//!
+//! [`Silence::is_too_long`] has the first two rules. The stores apply the third in their renewals
+//! and pings.
+//!
+//! Only Redis's own socket notices the reply to a request whose caller has given up. Elsewhere, the
+//! release that follows such a request ends the silence.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use crate::base::clock::Time;
+
+/// The shortest silence that counts, however short the timeouts are.
+pub(crate) const MIN_SILENCE: Duration = Duration::from_millis(250);
+
+/// The times of a connection's replies and timeouts, in nanoseconds.
+pub(crate) struct Silence {
+    /// When the last reply has arrived, or else when the connection was opened.
+    last_reply: AtomicU64,
+    /// When the first request was sent that has timed out since then. `u64::MAX` if there is none.
+    first_unanswered: AtomicU64,
+}
+
+/// The times against which a connection's silence is measured.
+#[derive(Clone, Copy)]
+pub(crate) struct Tolerance {
+    /// The lock manager's command timeout.
+    pub(crate) command_timeout: Duration,
+    /// How long it has taken to open the connection.
+    pub(crate) handshake: Duration,
+}
+
+impl Silence {
+    pub(crate) fn new() -> Silence {
+        Silence {
+            last_reply: Time::now().as_nanos().into(),
+            first_unanswered: u64::MAX.into(),
+        }
+    }
+
+    /// Records a reply to any request.
+    pub(crate) fn end(&self) {
+        self.last_reply
+            .store(Time::now().as_nanos(), Ordering::Relaxed);
+        self.first_unanswered.store(u64::MAX, Ordering::Relaxed);
+    }
+
+    /// Records that a request has had no reply within `timeout`. Returns how long requests have
+    /// been waiting without any reply.
+    pub(crate) fn record_timeout(&self, timeout: Duration) -> Duration {
+        let sent = Time::now().saturating_sub(timeout).as_nanos();
+        self.first_unanswered.fetch_min(sent, Ordering::Relaxed);
+        self.begin().age()
+    }
+
+    /// Returns whether the connection should be replaced, after a request's `timeout` was recorded.
+    pub(crate) fn is_too_long(&self, tolerance: Tolerance, timeout: Duration) -> bool {
+        let begin = self.begin();
+
+        // A request may have spent a little of its timeout before it was sent.
+        let mut limit = tolerance.command_timeout * 9 / 10;
+        let was_idle = begin.saturating_since(self.last_reply()) >= tolerance.command_timeout;
+        if was_idle {
+            limit = limit.min(timeout.max(2 * tolerance.handshake));
+        }
+
+        begin.age() >= limit.max(MIN_SILENCE)
+    }
+
+    /// Returns whether a request has timed out, and no reply has come for the whole command timeout.
+    /// The next call then needn't try the connection.
+    pub(crate) fn has_lasted(&self, tolerance: Tolerance) -> bool {
+        let begin = self.begin();
+        // The first check spares a healthy connection the read of the clock.
+        begin != Time::FAR_FUTURE && begin.age() >= tolerance.command_timeout.max(MIN_SILENCE)
+    }
+
+    /// Returns when the silence has begun, or the far future if there is none.
+    fn begin(&self) -> Time {
+        let first_unanswered = self.first_unanswered.load(Ordering::Relaxed);
+        Time::from_nanos(first_unanswered).max(self.last_reply())
+    }
+
+    fn last_reply(&self) -> Time {
+        Time::from_nanos(self.last_reply.load(Ordering::Relaxed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns whether a timeout ends a connection. All times are milliseconds.
+    fn is_too_long(last_reply_ago: u64, timeout: u64, handshake: u64) -> bool {
+        let silence = Silence::new();
+        let last_reply = Time::now().saturating_sub(Duration::from_millis(last_reply_ago));
+        silence
+            .last_reply
+            .store(last_reply.as_nanos(), Ordering::Relaxed);
+
+        let tolerance = Tolerance {
+            command_timeout: Duration::from_secs(3),
+            handshake: Duration::from_millis(handshake),
+        };
+        let timeout = Duration::from_millis(timeout);
+        silence.record_timeout(timeout);
+        silence.is_too_long(tolerance, timeout)
+    }
+
+    #[test]
+    fn a_short_timeout_spares_a_connection_in_use() {
+        assert!(!is_too_long(1_000, 500, 1));
+    }
+
+    #[test]
+    fn replies_to_other_requests_spare_a_connection() {
+        assert!(!is_too_long(100, 3_000, 1));
+    }
+
+    #[test]
+    fn a_silence_of_the_command_timeout_ends_a_connection() {
+        assert!(is_too_long(3_000, 3_000, 5_000));
+    }
+
+    #[test]
+    fn a_short_timeout_ends_an_idle_connection_unless_the_server_is_slow() {
+        assert!(is_too_long(5_000, 500, 1));
+        assert!(!is_too_long(5_000, 500, 900));
+    }
+}

@@ -1,0 +1,143 @@
+//! The TLS settings of a store, with certificates that are read again for each new connection.
+
+#[cfg(feature = "tls-no-provider")]
+mod config;
+#[cfg(feature = "tls-no-provider")]
+mod provider;
+
+use std::sync::Arc;
+
+#[cfg(feature = "tls-no-provider")]
+pub(crate) use self::provider::install_provider;
+use super::certificates::Certificates;
+use crate::LockError;
+use crate::base::sync::Mutex;
+
+/// How much of the server's certificate is verified. `Anybody` and `Authority` are the
+/// defaults of `psql`, without and with a root certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Trust {
+    /// The certificate isn't even parsed, as with `#insecure` in the `redis` crate. So it may be
+    /// an X.509 v1 certificate, which rustls can't parse.
+    Unchecked,
+    /// Any certificate is accepted. The connection is only encrypted.
+    Anybody,
+    /// A known authority has signed the server's certificate.
+    Authority,
+    /// A known authority has signed the certificate, and it matches the host name.
+    AuthorityAndName,
+}
+
+/// The TLS settings of a store.
+pub(crate) struct Tls {
+    pub(crate) trust: Trust,
+    /// The protocols to offer by ALPN.
+    protocols: &'static [&'static str],
+    loaded: Mutex<Loaded>,
+}
+
+/// The last usable certificates, and the configuration made from them.
+#[derive(Default)]
+struct Loaded {
+    certificates: Certificates,
+    /// Whether the last read of the files has failed. Only the first failure in a row is logged.
+    is_outdated: bool,
+    /// The cached configuration. Reading the system's roots takes milliseconds, so this is kept
+    /// until a file changes.
+    #[cfg(feature = "tls-no-provider")]
+    config: Option<Arc<rustls::ClientConfig>>,
+}
+
+/// Returns `true` if TLS has failed because of a certificate, ours or the server's. Such an error
+/// lasts until somebody replaces the certificate.
+#[cfg_attr(not(feature = "tls-no-provider"), allow(unused_variables))]
+pub(crate) fn is_about_certificates(error: &std::io::Error) -> bool {
+    #[cfg(feature = "tls-no-provider")]
+    match error
+        .get_ref()
+        .and_then(|cause| cause.downcast_ref::<rustls::Error>())
+    {
+        Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented) => {
+            return true;
+        }
+        // The alerts from `no_certificate` to `certificate_unknown`, `unknown_ca`, `access_denied`
+        // and `certificate_required`.
+        Some(rustls::Error::AlertReceived(alert)) => {
+            return matches!(u8::from(*alert), 41..=46 | 48 | 49 | 116);
+        }
+        _ => {}
+    }
+    false
+}
+
+impl Tls {
+    pub(crate) fn new(
+        trust: Trust,
+        certificates: &Certificates,
+        protocols: &'static [&'static str],
+    ) -> Result<Tls, LockError> {
+        Ok(Tls {
+            trust,
+            protocols,
+            loaded: Mutex::new(Loaded {
+                certificates: certificates.read()?,
+                ..Loaded::default()
+            }),
+        })
+    }
+
+    /// Reads the files again, and returns the certificates. While the files are unusable, as when
+    /// the key has been rotated and its certificate hasn't yet, this returns the old ones.
+    pub(crate) fn certificates(&self) -> Certificates {
+        let mut loaded = self.loaded.lock();
+        match loaded.certificates.read() {
+            Ok(read) if read == loaded.certificates => loaded.is_outdated = false,
+            Ok(certificates) => {
+                *loaded = Loaded {
+                    certificates,
+                    ..Loaded::default()
+                }
+            }
+            Err(_) if loaded.is_outdated => {}
+            Err(error) => {
+                loaded.is_outdated = true;
+                tracing::warn!(
+                    target: "distlock", %error,
+                    "new certificates can't be used, so the old ones stay"
+                );
+            }
+        }
+
+        loaded.certificates.clone()
+    }
+
+    /// Fails if TLS can't be set up, for example without any known authority. Installs nothing,
+    /// and passes without a provider, because the connection may turn out to have no TLS.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn check(&self) -> Result<(), LockError> {
+        if let Some(provider) = provider::available() {
+            config::config(self.trust, &self.loaded.lock().certificates, provider)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the rustls configuration for a new connection. This may install a provider for the
+    /// process, so call it only when a handshake follows.
+    #[cfg(feature = "tls-no-provider")]
+    pub(crate) fn config(&self) -> Result<Arc<rustls::ClientConfig>, LockError> {
+        // This drops the cached configuration if a file has changed.
+        self.certificates();
+        let mut loaded = self.loaded.lock();
+        if let Some(config) = &loaded.config {
+            return Ok(config.clone());
+        }
+
+        let mut config = config::config(self.trust, &loaded.certificates, install_provider()?)?;
+        config.alpn_protocols = self
+            .protocols
+            .iter()
+            .map(|protocol| protocol.as_bytes().to_vec())
+            .collect();
+        Ok(loaded.config.insert(Arc::new(config)).clone())
+    }
+}

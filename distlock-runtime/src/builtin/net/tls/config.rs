@@ -1,0 +1,215 @@
+//! Builds the rustls configuration from certificates and a level of [`Trust`].
+
+use std::sync::Arc;
+
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::sign::CertifiedKey;
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
+
+use super::Trust;
+use super::provider::available;
+use crate::builtin::net::certificates::{Certificates, Pem};
+use crate::types::error::{LockError, invalid};
+
+/// Builds a configuration. Without configured roots, it trusts the system's authorities.
+pub(super) fn config(
+    trust: Trust,
+    certificates: &Certificates,
+    provider: Arc<CryptoProvider>,
+) -> Result<ClientConfig, LockError> {
+    let unusable = |error: Error| invalid("url", format!("TLS can't be set up: {error}"));
+
+    let authorities = if matches!(trust, Trust::Unchecked | Trust::Anybody) {
+        None
+    } else {
+        let roots = Arc::new(
+            certificates
+                .roots
+                .as_ref()
+                .map_or_else(|| Ok(system_roots()), roots)?,
+        );
+        let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build();
+        Some(verifier.map_err(|error| {
+            invalid(
+                "root_certificates",
+                format!("no authority is known here: {error}"),
+            )
+        })?)
+    };
+
+    let algorithms = provider.signature_verification_algorithms;
+    let verifier = Verifier {
+        authorities,
+        trust,
+        algorithms,
+    };
+
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(unusable)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
+    match &certificates.client {
+        None => Ok(builder.with_no_client_auth()),
+        Some((certificate, key)) => builder
+            .with_client_auth_cert(chain(certificate)?, private_key(key)?)
+            .map_err(unusable),
+    }
+}
+
+impl Certificates {
+    /// Validates the roots, and that the client certificate matches its key. Otherwise a mistake
+    /// would show only at the first connect.
+    pub(crate) fn check(&self) -> Result<(), LockError> {
+        if let Some(pem) = &self.roots {
+            roots(pem)?;
+        }
+
+        let Some((certificate, key)) = &self.client else {
+            return Ok(());
+        };
+        let (chain, private_key) = (chain(certificate)?, private_key(key)?);
+
+        // Without a provider, the first connection fails, and says so.
+        let Some(provider) = available() else {
+            return Ok(());
+        };
+
+        let pair = CertifiedKey::from_der(chain, private_key, &provider);
+        pair.map(drop).map_err(|error| {
+            key.wrong(&format!(
+                "certificate and key can't be used together: {error}"
+            ))
+        })
+    }
+}
+
+fn system_roots() -> RootCertStore {
+    let mut store = RootCertStore::empty();
+    store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    store
+}
+
+fn roots(pem: &Pem) -> Result<RootCertStore, LockError> {
+    let mut store = RootCertStore::empty();
+    for certificate in chain(pem)? {
+        store.add(certificate).map_err(|error| {
+            pem.wrong(&format!("one of them is no certificate to trust: {error}"))
+        })?;
+    }
+    Ok(store)
+}
+
+/// Parses all certificates of a PEM text. Fails if there is none, or if the parser has dropped one.
+fn chain(pem: &Pem) -> Result<Vec<CertificateDer<'static>>, LockError> {
+    let text = String::from_utf8_lossy(&pem.text);
+    let begun = text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with('#'))
+        .flat_map(|line| line.matches("-----BEGIN CERTIFICATE-----"))
+        .count();
+
+    match CertificateDer::pem_slice_iter(&pem.text).collect::<Result<Vec<_>, _>>() {
+        Ok(found) if found.len() >= begun.max(1) => Ok(found),
+        Ok(_) if begun == 0 => Err(pem.wrong(&format!(
+            "there is no certificate in PEM form in it; {}",
+            form_of(&text)
+        ))),
+        _ => Err(pem.wrong(&format!("it is damaged; {}", form_of(&text)))),
+    }
+}
+
+fn private_key(pem: &Pem) -> Result<PrivateKeyDer<'static>, LockError> {
+    let text = String::from_utf8_lossy(&pem.text);
+    if text.contains("ENCRYPTED") {
+        return Err(pem.wrong("the key is encrypted; remove its password with `openssl pkey`"));
+    }
+
+    PrivateKeyDer::from_pem_slice(&pem.text).map_err(|_| {
+        pem.wrong(&format!(
+            "the key is no private key in PEM form; {}",
+            form_of(&text)
+        ))
+    })
+}
+
+/// Returns advice for a text that isn't valid PEM.
+fn form_of(text: &str) -> &'static str {
+    if text.contains(" -----BEGIN") || text.contains("\t-----BEGIN") {
+        "its lines are indented, as in YAML, so remove the white space before them"
+    } else if text.contains("----------BEGIN") {
+        "a line break is missing between an `END` line and the next `BEGIN` line"
+    } else if text.contains("-----BEGIN") {
+        "check that it is complete, and of the right kind"
+    } else {
+        "decode it if it is in base64, DER or UTF-16"
+    }
+}
+
+/// Verifies a server's certificate as far as [`Trust`] asks.
+#[derive(Debug)]
+struct Verifier {
+    /// `None` accepts any certificate.
+    authorities: Option<Arc<WebPkiServerVerifier>>,
+    trust: Trust,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let Some(authorities) = &self.authorities else {
+            return Ok(ServerCertVerified::assertion());
+        };
+
+        match authorities.verify_server_cert(certificate, intermediates, name, ocsp, now) {
+            // rustls checks the name last, so this error means that the chain is valid.
+            Err(Error::InvalidCertificate(
+                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+            )) if self.trust != Trust::AuthorityAndName => Ok(ServerCertVerified::assertion()),
+            verified => verified,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        if self.trust == Trust::Unchecked {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        if self.trust == Trust::Unchecked {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

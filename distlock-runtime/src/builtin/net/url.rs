@@ -1,0 +1,295 @@
+//! Splits the URLs of all stores, without ever quoting a password in an error.
+//!
+//! Passwords are often pasted without percent-encoding. A part of one may then look like a host or
+//! a parameter, so errors quote only what can't be such a part.
+
+use std::fmt;
+
+use percent_encoding::percent_decode_str;
+
+use crate::types::error::{LockError, invalid};
+
+/// The fix in an error about a URL that may have an unencoded password.
+pub(crate) const ENCODE: &str =
+    "percent-encode special characters in the password, such as `@` as `%40`";
+
+/// The parts of `scheme://credentials@location?query`, still percent-encoded.
+pub(crate) struct Url<'a> {
+    pub(crate) scheme: &'a str,
+    pub(crate) credentials: Option<&'a str>,
+    /// The hosts and the path.
+    pub(crate) location: &'a str,
+    pub(crate) query: &'a str,
+}
+
+/// One `name=value` of the query, still percent-encoded.
+pub(crate) struct Parameter<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) value: &'a str,
+    /// Whether this may be a part of a password, so that no error may quote the name.
+    may_be_secret: bool,
+}
+
+/// Removes the white space, quotes and byte order mark that a URL picks up in files and terminals.
+pub(crate) fn unquoted(url: &str) -> &str {
+    let url = url.trim_start_matches('\u{feff}').trim();
+    ['"', '\'']
+        .into_iter()
+        .find_map(|quote| url.strip_prefix(quote)?.strip_suffix(quote))
+        .map_or(url, str::trim)
+}
+
+impl<'a> Url<'a> {
+    pub(crate) fn split(url: &'a str) -> Url<'a> {
+        let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+        let (credentials, rest) = rest.split_at(length_of_credentials(rest));
+
+        // A path of Windows may begin with `\\?\`, which is no query.
+        let is_verbatim = [r"\\?\", "//?/"]
+            .iter()
+            .any(|start| rest.starts_with(start));
+        let (location, query) = match rest.match_indices('?').nth(usize::from(is_verbatim)) {
+            Some((index, _)) => rest.split_at(index),
+            None => (rest, ""),
+        };
+        let query = query.strip_prefix('?').unwrap_or(query);
+
+        Url {
+            scheme,
+            credentials: credentials.strip_suffix('@'),
+            location,
+            query,
+        }
+    }
+
+    /// Returns `true` if a later `@` may be the real end of the password. Then no message may quote
+    /// any part of the URL.
+    pub(crate) fn is_ambiguous(&self) -> bool {
+        self.credentials.is_some() && (self.location.contains('@') || self.query.contains('@'))
+    }
+
+    pub(crate) fn parameters(&self) -> impl Iterator<Item = Parameter<'a>> + use<'a> {
+        let mut may_be_secret = self.is_ambiguous() || self.query.contains('@');
+        self.query
+            .split('&')
+            .filter(|text| !text.is_empty())
+            .map(move |text| {
+                let (name, value) = text.split_once('=').unwrap_or((text, ""));
+                let is_plain = text.contains('=')
+                    && name
+                        .chars()
+                        .all(|c| c.is_ascii_alphabetic() || "_-".contains(c));
+                let parameter = Parameter {
+                    name,
+                    value,
+                    may_be_secret: may_be_secret || !is_plain,
+                };
+
+                // After `password=`, an unencoded `&` in the password looks like the next
+                // parameter.
+                may_be_secret |= text.contains("pass");
+                parameter
+            })
+    }
+}
+
+impl Parameter<'_> {
+    /// Returns the error for a parameter that the store doesn't know.
+    pub(crate) fn unsupported(&self) -> LockError {
+        if self.name.starts_with("amp;") {
+            return invalid("url", "it has `&amp;`, as in XML; write `&`");
+        }
+        if self.may_be_secret {
+            return invalid(
+                "url",
+                format!("it has an unknown parameter; remove it, or {ENCODE}"),
+            );
+        }
+
+        // Name the replacement for parameters of other clients. Dropping one of these would put the
+        // locks elsewhere, or turn TLS off.
+        let fix = match self.name {
+            "db" | "database" => "write the database into the path, after the host",
+            "sslaccept" | "tls" => {
+                "write `ssl-mode=VERIFY_IDENTITY` for MySQL, or use the scheme for TLS"
+            }
+            "currentSchema" | "search_path" => "write `schema=` for PostgreSQL",
+            _ => "correct or remove it, see the store's page in docs/stores",
+        };
+        invalid(
+            "url",
+            format!("its parameter `{:.64}` is not supported; {fix}", self.name),
+        )
+    }
+}
+
+/// Removes the parameters `names` from a URL. Returns the remaining URL, and their decoded values.
+pub(crate) fn take_parameters<const N: usize>(
+    url: &str,
+    names: [&str; N],
+) -> Result<(String, [Option<String>; N]), LockError> {
+    let Url { scheme, query, .. } = Url::split(url);
+    let before = url.strip_suffix(query).unwrap_or(url);
+
+    // Only in a Sentinel URL does `#` have a meaning: the service name follows. Elsewhere it may be
+    // part of a password.
+    let (query, service) = if let Some(end) = query.find('#')
+        && scheme.to_ascii_lowercase().ends_with("-sentinel")
+    {
+        query.split_at(end)
+    } else {
+        (query, "")
+    };
+
+    let mut values = [const { None }; N];
+    let mut others = Vec::new();
+    for text in query.split('&') {
+        let (given, value) = text.split_once('=').unwrap_or_default();
+        let Some((name, slot)) = names
+            .iter()
+            .zip(&mut values)
+            .find(|(name, _)| **name == given)
+        else {
+            others.push(text);
+            continue;
+        };
+
+        // Refuse a wrong separator. It would become part of the value, and a wrong prefix puts the
+        // locks elsewhere.
+        let has_parameter = value
+            .split_once([';', ',', ' '])
+            .is_some_and(|(_, rest)| rest.contains('='));
+        let is_odd = value.contains(['?', '@', '#']) || has_parameter;
+        if is_odd || slot.replace(decoded(value)?).is_some() {
+            let fix = "give it once, write `&` between parameters, and percent-encode `?@#=` in it";
+            return Err(invalid("url", format!("its `{name}` is ambiguous; {fix}")));
+        }
+    }
+
+    let before = if others.is_empty() {
+        before.strip_suffix('?').unwrap_or(before)
+    } else {
+        before
+    };
+    Ok((format!("{before}{}{service}", others.join("&")), values))
+}
+
+/// Percent-decodes a part of a URL.
+pub(crate) fn decoded(text: &str) -> Result<String, LockError> {
+    let text = percent_decode_str(text).decode_utf8();
+    text.map(String::from)
+        .map_err(|_| invalid("url", "a percent-encoded part of it isn't UTF-8"))
+}
+
+/// A server's name or IP address, and its port. An IPv6 address has no brackets.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Host {
+    pub(crate) name: String,
+    pub(crate) port: u16,
+}
+
+impl Host {
+    /// Parses `host[:port],..`. No error quotes a host, which may be a part of a password.
+    pub(crate) fn list(text: &str, default_port: u16) -> Result<Vec<Host>, LockError> {
+        let host = |(text, number): (&str, usize)| {
+            let form =
+                "each must be `host` or `host:port`, with commas between them, and without a path";
+            let wrong = |why| {
+                Err(invalid(
+                    "url",
+                    format!("its server no. {number} {why}: {form}"),
+                ))
+            };
+
+            let (name, port) = host_and_port(text.trim());
+            match port.map_or(Ok(default_port), str::parse) {
+                _ if name.is_empty() => wrong("has no name"),
+                _ if !name
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || "._-:".contains(c)) =>
+                {
+                    wrong("can't be read")
+                }
+                Ok(port @ 1..) => Ok(Host {
+                    name: name.to_ascii_lowercase(),
+                    port,
+                }),
+                _ => wrong("has no port from 1 to 65535"),
+            }
+        };
+        text.split(',').zip(1..).map(host).collect()
+    }
+}
+
+impl fmt::Display for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Host { name, port } = self;
+        if name.contains(':') {
+            write!(f, "[{name}]:{port}")
+        } else {
+            write!(f, "{name}:{port}")
+        }
+    }
+}
+
+/// Returns the length of `user:password@` at the start of `text`, or 0. A password may have `/` and
+/// `?` before its first `@`, as for libpq, and several `@`, as for sqlx.
+fn length_of_credentials(text: &str) -> usize {
+    let Some((before, after)) = text
+        .split_once('@')
+        .filter(|(before, _)| !has_query(before))
+    else {
+        return 0;
+    };
+
+    let authority = after.split(['/', '?']).next().unwrap_or_default();
+    before.len() + 1 + authority.rfind('@').map_or(0, |at| at + 1)
+}
+
+/// Returns `true` if the text before the first `@` is hosts and a query, as in
+/// `host:5432/db?user=me`, and not credentials, as in `user:pass?word`.
+fn has_query(text: &str) -> bool {
+    let Some((location, query)) = text.split_once('?') else {
+        return false;
+    };
+
+    let mut hosts = location.split('/').next().unwrap_or_default().split(',');
+    query.contains("password=")
+        || query.contains('=')
+            && hosts.all(|host| {
+                host_and_port(host)
+                    .1
+                    .is_none_or(|port| port.parse::<u16>().is_ok())
+            })
+}
+
+/// Splits `host`, `host:port` or `[ipv6]:port`. The port isn't validated.
+pub(crate) fn host_and_port(text: &str) -> (&str, Option<&str>) {
+    match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        Some((host, "")) => (host, None),
+        Some((host, rest)) => (host, Some(rest.strip_prefix(':').unwrap_or(text))),
+        None => text
+            .split_once(':')
+            .map_or((text, None), |(host, port)| (host, Some(port))),
+    }
+}
+
+/// Returns a password with many special characters. Each part between them has `zq`, which no
+/// message may show.
+#[cfg(test)]
+pub(crate) fn random_password(random: &mut fastrand::Rng) -> String {
+    let specials: Vec<_> = "@@//??##&&==::,,%[] +'\\ä"
+        .chars()
+        .map(String::from)
+        .chain([String::new()])
+        .collect();
+    (0..random.usize(1..5))
+        .flat_map(|_| {
+            [
+                random.choice(&specials).unwrap(),
+                "zq",
+                random.choice(&specials).unwrap(),
+            ]
+        })
+        .collect()
+}

@@ -1,0 +1,282 @@
+//! Finds the traces of a paste or of an unexpanded variable in a prefix, a schema or a path.
+//!
+//! Such a name is valid, but it isn't the one that the other processes use. So this process would
+//! exclude none of them. A trace that is nearly surely an accident is refused. One that a real name
+//! may have, too, is a warning. The checks see a URL before it is decoded: whoever means such a
+//! character writes it percent-encoded, which also ends the warning.
+
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use tracing::warn;
+
+use crate::LockError;
+use crate::base::log_once::LogOnce;
+use crate::types::error::invalid;
+
+/// A stray character, and a description of what it probably is.
+type Trace = (char, &'static str);
+
+const VARIABLE: &str = "a variable that wasn't expanded";
+
+const QUOTES: [char; 10] = ['"', '\'', '`', '‘', '’', '“', '”', '„', '«', '»'];
+
+/// Refuses a prefix or a schema that is an accident. `name` is its parameter in a URL.
+///
+/// # Errors
+///
+/// The reason, and how to write the name on purpose. It doesn't quote the text, which may be a
+/// secret in the wrong place.
+pub(crate) fn check_name(name: &str, text: &str) -> Result<(), String> {
+    accident_in(text).map_or(Ok(()), |trace| Err(refusal(trace, &in_parameter(name))))
+}
+
+/// Warns of a doubtful prefix or schema from a variable, a file or a flag.
+pub(crate) fn warn_of_setting(name: &str, text: &str) {
+    let is_encoded = text.split('%').skip(1).any(starts_with_byte);
+    let encoding = ('%', "percent-encoding, which only a URL decodes");
+    let trace = is_encoded.then_some(encoding);
+    if let Some(trace) = trace.or_else(|| doubt_in_name(name, text)) {
+        warn_of(name, trace, &in_parameter(name));
+    }
+}
+
+/// Checks the parameters of a URL that name a place in the store.
+pub(super) fn check_parameters(url: &str) -> Result<(), LockError> {
+    for parameter in super::net::url::Url::split(url).parameters() {
+        // In a URL of Sentinel, the service follows.
+        let value = parameter.value.split('#').next().unwrap_or_default();
+        if let name @ ("prefix" | "schema") = parameter.name {
+            check_name(name, value).map_err(|why| invalid("url", format!("its `{name}` {why}")))?;
+            if let Some(trace) = doubt_in_name(name, value) {
+                warn_of(name, trace, &in_parameter(name));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks the path of a URL.
+#[cfg(any(feature = "file", feature = "zookeeper", test))]
+pub(super) fn check_path(path: &str) -> Result<(), LockError> {
+    if let Some(trace) = accident_in(path) {
+        let reason = refusal(trace, "there");
+        return Err(invalid("url", format!("its path {reason}")));
+    }
+
+    if let Some(trace) = doubt_in_path(path) {
+        warn_of("path", trace, "in the URL");
+    }
+    Ok(())
+}
+
+/// Finds a trace that no name has on purpose.
+fn accident_in(text: &str) -> Option<Trace> {
+    let inside = find(text, |character, rest| match character {
+        '\r' => Some("a carriage return, as a file with Windows line endings has"),
+        '\n' => Some("a line break"),
+        '\u{feff}' => Some("a byte order mark"),
+        '$' if rest.starts_with(['{', '(']) => Some(VARIABLE),
+        '{' if rest.starts_with('{') => Some(VARIABLE),
+        '%' if is_windows_variable(rest) => Some(VARIABLE),
+        _ => None,
+    });
+    inside.or_else(|| around(text))
+}
+
+/// Finds white space or quotes around the whole text.
+fn around(text: &str) -> Option<Trace> {
+    let edges = [text.chars().next()?, text.chars().next_back()?];
+    if let Some(space) = edges.into_iter().find(|edge| edge.is_whitespace()) {
+        return Some((space, "white space around it"));
+    }
+    if edges.iter().all(|edge| QUOTES.contains(edge)) {
+        return Some((edges[0], "a quote around it"));
+    }
+
+    // The other half of this pair may stand before the URL.
+    let is_unpaired = edges.contains(&'"') && text.matches('"').count() % 2 == 1;
+    is_unpaired.then_some(('"', "a quote around it"))
+}
+
+fn doubt_in_name(name: &str, text: &str) -> Option<Trace> {
+    let is_list = name == "schema" && text.contains(',');
+    let list = is_list.then_some((',', "a list, as `search_path` has"));
+    list.or_else(|| doubt_in(text))
+}
+
+#[cfg(any(feature = "file", feature = "zookeeper", test))]
+fn doubt_in_path(path: &str) -> Option<Trace> {
+    let of_part = |part: &str| match part {
+        "~" => Some(('~', "a `~` that wasn't expanded")),
+        _ if part.trim_matches(' ') != part => Some((' ', "white space at the edge of a name")),
+        _ => around(part),
+    };
+    doubt_in(path).or_else(|| path.split('/').find_map(of_part))
+}
+
+/// Finds a trace that a real name may have, too.
+fn doubt_in(text: &str) -> Option<Trace> {
+    let is_name = |character: char| character.is_ascii_alphabetic() || character == '_';
+    let inside = find(text, |character, rest| match character {
+        _ if character.is_whitespace() && rest.starts_with('#') => Some("a comment"),
+        ';' => Some("a comment or a further command"),
+        '$' if rest.starts_with(is_name) => Some(VARIABLE),
+        '<' if rest.contains('>') => Some("a placeholder"),
+        '&' if rest.contains('=') => Some("a parameter"),
+        ',' | '\\' if rest.is_empty() => Some("the end of a line from a list or a script"),
+        // The joiners U+200C and U+200D are part of the spelling of several scripts.
+        '\u{a0}' | '\u{ad}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2060}' => {
+            Some("an invisible character")
+        }
+        _ if character.is_control() => Some("an invisible character"),
+        _ => None,
+    });
+    inside.or_else(|| lone_quote(text))
+}
+
+/// Finds a single quote at an edge, unless it ends a possessive such as `the Smiths'`.
+fn lone_quote(text: &str) -> Option<Trace> {
+    let edges = [text.chars().next()?, text.chars().next_back()?];
+    let quote = edges.into_iter().find(|edge| QUOTES.contains(edge))?;
+    let is_possessive = text.ends_with("s'") || text.ends_with("s’");
+    (text.matches(QUOTES).count() == 1 && !is_possessive).then_some((quote, "a stray quote"))
+}
+
+/// Returns the first character that `describe` has a text for. It also gets the text that follows.
+fn find(text: &str, describe: impl Fn(char, &str) -> Option<&'static str>) -> Option<Trace> {
+    text.char_indices().find_map(|(index, character)| {
+        let rest = text.get(index + character.len_utf8()..)?;
+        Some((character, describe(character, rest)?))
+    })
+}
+
+/// Returns whether the text after a `%` begins with `NAME%`. Text in which each `%` begins a
+/// percent-encoded byte is no variable.
+fn is_windows_variable(rest: &str) -> bool {
+    let is_name = |name: &str| {
+        name.starts_with(|first: char| first.is_ascii_alphabetic())
+            && name
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+    };
+    !rest.split('%').all(starts_with_byte)
+        && rest.split_once('%').is_some_and(|(name, _)| is_name(name))
+}
+
+/// Returns whether a text begins with two hexadecimal digits.
+fn starts_with_byte(text: &str) -> bool {
+    text.get(..2)
+        .is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
+}
+
+fn in_parameter(name: &str) -> String {
+    format!("in `?{name}=` of the URL")
+}
+
+fn refusal((character, what): Trace, place: &str) -> String {
+    format!(
+        "has {what}, so this process would exclude no other; remove that, or, if your data is \
+         under this name, {}",
+        encode(character, place)
+    )
+}
+
+/// Warns once for each name and kind of trace.
+fn warn_of(name: &str, (character, what): Trace, place: &str) {
+    static LOGGED: LogOnce = LogOnce::new();
+
+    if !LOGGED.is_new(&[name, what]) {
+        return;
+    }
+
+    let advice = format!(
+        "if all processes use this name, {}, which ends this warning",
+        encode(character, place)
+    );
+    warn!(
+        target: "distlock",
+        advice,
+        "the store's {name} may have {what}; if other processes write it differently, this one \
+         doesn't exclude them"
+    );
+}
+
+fn encode(character: char, place: &str) -> String {
+    let character = character.to_string();
+    let encoded = utf8_percent_encode(&character, NON_ALPHANUMERIC);
+    format!("write {character:?} as `{encoded}` {place}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_accident_is_refused_with_its_encoding() {
+        for (prefix, cause, encoded) in [
+            ("\"shop:", "a quote", "%22"),
+            ("'shop:'", "a quote", "%27"),
+            ("“shop:”", "a quote", "%E2%80%9C"),
+            ("shop: ", "white space", "%20"),
+            ("${APP}:", "a variable", "%24"),
+            ("$(APP):", "a variable", "%24"),
+            ("%app%:", "a variable", "%25"),
+            ("%DB_NAME%:", "a variable", "%25"),
+            ("{{ app }}:", "a variable", "%7B"),
+            ("shop:\nOTHER=1", "a line break", "%0A"),
+        ] {
+            let error = check_name("prefix", prefix).unwrap_err();
+            assert!(
+                error.contains(cause) && error.contains(encoded),
+                "{prefix}: {error}"
+            );
+        }
+        for end in ["\r", " ", "\"", "/${APP}", "\nA=1"] {
+            assert!(check_path(&format!("/srv/locks{end}")).is_err(), "{end:?}");
+        }
+    }
+
+    #[test]
+    fn a_doubtful_name_is_only_a_warning() {
+        for (name, cause) in [
+            ("shop:\t# billing", "a comment"),
+            ("shop: ; billing", "a comment"),
+            ("shop:'", "a stray quote"),
+            ("$APP:", "a variable"),
+            ("MSSQL$PROD", "a variable"),
+            ("<app>:", "a placeholder"),
+            ("shop:,", "the end of a line"),
+            ("locks&prefix=a:", "a parameter"),
+            ("shop\u{200b}:", "invisible"),
+        ] {
+            assert_eq!(accident_in(name), None, "{name}");
+            assert!(doubt_in(name).unwrap().1.contains(cause), "{name}");
+        }
+        for path in ["/srv/~/locks", "/srv /locks", "/srv/'shop'/locks"] {
+            assert_eq!(accident_in(path), None, "{path}");
+            assert!(doubt_in_path(path).is_some(), "{path}");
+        }
+        assert!(doubt_in_name("schema", "shop,public").is_some());
+    }
+
+    #[test]
+    fn spaces_apostrophes_and_other_scripts_are_names() {
+        for name in [
+            "Acme Corp:",
+            "bob's:",
+            "the Smiths'",
+            "Kunde „Müller“",
+            "Kunde \"Müller\"",
+            "東京\u{3000}支店",
+            "می\u{200c}خواهم",
+            "läden.eu-1_a:",
+            "%22shop%C3%A4:",
+            "R&D",
+            "locks, old",
+            "c$",
+        ] {
+            let path = format!("/srv/{name}");
+            assert_eq!(accident_in(name).or(doubt_in(name)), None, "{name}");
+            assert_eq!(accident_in(&path).or(doubt_in_path(&path)), None, "{name}");
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! The PostgreSQL store. `postgres/schema.sql` has the tables, and the functions that decide who
+//! gets a lock.
+//!
+//! A request goes from `store` through `group_commit`, which merges it with concurrent requests, to
+//! a `connection` from the `pools`. `queries` has its SQL, and `limits` its server-side timeouts.
+//! `notifications`, `transaction_watch` and `cleaning` run in the background.
+
+mod store;
+mod background;
+mod setup;
+mod pooling;
+mod connecting;
+mod queries;
+mod errors;
+
+use std::sync::Arc;
+
+use tokio::sync::Notify;
+
+use self::background::transaction_watch::TransactionWatch;
+use self::connecting::target::Target;
+use self::connecting::url::Parameters;
+pub(crate) use self::errors::explain;
+use self::pooling::pools::Pools;
+use self::queries::Queries;
+pub(crate) use self::queries::expand_sql;
+use self::setup::checks::Checks;
+pub use self::setup::migrate::migration;
+use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Schema, Tls};
+use super::config::StoreConfig;
+use super::expiring_map::ExpiringMap;
+use super::sweeping::Sweeping;
+use super::wait::waiters::Waiters;
+use crate::LockError;
+use crate::store::Store;
+use crate::types::error::invalid;
+
+/// Keeps locks in PostgreSQL.
+struct PostgresStore {
+    pools: Arc<Pools>,
+    queries: Queries,
+    schema: Arc<str>,
+    waiters: Waiters,
+    transaction_watch: TransactionWatch,
+    checks: Checks,
+    /// Starts a round of cleaning at once.
+    cleaning_is_due: Notify,
+    sweeping: Sweeping,
+    /// The locks with an acquisition that got no reply, and may still reach the server. Their
+    /// release leaves a tombstone, which refuses the late request.
+    unanswered: ExpiringMap<()>,
+}
+
+/// Makes a store. Nothing is sent before the store is used. The builder's settings take precedence
+/// over the URL's.
+pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    config.check(
+        "PostgreSQL",
+        &[Schema, ConnectTimeout, Tls, Credentials, PoolSize],
+        &[],
+    )?;
+    let parameters = Parameters::read(config.url(), |name| std::env::var(name).ok())?;
+
+    let prefix = config.url_prefix.as_deref();
+    let chosen = config
+        .schema
+        .as_deref()
+        .or(parameters.get("schema"))
+        .or(prefix);
+    if prefix.is_some() && prefix != chosen {
+        return Err(invalid(
+            "url",
+            "on PostgreSQL, `prefix` is the name of the schema; remove it, or `schema`",
+        ));
+    }
+    let schema = chosen.unwrap_or("public");
+
+    let pool_size = config.pool_size.unwrap_or(2);
+    if !(1..=1_000).contains(&pool_size) {
+        return Err(invalid(
+            "pool_size",
+            format!("{pool_size}; it must be from 1 to 1,000"),
+        ));
+    }
+
+    // The name is put into function bodies that are quoted with `$$`.
+    // PostgreSQL would truncate a name above 63 bytes.
+    let is_odd = schema.contains('\0') || schema.contains("$$");
+    if schema.is_empty() || schema.len() > 63 || is_odd {
+        return Err(invalid(
+            "schema",
+            "it must have from 1 to 63 bytes, and no `$$`",
+        ));
+    }
+
+    let waiters = Waiters::default();
+    let target = Target::new(&parameters, config, waiters.wakeups.clone())?;
+    Ok(Arc::new(PostgresStore {
+        pools: Arc::new(Pools::new(target, pool_size)),
+        queries: Queries::new(schema),
+        schema: schema.into(),
+        waiters,
+        transaction_watch: TransactionWatch::default(),
+        checks: Checks::new(chosen.is_none()),
+        cleaning_is_due: Notify::new(),
+        sweeping: Sweeping::default(),
+        unanswered: ExpiringMap::new(),
+    }))
+}

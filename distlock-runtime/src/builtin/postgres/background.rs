@@ -1,0 +1,5 @@
+//! The tasks that wake waiters, and that delete expired rows.
+
+pub(super) mod notifications;
+pub(super) mod transaction_watch;
+pub(super) mod cleaning;

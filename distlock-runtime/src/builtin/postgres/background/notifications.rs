@@ -1,0 +1,64 @@
+//! The `LISTEN` connection, over which the server wakes waiters after a release.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tracing::info;
+
+use crate::builtin::postgres::errors::is_connection_limit;
+use crate::builtin::postgres::pooling::pools::{Pools, Purpose};
+use crate::store::StoreError;
+
+/// The interval at which `LISTEN` is repeated, to detect a dead connection.
+const RELISTEN_SECS: u32 = 30;
+
+/// Listens until that fails, and returns the error.
+pub(crate) async fn subscribe(pools: &Pools) -> StoreError {
+    let Err(error) = listen(pools).await;
+    // Report the connection limit as permanent, so that the caller backs off for much longer.
+    if is_connection_limit(&error) {
+        StoreError::permanent(error.to_string())
+    } else {
+        error
+    }
+}
+
+/// Opens a connection outside the pools, and keeps it subscribed. The connection's driver task
+/// delivers the notifications.
+async fn listen(pools: &Pools) -> Result<Infallible, StoreError> {
+    // Connect the pool first, so that renewals have a connection before the listener takes one.
+    if !pools.get(Purpose::Other).await?.is_direct() {
+        // A pooler would deliver the notifications to other clients, which don't expect them.
+        info!(target: "distlock", "there is a pooler before PostgreSQL, so waiting callers poll");
+        return pending().await;
+    }
+
+    let mut evicted = pools.evict_listener.subscribe();
+    let connection = pools.target.connect().await?;
+
+    loop {
+        connection
+            .run("LISTEN distlock", pools.target.connect_timeout)
+            .await?;
+        pools.target.wakeups.subscribed();
+
+        for _ in 0..RELISTEN_SECS {
+            if timeout(Duration::from_secs(1), evicted.changed())
+                .await
+                .is_ok()
+            {
+                return Err(StoreError::permanent(
+                    "the server's connection limit leaves none for notifications",
+                ));
+            }
+
+            if connection.is_closed() {
+                return Err(StoreError::interrupted(
+                    "the connection for notifications was closed",
+                ));
+            }
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Wakes a waiter when the transaction that keeps its lock has ended.
+//!
+//! After `hold`, a lock stays with the application's transaction, which may outlast the release. No
+//! notification tells of its end. A rollback can't send one, and a `NOTIFY` in each such transaction
+//! would serialize all commits of the server, also without any waiter. So the waiting side looks:
+//!
+//! 1. A waiter that finds its lock kept by a transaction adds its token and key.
+//! 2. While there are entries, a background task checks all their keys with one statement.
+//! 3. It removes and wakes the waiters whose transactions have ended.
+//!
+//! Like a notification, a wake-up is only a hint. A waiter also asks at each heartbeat.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
+use crate::builtin::postgres::pooling::pools::{Pools, Purpose};
+use crate::builtin::postgres::queries::Query;
+use crate::builtin::postgres::queries::rows::column;
+use crate::builtin::wait::wakeups::Wakeups;
+use crate::store::Lock;
+use crate::types::options::COMMAND_TIMEOUT;
+
+/// The shortest and the longest pause between two checks. In between, the pause is an eighth of the
+/// time since the last entry was added.
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+const MAX_PAUSE: Duration = Duration::from_millis(20);
+
+/// The waiters of a store whose locks are kept by transactions.
+#[derive(Default)]
+pub(crate) struct TransactionWatch {
+    /// The key of each waiter, by its token.
+    keys: Mutex<HashMap<String, String>>,
+    added: Notify,
+}
+
+impl TransactionWatch {
+    /// Returns the handle of a waiter, which removes its entry when it is dropped.
+    pub(crate) fn waiter<'a>(&'a self, lock: &'a Lock<'a>) -> Waiter<'a> {
+        Waiter { watch: self, lock }
+    }
+
+    /// Runs the background task. Never returns.
+    pub(crate) async fn run(&self, pools: &Arc<Pools>, query: &Query, wakeups: &Wakeups) {
+        let mut last_added = Time::now();
+        loop {
+            let pause = (last_added.age() / 8).clamp(MIN_PAUSE, MAX_PAUSE);
+            if self.keys.lock().is_empty() {
+                self.added.notified().await;
+                last_added = Time::now();
+            } else if timeout(pause, self.added.notified()).await.is_ok() {
+                last_added = Time::now();
+            }
+
+            let keys: HashSet<String> = self.keys.lock().values().cloned().collect();
+            if keys.is_empty() {
+                continue;
+            }
+
+            let keys = Vec::from_iter(keys);
+            let sent = Time::now();
+            let rows = pools
+                .query(Purpose::Other, query, &[&keys], COMMAND_TIMEOUT)
+                .await;
+            let Ok(ended) = rows.and_then(|rows| column::<String>(&rows)) else {
+                // The waiters come back after their next heartbeat. That one passes admission
+                // control, so an outage gets no load from here.
+                self.keys.lock().clear();
+                continue;
+            };
+
+            let ended = HashSet::<String>::from_iter(ended);
+            let has_ended = |_: &_, key: &mut _| ended.contains(key);
+            let woken: Vec<_> = self.keys.lock().extract_if(has_ended).collect();
+            for (token, _) in woken {
+                wakeups.wake(&token);
+            }
+
+            // Leave the connection to other work for half of the time, also with many keys.
+            if sent.age() > MIN_PAUSE {
+                sleep(sent.age()).await;
+            }
+        }
+    }
+}
+
+/// A waiter that may have an entry.
+pub(crate) struct Waiter<'a> {
+    watch: &'a TransactionWatch,
+    lock: &'a Lock<'a>,
+}
+
+impl Waiter<'_> {
+    /// Has this waiter woken when the transaction that keeps its lock has ended.
+    pub(crate) fn wake_after_transaction(&self) {
+        let Lock { key, token, .. } = *self.lock;
+        let earlier = self.watch.keys.lock().insert(token.into(), key.into());
+        if earlier.is_none() {
+            self.watch.added.notify_one();
+        }
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.watch.keys.lock().remove(self.lock.token);
+    }
+}

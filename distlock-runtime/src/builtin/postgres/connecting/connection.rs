@@ -1,0 +1,422 @@
+//! One connection to a PostgreSQL server, or to a pooler in front of it.
+//!
+//! A *direct* connection has a session: it prepares statements, and changes its timeouts only when
+//! a request needs other ones. Behind a pooler, each transaction may run on another backend
+//! process. So each query is unprepared, and pipelined with `BEGIN`, `SET LOCAL` and `COMMIT`.
+//!
+//! A request may be cancelled or time out while the server still works on it. Three things clean up
+//! after that:
+//!
+//! - The connection stays *busy*, and is reused only after a round trip has shown that the request
+//!   is over.
+//! - After a timeout on any connection, the idle ones are pinged before their next use. A timeout
+//!   that is too short for the server's usual latency doesn't count.
+//! - If a busy connection is closed, the next direct connection to that host terminates its backend
+//!   process, unless that process was saving a result.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::future::{join, join3};
+use tokio::runtime::Handle;
+use tokio::sync::{OnceCell, oneshot};
+use tokio::task::AbortHandle;
+use tokio::time::timeout;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, Error, Row, Statement};
+
+use super::backend_pid;
+use super::limits::{Limits, settings};
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::base::sync::Mutex;
+use crate::base::task::spawn_with_output;
+use crate::builtin::Result;
+use crate::builtin::postgres::errors::explain;
+use crate::builtin::postgres::queries::{PREPARED, Query, Rows, Values};
+use crate::store::StoreError;
+use crate::types::options::COMMAND_TIMEOUT;
+
+/// The lower bound of [`Health::grace`].
+const MIN_GRACE: Duration = Duration::from_millis(300);
+
+/// Identifies a server process, as an SQL row value: its pid, and its start in microseconds
+/// since 1970. The pid alone may be reused, or belong to another client after a failover.
+type BackendId = String;
+
+/// The state that all connections of a store share.
+#[derive(Default)]
+pub(crate) struct Health {
+    /// The number of requests that have timed out.
+    timeouts: AtomicU64,
+    /// The round-trip time of the latest reply.
+    latency: Mutex<Duration>,
+    /// When the latest reply has arrived.
+    last_reply: Mutex<Time>,
+    /// The backend processes of connections that were closed while busy, each with its host.
+    abandoned: Mutex<Vec<(String, BackendId)>>,
+}
+
+impl Health {
+    /// Records the reply to a request that was sent at `sent`.
+    fn replied(&self, sent: Time) {
+        let now = Time::now();
+        *self.latency.lock() = now.saturating_since(sent);
+        *self.last_reply.lock() = now;
+    }
+
+    /// Makes all connections suspect, unless the request had too little `time` for this server, and
+    /// other requests still get replies.
+    fn timed_out(&self, time: Duration) {
+        let expected = (2 * *self.latency.lock()).min(COMMAND_TIMEOUT);
+        if time.max(self.last_reply.lock().age()) >= expected {
+            self.timeouts.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns how long a busy or suspect connection gets to reply before it is closed. A slow
+    /// server gets more time, because a new connection would take several round trips.
+    fn grace(&self) -> Duration {
+        (2 * *self.latency.lock()).clamp(MIN_GRACE, COMMAND_TIMEOUT)
+    }
+}
+
+/// A connection, which a task of its runtime drives.
+pub(crate) struct Connection {
+    client: Arc<Client>,
+    /// The host and port, for messages and for [`Health::abandoned`].
+    address: String,
+    /// Whether the host name has left this server.
+    has_moved: Arc<AtomicBool>,
+    /// Whether a ping hasn't been answered.
+    is_suspect: AtomicBool,
+    /// The task that drives the socket. Aborting it closes the connection.
+    driver: AbortHandle,
+    /// `None` behind a pooler, which may give each transaction to another backend process.
+    session: Option<Session>,
+    /// The `statement_timeout` that our user has on the server.
+    statement_timeout: Option<Duration>,
+    /// Whether a request has had no reply yet, or an error has closed the connection.
+    is_busy: AtomicBool,
+    /// Whether the last query saves a result. Terminating its backend process would make that
+    /// result visible before a synchronous standby has it.
+    is_saving: AtomicBool,
+    health: Arc<Health>,
+    /// The value of [`Health::timeouts`] at this connection's last reply or ping.
+    survived: AtomicU64,
+    /// The outcome of a ping that nobody has awaited yet: whether the server replied in
+    /// time.
+    ping: Mutex<Option<oneshot::Receiver<bool>>>,
+}
+
+/// The server-side state of a direct connection.
+struct Session {
+    backend: Option<BackendId>,
+    /// The statements that were prepared so far, by [`Query::index`].
+    prepared: [OnceCell<Statement>; PREPARED],
+    /// The timeouts that were set last, or `None` if they are unknown.
+    limits: Mutex<Option<Limits>>,
+}
+
+impl Connection {
+    /// Sets up a connection after its login: checks that the server can keep locks, detects a
+    /// pooler, and applies the session settings.
+    pub(crate) async fn open(
+        client: Client,
+        driver: AbortHandle,
+        address: &str,
+        has_moved: Arc<AtomicBool>,
+        health: Arc<Health>,
+    ) -> Result<Connection> {
+        let mut connection = Connection {
+            client: Arc::new(client),
+            address: address.to_owned(),
+            has_moved,
+            is_suspect: AtomicBool::new(false),
+            driver,
+            session: None,
+            statement_timeout: None,
+            // Until the set-up has ended, a request may be in flight.
+            is_busy: AtomicBool::new(true),
+            is_saving: AtomicBool::new(false),
+            survived: health.timeouts.load(Ordering::Relaxed).into(),
+            health,
+            ping: Mutex::default(),
+        };
+
+        let explained = |error| explain(error, address).nothing_done();
+        let sent = Time::now();
+        let rows = connection
+            .client
+            .query_typed(include_str!("../sql/look.sql"), &[])
+            .await
+            .map_err(explained)?;
+        connection.health.replied(sent);
+        let Ok([row]) = <[Row; 1]>::try_from(rows) else {
+            let text = format!("{address} didn't describe the session in one row");
+            return Err(StoreError::unanswered(text).nothing_done());
+        };
+
+        let pid = row.get(0);
+        let is_direct = backend_pid::at_login(&connection.client) == Some(pid);
+        check(&row, address, is_direct)?;
+
+        connection.statement_timeout = Duration::try_from_secs_f64(row.get(4))
+            .ok()
+            .filter(|time| !time.is_zero());
+
+        if is_direct {
+            let settings = format!(
+                "SET default_transaction_isolation = 'read committed'; {}",
+                settings("SESSION")
+            );
+            join(
+                connection.client.batch_execute(&settings),
+                connection.terminate_abandoned(),
+            )
+            .await
+            .0
+            .map_err(explained)?;
+
+            let backend = row
+                .get::<_, Option<i64>>(5)
+                .map(|start| format!("({pid}, {start})"));
+            connection.session = Some(Session {
+                backend,
+                prepared: Default::default(),
+                limits: Mutex::default(),
+            });
+        }
+
+        *connection.is_busy.get_mut() = false;
+        Ok(connection)
+    }
+
+    /// Terminates the abandoned backend processes on this host. That is needed because no timeout
+    /// ends a commit that waits for a standby.
+    async fn terminate_abandoned(&self) {
+        let is_here = |(address, _): &mut (String, BackendId)| *address == self.address;
+        let backends: Vec<_> = self
+            .health
+            .abandoned
+            .lock()
+            .extract_if(.., is_here)
+            .map(|(_, backend)| backend)
+            .collect();
+
+        if !backends.is_empty() {
+            let sql = format!(
+                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+                 WHERE (pid, (date_part('epoch', backend_start) * 1e6)::bigint) IN ({})",
+                backends.join(",")
+            );
+            // Ignore a failure: our user may have changed since, or may lack the privilege.
+            let _ = self.client.batch_execute(&sql).await;
+        }
+    }
+
+    /// Returns whether the connection goes to the server itself, without a pooler.
+    pub(crate) fn is_direct(&self) -> bool {
+        self.session.is_some()
+    }
+
+    /// Returns whether the connection has ended, or has to, because its host name has moved.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.client.is_closed() || self.has_moved.load(Ordering::Relaxed)
+    }
+
+    /// Starts a ping if any request has timed out since this connection's last reply.
+    pub(crate) fn ping_if_suspect(&self) {
+        let timeouts = self.health.timeouts.load(Ordering::Relaxed);
+        if self.survived.swap(timeouts, Ordering::Relaxed) != timeouts {
+            let client = self.client.clone();
+            let time = self.health.grace();
+            let ping =
+                async move { matches!(timeout(time, client.batch_execute("")).await, Ok(Ok(()))) };
+            self.is_suspect.store(true, Ordering::Relaxed);
+            *self.ping.lock() = Some(spawn_with_output(&Handle::current(), ping));
+        }
+    }
+
+    /// Returns whether the connection can take another request. First waits for a running ping, and
+    /// for the reply to a cancelled request.
+    pub(crate) async fn is_reusable(&self) -> bool {
+        let ping = self.ping.lock().take();
+        if let Some(ping) = ping {
+            if !ping.await.unwrap_or(false) {
+                return false;
+            }
+            self.is_suspect.store(false, Ordering::Relaxed);
+        }
+
+        // The server handles a connection's requests in order, so the reply to an empty query
+        // proves that the earlier request is over.
+        let has_answered = !self.is_busy.load(Ordering::Relaxed)
+            || self.run("", self.health.grace()).await.is_ok();
+        has_answered && !self.is_closed()
+    }
+
+    /// Sends a query as a transaction of its own, and waits for the reply. The commands that set
+    /// its timeouts are pipelined with it.
+    pub(crate) async fn ask(&self, query: &Query, values: Values<'_>, limits: Limits) -> Rows {
+        self.is_saving.store(query.saves_results, Ordering::Relaxed);
+        let rows = async {
+            let Some(session) = &self.session else {
+                let set = limits.commands("LOCAL", self.statement_timeout);
+                let begin = format!("BEGIN; {set}; {}", settings("LOCAL"));
+                let commit = self.client.batch_execute("COMMIT");
+                let (started, rows, committed) = join3(
+                    self.client.batch_execute(&begin),
+                    boxed(self.send(query, values)),
+                    commit,
+                )
+                .await;
+                return started.and(rows).and_then(|rows| committed.map(|()| rows));
+            };
+
+            // The session usually has the right timeouts already.
+            if session.limits.lock().replace(limits) == Some(limits) {
+                return self.send(query, values).await;
+            }
+
+            let set = limits.commands("SESSION", self.statement_timeout);
+            let (is_set, rows) = join(
+                self.client.batch_execute(&set),
+                boxed(self.send(query, values)),
+            )
+            .await;
+            if is_set.is_err() {
+                *session.limits.lock() = None;
+            }
+            rows
+        };
+        self.timed(rows, limits.time).await
+    }
+
+    /// Sends a query inside an open transaction, which has set its own server-side timeouts.
+    pub(crate) async fn ask_in_transaction(
+        &self,
+        query: &Query,
+        values: Values<'_>,
+        time: Duration,
+    ) -> Rows {
+        self.timed(self.send(query, values), time).await
+    }
+
+    /// Sends a query, as a prepared statement if the connection is direct and the query has a slot.
+    async fn send(&self, query: &Query, values: Values<'_>) -> Result<Vec<Row>, Error> {
+        let Some(statement) = self
+            .session
+            .as_ref()
+            .and_then(|session| session.prepared.get(query.index?))
+        else {
+            let typed: Vec<_> = values
+                .iter()
+                .copied()
+                .zip(query.types.iter().cloned())
+                .collect();
+            return self.client.query_typed(&query.text, &typed).await;
+        };
+
+        let prepare = || self.client.prepare_typed(&query.text, query.types);
+        self.client
+            .query(statement.get_or_try_init(prepare).await?, values)
+            .await
+    }
+
+    /// Runs SQL without parameters.
+    pub(crate) async fn run(&self, sql: &str, time: Duration) -> Result<()> {
+        self.timed(self.client.batch_execute(sql), time).await
+    }
+
+    /// Awaits a request for at most `time`, and updates [`Health`]. After a timeout or a
+    /// cancellation, the connection stays busy.
+    async fn timed<T>(
+        &self,
+        request: impl Future<Output = Result<T, Error>> + Send,
+        time: Duration,
+    ) -> Result<T> {
+        self.is_busy.store(true, Ordering::Relaxed);
+        let late = |_| {
+            self.health.timed_out(time);
+            StoreError::unanswered(format!("{} did not answer within {time:?}", self.address))
+        };
+
+        let sent = Time::now();
+        let reply = timeout(time, boxed(request)).await.map_err(late)?;
+
+        self.health.replied(sent);
+        self.survived.store(
+            self.health.timeouts.load(Ordering::Relaxed),
+            Ordering::Relaxed,
+        );
+        self.is_busy.store(false, Ordering::Relaxed);
+        reply.map_err(|error| self.close_after(error))
+    }
+
+    /// Converts an error, and usually closes the connection. The error may be specific to this
+    /// connection, or have left a transaction open, so a new connection is the safe choice.
+    fn close_after(&self, error: Error) -> StoreError {
+        // These errors concern only one statement. Keep the connection, since a full server might
+        // not accept a new one.
+        if !matches!(
+            error.code(),
+            Some(
+                &(SqlState::QUERY_CANCELED
+                    | SqlState::LOCK_NOT_AVAILABLE
+                    | SqlState::UNDEFINED_TABLE)
+            )
+        ) {
+            self.driver.abort();
+            self.is_busy.store(true, Ordering::Relaxed);
+        }
+        explain(error, &self.address)
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        // Without a client, an idle driver sends `Terminate` and ends. Otherwise the server would
+        // log an error. A busy driver would first wait for its reply.
+        if *self.is_busy.get_mut() || *self.is_suspect.get_mut() {
+            self.driver.abort();
+        }
+
+        let is_abandoned = *self.is_busy.get_mut() && !*self.is_saving.get_mut();
+        if is_abandoned
+            && let Some(session) = &mut self.session
+            && let Some(backend) = session.backend.take()
+        {
+            self.health
+                .abandoned
+                .lock()
+                .push((self.address.clone(), backend));
+        }
+    }
+}
+
+/// Checks the row of `look.sql`: the server must be writable, use UTF8, and run `READ COMMITTED`.
+fn check(row: &Row, address: &str, is_direct: bool) -> Result<()> {
+    if row.get(1) {
+        return Err(StoreError::transient(format!(
+            "{address} is a standby or read-only, so it takes no writes; on a primary, check \
+             `default_transaction_read_only`"
+        )));
+    }
+
+    if row.get::<_, &str>(3) != "UTF8" {
+        return Err(StoreError::permanent(format!(
+            "the database at {address} doesn't have the encoding UTF8"
+        )));
+    }
+
+    match row.get::<_, &str>(2) {
+        // A direct connection sets the isolation level for its session.
+        isolation if is_direct || isolation == "read committed" => Ok(()),
+        isolation => Err(StoreError::permanent(format!(
+            "{address} has the `default_transaction_isolation` {isolation}, and distlock needs \
+             `read committed`; set it for our user by `ALTER ROLE .. SET`"
+        ))),
+    }
+}

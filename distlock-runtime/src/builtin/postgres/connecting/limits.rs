@@ -1,0 +1,67 @@
+//! Server-side timeouts, which keep a statement from outliving its request.
+//!
+//! A backend process doesn't notice that its client has gone while it waits for a row lock, a
+//! standby or the network. Without these timeouts, each retry would leave one more such backend,
+//! with the row locks that it holds.
+
+use std::time::Duration;
+
+/// The usual `lock_timeout`. A statement holds its other row locks while it waits, so it gives up
+/// soon, and is retried.
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The `lock_timeout` for the parts of a batch that was rolled back. Each part may be blocked, and
+/// other callers wait for all of them. It is still longer than a flush.
+pub(crate) const SPLIT_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// The `lock_timeout` of a renewal. It is longer than that of the other statements, which may hold
+/// its row.
+pub(crate) const RENEWAL_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The time after which the server ends a transaction whose client neither reads nor sends.
+const MAX_STALL_MILLIS: u32 = 5_000;
+
+/// The timeouts of one request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Limits {
+    /// How long the client waits for the reply.
+    pub(crate) time: Duration,
+    pub(crate) lock_timeout: Duration,
+}
+
+impl Limits {
+    /// Returns the limits for a request with this timeout and the usual [`LOCK_TIMEOUT`].
+    pub(crate) fn within(time: Duration) -> Limits {
+        Limits {
+            time,
+            lock_timeout: LOCK_TIMEOUT,
+        }
+    }
+
+    /// Returns the `SET` commands for a `scope`: `SESSION` or `LOCAL`. `user_max` is the user's own
+    /// `statement_timeout`, which is never exceeded.
+    pub(crate) fn commands(self, scope: &str, user_max: Option<Duration>) -> String {
+        // Both are shorter than the client's timeout, so that the server gives up first.
+        let statement = millis((self.time * 3 / 4).min(user_max.unwrap_or(Duration::MAX)));
+        let lock = millis(self.lock_timeout.min(self.time / 2));
+        format!("SET {scope} statement_timeout = {statement}; SET {scope} lock_timeout = {lock}")
+    }
+}
+
+/// Returns the `SET` commands that apply to every statement.
+///
+/// The timeouts end the transaction of a paused or partitioned client. With `enable_seqscan = off`,
+/// a plan that was made for a small table stays fast when the table grows. An unavoidable scan then
+/// seems so costly that `jit` would compile it, so that is off, too.
+pub(crate) fn settings(scope: &str) -> String {
+    format!(
+        "SET {scope} tcp_user_timeout = {MAX_STALL_MILLIS}; \
+         SET {scope} idle_in_transaction_session_timeout = {MAX_STALL_MILLIS}; \
+         SET {scope} enable_seqscan = off; SET {scope} jit = off"
+    )
+}
+
+/// Converts a timeout to milliseconds. Returns at least 1, because 0 turns a timeout off.
+fn millis(time: Duration) -> u128 {
+    time.as_millis().clamp(1, i32::MAX.unsigned_abs().into())
+}

@@ -1,0 +1,167 @@
+//! Classifies PostgreSQL errors: may the request have been carried out, and may a retry succeed?
+
+use std::error::Error as _;
+
+use tokio_postgres::Error;
+use tokio_postgres::error::{DbError, SqlState};
+
+use crate::builtin::net::certificates;
+use crate::store::{Cause, StoreError};
+
+/// Converts the error of a request that was sent into a store error.
+pub(crate) fn explain(error: Error, address: &str) -> StoreError {
+    let explained = match error.as_db_error() {
+        Some(reply) => classify(reply, address),
+        None if error.is_closed() => {
+            StoreError::interrupted(format!("the connection to {address} was closed"))
+        }
+        None => {
+            let cause = error
+                .source()
+                .map_or_else(|| error.to_string(), ToString::to_string);
+            StoreError::unanswered(format!("the connection to {address} broke ({cause})"))
+        }
+    };
+    explained.with_source(error)
+}
+
+/// Converts the error of a failed connect. No request was sent, so the error is never unanswered.
+pub(super) fn explain_connect(
+    error: Error,
+    config: &tokio_postgres::Config,
+    address: &str,
+) -> StoreError {
+    let has_line_break = matches!(config.get_password(), Some([.., b'\r' | b'\n']));
+    if has_line_break && error.code() == Some(&SqlState::INVALID_PASSWORD) {
+        let text = format!(
+            "{address} refused the password, which ends in a line break; remove that where it is \
+             set"
+        );
+        return StoreError::permanent(text).with_source(error);
+    }
+
+    let cause = error.source().map(ToString::to_string);
+    // Without a user, the driver asks the system for this process's, and passes on its error.
+    let is_unknown_user = |cause: &String| {
+        ["Null record", "No such file"]
+            .iter()
+            .any(|text| cause.contains(text))
+    };
+    if config.get_user().is_none() && cause.as_ref().is_some_and(is_unknown_user) {
+        let text = format!(
+            "the URL names no user for {address}, and the system has no name for this process's; \
+             write `postgres://user@host/database`"
+        );
+        return StoreError::permanent(text).with_source(error);
+    }
+
+    match cause {
+        Some(cause) if error.as_db_error().is_none() => {
+            let text = format!(
+                "{address} could not be connected to ({error}: {cause}){}",
+                certificates::hint(&cause)
+            );
+            let needs_fix = cause.contains("certificate")
+                || error
+                    .source()
+                    .is_some_and(<dyn std::error::Error>::is::<crate::LockError>)
+                || cause.contains("password")
+                || cause.contains("TLS");
+            if needs_fix {
+                StoreError::permanent(text)
+            } else {
+                StoreError::transient(text)
+            }
+            .with_source(error)
+        }
+        _ => explain(error, address).nothing_done(),
+    }
+}
+
+pub(super) fn is_connection_limit(error: &StoreError) -> bool {
+    error.is(Cause::ConnectionLimit)
+}
+
+pub(super) fn is_lock_timeout(error: &StoreError) -> bool {
+    error.is(Cause::LockTimeout)
+}
+
+/// Returns whether the server has replied with this SQLSTATE.
+pub(super) fn has_code(error: &StoreError, code: &SqlState) -> bool {
+    db_error(error).is_some_and(|reply| reply.code() == code)
+}
+
+/// Returns the server's error reply, if that is the source of `error`.
+pub(super) fn db_error(error: &StoreError) -> Option<&DbError> {
+    error.source()?.downcast_ref::<Error>()?.as_db_error()
+}
+
+/// Converts an error reply of the server. The SQLSTATE determines first the advice, and then the
+/// kind of error.
+fn classify(reply: &DbError, address: &str) -> StoreError {
+    let code = reply.code();
+    let message = reply.message();
+    let text = format!("{address} answered: {message} ({})", code.code());
+    let text = match *code {
+        SqlState::UNDEFINED_TABLE
+        | SqlState::UNDEFINED_FUNCTION
+        | SqlState::UNDEFINED_COLUMN
+        | SqlState::INVALID_COLUMN_REFERENCE
+        | SqlState::INVALID_SCHEMA_NAME => format!(
+            "{address} has no tables of distlock, or old ones: call `LockManager::migrate` once, \
+             or run the SQL of `distlock::postgres::migration` ({message})"
+        ),
+        SqlState::INSUFFICIENT_PRIVILEGE if message.contains("row-level security") => {
+            format!("{text}; our user must own the table, or have a policy for all rows")
+        }
+        SqlState::INSUFFICIENT_PRIVILEGE => format!(
+            "{address} refused our user, who lacks a right: {message}; it needs USAGE on the \
+             schema, and SELECT, INSERT, UPDATE and DELETE on the tables of distlock, EXECUTE on \
+             its functions, and CONNECT on the database"
+        ),
+        SqlState::READ_ONLY_SQL_TRANSACTION => {
+            format!("{address} takes no writes, as a standby does: {message}")
+        }
+        SqlState::LOCK_NOT_AVAILABLE => {
+            return StoreError::transient(format!(
+                "{text}; another transaction has locked a row or a table of distlock"
+            ))
+            .because(Cause::LockTimeout);
+        }
+        SqlState::CHARACTER_NOT_IN_REPERTOIRE => {
+            format!(
+                "{address} can't keep this text, which has a character with the number 0: {message}"
+            )
+        }
+        _ if code == &SqlState::TOO_MANY_CONNECTIONS
+            || message.contains("no more connections allowed") =>
+        {
+            return StoreError::transient(format!(
+                "{text}; lower `pool_size`, or raise the server's connection limit; a lock manager \
+                 needs two connections"
+            ))
+            .because(Cause::ConnectionLimit);
+        }
+        _ => text,
+    };
+
+    match *code {
+        // The server ends our connection. It may have done so after the request.
+        SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN => StoreError::interrupted(text),
+        // pgbouncer has one code for all its errors.
+        SqlState::PROTOCOL_VIOLATION if message.contains("authentication failed") => {
+            StoreError::permanent(text)
+        }
+        // A pooler has lost its connection to the server, perhaps after the commit.
+        _ if code.code().starts_with("08") => StoreError::interrupted(text),
+        // Our own mistakes, wrong passwords, missing databases and schemas, exceeded limits and
+        // exceptions of triggers.
+        _ if ["0A", "22", "23", "28", "3D", "3F", "42", "54", "DL", "P0"]
+            .iter()
+            .any(|class| code.code().starts_with(class)) =>
+        {
+            StoreError::permanent(text)
+        }
+        _ => StoreError::transient(text),
+    }
+}

@@ -1,0 +1,8 @@
+//! Shares the connections among requests and Tokio runtimes, and merges concurrent requests.
+
+pub(super) mod group_commit;
+pub(super) mod forward;
+pub(super) mod pools;
+pub(super) mod runtimes;
+pub(super) mod pool;
+pub(super) mod batch;

@@ -1,0 +1,183 @@
+//! The batches of `group_commit`: lists of requests that wait for a connection together.
+//!
+//! Each pool has one list of open batches, oldest first. A batch has one query and a maximum size.
+//!
+//! 1. [`Batches::join`] adds a request to the newest batch with that query and size. If there is
+//!    none with room, it opens a batch and starts a task.
+//! 2. When the task has a connection, [`Batches::close`] removes the oldest batch of the query.
+//! 3. [`Batch::send`] passes the members to the server as one JSON array.
+//! 4. [`Batch::reply`] gives each member its row.
+//!
+//! # Invariants
+//!
+//! - Each query has as many tasks that have yet to call `close` as it has open batches. A task may
+//!   send a batch that another task was started for, but none is left behind.
+//! - A closed batch is no longer in the list, so no request can join a batch in flight.
+//! - The n-th row, by `ordinality`, belongs to the n-th member.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio_postgres::Row;
+
+use crate::base::gauge::Gauge;
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::builtin::postgres::connecting::connection::Connection;
+use crate::builtin::postgres::connecting::limits::{LOCK_TIMEOUT, Limits, SPLIT_LOCK_TIMEOUT};
+use crate::builtin::postgres::queries::{Query, Rows};
+use crate::store::StoreError;
+
+/// The maximum number of members in a batch.
+pub(crate) const MAX_BATCH_LEN: usize = 128;
+
+/// The budget for saved results in the reply to one batch, so that the reply fits into a socket's
+/// buffer. The server commits only after it has written the reply, so a client that doesn't read
+/// would otherwise keep the rows of all members locked.
+const MAX_RESULT_BYTES: i64 = 32 << 10;
+
+/// A member's row, or `None` if its batch was rolled back.
+type MemberReply = Result<Option<Row>>;
+
+/// The batches of one pool.
+#[derive(Default)]
+pub(crate) struct Batches {
+    /// Counts the requests in `query_once`. A request joins a batch only if there are others.
+    pub(crate) callers: Gauge,
+    /// Serializes the retries of requests that hit a `lock_timeout`, so that together they use one
+    /// connection.
+    pub(crate) blocked: tokio::sync::Mutex<()>,
+    /// The batches that can be joined, oldest first.
+    open: Mutex<Vec<Batch>>,
+}
+
+/// Requests that are sent as one statement.
+pub(crate) struct Batch {
+    query: Arc<Query>,
+    /// The maximum number of members. It is below [`MAX_BATCH_LEN`] for a retry after a rollback.
+    size: usize,
+    members: Vec<BatchedRequest>,
+}
+
+/// One request in a batch.
+struct BatchedRequest {
+    /// The request's parameters, as a JSON object.
+    parameters: Arc<str>,
+    timeout: Duration,
+    caller: oneshot::Sender<MemberReply>,
+}
+
+impl Batches {
+    /// Adds a request to a batch of at most `size` members, and returns the channel for its reply.
+    /// If that opens a batch, calls `start`, which must spawn a task for it.
+    pub(crate) fn join(
+        &self,
+        query: &Arc<Query>,
+        size: usize,
+        parameters: Arc<str>,
+        timeout: Duration,
+        start: impl FnOnce(),
+    ) -> oneshot::Receiver<MemberReply> {
+        let (caller, reply) = oneshot::channel();
+        let member = BatchedRequest {
+            parameters,
+            timeout,
+            caller,
+        };
+
+        let mut open = self.open.lock();
+        let latest = open
+            .iter_mut()
+            .rfind(|batch| Arc::ptr_eq(&batch.query, query) && batch.size == size);
+        if let Some(batch) = latest.filter(|batch| batch.members.len() < size) {
+            batch.members.push(member);
+        } else {
+            open.push(Batch {
+                query: query.clone(),
+                size,
+                members: vec![member],
+            });
+            drop(open);
+            start();
+        }
+
+        reply
+    }
+
+    /// Removes the oldest batch of a query, and drops its cancelled members. Returns `None` if no
+    /// member is left.
+    pub(crate) fn close(&self, query: &Arc<Query>) -> Option<Batch> {
+        let mut open = self.open.lock();
+        let index = open
+            .iter()
+            .position(|batch| Arc::ptr_eq(&batch.query, query))?;
+        let mut batch = open.remove(index);
+        drop(open);
+
+        batch.members.retain(|member| !member.caller.is_closed());
+        Some(batch).filter(|batch| !batch.members.is_empty())
+    }
+}
+
+impl Batch {
+    /// Sends the batch, and returns one row for each member, in their order. Returns no rows if the
+    /// transaction was rolled back.
+    pub(crate) async fn send(&self, connection: &Connection) -> Rows {
+        debug_assert!(!self.members.is_empty(), "`close` returns no empty batch");
+
+        let objects: Vec<_> = self
+            .members
+            .iter()
+            .map(|member| &*member.parameters)
+            .collect();
+
+        let time = self
+            .members
+            .iter()
+            .map(|member| member.timeout)
+            .max()
+            .unwrap_or_default();
+        let lock_timeout = if self.size == MAX_BATCH_LEN {
+            LOCK_TIMEOUT
+        } else {
+            SPLIT_LOCK_TIMEOUT
+        };
+
+        let members = format!("[{}]", objects.join(","));
+        // Each member gets an equal share. For a longer result, the server returns only the length.
+        let max_result = MAX_RESULT_BYTES / i64::try_from(objects.len()).unwrap_or(i64::MAX).max(1);
+        let limits = Limits { time, lock_timeout };
+
+        match connection
+            .ask(&self.query, &[&members, &max_result], limits)
+            .await
+        {
+            Ok(mut rows) if rows.len() == objects.len() => {
+                rows.sort_by_cached_key(|row| row.try_get::<_, i64>("ordinality").ok());
+                Ok(rows)
+            }
+            Ok(_) => Err(StoreError::unanswered(
+                "the server left out an answer of a batch",
+            )),
+            // The batch may have committed, so its members must not be resent here.
+            Err(error) if error.is_unanswered() => Err(error),
+            // The members retry in smaller batches and then alone, so that only the request that
+            // caused this error gets it.
+            Err(_) => Ok(Vec::new()),
+        }
+    }
+
+    /// Gives each member its row, `None` after a rollback, or the error.
+    pub(crate) fn reply(self, rows: Rows) {
+        let mut rows = rows.map(Vec::into_iter);
+        for member in self.members {
+            // The caller may have gone.
+            let _ = member.caller.send(
+                rows.as_mut()
+                    .map(Iterator::next)
+                    .map_err(|error| error.clone()),
+            );
+        }
+    }
+}

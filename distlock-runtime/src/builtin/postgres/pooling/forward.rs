@@ -1,0 +1,77 @@
+//! Runs a request on the runtime of the shared pool.
+//!
+//! A caller that awaited the reply itself would keep its connection for as long as its runtime is
+//! blocked. A few such callers would stall all runtimes that share the pool.
+
+use std::error::Error;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use tokio::runtime::Handle;
+use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
+
+use super::pools::{Pools, Purpose};
+use crate::base::erased::boxed;
+use crate::builtin::net::link::Task;
+use crate::builtin::postgres::connecting::limits::Limits;
+use crate::builtin::postgres::queries::{Query, Rows, Values};
+use crate::store::StoreError;
+
+impl Pools {
+    /// Does what [`query_alone`](Self::query_alone) does, in a task of `runtime`. Dropping this
+    /// future cancels that task.
+    pub(crate) async fn forward(
+        self: &Arc<Self>,
+        runtime: &Handle,
+        purpose: Purpose,
+        query: &Query,
+        values: Values<'_>,
+        limits: Limits,
+    ) -> Rows {
+        let encoded: Result<Vec<_>, _> = values.iter().zip(query.types).map(encode).collect();
+        let encoded = encoded?;
+
+        let (pools, query) = (self.clone(), query.clone());
+        let request = runtime.spawn(boxed(async move {
+            let values: Vec<&(dyn ToSql + Sync)> = encoded.iter().map(|it| it as _).collect();
+            pools.query_here(purpose, &query, &values, limits).await
+        }));
+
+        let _cancel_on_drop = Task::of(&request);
+        request
+            .await
+            .unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
+    }
+}
+
+/// A parameter in PostgreSQL's binary format, which borrows nothing. `None` is NULL.
+#[derive(Debug)]
+struct Encoded(Option<BytesMut>);
+
+fn encode((value, kind): (&&(dyn ToSql + Sync), &Type)) -> Result<Encoded, StoreError> {
+    let mut bytes = BytesMut::new();
+    match value.to_sql_checked(kind, &mut bytes) {
+        Ok(IsNull::No) => Ok(Encoded(Some(bytes))),
+        Ok(IsNull::Yes) => Ok(Encoded(None)),
+        Err(error) => Err(StoreError::permanent(format!(
+            "a parameter can't be sent: {error}"
+        ))),
+    }
+}
+
+impl ToSql for Encoded {
+    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
+        let Some(bytes) = &self.0 else {
+            return Ok(IsNull::Yes);
+        };
+        out.extend_from_slice(bytes);
+        Ok(IsNull::No)
+    }
+
+    /// Accepts any type, because `encode` has checked it.
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+
+    to_sql_checked!();
+}

@@ -1,0 +1,135 @@
+//! Group commit: concurrent requests for the same query share one statement, and so one round trip
+//! and one flush of the write-ahead log.
+//!
+//! 1. A request is sent alone if no other is in flight, if its query has no batched form, or if it
+//!    is large.
+//! 2. Otherwise, it joins the newest open batch of its query, or opens one (see `batch`). Opening a
+//!    batch spawns a task.
+//! 3. The task waits for a connection, closes the batch and sends it. So a batch grows exactly
+//!    while the pool is busy, and nobody waits for a timer.
+//! 4. A batch is one transaction. If the server rolls it back, for example because one row stays
+//!    locked, the members join smaller batches (the square root of [`MAX_BATCH_LEN`]).
+//! 5. If the smaller batch is rolled back, too, each member is sent alone. So only the request that
+//!    caused the failure gets the error.
+//!
+//! # Invariants
+//!
+//! - This module resends a request only after the server has reported an error, which proves the
+//!   rollback. If a batch gets no reply, all members get that error, since it may have committed.
+//! - A task of the pool's runtime sends the batch, so a member that is cancelled or isn't polled
+//!   delays no other member.
+//! - A batched query returns exactly one row for each member.
+//!
+//! A batch of renewals that is blocked for 250 ms is repeated without the locked rows.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use serde_json::Value;
+use tokio::time::sleep;
+use tokio_postgres::Row;
+
+use super::batch::MAX_BATCH_LEN;
+use super::pool::Pool;
+use super::pools::{Pools, Purpose};
+use crate::base::erased::boxed;
+use crate::builtin::Result;
+use crate::builtin::postgres::connecting::limits::{Limits, SPLIT_LOCK_TIMEOUT};
+use crate::builtin::postgres::queries::{Query, Rows, Values};
+use crate::store::StoreError;
+
+/// The size limit for a member's JSON. A larger request gains nothing from a batch, and would delay
+/// the other members.
+const MAX_MEMBER_BYTES: usize = 8 << 10;
+
+impl Pools {
+    /// Sends a query, in a batch if possible. Never retries a request that got no reply. `member`
+    /// returns the same `values` as a JSON object, for a batch.
+    pub(crate) async fn query_once(
+        self: &Arc<Self>,
+        query: &Query,
+        values: Values<'_>,
+        member: impl FnOnce() -> Value,
+        time: Duration,
+    ) -> Rows {
+        let pool = self.pool()?;
+        let _caller = pool.batches.callers.count();
+
+        let mut limits = Limits::within(time);
+        if let Some(batched) = &query.batched
+            && pool.batches.callers.get() > 1
+            && let member = member().to_string()
+            && member.len() <= MAX_MEMBER_BYTES
+        {
+            if let Some(row) =
+                boxed(self.query_in_batch(&pool, batched, member.into(), time)).await?
+            {
+                return Ok(vec![row]);
+            }
+
+            // Both batches were rolled back. This request may be the blocked one, so keep its first
+            // try short.
+            limits.lock_timeout = SPLIT_LOCK_TIMEOUT;
+        }
+
+        self.query_alone(Purpose::Other, query, values, limits)
+            .await
+    }
+
+    /// Sends a request in a full-size batch and, after a rollback, in a smaller one. Returns the
+    /// request's row, or `None` if both were rolled back.
+    async fn query_in_batch(
+        self: &Arc<Self>,
+        pool: &Arc<Pool>,
+        query: &Arc<Query>,
+        member: Arc<str>,
+        time: Duration,
+    ) -> Result<Option<Row>> {
+        // A batch runs with the longest timeout of its members, so each member needs its own
+        // deadline, too. The deadline is extended while the pool connects to a slow server.
+        let mut deadline = pin!(async {
+            sleep(self.target.connect_timeout).await;
+            while pool.is_connecting() {
+                sleep(time).await;
+            }
+            sleep(time).await;
+        });
+
+        for size in [MAX_BATCH_LEN, MAX_BATCH_LEN.isqrt()] {
+            let start = || {
+                pool.runtime
+                    .spawn(boxed(self.clone().send_batch(pool.clone(), query.clone())));
+            };
+            let reply = pool.batches.join(query, size, member.clone(), time, start);
+            let Either::Left((Ok(reply), _)) = select(reply, deadline.as_mut()).await else {
+                return Err(StoreError::unanswered(format!(
+                    "{} did not answer within {time:?}",
+                    self.target.address()
+                )));
+            };
+
+            if let Some(row) = reply? {
+                return Ok(Some(row));
+            }
+        }
+
+        Ok(None)
+    }
+
+    /// Waits for a connection, sends the oldest open batch of `query`, and replies to its members.
+    async fn send_batch(self: Arc<Self>, pool: Arc<Pool>, query: Arc<Query>) {
+        // Get the connection first, so that requests can join the batch meanwhile.
+        let connection = self.get(Purpose::Other).await;
+        let Some(batch) = pool.batches.close(&query) else {
+            return;
+        };
+
+        let rows = match connection {
+            Ok(connection) => batch.send(&connection).await,
+            Err(error) => Err(error),
+        };
+        batch.reply(rows);
+    }
+}

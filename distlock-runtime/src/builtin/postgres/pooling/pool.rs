@@ -1,0 +1,210 @@
+//! The connection pool of one Tokio runtime. `pools` has the logic that opens connections.
+//!
+//! A semaphore limits the connections in use, and the idle ones are on a LIFO stack. A [`Pooled`]
+//! connection returns to the stack even if its request was cancelled or has failed, so
+//! [`Pool::reuse`] checks each connection before it is used again.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::{Instant, sleep};
+
+use super::batch::Batches;
+use crate::base::clock::Time;
+use crate::base::gauge::{Counted, Gauge};
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::builtin::downloads::Downloads;
+use crate::builtin::postgres::connecting::connection::Connection;
+use crate::store::{OwnedLock, Renewed};
+
+/// The idle time after which a connection is closed, unless it is the pool's last.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often idle connections are checked for that timeout.
+pub(crate) const IDLE_CHECK: Duration = Duration::from_secs(2);
+
+/// The result of a statement of renewals: one result for each lock, in their order.
+pub(crate) type Renewals = Result<Vec<Result<Renewed>>>;
+
+/// The connections of one runtime, and the requests that wait for them.
+pub(crate) struct Pool {
+    /// The runtime that drives the connections.
+    pub(crate) runtime: Handle,
+    /// One permit for each connection that is in use or being opened.
+    pub(crate) slots: Arc<Semaphore>,
+    /// Only in the watchdog's pool: permits that all requests but renewals need, too. There is one
+    /// fewer than `slots`, which reserves a connection for renewals.
+    pub(crate) unreserved: Option<Arc<Semaphore>>,
+    /// Counts the connections that are open or being opened.
+    pub(crate) connections: Gauge,
+    /// Counts the connections that are open.
+    pub(crate) established: Gauge,
+    /// Keeps callers in FIFO order while the pool may not grow, and so has more slots than
+    /// connections.
+    pub(crate) turn: tokio::sync::Mutex<()>,
+    /// Notified when a connection becomes idle.
+    pub(crate) returned: Notify,
+    pub(crate) batches: Batches,
+    pub(crate) downloads: Downloads,
+    /// The renewals that wait for a connection, with the channel to each caller.
+    pub(crate) renewals: Mutex<Vec<(Vec<OwnedLock>, oneshot::Sender<Renewals>)>>,
+    pub(crate) renewals_in_flight: Gauge,
+    /// The time until which the pool doesn't grow.
+    backoff: Mutex<Time>,
+    /// Whether the next connection that returns is closed, to make room for another pool.
+    must_close: AtomicBool,
+    /// The idle connections, each with the time of its return. The newest is used first, so that
+    /// the others can time out.
+    idle: Mutex<Vec<(Arc<Tracked>, Instant)>>,
+}
+
+/// A connection that counts in its pool's `connections` and `established` until it is dropped.
+pub(crate) struct Tracked {
+    pub(crate) connection: Connection,
+    pub(crate) _counted: [Counted; 2],
+}
+
+/// A connection that returns to its pool when it is dropped.
+pub(crate) struct Pooled {
+    open: Arc<Tracked>,
+    pool: Arc<Pool>,
+    /// Whether a transaction is open. If so, the connection is closed on drop.
+    pub(crate) is_in_transaction: bool,
+    pub(crate) unreserved: Option<OwnedSemaphorePermit>,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl Pool {
+    /// Makes an empty pool. With `reserves_one`, one of its `size` slots is only for renewals.
+    pub(crate) fn new(runtime: Handle, size: usize, reserves_one: bool) -> Pool {
+        let semaphore = |permits| Arc::new(Semaphore::new(permits));
+        Pool {
+            runtime,
+            slots: semaphore(size),
+            unreserved: reserves_one.then(|| semaphore(size - 1)),
+            connections: Gauge::default(),
+            established: Gauge::default(),
+            turn: tokio::sync::Mutex::default(),
+            returned: Notify::new(),
+            batches: Batches::default(),
+            downloads: Downloads::default(),
+            renewals: Mutex::default(),
+            renewals_in_flight: Gauge::default(),
+            backoff: Mutex::default(),
+            must_close: false.into(),
+            idle: Mutex::default(),
+        }
+    }
+
+    /// Wraps a connection, so that it returns to this pool and frees `slot` on drop.
+    pub(crate) fn lend(self: &Arc<Self>, open: Arc<Tracked>, slot: OwnedSemaphorePermit) -> Pooled {
+        Pooled {
+            open,
+            pool: self.clone(),
+            is_in_transaction: false,
+            unreserved: None,
+            _slot: slot,
+        }
+    }
+
+    /// Takes an idle connection that works, and closes those that turn out not to.
+    pub(crate) async fn reuse(&self) -> Option<Arc<Tracked>> {
+        loop {
+            // A failover or a NAT silences all connections at once, so ping them concurrently.
+            // Trying one after the other would take longer than a lease.
+            for (open, _) in &*self.idle.lock() {
+                open.connection.ping_if_suspect();
+            }
+
+            let (open, _) = self.idle.lock().pop()?;
+            if open.connection.is_reusable().await {
+                return Some(open);
+            }
+        }
+    }
+
+    /// Waits until a connection returns and a slot is free for it, and takes both.
+    pub(crate) async fn next_returned(self: &Arc<Self>) -> Pooled {
+        self.returned.notified().await;
+        loop {
+            // Register first, so that a return during the check of another connection counts.
+            let returned = self.returned.notified();
+            if let Ok(slot) = self.slots.clone().try_acquire_owned()
+                && let Some(open) = self.reuse().await
+            {
+                return self.lend(open, slot);
+            }
+            returned.await;
+        }
+    }
+
+    pub(crate) fn has_waiting_renewals(&self) -> bool {
+        let renewals = self.renewals.lock();
+        renewals.iter().any(|(_, caller)| !caller.is_closed())
+    }
+
+    /// Periodically removes the idle connections that are closed or have timed out. Never returns.
+    pub(crate) async fn reap_idle(self: Arc<Self>) {
+        loop {
+            sleep(IDLE_CHECK).await;
+            let mut idle = self.idle.lock();
+            idle.retain(|(open, _)| !open.connection.is_closed());
+
+            let old = idle
+                .iter()
+                .take_while(|(_, since)| since.elapsed() >= IDLE_TIMEOUT)
+                .count();
+            let spare = self.connections.get().saturating_sub(1);
+            idle.drain(..old.min(spare));
+        }
+    }
+
+    /// Keeps the pool from growing for `time`.
+    pub(crate) fn back_off(&self, time: Duration) {
+        *self.backoff.lock() = Time::after(time);
+    }
+
+    pub(crate) fn is_connecting(&self) -> bool {
+        self.connections.get() > self.established.get()
+    }
+
+    /// Returns whether a new connection may be opened. An empty pool ignores the backoff.
+    pub(crate) fn may_grow(&self) -> bool {
+        self.connections.get() == 0 || Time::now() >= *self.backoff.lock()
+    }
+
+    pub(crate) fn close_idle(&self) {
+        self.idle.lock().clear();
+    }
+
+    /// Closes an idle connection, or else the next one that returns.
+    pub(crate) fn close_one(&self) {
+        self.must_close
+            .store(self.idle.lock().pop().is_none(), Ordering::Relaxed);
+    }
+}
+
+impl Deref for Pooled {
+    type Target = Connection;
+
+    fn deref(&self) -> &Connection {
+        &self.open.connection
+    }
+}
+
+impl Drop for Pooled {
+    fn drop(&mut self) {
+        if !self.pool.must_close.swap(false, Ordering::Relaxed) && !self.is_in_transaction {
+            self.pool
+                .idle
+                .lock()
+                .push((self.open.clone(), Instant::now()));
+            self.pool.returned.notify_waiters();
+        }
+    }
+}

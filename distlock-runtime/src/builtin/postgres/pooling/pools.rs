@@ -1,0 +1,408 @@
+//! The connections of a store. `runtimes` decides which pool serves a Tokio runtime.
+//!
+//! [`Pools::get`] takes these steps:
+//!
+//! 1. Take a slot of the current runtime's pool.
+//! 2. Reuse an idle connection if there is one, or else open a new one. A renewal takes a
+//!    connection that returns meanwhile, because opening one takes several round trips.
+//! 3. If the server refuses the connection, the pool stops growing for a while, and requests queue
+//!    in FIFO order for its open connections. Renewals skip that queue.
+//! 4. At the server's connection limit, a request is *urgent* if its pool has no connection, or if
+//!    it is a renewal that has waited too long. Another pool or the notification listener then
+//!    closes a connection, and the request connects again. If none can spare one, all runtimes of
+//!    the application move to the shared pool.
+//!
+//! The watchdog's pool reserves one slot for renewals, so that other requests can't starve them.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::pool::{IDLE_CHECK, Pool, Pooled, Tracked};
+use super::runtimes::Runtimes;
+use crate::base::erased::boxed;
+use crate::base::task::spawn_with_output;
+use crate::builtin::Result;
+use crate::builtin::net::reconnect;
+use crate::builtin::postgres::connecting::limits::{LOCK_TIMEOUT, Limits, RENEWAL_LOCK_TIMEOUT};
+use crate::builtin::postgres::connecting::target::Target;
+use crate::builtin::postgres::errors::{is_connection_limit, is_lock_timeout};
+use crate::builtin::postgres::queries::{Query, Rows, Values};
+use crate::store::StoreError;
+
+/// How long a pool doesn't grow after the server's connection limit was reached.
+const BACKOFF: Duration = Duration::from_secs(3);
+
+/// How long a renewal waits for an open connection before it ignores the backoff.
+const MAX_RENEWAL_WAIT: Duration = Duration::from_millis(100);
+
+/// How long the server may take to notice that a connection was closed.
+const CLOSE_DELAY: Duration = Duration::from_millis(20);
+
+/// How long `close` waits for the connections to end.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The pools of one store.
+pub(crate) struct Pools {
+    pub(crate) target: Arc<Target>,
+    /// The `pool_size`.
+    pub(crate) size: usize,
+    runtimes: Runtimes,
+    /// Tells the notification listener to close its connection. Waiters then poll.
+    pub(crate) evict_listener: watch::Sender<()>,
+}
+
+/// The priority of a request for a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// May use the reserved connection.
+    Renewal,
+    Other,
+}
+
+impl Pools {
+    pub(crate) fn new(target: Target, size: usize) -> Pools {
+        Pools {
+            target: Arc::new(target),
+            size,
+            runtimes: Runtimes::new(size),
+            evict_listener: watch::Sender::default(),
+        }
+    }
+
+    /// Sends a query that is safe to repeat, outside any batch. Retries once if the connection
+    /// turns out to be closed.
+    pub(crate) async fn query(
+        self: &Arc<Self>,
+        purpose: Purpose,
+        query: &Query,
+        values: Values<'_>,
+        time: Duration,
+    ) -> Rows {
+        let limits = match purpose {
+            Purpose::Renewal => Limits {
+                time,
+                lock_timeout: RENEWAL_LOCK_TIMEOUT,
+            },
+            Purpose::Other => Limits::within(time),
+        };
+
+        let send = || self.query_alone(purpose, query, values, limits);
+        match send().await {
+            Err(error) if error.is_interrupted() => {
+                send().await.map_err(StoreError::after_unanswered)
+            }
+            rows => rows,
+        }
+    }
+
+    /// Sends a query outside any batch. Unless it is a renewal, retries after each `lock_timeout`
+    /// until `limits.time` is over.
+    pub(crate) async fn query_alone(
+        self: &Arc<Self>,
+        purpose: Purpose,
+        query: &Query,
+        values: Values<'_>,
+        limits: Limits,
+    ) -> Rows {
+        let pool = self.pool()?;
+        if pool.runtime.id() == reconnect::runtime()?.id() {
+            return self.query_here(purpose, query, values, limits).await;
+        }
+        boxed(self.forward(&pool.runtime, purpose, query, values, limits)).await
+    }
+
+    /// Implements [`query_alone`](Self::query_alone) on the runtime of the pool.
+    ///
+    /// The retries of all blocked queries run one at a time. So together they use one connection,
+    /// and each holds its other row locks only briefly.
+    pub(crate) async fn query_here(
+        &self,
+        purpose: Purpose,
+        query: &Query,
+        values: Values<'_>,
+        mut limits: Limits,
+    ) -> Rows {
+        let pool = self.pool()?;
+        let deadline = Instant::now() + limits.time;
+        let mut turn = None;
+        loop {
+            let rows = self.get(purpose).await?.ask(query, values, limits).await;
+            // Let the next blocked query retry before this one does again.
+            drop(turn.take());
+
+            if !rows.as_ref().is_err_and(is_lock_timeout)
+                || purpose == Purpose::Renewal
+                || Instant::now() + LOCK_TIMEOUT >= deadline
+            {
+                return rows;
+            }
+
+            let Ok(ours) = timeout_at(deadline, pool.batches.blocked.lock()).await else {
+                return rows;
+            };
+            turn = Some(ours);
+            limits.lock_timeout = LOCK_TIMEOUT;
+        }
+    }
+
+    /// Returns a connection of the current runtime's pool, for exclusive use. That pool may be
+    /// shared, so the requests of calls go through [`query_alone`](Self::query_alone) or a batch.
+    ///
+    /// # Errors
+    ///
+    /// If this fails, nothing was sent.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped while it connects, the connect goes on, and the next caller gets
+    /// the connection.
+    pub(crate) async fn get(&self, purpose: Purpose) -> Result<Pooled> {
+        let mut pool = self.pool()?;
+        loop {
+            match self.get_from(&pool, purpose).await {
+                // The pool has been retired in the meantime.
+                Err(error) if is_connection_limit(&error) && !Arc::ptr_eq(&pool, &self.pool()?) => {
+                }
+                result => return result,
+            }
+            pool = self.pool()?;
+        }
+    }
+
+    async fn get_from(&self, pool: &Arc<Pool>, purpose: Purpose) -> Result<Pooled> {
+        let deadline = Instant::now() + self.target.connect_timeout;
+
+        // A task that sends one request after another, such as the cleaning, would take its
+        // connection back before a waiting renewal could run. The return has already woken that
+        // renewal on the watchdog's only thread, so one yield lets it go first.
+        if purpose != Purpose::Renewal && pool.has_waiting_renewals() {
+            yield_now().await;
+        }
+
+        let unreserved = match &pool.unreserved {
+            Some(permits) if purpose != Purpose::Renewal => {
+                Some(self.permit(permits, deadline).await?)
+            }
+            _ => None,
+        };
+        let slot = self.permit(&pool.slots, deadline).await?;
+
+        // During a backoff, an idle connection belongs to the callers that already queue for one.
+        let idle = if pool.may_grow() {
+            pool.reuse().await
+        } else {
+            None
+        };
+        let mut pooled = match idle {
+            Some(open) => pool.lend(open, slot),
+            None if purpose == Purpose::Renewal => {
+                boxed(self.open_or_take_next(pool, slot, deadline)).await?
+            }
+            None => boxed(self.open_or_queue(pool, slot, purpose, deadline)).await?,
+        };
+
+        pooled.unreserved = unreserved;
+        Ok(pooled)
+    }
+
+    /// The slow path of a renewal: opens a connection, but takes one that returns sooner. The new
+    /// connection then joins the idle ones.
+    async fn open_or_take_next(
+        &self,
+        pool: &Arc<Pool>,
+        slot: OwnedSemaphorePermit,
+        deadline: Instant,
+    ) -> Result<Pooled> {
+        let opened = pin!(self.open_or_queue(pool, slot, Purpose::Renewal, deadline));
+        match select(opened, pin!(pool.next_returned())).await {
+            Either::Left((opened, _)) => opened,
+            Either::Right((returned, _)) => Ok(returned),
+        }
+    }
+
+    /// The slow path of [`get`](Self::get): opens a connection or, during a backoff, waits for one
+    /// to return.
+    async fn open_or_queue(
+        &self,
+        pool: &Arc<Pool>,
+        mut slot: OwnedSemaphorePermit,
+        purpose: Purpose,
+        deadline: Instant,
+    ) -> Result<Pooled> {
+        let mut turn = None;
+        let mut is_urgent = false;
+        let mut failure = None;
+        loop {
+            if turn.is_none() && purpose != Purpose::Renewal && !pool.may_grow() {
+                let Ok(ours) = timeout_at(deadline, pool.turn.lock()).await else {
+                    break;
+                };
+                turn = Some(ours);
+            }
+
+            // Register before the check, so that a connection that returns in between wakes us.
+            let returned = pool.returned.notified();
+            if let Some(open) = pool.reuse().await {
+                return Ok(pool.lend(open, slot));
+            }
+
+            if is_urgent || pool.may_grow() {
+                drop(turn.take());
+                let error;
+                (error, slot) = match self.open(pool, slot).await? {
+                    Ok(pooled) => return Ok(pooled),
+                    Err(failed) => failed,
+                };
+
+                // At the limit, a connect in progress may be the one that succeeds, so it counts.
+                // Any other error will fail that connect, too.
+                let is_full = is_connection_limit(&error);
+                let usable = if is_full {
+                    &pool.connections
+                } else {
+                    &pool.established
+                };
+                let is_empty = usable.get() == 0;
+                is_urgent = (is_urgent || is_empty) && is_full && self.make_room(pool).await;
+                if is_empty && !is_urgent {
+                    return Err(error);
+                }
+                failure = Some(error);
+            } else {
+                is_urgent = timeout(MAX_RENEWAL_WAIT, returned).await.is_err()
+                    && purpose == Purpose::Renewal;
+            }
+
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+
+        Err(failure.unwrap_or_else(|| self.busy()))
+    }
+
+    /// Closes each connection as it becomes idle, and waits until its socket is closed. Gives up
+    /// after [`CLOSE_TIMEOUT`], because another lock manager may go on using the store.
+    pub(crate) async fn close(&self) {
+        if self.target.wakeups.pause() {
+            self.evict_listener.send_replace(());
+        }
+
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while self.target.open.get() > 0 && Instant::now() < deadline {
+            for pool in self.runtimes.all() {
+                pool.close_idle();
+            }
+
+            // The caller may have no runtime, and so no timer.
+            if reconnect::runtime().is_err() {
+                return;
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// Acquires a permit, or fails at `deadline`.
+    async fn permit(
+        &self,
+        semaphore: &Arc<Semaphore>,
+        deadline: Instant,
+    ) -> Result<OwnedSemaphorePermit> {
+        match timeout_at(deadline, semaphore.clone().acquire_owned()).await {
+            Ok(Ok(permit)) => Ok(permit),
+            _ => Err(self.busy()),
+        }
+    }
+
+    /// Returns the error for a request that got no connection in time.
+    fn busy(&self) -> StoreError {
+        StoreError::transient(format!(
+            "all connections to {} are busy: the server is slow, or `pool_size` too small",
+            self.target.address()
+        ))
+    }
+
+    /// Reconnects whenever the watchdog's pool is empty, before other clients can take the server's
+    /// last connection. Runs on the watchdog, and never returns.
+    pub(crate) async fn stay_connected(&self) {
+        loop {
+            sleep(2 * IDLE_CHECK).await;
+            if self.pool().is_ok_and(|pool| pool.connections.get() == 0) {
+                // After a failure, the pool is still empty, so the next round tries again.
+                let _ = self.get(Purpose::Renewal).await;
+            }
+        }
+    }
+
+    /// Opens a connection in a task, which outlives a cancelled caller. If the connect fails,
+    /// returns the slot with the error. The outer error means that the runtime has ended.
+    async fn open(
+        &self,
+        pool: &Arc<Pool>,
+        slot: OwnedSemaphorePermit,
+    ) -> Result<Result<Pooled, (StoreError, OwnedSemaphorePermit)>> {
+        let target = self.target.clone();
+        let pool = pool.clone();
+        let counted = pool.connections.count();
+
+        let opening = spawn_with_output(&pool.runtime.clone(), async move {
+            match target.connect().await {
+                Ok(connection) => Ok(pool.lend(
+                    Arc::new(Tracked {
+                        connection,
+                        _counted: [counted, pool.established.count()],
+                    }),
+                    slot,
+                )),
+                Err(error) => {
+                    drop(counted);
+                    if is_connection_limit(&error) {
+                        pool.back_off(BACKOFF);
+                    } else if pool.established.get() > 0 {
+                        pool.back_off(BACKOFF / 6);
+                    }
+                    Err((error, slot))
+                }
+            }
+        });
+
+        opening
+            .await
+            .map_err(|_| StoreError::transient("the runtime ended while it was connecting"))
+    }
+
+    /// Frees a connection on the server for the pool `needy`. The largest other pool closes one if
+    /// it has several, or else the notification listener does, or else the retired pools. Returns
+    /// `false` if none can.
+    async fn make_room(&self, needy: &Arc<Pool>) -> bool {
+        let pools = self.runtimes.all();
+        let others = pools.into_iter().filter(|pool| !Arc::ptr_eq(pool, needy));
+        match others
+            .max_by_key(|pool| pool.connections.get())
+            .filter(|pool| pool.connections.get() > 1)
+        {
+            Some(donor) => {
+                // Keep the donor from reopening the connection at once.
+                donor.back_off(BACKOFF);
+                donor.close_one();
+            }
+            None if self.evict_listener.send(()).is_ok() => {}
+            None if needy.connections.get() == 0 && self.runtimes.retire_own_pools(needy) => {}
+            None => return false,
+        }
+
+        sleep(CLOSE_DELAY).await;
+        true
+    }
+
+    /// Returns the pool that serves the current runtime.
+    pub(crate) fn pool(&self) -> Result<Arc<Pool>> {
+        self.runtimes.current()
+    }
+}

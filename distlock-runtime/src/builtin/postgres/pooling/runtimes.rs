@@ -1,0 +1,181 @@
+//! Assigns a connection pool to each Tokio runtime that sends requests.
+//!
+//! A runtime with a pool of its own sends its requests without a change of thread. But a server has
+//! few connections, and a framework such as actix-web has a runtime for each core. So only the
+//! watchdog and the first [`MAX_OWN_POOLS`] other runtimes get a pool. All further ones share one
+//! pool on a thread of the store. If the server can't even give each pool one connection, the
+//! application's runtimes give up their own pools, and all use the shared one.
+//!
+//! # Invariants
+//!
+//! - A pool's connections, and the requests of calls that use them, are tasks of the pool's runtime.
+//!   So a runtime that is blocked or has ended doesn't affect the others.
+//! - A runtime that ends frees its place for the next one that sends a request.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::runtime::{self, Handle};
+
+use super::pool::Pool;
+use crate::base::erased::boxed;
+use crate::base::sync::RwLock;
+use crate::base::task::{self, IoThread};
+use crate::builtin::Result;
+use crate::builtin::net::link::Task;
+use crate::builtin::net::reconnect;
+use crate::store::StoreError;
+
+/// How many runtimes of the application get a pool of their own. Many programs connect on one
+/// runtime, and do their work on another.
+const MAX_OWN_POOLS: usize = 2;
+
+/// How long the connections of a retired pool may still count against the server's limit.
+const MAX_CLOSE_DELAY: Duration = Duration::from_secs(3);
+
+/// The pools of one store, by their runtimes.
+pub(crate) struct Runtimes {
+    /// The `pool_size`: the slots of a runtime's own pool.
+    size: usize,
+    entries: RwLock<Vec<RuntimePool>>,
+}
+
+/// A runtime and its pool.
+struct RuntimePool {
+    id: runtime::Id,
+    kind: RuntimeKind,
+    /// A task of the runtime owns the pool, so the pool is gone when the runtime has ended. That
+    /// matters, because another runtime may then get the same id.
+    pool: Weak<Pool>,
+    /// The task that owns the pool. Dropping this aborts it.
+    _task: Task,
+}
+
+/// Whose runtime a pool belongs to.
+enum RuntimeKind {
+    Application,
+    /// A runtime of the application whose pool gets no more requests.
+    Retired {
+        /// When the server should have noticed that the pool's connections are closed.
+        closed_by: Instant,
+    },
+    Watchdog,
+    /// The runtime of the shared pool. Dropping this ends its thread.
+    Shared {
+        _thread: IoThread,
+    },
+}
+
+impl Runtimes {
+    pub(crate) fn new(size: usize) -> Runtimes {
+        Runtimes {
+            size,
+            entries: RwLock::default(),
+        }
+    }
+
+    /// Returns the pool for the current runtime, and creates it on first use.
+    pub(crate) fn current(&self) -> Result<Arc<Pool>> {
+        let runtime = reconnect::runtime()?;
+        if let Some(pool) = find(&self.entries.read(), &runtime) {
+            return Ok(pool);
+        }
+
+        let mut entries = self.entries.write();
+        // Another thread may have created the pool between the two locks.
+        if let Some(pool) = find(&entries, &runtime) {
+            return Ok(pool);
+        }
+
+        entries.retain(|entry| entry.pool.strong_count() > 0);
+        let (kind, runtime, size) = if task::is_watchdog() {
+            // One slot is reserved for renewals, so the other requests need a second one.
+            (RuntimeKind::Watchdog, runtime, (self.size / 2).max(2))
+        } else if has_place(&entries) {
+            (RuntimeKind::Application, runtime, self.size)
+        } else {
+            let thread = IoThread::start("distlock-postgres").map_err(|error| {
+                StoreError::transient(format!("no thread for the shared pool: {error}"))
+            })?;
+            let runtime = thread.runtime.clone();
+            (
+                RuntimeKind::Shared { _thread: thread },
+                runtime,
+                2 * self.size,
+            )
+        };
+
+        let reserves_one = matches!(kind, RuntimeKind::Watchdog);
+        let pool = Arc::new(Pool::new(runtime.clone(), size, reserves_one));
+        entries.push(RuntimePool {
+            id: runtime.id(),
+            kind,
+            pool: Arc::downgrade(&pool),
+            _task: Task::of(&runtime.spawn(boxed(pool.clone().reap_idle()))),
+        });
+        Ok(pool)
+    }
+
+    /// Moves the application's runtimes to the shared pool, because the server has no connection
+    /// left for the pool `needy`. Returns whether that may free a connection for `needy`.
+    ///
+    /// An application with one runtime keeps its pool, since sharing would save no connection.
+    pub(crate) fn retire_own_pools(&self, needy: &Arc<Pool>) -> bool {
+        let mut entries = self.entries.write();
+        let pools: Vec<_> = entries
+            .iter_mut()
+            .filter(|entry| !matches!(entry.kind, RuntimeKind::Watchdog))
+            .filter_map(|entry| Some((entry.pool.upgrade()?, &mut entry.kind)))
+            .collect();
+        let saves_one = pools.len() > 1;
+
+        let mut is_freeing = false;
+        let mut is_needy_retired = false;
+        for (pool, kind) in pools {
+            if saves_one && matches!(kind, RuntimeKind::Application) {
+                let closed_by = Instant::now() + MAX_CLOSE_DELAY;
+                *kind = RuntimeKind::Retired { closed_by };
+            }
+            if let RuntimeKind::Retired { closed_by } = kind {
+                is_freeing |= pool.connections.get() > 0 || Instant::now() < *closed_by;
+                is_needy_retired |= Arc::ptr_eq(&pool, needy);
+                pool.close_one();
+            }
+        }
+
+        is_freeing && !is_needy_retired
+    }
+
+    /// Returns the pools of all runtimes that haven't ended.
+    pub(crate) fn all(&self) -> Vec<Arc<Pool>> {
+        let entries = self.entries.read();
+        entries.iter().filter_map(|it| it.pool.upgrade()).collect()
+    }
+}
+
+/// Returns the runtime's own pool or, if it can't get one, the shared pool.
+fn find(entries: &[RuntimePool], runtime: &Handle) -> Option<Arc<Pool>> {
+    let mut own = entries.iter().filter(|entry| {
+        entry.id == runtime.id() && !matches!(entry.kind, RuntimeKind::Retired { .. })
+    });
+    if let Some(pool) = own.find_map(|entry| entry.pool.upgrade()) {
+        return Some(pool);
+    }
+
+    if has_place(entries) || task::is_watchdog() {
+        return None;
+    }
+
+    let mut shared = entries
+        .iter()
+        .filter(|entry| matches!(entry.kind, RuntimeKind::Shared { .. }));
+    shared.find_map(|entry| entry.pool.upgrade())
+}
+
+/// Returns whether a further runtime of the application may have a pool of its own.
+fn has_place(entries: &[RuntimePool]) -> bool {
+    let running = || entries.iter().filter(|entry| entry.pool.strong_count() > 0);
+    let own = running().filter(|entry| matches!(entry.kind, RuntimeKind::Application));
+    own.count() < MAX_OWN_POOLS
+        && !running().any(|entry| matches!(entry.kind, RuntimeKind::Retired { .. }))
+}

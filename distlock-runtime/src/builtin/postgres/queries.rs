@@ -1,0 +1,363 @@
+//! The SQL statements of the store. `schema.sql` has the functions that they call. `sql/revoke.sql`
+//! explains the token suffix `.revoked`.
+//!
+//! The SQL has `placeholders`, which are expanded when the store is made. `queries/snapshot.sql`
+//! has each statement as it is sent.
+
+mod placeholders;
+pub(super) mod rows;
+pub(super) mod owner;
+#[cfg(test)]
+mod tests;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use tokio_postgres::Row;
+use tokio_postgres::types::{ToSql, Type};
+
+use self::placeholders::{
+    ReleaseArguments, fill, for_batch, is_comment, with_answer, with_release,
+};
+use crate::builtin::Result;
+use crate::store::SHORT_RESULT;
+
+pub(crate) const TEXT: Type = Type::TEXT;
+pub(crate) const NUMBER: Type = Type::INT8;
+const TEXTS: Type = Type::TEXT_ARRAY;
+const NUMBERS: Type = Type::INT8_ARRAY;
+const FLAG: Type = Type::BOOL;
+/// The parameter types of `distlock_acquire_or_queue`.
+const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMBER];
+/// The parameter types of a replacement: the key, the old and the new result, and how long to keep
+/// the new one.
+const REPLACE: &[Type] = &[TEXT, TEXT, TEXT, NUMBER];
+
+/// The fields of a member in a batch of acquisitions, and in a batch of releases.
+const ACQUIRE_COLUMNS: &str = "key text, token text, owner text, ttl bigint, idempotent boolean";
+const RELEASE_COLUMNS: &str = "key text, token text, result text, keep bigint, unanswered boolean";
+
+/// The number of queries that a connection may prepare.
+pub(crate) const PREPARED: usize = 26;
+
+/// The values for the parameters of a query.
+pub(crate) type Values<'a> = &'a [&'a (dyn ToSql + Sync)];
+
+/// The reply to a query.
+pub(crate) type Rows = Result<Vec<Row>>;
+
+/// A statement, with the types of its parameters.
+#[derive(Clone)]
+pub(crate) struct Query {
+    /// The query's slot among a connection's prepared statements. A query without one is planned
+    /// each time, so that its plan follows the size of the tables.
+    pub(crate) index: Option<usize>,
+    pub(crate) text: String,
+    pub(crate) types: &'static [Type],
+    /// The form of this query for a batch. It returns one row for each member, with its
+    /// `ordinality`.
+    pub(crate) batched: Option<Arc<Query>>,
+    /// Whether the query writes a result. The backend process of such a query is never terminated.
+    pub(crate) saves_results: bool,
+}
+
+impl Query {
+    /// Makes an unprepared query.
+    pub(crate) fn new(sql: &str, schema: &str, types: &'static [Type]) -> Query {
+        Query {
+            index: None,
+            text: expand_sql(sql, schema),
+            types,
+            batched: None,
+            saves_results: false,
+        }
+    }
+
+    /// Marks the query and its batched form as saving results.
+    fn saving(self) -> Query {
+        let batched = self
+            .batched
+            .and_then(Arc::into_inner)
+            .map(|batched| Arc::new(batched.saving()));
+        Query {
+            batched,
+            saves_results: true,
+            ..self
+        }
+    }
+}
+
+/// Strips comment lines, expands the column lists, and inserts the schema.
+pub(crate) fn expand_sql(sql: &str, schema: &str) -> String {
+    let code: Vec<_> = sql
+        .lines()
+        .map(str::trim)
+        .filter(|line| !is_comment(line))
+        .collect();
+    in_schema(&with_answer(&code.join(" "), SHORT_RESULT), schema)
+}
+
+/// Replaces `public` with `schema` in the names of our tables and functions.
+pub(crate) fn in_schema(sql: &str, schema: &str) -> String {
+    sql.replace(
+        "public.distlock_",
+        &format!("{}.distlock_", quoted(schema, '"')),
+    )
+}
+
+/// Quotes an SQL identifier or string, and doubles the quotes inside it.
+pub(crate) fn quoted(text: &str, quote: char) -> String {
+    format!(
+        "{quote}{}{quote}",
+        text.replace(quote, &format!("{quote}{quote}"))
+    )
+}
+
+/// The statements for one schema.
+pub(crate) struct Queries {
+    /// The fast path for a free exclusive lock.
+    pub(crate) acquire: Query,
+    /// Like `acquire`, and also creates the mark of a call with `at_most_once`.
+    pub(crate) acquire_marking: Query,
+    /// The general acquisition, which can also queue the caller.
+    pub(crate) ask: Query,
+    /// Like `ask`, with a fast path for one reader or permit. The two share their batches.
+    pub(crate) ask_share: Query,
+    pub(crate) renew: Query,
+    /// Renews one lock, and saves its result.
+    pub(crate) renew_saving: Query,
+    /// Releases one exclusive lock without a result.
+    pub(crate) release: Query,
+    /// Releases one lock, and saves its result. It has batches of its own, since only these have to
+    /// wait for a flush.
+    pub(crate) release_saving: Query,
+    /// Like `release_saving`, and also deletes the mark of a call with `at_most_once`.
+    pub(crate) release_unmarking: Query,
+    /// Releases one reader or permit without a result.
+    pub(crate) release_share: Query,
+    pub(crate) release_several: Query,
+    /// Issues a new fencing token to the holder of an exclusive lock.
+    pub(crate) fence: Query,
+    /// Returns a short result, or the length of a long one.
+    pub(crate) result: Query,
+    /// Returns a result of any length.
+    pub(crate) download: Query,
+    /// Finds the keys that a transaction no longer keeps.
+    pub(crate) transactions_ended: Query,
+    /// Deletes a result.
+    pub(crate) forget: Query,
+    /// Like `ask`, and also returns the position in the queue.
+    pub(crate) poll: Query,
+    /// Finds the renewals whose rows are locked.
+    pub(crate) blocked: Query,
+    pub(crate) heartbeat: Query,
+    pub(crate) status: Query,
+    /// Lists the keys that may be held.
+    pub(crate) keys: Query,
+    /// Lists the keys of results, by prefix and suffix.
+    pub(crate) result_keys: Query,
+    /// Compares and swaps a result.
+    pub(crate) replace: Query,
+    /// Replaces the result of a key whose lock the caller holds.
+    pub(crate) replace_held: Query,
+    pub(crate) revoke: Query,
+}
+
+impl Queries {
+    pub(crate) fn new(schema: &str) -> Queries {
+        let mut builder = Builder {
+            schema,
+            free_slots: 0..PREPARED,
+        };
+        let unprepared = |sql, types| Query::new(sql, schema, types);
+        let ask = builder.ask();
+
+        Queries {
+            acquire: builder.acquire(),
+            acquire_marking: builder.acquire_marking(),
+            ask_share: Query {
+                batched: ask.batched.clone(),
+                ..builder.prepared(include_str!("sql/ask_share.sql"), ASK)
+            },
+            ask,
+            renew: builder.prepared(
+                include_str!("sql/renew.sql"),
+                &[TEXTS, TEXTS, NUMBERS, FLAG],
+            ),
+            renew_saving: builder.renew_saving(),
+            release: builder.release("SELECT <release>", include_str!("sql/batch_release.sql")),
+            release_saving: builder.release_saving(),
+            release_unmarking: builder.release_unmarking(),
+            release_share: builder.release(
+                include_str!("sql/release_share.sql"),
+                include_str!("sql/batch_release_shares.sql"),
+            ),
+            release_several: builder.release_several(),
+            fence: builder.fence(),
+            result: builder.prepared(
+                "SELECT <result> FROM public.distlock_result($1) result",
+                &[TEXT],
+            ),
+            download: builder.download(),
+            transactions_ended: builder
+                .prepared(include_str!("sql/transactions_ended.sql"), &[TEXTS]),
+            forget: builder.forget(),
+            poll: unprepared(include_str!("sql/poll.sql"), ASK),
+            blocked: unprepared(include_str!("sql/blocked.sql"), &[TEXTS, TEXTS]),
+            heartbeat: unprepared(
+                include_str!("sql/heartbeat.sql"),
+                &[TEXTS, TEXTS, TEXTS, NUMBER],
+            ),
+            status: unprepared(include_str!("sql/status.sql"), &[TEXTS]),
+            keys: unprepared(include_str!("sql/keys.sql"), &[TEXT, TEXT]),
+            result_keys: unprepared(include_str!("sql/result_keys.sql"), &[TEXT, TEXT, TEXT]),
+            replace: builder.replace(),
+            replace_held: unprepared(include_str!("sql/replace_held.sql"), REPLACE).saving(),
+            revoke: unprepared(include_str!("sql/revoke.sql"), &[TEXT, TEXTS]),
+        }
+    }
+}
+
+/// Makes the prepared queries of [`Queries`], and gives each statement a slot of its own.
+struct Builder<'a> {
+    schema: &'a str,
+    free_slots: Range<usize>,
+}
+
+impl Builder<'_> {
+    fn acquire(&mut self) -> Query {
+        let sql = "SELECT fence, <result> FROM public.distlock_acquire_free($1, $2, $3, $4, $5)";
+        let end = "SELECT fence, <result>, ordinality FROM answers";
+        let batch = fill(include_str!("sql/batch_acquire.sql"), "<select>", end);
+        Query {
+            batched: Some(self.batch(&batch, ACQUIRE_COLUMNS)),
+            ..self.prepared(sql, &[TEXT, TEXT, TEXT, NUMBER, FLAG])
+        }
+    }
+
+    fn acquire_marking(&mut self) -> Query {
+        let sql = include_str!("sql/acquire_marking.sql");
+        let end = include_str!("sql/batch_acquire_marking.sql");
+        let batch = fill(include_str!("sql/batch_acquire.sql"), "<select>", end);
+        let columns = format!("{ACQUIRE_COLUMNS}, mark_key text, mark text, keep bigint");
+        Query {
+            batched: Some(self.batch(&batch, &columns)),
+            ..self.prepared(sql, &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT, TEXT, NUMBER])
+        }
+    }
+
+    fn ask(&mut self) -> Query {
+        let sql =
+            "SELECT <answer> FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)";
+        let columns = "keys text[], tokens text[], owner text, mode integer, ttl bigint, \
+                       idempotent text[], waits boolean, patience bigint, is_plain_share boolean";
+        Query {
+            batched: Some(self.batch(include_str!("sql/batch_ask.sql"), columns)),
+            ..self.prepared(sql, ASK)
+        }
+    }
+
+    fn renew_saving(&mut self) -> Query {
+        // A revoked holder may still save its result, or the next caller would repeat the work.
+        let sql = "SELECT CASE WHEN public.distlock_renew_saving($1, $2, $3, $4, $5, $6) THEN true \
+                   ELSE public.distlock_renew_saving($1, $2 || '.revoked', $3, $4, $5, false) END";
+        self.prepared(sql, &[TEXT, TEXT, NUMBER, TEXT, NUMBER, FLAG])
+            .saving()
+    }
+
+    /// Makes a release from its templates for one lock and for a batch.
+    fn release(&mut self, sql: &str, batch: &str) -> Query {
+        let sql = with_release(sql, &ReleaseArguments::PARAMETERS);
+        let batch = with_release(batch, &ReleaseArguments::COLUMNS);
+        Query {
+            batched: Some(self.batch(&batch, RELEASE_COLUMNS)),
+            ..self.prepared(&sql, &[TEXT, TEXT, TEXT, NUMBER, FLAG])
+        }
+    }
+
+    fn release_saving(&mut self) -> Query {
+        let batch = "SELECT <release>, ordinality FROM (<members>) m";
+        self.release("SELECT <release>", batch).saving()
+    }
+
+    fn release_unmarking(&mut self) -> Query {
+        let template = include_str!("sql/release_unmarking.sql");
+        let template = with_release(template, &ReleaseArguments::COLUMNS);
+        let batch = fill(&template, "<alias>", "m");
+        let columns = format!("{RELEASE_COLUMNS}, mark_key text");
+
+        // A lone request is a batch of one row, so that one file has the rule for both. The columns
+        // of `VALUES` have no names of their own, so the alias names them.
+        let sql = fill(&template, "<members>", "VALUES ($1, $2, $3, $4, $5, $6, 1)");
+        let alias = "m (key, token, result, keep, unanswered, mark_key, ordinality)";
+        let sql = fill(&sql, "<alias>", alias);
+
+        Query {
+            batched: Some(self.batch(&batch, &columns)),
+            ..self.prepared(&sql, &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT])
+        }
+        .saving()
+    }
+
+    fn release_several(&mut self) -> Query {
+        // The inner order is that in which all statements lock rows, which prevents deadlocks. The
+        // outer one restores the order of the parameters, by which the caller reads the rows.
+        let template = "SELECT held FROM (SELECT l.index, <release> held \
+                        FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, unanswered, index) \
+                        ORDER BY l.key) released ORDER BY index";
+        let arguments = ReleaseArguments {
+            key: "l.key",
+            token: "l.token",
+            result: "NULL",
+            keep: "NULL",
+            unanswered: "l.unanswered",
+        };
+        let sql = with_release(template, &arguments);
+        self.prepared(&sql, &[TEXTS, TEXTS, Type::BOOL_ARRAY])
+    }
+
+    fn fence(&mut self) -> Query {
+        let sql = "UPDATE public.distlock_locks SET fence = public.distlock_fence(fence) \
+                   WHERE key = $1 AND token IN ($2, $2 || '.revoked') \
+                   AND expires > clock_timestamp() RETURNING fence";
+        self.prepared(sql, &[TEXT, TEXT])
+    }
+
+    fn download(&mut self) -> Query {
+        let batch = "SELECT public.distlock_result(key) AS result, ordinality FROM (<members>) m";
+        Query {
+            batched: Some(self.batch(batch, "key text")),
+            ..self.prepared("SELECT public.distlock_result($1) AS result", &[TEXT])
+        }
+    }
+
+    fn forget(&mut self) -> Query {
+        // An expired row stays until the cleaning reaches it, and must not count as a result.
+        let sql = "DELETE FROM public.distlock_results \
+                   WHERE key = $1 AND ($2 IS NULL OR right(result, 40) = $2) \
+                   RETURNING expires > clock_timestamp()";
+        self.prepared(sql, &[TEXT, TEXT])
+    }
+
+    fn replace(&mut self) -> Query {
+        let template = include_str!("sql/batch_replace.sql");
+        // A lone request is a batch of one row, so that one file has the rule for both.
+        let member = "SELECT $1 AS key, $2 AS old, $3 AS new, $4 AS keep, 1 AS ordinality";
+        Query {
+            batched: Some(self.batch(template, "key text, old text, new text, keep bigint")),
+            ..self.prepared(&fill(template, "<members>", member), REPLACE)
+        }
+    }
+
+    /// Makes the batched form of a query. `columns` declares the fields of a member's JSON object.
+    fn batch(&mut self, sql: &str, columns: &str) -> Arc<Query> {
+        Arc::new(self.prepared(&for_batch(sql, columns), &[TEXT, NUMBER]))
+    }
+
+    fn prepared(&mut self, sql: &str, types: &'static [Type]) -> Query {
+        Query {
+            index: self.free_slots.next(),
+            ..Query::new(sql, self.schema, types)
+        }
+    }
+}

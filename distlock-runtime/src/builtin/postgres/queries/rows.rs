@@ -1,0 +1,34 @@
+//! Reads typed values from the rows of a reply.
+
+use tokio_postgres::types::FromSqlOwned;
+use tokio_postgres::{Error, Row};
+
+use crate::builtin::Result;
+use crate::store::StoreError;
+
+/// A row that may be missing. A missing row reads as NULL in every column.
+pub(crate) struct MaybeRow<'a>(pub(crate) Option<&'a Row>);
+
+impl MaybeRow<'_> {
+    /// Returns the value of a column, or `None` for NULL.
+    pub(crate) fn get<T: FromSqlOwned>(&self, column: &str) -> Result<Option<T>> {
+        self.0
+            .map_or(Ok(None), |row| row.try_get(column).map_err(unexpected))
+    }
+}
+
+/// Returns the first column of all rows.
+pub(crate) fn column<T: FromSqlOwned>(rows: &[Row]) -> Result<Vec<T>> {
+    rows.iter()
+        .map(|row| row.try_get(0).map_err(unexpected))
+        .collect()
+}
+
+/// Returns the error for a column that is missing or has another type.
+fn unexpected(error: Error) -> StoreError {
+    StoreError::permanent(
+        "the functions of distlock in the database are those of another version: call \
+         `LockManager::migrate`",
+    )
+    .with_source(error)
+}

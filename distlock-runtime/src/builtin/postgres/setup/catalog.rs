@@ -1,0 +1,213 @@
+//! Compares the objects in a database with `schema.sql`, and derives the statements that repair the
+//! differences. A version number alone would miss a dropped table or a partial restore.
+//!
+//! The parsing relies on the layout of `schema.sql`: each statement starts a line with `CREATE`, a
+//! function's body is between `$$`, and a table has one column or constraint in each indented line.
+
+use std::time::Duration;
+
+use crate::builtin::Result;
+use crate::builtin::postgres::connecting::limits::Limits;
+use crate::builtin::postgres::pooling::pool::Pooled;
+use crate::builtin::postgres::queries::rows::MaybeRow;
+use crate::builtin::postgres::queries::{Query, TEXT, in_schema};
+use crate::store::StoreError;
+
+pub(crate) const SCHEMA: &str = include_str!("../schema.sql");
+
+/// The version of `schema.sql`, which is stored as the comment on `distlock_locks`. Raise it with
+/// each change.
+pub(crate) const VERSION: u32 = 1;
+
+/// The advice for a table that can't be repaired automatically.
+pub(crate) const BEYOND_REPAIR: &str = "a repair could lose data: correct or drop that table, or \
+    choose another schema with `.schema()`";
+
+/// How to repair a function whose body differs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Functions {
+    /// `CREATE OR REPLACE`, which keeps the function's privileges, and disturbs no running process.
+    Replace,
+    /// `DROP` and `CREATE`, which is needed if the signature has changed.
+    Recreate,
+}
+
+/// A snapshot of distlock's objects in one schema.
+pub(crate) struct Catalog<'a> {
+    schema: &'a str,
+    /// The rows of `catalog.sql`: the kind, name and detail of each object.
+    objects: Vec<[String; 3]>,
+}
+
+impl<'a> Catalog<'a> {
+    /// Reads the objects from the server's catalog.
+    pub(crate) async fn read(
+        connection: &Pooled,
+        schema: &'a str,
+        time: Duration,
+    ) -> Result<Catalog<'a>> {
+        let query = Query::new(include_str!("../sql/catalog.sql"), schema, &[TEXT]);
+        let rows = if connection.is_in_transaction {
+            connection
+                .ask_in_transaction(&query, &[&schema], time)
+                .await?
+        } else {
+            // A long `lock_timeout`, because another process may be repairing a table.
+            let limits = Limits {
+                time,
+                lock_timeout: time,
+            };
+            connection.ask(&query, &[&schema], limits).await?
+        };
+
+        let mut objects = Vec::new();
+        for row in rows {
+            let text = |column| {
+                MaybeRow(Some(&row))
+                    .get(column)
+                    .map(Option::unwrap_or_default)
+            };
+            objects.push([text("kind")?, text("name")?, text("detail")?]);
+        }
+        Ok(Catalog { schema, objects })
+    }
+
+    pub(crate) fn has_schema(&self) -> bool {
+        self.details("schema", "").next().is_some()
+    }
+
+    /// Returns the statements that bring the schema up to date, with names in `public`. If a newer
+    /// version of distlock has migrated the schema, they only create missing objects.
+    pub(crate) fn repairs(&self, functions: Functions) -> Result<Vec<String>> {
+        let found = self
+            .details("table", "distlock_locks")
+            .find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok());
+        let is_newer = found > Some(VERSION);
+
+        let mut repairs = Vec::new();
+        for statement in SCHEMA.split("\nCREATE ").skip(1) {
+            let name = statement
+                .split("public.")
+                .nth(1)
+                .and_then(|rest| rest.split([' ', '(']).next())
+                .unwrap_or_default();
+            // Only a function has a body, so `None` means a table.
+            let body = statement.split("$$").nth(1);
+            let create = format!("CREATE {statement}\n");
+
+            match body {
+                _ if self
+                    .details(body.map_or("table", |_| "function"), name)
+                    .next()
+                    .is_none() =>
+                {
+                    repairs.push(create);
+                }
+                _ if is_newer => {}
+                None => {
+                    repairs.extend(self.missing_parts(name, statement)?);
+                    repairs.extend(self.relaxed(name, statement));
+                }
+                Some(body) if self.has_function(name, body) => {}
+                Some(_) if functions == Functions::Replace => repairs.push(create),
+                Some(_) => repairs.extend([format!("DROP FUNCTION public.{name}"), create]),
+            }
+        }
+
+        if !repairs.is_empty() && found < Some(VERSION) {
+            repairs.push(format!(
+                "COMMENT ON TABLE public.distlock_locks IS 'distlock {VERSION}'"
+            ));
+        }
+        Ok(repairs)
+    }
+
+    /// Returns whether the function exists with this body, apart from formatting.
+    fn has_function(&self, name: &str, body: &str) -> bool {
+        let expected = normalize(&in_schema(body, self.schema));
+        self.details("function", name)
+            .any(|found| normalize(found) == expected)
+    }
+
+    /// Returns the statements that add the columns and constraints that a table lacks, given its
+    /// `CREATE TABLE` statement. Fails if a column has another type, or can't be added in its
+    /// position.
+    fn missing_parts(&self, table: &str, statement: &str) -> Result<Vec<String>> {
+        let mut missing = Vec::new();
+        let mut keys = Vec::new();
+        for line in statement
+            .lines()
+            .filter_map(|line| line.strip_prefix("    "))
+            .filter(|line| !line.starts_with("--"))
+        {
+            let line = line.trim_end_matches(',');
+            let mut words = line.split(' ');
+            let (Some(column), Some(kind)) = (words.next(), words.next()) else {
+                continue;
+            };
+
+            let refuse = |problem| {
+                Err(StoreError::permanent(format!(
+                    "`{table}.{column}` {problem}; {BEYOND_REPAIR}"
+                )))
+            };
+            match self.details("column", &format!("{table}.{column}")).next() {
+                _ if column == "PRIMARY" => keys.push(line.replace("PRIMARY KEY ", "")),
+                // Locks work without this index, and building it on a table in use would block
+                // them.
+                _ if column == "UNIQUE" && missing.is_empty() => {}
+                None => missing.push(line.to_owned()),
+                Some(found) if found != kind => {
+                    return refuse(format!("has the type {found}, not {kind}"));
+                }
+                // An added column comes last, but the functions insert by position into all tables
+                // except `distlock_locks`.
+                Some(_) if !missing.is_empty() && table != "distlock_locks" => {
+                    return refuse(format!("follows a missing column ({})", missing.join(", ")));
+                }
+                Some(_) if line.ends_with("PRIMARY KEY") => keys.push(format!("({column})")),
+                Some(_) => {}
+            }
+        }
+
+        keys.retain(|columns| {
+            !self
+                .details("unique", table)
+                .any(|index| index.contains(columns))
+        });
+        missing.extend(keys.iter().map(|columns| format!("PRIMARY KEY {columns}")));
+
+        Ok(missing
+            .iter()
+            .map(|part| format!("ALTER TABLE public.{table} ADD {part}"))
+            .collect())
+    }
+
+    /// Returns the statements that drop `NOT NULL` from columns that the user has added, since our
+    /// functions don't fill them.
+    fn relaxed(&self, table: &str, statement: &str) -> Vec<String> {
+        self.details("required", table)
+            .filter(|column| !statement.contains(&format!("\n    {column} ")))
+            .map(|column| format!("ALTER TABLE public.{table} ALTER {column} DROP NOT NULL"))
+            .collect()
+    }
+
+    /// Returns the detail of each object with this kind and name.
+    fn details(&self, kind: &str, name: &str) -> impl Iterator<Item = &str> {
+        self.objects
+            .iter()
+            .filter(move |[k, n, _]| k == kind && n == name)
+            .map(|[.., detail]| detail.as_str())
+    }
+}
+
+/// Removes the differences that migration tools and formatters introduce: comment lines,
+/// whitespace, double quotes and case.
+fn normalize(sql: &str) -> String {
+    sql.lines()
+        .filter(|line| !line.trim_start().starts_with("--"))
+        .flat_map(str::chars)
+        .filter(|c| !c.is_whitespace() && *c != '"')
+        .map(|c| c.to_ascii_lowercase())
+        .collect()
+}

@@ -1,0 +1,170 @@
+//! The checks after a connect or a migration. They refuse a user that lacks a privilege. They warn
+//! if the tables are in an unexpected schema, open to public roles, or unlogged. distlock never
+//! moves the tables, because old and new processes must use the same ones.
+//!
+//! Administrators may hide system catalogs. So each check has its own query, and one that the
+//! server refuses is a warning.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio_postgres::Row;
+use tracing::warn;
+
+use crate::builtin::Result;
+use crate::builtin::postgres::pooling::pools::{Pools, Purpose};
+use crate::builtin::postgres::queries::rows::MaybeRow;
+use crate::builtin::postgres::queries::{Query, TEXT};
+use crate::store::{Cause, Finding, StoreError};
+
+/// The warnings that may still be logged. Each is logged at most once.
+pub(crate) struct Checks {
+    search_path: AtomicBool,
+    roles: AtomicBool,
+    unlogged: AtomicBool,
+    unchecked: AtomicBool,
+}
+
+/// One round of the checks.
+struct Inspection<'a> {
+    pools: &'a Arc<Pools>,
+    schema: &'a str,
+    /// A finding for each query that the server has refused.
+    unchecked: Vec<Finding>,
+}
+
+impl Checks {
+    pub(crate) fn new(is_default_schema: bool) -> Checks {
+        Checks {
+            search_path: is_default_schema.into(),
+            roles: true.into(),
+            unlogged: true.into(),
+            unchecked: true.into(),
+        }
+    }
+
+    /// Logs the warnings that apply. Fails if our user may acquire a lock, but lacks a privilege
+    /// that the call needs later.
+    pub(crate) async fn run(&self, pools: &Arc<Pools>, schema: &str) -> Result<()> {
+        let mut inspection = Inspection::new(pools, schema);
+        inspection.check_rights().await?;
+        let exposure = inspection.exposure().await?;
+
+        if !inspection.unchecked.is_empty() && self.unchecked.swap(false, Ordering::Relaxed) {
+            for Finding { found, fix, .. } in inspection.unchecked {
+                warn!(target: "distlock", advice = fix, "{found}");
+            }
+        }
+
+        self.warn_of_exposure(&MaybeRow(exposure.as_ref()), schema)
+    }
+
+    fn warn_of_exposure(&self, row: &MaybeRow<'_>, schema: &str) -> Result<()> {
+        if let Some(search_path) = row.get::<String>("search_path")?
+            && search_path != schema
+            && self.search_path.swap(false, Ordering::Relaxed)
+        {
+            let text = "distlock ignores `search_path`, and shares the locks and results in \
+                `public` with all users of this database; call `.schema()` on the builder to \
+                choose a schema, or to confirm `public`";
+            warn!(target: "distlock", search_path, "{text}");
+        }
+
+        if let Some(roles) = row.get::<String>("roles")?
+            && self.roles.swap(false, Ordering::Relaxed)
+        {
+            let text = "public roles can read or change saved results; revoke their privileges on \
+                the tables of distlock, or choose a private schema with `.schema()` on the builder";
+            warn!(target: "distlock", schema, roles, "{text}");
+        }
+
+        if let Some(tables) = row.get::<String>("unlogged")?
+            && self.unlogged.swap(false, Ordering::Relaxed)
+        {
+            let text = "a crash or a failover empties UNLOGGED tables, with their locks and \
+                results; run `ALTER TABLE .. SET LOGGED`";
+            warn!(target: "distlock", schema, tables, "{text}");
+        }
+
+        Ok(())
+    }
+}
+
+/// Returns the row of `exposure.sql` if the server allows that query, and a finding for each check
+/// that can't run. `doctor` learns of missing privileges when it connects.
+pub(crate) async fn inspect(
+    pools: &Arc<Pools>,
+    schema: &str,
+) -> Result<(Option<Row>, Vec<Finding>)> {
+    let mut inspection = Inspection::new(pools, schema);
+    // The connect reports a missing privilege. Only a refused query matters here.
+    let _ = inspection.check_rights().await;
+    let exposure = inspection.exposure().await?;
+    Ok((exposure, inspection.unchecked))
+}
+
+impl<'a> Inspection<'a> {
+    fn new(pools: &'a Arc<Pools>, schema: &'a str) -> Inspection<'a> {
+        Inspection {
+            pools,
+            schema,
+            unchecked: Vec::new(),
+        }
+    }
+
+    async fn check_rights(&mut self) -> Result<()> {
+        let rights = include_str!("../sql/rights.sql");
+        let rights = self.query("permissions", "our user's privileges", rights);
+        let rights = rights.await?;
+        let rights = MaybeRow(rights.as_ref());
+        let mut missing = rights.get::<String>("missing")?;
+
+        if missing.is_none() && rights.get("has_policies")? == Some(true) {
+            let policies = include_str!("../sql/policies.sql");
+            let policies = self.query("permissions", "the row-level security policies", policies);
+            missing = MaybeRow(policies.await?.as_ref()).get("missing")?;
+        }
+
+        let Some(missing) = missing else {
+            return Ok(());
+        };
+        let schema = self.schema;
+        let text = format!("our user lacks {missing}; grant that in the schema `{schema}`");
+        Err(StoreError::permanent(text).because(Cause::IncompleteRights))
+    }
+
+    async fn exposure(&mut self) -> Result<Option<Row>> {
+        let what = "UNLOGGED tables and the privileges of public roles";
+        self.query("persistence", what, include_str!("../sql/exposure.sql"))
+            .await
+    }
+
+    /// Returns the row of a query about `what`. If the server refuses the query, this notes a
+    /// finding for `check`.
+    async fn query(&mut self, check: &'static str, what: &str, sql: &str) -> Result<Option<Row>> {
+        let Inspection { pools, schema, .. } = *self;
+        let query = Query::new(sql, schema, &[TEXT]);
+        let time = pools.target.connect_timeout;
+
+        match pools.query(Purpose::Other, &query, &[&schema], time).await {
+            Ok(rows) => Ok(rows.into_iter().next()),
+            Err(error) if error.is_transient() => Err(error.nothing_done()),
+            Err(error) => {
+                self.unchecked.push(unchecked(check, what, &error));
+                Ok(None)
+            }
+        }
+    }
+}
+
+/// Returns the finding for a check whose query has failed.
+pub(crate) fn unchecked(check: &'static str, what: &str, error: &StoreError) -> Finding {
+    // The advice in the error is about distlock's own tables, and would mislead here.
+    let cause = crate::builtin::postgres::errors::db_error(error)
+        .map_or_else(|| error.to_string(), |reply| reply.message().to_owned());
+    Finding::unknown(
+        check,
+        format!("{what} can't be checked: {cause}"),
+        "let our user read that system catalog, or check this as another user",
+    )
+}

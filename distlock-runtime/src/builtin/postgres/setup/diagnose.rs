@@ -1,0 +1,244 @@
+//! The checks of `doctor` for PostgreSQL.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_postgres::config::SslMode;
+
+use super::catalog::{Catalog, Functions};
+use super::checks;
+use crate::builtin::Result;
+use crate::builtin::net::tls::Trust;
+use crate::builtin::postgres::connecting::limits::Limits;
+use crate::builtin::postgres::connecting::target::Target;
+use crate::builtin::postgres::pooling::pool::Pooled;
+use crate::builtin::postgres::pooling::pools::{Pools, Purpose};
+use crate::builtin::postgres::queries::Query;
+use crate::builtin::postgres::queries::rows::MaybeRow;
+use crate::store::{Finding, Severity, StoreError};
+
+/// The oldest supported version, in the format of `server_version_num`.
+const MIN_VERSION: i32 = 120_000;
+
+pub(crate) async fn diagnose(pools: &Arc<Pools>, schema: &str, time: Duration) -> Vec<Finding> {
+    let unknown = |error: StoreError| {
+        vec![Finding::unknown(
+            "settings",
+            error.to_string(),
+            "look them up at the server",
+        )]
+    };
+    let mut findings = of_server(pools, schema, time).await.unwrap_or_else(unknown);
+
+    if pools.target.hosts.len() > 1 {
+        let primaries = primaries(&pools.target, schema, time).await;
+        findings.extend(primaries.map_or_else(unknown, Vec::from_iter));
+    }
+
+    findings.push(transport(&pools.target));
+    findings
+}
+
+/// Returns an error if the URL's hosts lead to several servers that take writes.
+async fn primaries(target: &Arc<Target>, schema: &str, time: Duration) -> Result<Option<Finding>> {
+    let query = Query::new(
+        "SELECT pg_postmaster_start_time()::text AS start",
+        schema,
+        &[],
+    );
+
+    let mut starts = HashSet::new();
+    for connection in target.connect_to_all().await? {
+        let rows = connection.ask(&query, &[], Limits::within(time)).await?;
+        starts.insert(MaybeRow(rows.first()).get::<String>("start")?);
+    }
+
+    Ok((starts.len() > 1).then(|| {
+        Finding::error(
+            "replicas",
+            "several of the URL's hosts take writes, so a lock can have two holders",
+            "list only one primary and its standbys",
+        )
+    }))
+}
+
+/// Runs the checks that query the server.
+async fn of_server(pools: &Arc<Pools>, schema: &str, time: Duration) -> Result<Vec<Finding>> {
+    let connection = pools.get(Purpose::Other).await?;
+    let limits = Limits::within(time);
+    let settings = connection
+        .ask(
+            &Query::new(include_str!("../sql/settings.sql"), schema, &[]),
+            &[],
+            limits,
+        )
+        .await?;
+    let settings = MaybeRow(settings.first());
+
+    let version = version(&settings)?;
+    // The further queries may fail on an old server, and that would hide the cause.
+    if version.severity == Severity::Error {
+        return Ok(vec![version]);
+    }
+
+    let mut findings = vec![version, tables(&connection, schema, time).await];
+    let pooler = pooler(connection.is_direct());
+
+    // The pool may have only one connection.
+    drop(connection);
+
+    let (exposure, unchecked) = checks::inspect(pools, schema).await?;
+    let exposure = MaybeRow(exposure.as_ref());
+    findings.extend(persistence(&settings, &exposure)?);
+    findings.extend(unchecked);
+    findings.extend([replicas(&settings)?, pooler, vacuum(&settings)?]);
+
+    if let Some(roles) = exposure.get::<String>("roles")? {
+        findings.push(Finding::warning(
+            "permissions",
+            format!("these roles can read or change saved results: {roles}"),
+            "revoke their privileges on the tables of distlock, or choose a private schema",
+        ));
+    }
+    Ok(findings)
+}
+
+/// Compares the tables and functions with those that `migrate` creates.
+async fn tables(connection: &Pooled, schema: &str, time: Duration) -> Finding {
+    let catalog = match Catalog::read(connection, schema, time).await {
+        Ok(catalog) => catalog,
+        Err(error) => return checks::unchecked("tables", "the tables and functions", &error),
+    };
+
+    match catalog.repairs(Functions::Replace) {
+        Ok(repairs) if repairs.is_empty() => {
+            Finding::ok("tables", format!("complete in the schema `{schema}`"))
+        }
+        Ok(_) => Finding::error(
+            "tables",
+            format!("missing or changed in the schema `{schema}`"),
+            "run `migrate`",
+        ),
+        Err(error) => Finding::error(
+            "tables",
+            error.to_string(),
+            "correct the table, and run `migrate`",
+        ),
+    }
+}
+
+fn version(settings: &MaybeRow<'_>) -> Result<Finding> {
+    let found = format!(
+        "PostgreSQL {}",
+        settings.get::<String>("version")?.unwrap_or_default()
+    );
+    let is_old = settings.get("version_number")? < Some(MIN_VERSION);
+    Ok(if is_old {
+        Finding::error("version", found, "upgrade to 12 or later")
+    } else {
+        Finding::ok("version", found)
+    })
+}
+
+/// Checks whether a crash can lose locks and results.
+fn persistence(settings: &MaybeRow<'_>, exposure: &MaybeRow<'_>) -> Result<Vec<Finding>> {
+    let lost = |cause: &str, fix| {
+        Finding::error(
+            "persistence",
+            format!("{cause}: a crash can lose locks and results"),
+            fix,
+        )
+    };
+
+    let mut findings = Vec::new();
+    if settings.get("fsync")? == Some(false) {
+        findings.push(lost("`fsync = off`", "set `fsync = on`"));
+    }
+    if settings.get::<String>("synchronous_commit")?.as_deref() == Some("off") {
+        findings.push(lost(
+            "`synchronous_commit = off`",
+            "run `ALTER ROLE .. SET synchronous_commit = on`",
+        ));
+    }
+    if let Some(tables) = exposure.get::<String>("unlogged")? {
+        findings.push(lost(
+            &format!("UNLOGGED {tables}"),
+            "run `ALTER TABLE .. SET LOGGED`",
+        ));
+    }
+
+    if findings.is_empty() && exposure.0.is_some() {
+        findings.push(Finding::ok(
+            "persistence",
+            "each lock is on the disk before it's granted",
+        ));
+    }
+    Ok(findings)
+}
+
+/// Checks whether a failover can lose locks and results.
+fn replicas(settings: &MaybeRow<'_>) -> Result<Finding> {
+    let count: i64 = settings.get("replicas")?.unwrap_or_default();
+
+    // Whether a commit waits for a standby.
+    let waits = settings
+        .get::<String>("synchronous_commit")?
+        .is_some_and(|level| level != "off" && level != "local")
+        && settings.get("has_synchronous_standbys")? == Some(true);
+
+    Ok(match (count, waits) {
+        (0, false) => Finding::ok("replicas", "none, so no failover loses a lock"),
+        (0, true) => Finding::error(
+            "replicas",
+            "no standby is connected, and each commit waits for one",
+            "connect one, or clear `synchronous_standby_names`",
+        ),
+        (_, true) => Finding::ok("replicas", format!("{count}, with synchronous replication")),
+        (_, false) => Finding::warning(
+            "replicas",
+            format!("{count}, all asynchronous, so a failover can lose a lock or a result"),
+            "set `synchronous_standby_names` and `synchronous_commit = on`, or use fencing tokens",
+        ),
+    })
+}
+
+fn pooler(is_direct: bool) -> Finding {
+    if is_direct {
+        return Finding::ok("pooler", "none");
+    }
+
+    let found = "a pooler passes on no notifications, so waiting calls poll: slower, but safe";
+    Finding::warning(
+        "pooler",
+        found,
+        "connect to PostgreSQL itself if calls often wait",
+    )
+}
+
+fn vacuum(settings: &MaybeRow<'_>) -> Result<Finding> {
+    if settings.get("autovacuum")? == Some(true) {
+        return Ok(Finding::ok("compaction", "autovacuum is on"));
+    }
+
+    let fix = "set `autovacuum = on` and `track_counts = on`";
+    Ok(Finding::warning(
+        "compaction",
+        "autovacuum is off, so the tables grow with each call",
+        fix,
+    ))
+}
+
+/// Checks whether TLS is enforced, and the server verified.
+fn transport(target: &Target) -> Finding {
+    let is_verified =
+        target.config.get_ssl_mode() == SslMode::Require && target.tls.trust != Trust::Anybody;
+    let hosts = target.hosts.iter().map(|host| host.address.as_str());
+    let mut finding =
+        Finding::of_transport(is_verified, hosts, "write `sslmode=verify-full` in the URL");
+
+    if finding.severity != Severity::Ok && target.config.get_ssl_mode() != SslMode::Disable {
+        finding.found = "TLS is optional, or the server's certificate isn't verified".into();
+    }
+    finding
+}

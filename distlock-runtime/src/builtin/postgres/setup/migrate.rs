@@ -1,0 +1,141 @@
+//! Creates and repairs the tables and functions. `catalog` finds out what is needed.
+
+use std::time::Duration;
+
+use tokio_postgres::error::SqlState;
+
+use super::catalog::{BEYOND_REPAIR, Catalog, Functions, SCHEMA, VERSION};
+use crate::builtin::Result;
+use crate::builtin::postgres::errors::{db_error, has_code};
+use crate::builtin::postgres::pooling::pools::{Pools, Purpose};
+use crate::builtin::postgres::queries::{in_schema, quoted};
+use crate::store::StoreError;
+
+/// The timeout of each request of a migration, which may wait for other migrations.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Starts the migration's transaction, and overrides the session's timeouts.
+const BEGIN: &str = "BEGIN; SET LOCAL statement_timeout = '55s'; SET LOCAL lock_timeout = 0; \
+                     SET LOCAL idle_in_transaction_session_timeout = '30s'";
+
+/// Serializes migrations with an advisory lock, and then sets a short `lock_timeout`: while a
+/// repair waits for a table, renewals queue behind it.
+///
+/// This is sent after [`BEGIN`] as a separate request, because on PostgreSQL 12 a new
+/// `statement_timeout` applies only from the next request on.
+const LOCK: &str =
+    "SELECT pg_advisory_xact_lock(hashtext('distlock')); SET LOCAL lock_timeout = '1500ms'";
+
+/// Returns the SQL that creates the tables and functions of distlock in a schema, for those who
+/// keep migrations of their own.
+///
+/// The SQL may run again, also while locks are held.
+/// [`LockManager::migrate`](crate::LockManager::migrate) does the same.
+#[must_use]
+pub fn migration(schema: &str) -> String {
+    let name = quoted(schema, '"');
+    let text = quoted(schema, '\'');
+
+    let create = format!(
+        "DO $$ BEGIN
+    IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = {text}) THEN
+        CREATE SCHEMA {name};
+    END IF;
+END $$;\n\n"
+    );
+    let create = if schema == "public" {
+        String::new()
+    } else {
+        create
+    };
+
+    let tables = in_schema(SCHEMA, schema);
+    format!("{create}{tables}\nCOMMENT ON TABLE {name}.distlock_locks IS 'distlock {VERSION}';\n")
+}
+
+/// Creates the missing objects, and replaces functions that differ. Needs no privileges if the
+/// schema is up to date.
+pub(crate) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
+    let migrated = match attempt(pools, schema, Functions::Replace).await {
+        // `CREATE OR REPLACE` can't change a function's result type or parameter names.
+        Err(error) if has_code(&error, &SqlState::INVALID_FUNCTION_DEFINITION) => {
+            attempt(pools, schema, Functions::Recreate).await
+        }
+        // The retry reads the catalog again, so it is safe even if the first attempt has committed.
+        Err(error) if error.is_interrupted() => attempt(pools, schema, Functions::Replace).await,
+        migrated => migrated,
+    };
+    migrated.map_err(explain)
+}
+
+/// Applies all repairs in one transaction.
+async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<()> {
+    let mut connection = pools.get(Purpose::Other).await?;
+    if Catalog::read(&connection, schema, TIMEOUT)
+        .await?
+        .repairs(Functions::Replace)?
+        .is_empty()
+    {
+        return Ok(());
+    }
+
+    // Several processes may start at the same time, and one may be newer. So the catalog is read
+    // again under a lock.
+    connection.is_in_transaction = true;
+    connection.run(BEGIN, TIMEOUT).await?;
+    connection.run(LOCK, TIMEOUT).await?;
+
+    let catalog = Catalog::read(&connection, schema, TIMEOUT).await?;
+    let create = if catalog.has_schema() {
+        String::new()
+    } else {
+        format!("CREATE SCHEMA {};", quoted(schema, '"'))
+    };
+    let repairs = in_schema(&catalog.repairs(functions)?.join(";\n"), schema);
+
+    connection
+        .run(&format!("{create} {repairs}; COMMIT"), TIMEOUT)
+        .await?;
+    connection.is_in_transaction = false;
+    Ok(())
+}
+
+/// Replaces the advice in an error. The usual advice is for lock calls, and would mislead here.
+fn explain(error: StoreError) -> StoreError {
+    let Some(reply) = db_error(&error) else {
+        return error;
+    };
+
+    let message = reply.message();
+    match *reply.code() {
+        SqlState::INSUFFICIENT_PRIVILEGE => StoreError::permanent(format!(
+            "{message}; `migrate` needs CREATE on the schema (on the database for a new schema), \
+             and must own distlock's tables and functions; grant that, choose another schema with \
+             `.schema()`, or have the owner run the SQL of `distlock::postgres::migration`"
+        )),
+        SqlState::LOCK_NOT_AVAILABLE => StoreError::transient(format!(
+            "{message}; an open transaction uses a table that needs repair; try again"
+        )),
+        SqlState::NOT_NULL_VIOLATION | SqlState::UNIQUE_VIOLATION | SqlState::WRONG_OBJECT_TYPE => {
+            StoreError::permanent(format!("{message}; {BEYOND_REPAIR}"))
+        }
+        _ => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crc::{CRC_32_ISO_HDLC, Crc};
+
+    use super::{SCHEMA, VERSION};
+
+    #[test]
+    fn a_changed_schema_has_a_new_version() {
+        let checksum = Crc::<u32>::new(&CRC_32_ISO_HDLC).checksum(SCHEMA.as_bytes());
+        assert_eq!(
+            (VERSION, checksum),
+            (1, 0x3bf2_7db9),
+            "raise `VERSION` once it was released, and write both numbers here"
+        );
+    }
+}

@@ -1,0 +1,381 @@
+//! Renewals and releases.
+//!
+//! Renewals that wait for a connection are merged into one statement. Otherwise, on a slow server,
+//! more renewals would come due than the connections can serve.
+//!
+//! 1. Each caller adds its locks to the pool's list of pending renewals, and waits for a reply or a
+//!    connection.
+//! 2. The first caller that gets a connection takes the whole list, sends it, and distributes the
+//!    results.
+//! 3. If that caller is cancelled or its connection is closed, each caller retries with its own
+//!    locks.
+//! 4. After a `lock_timeout`, each caller asks which of its rows are locked, fails those renewals,
+//!    and retries the others. So a locked row fails only its own renewal.
+//!
+//! A renewal that saves a result is sent alone. The release of one lock uses group commit.
+
+use std::collections::HashSet;
+use std::slice::from_ref;
+use std::time::Duration;
+
+use futures_util::future::{Either, join, select};
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::{PostgresStore, keys_and_tokens, millis};
+use crate::base::erased::{boxed, join_all};
+use crate::builtin::Result;
+use crate::builtin::postgres::connecting::limits::{Limits, RENEWAL_LOCK_TIMEOUT};
+use crate::builtin::postgres::errors::is_lock_timeout;
+use crate::builtin::postgres::pooling::pool::{Pool, Pooled, Renewals};
+use crate::builtin::postgres::pooling::pools::Purpose;
+use crate::builtin::postgres::queries::Values;
+use crate::builtin::postgres::queries::rows::column;
+use crate::store::{Answer, Lock, OwnedLock, Released, Renewed, Save, StoreError};
+use crate::types::options::COMMAND_TIMEOUT;
+
+impl PostgresStore {
+    /// Renews the locks without a result in one statement, and then each lock with a result.
+    pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
+        let (saving, plain): (Vec<_>, Vec<_>) = locks
+            .iter()
+            .enumerate()
+            .partition(|(_, lock)| lock.save.is_some());
+        self.renew_together(plain, answer).await;
+
+        for (index, lock) in saving {
+            let Some(Save { result, keep, late }) = lock.save else {
+                continue;
+            };
+            let values: Values<'_> = &[
+                &lock.key,
+                &lock.token,
+                &millis(lock.ttl),
+                &result,
+                &millis(keep),
+                &late,
+            ];
+            let saved = within(
+                lock.timeout,
+                self.query(&self.queries.renew_saving, values, lock.timeout),
+            )
+            .await;
+            let saved = saved.and_then(|rows| column::<bool>(&rows));
+
+            answer(
+                index,
+                saved.map(|saved| {
+                    if saved.contains(&true) {
+                        Renewed::Extended
+                    } else {
+                        Renewed::Lost
+                    }
+                }),
+            );
+        }
+    }
+
+    /// Renews locks without results, each given with its index for `answer`. A row that another
+    /// transaction has locked delays the other renewals by one `lock_timeout`.
+    async fn renew_together(
+        &self,
+        mut locks: Vec<(usize, &Lock<'_>)>,
+        answer: Answer<'_, Renewed>,
+    ) {
+        let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else {
+            return;
+        };
+
+        let renewing = async {
+            let mut renewed = self.renew_merged(&locks, time).await;
+            if renewed.as_ref().is_err_and(StoreError::is_interrupted) {
+                renewed = self.renew_alone(&locks, time).await;
+            }
+
+            loop {
+                let error = match renewed {
+                    Err(error) if is_lock_timeout(&error) => error,
+                    renewed => return renewed,
+                };
+
+                let (keys, tokens) = keys_and_tokens(locks.iter().map(|(_, lock)| *lock));
+                let blocked = self
+                    .pools
+                    .query(
+                        Purpose::Renewal,
+                        &self.queries.blocked,
+                        &[&keys, &tokens],
+                        time,
+                    )
+                    .await?;
+                let blocked = HashSet::<i64>::from_iter(column(&blocked)?);
+
+                // `blocked.sql` counts the locks from 1.
+                let mut places = 1..;
+                if blocked.len() == locks.len() {
+                    return Err(error);
+                }
+                for (index, _) in locks.extract_if(.., |_| {
+                    places.next().is_some_and(|place| blocked.contains(&place))
+                }) {
+                    answer(index, Err(error.clone()));
+                }
+
+                renewed = self.renew_alone(&locks, time).await;
+            }
+        };
+
+        match within(time, renewing).await {
+            Ok(results) => {
+                for ((index, _), result) in locks.iter().zip(results) {
+                    answer(*index, result);
+                }
+            }
+            Err(error) => {
+                for (index, _) in locks {
+                    answer(index, Err(error.clone()));
+                }
+            }
+        }
+    }
+
+    /// Renews `locks` in one statement with all other pending renewals of the pool. The first
+    /// caller that gets a connection sends it.
+    async fn renew_merged(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Renewals {
+        let pool = self.pools.pool()?;
+        let (sender, mut reply) = oneshot::channel();
+        let owned = locks.iter().map(|(_, lock)| OwnedLock::new(lock)).collect();
+
+        // Drop the entries of cancelled callers, so that the list doesn't grow during an outage.
+        pool.renewals
+            .lock()
+            .retain(|(_, sender)| !sender.is_closed());
+        pool.renewals.lock().push((owned, sender));
+
+        let result = match select(&mut reply, boxed(self.pools.get(Purpose::Renewal))).await {
+            Either::Left((result, _)) => result,
+            Either::Right((connection, _)) => {
+                self.send_waiting(&pool, &connection?, time).await;
+                reply.await
+            }
+        };
+        result.unwrap_or_else(|_| {
+            Err(StoreError::interrupted(
+                "the renewal that took this one along has ended",
+            ))
+        })
+    }
+
+    /// Sends all pending renewals of the pool, and gives each caller its results.
+    async fn send_waiting(&self, pool: &Pool, connection: &Pooled, time: Duration) {
+        let mut waiting = std::mem::take(&mut *pool.renewals.lock());
+        waiting.retain(|(_, sender)| !sender.is_closed());
+        // Another caller got a connection first, and has taken our renewal.
+        if waiting.is_empty() {
+            return;
+        }
+
+        let all: Vec<_> = waiting
+            .iter()
+            .flat_map(|(locks, _)| locks)
+            .map(OwnedLock::get)
+            .collect();
+        let mut results = self
+            .send_renewals(connection, &all, time)
+            .await
+            .map(Vec::into_iter);
+
+        for (locks, sender) in waiting {
+            // The caller may have been cancelled while the statement ran.
+            let _ = sender.send(
+                results
+                    .as_mut()
+                    .map(|all| all.take(locks.len()).collect())
+                    .map_err(|error| error.clone()),
+            );
+        }
+    }
+
+    /// Renews `locks` without those of other callers.
+    async fn renew_alone(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Renewals {
+        let locks: Vec<_> = locks.iter().map(|(_, lock)| **lock).collect();
+        self.send_renewals(&self.pools.get(Purpose::Renewal).await?, &locks, time)
+            .await
+    }
+
+    /// Sends one `renew.sql`, and returns the result for each lock.
+    async fn send_renewals(
+        &self,
+        connection: &Pooled,
+        locks: &[Lock<'_>],
+        mut time: Duration,
+    ) -> Renewals {
+        let in_flight = &self.pools.pool()?.renewals_in_flight;
+        let _counted = in_flight.count();
+        if in_flight.get() > 1 {
+            // Renewals now occupy several connections, and all may be dead. Time out early, so that
+            // a slot is free in time for the ping that detects the outage.
+            time = (time / 2).min(COMMAND_TIMEOUT);
+        }
+
+        let (keys, tokens) = keys_and_tokens(locks);
+        let ttls: Vec<_> = locks.iter().map(|lock| millis(lock.ttl)).collect();
+        let has_shared_locks = locks.iter().any(|lock| lock.mode.is_shared());
+        let limits = Limits {
+            time,
+            lock_timeout: RENEWAL_LOCK_TIMEOUT,
+        };
+
+        let rows = connection
+            .ask(
+                &self.queries.renew,
+                &[&keys, &tokens, &ttls, &has_shared_locks],
+                limits,
+            )
+            .await?;
+
+        // The positions of the renewed locks, counted from 1, and the negated positions of the
+        // revoked locks.
+        let places = HashSet::<i64>::from_iter(column(&rows)?);
+        let result = |place: i64| {
+            if places.contains(&place) {
+                Ok(Renewed::Extended)
+            } else if places.contains(&-place) {
+                Err(StoreError::revoked())
+            } else {
+                Ok(Renewed::Lost)
+            }
+        };
+        Ok((1..).take(locks.len()).map(result).collect())
+    }
+
+    /// Releases the locks without a result in one statement, and concurrently each lock with a
+    /// result.
+    pub(super) async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
+        let (saving, plain): (Vec<_>, Vec<_>) = locks
+            .iter()
+            .enumerate()
+            .partition(|(_, lock)| lock.save.is_some());
+
+        // A result has to be flushed before the call goes on. The other releases needn't wait for a
+        // flush, so they don't share its transaction.
+        let saved = join_all(
+            saving
+                .iter()
+                .map(|lock| self.release_together(from_ref(lock), answer)),
+        );
+        join(saved, boxed(self.release_together(&plain, answer))).await;
+    }
+
+    /// Releases locks in one statement, each given with its index for `answer`.
+    async fn release_together(&self, locks: &[(usize, &Lock<'_>)], answer: Answer<'_, Released>) {
+        let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else {
+            return;
+        };
+
+        let unanswered: Vec<_> = locks
+            .iter()
+            .map(|(_, lock)| self.has_unanswered(from_ref(lock)))
+            .collect();
+        let released = within(time, self.release_all(locks, &unanswered, time)).await;
+
+        for (place, ((index, lock), was_unanswered)) in locks.iter().zip(unanswered).enumerate() {
+            let released = released.as_ref().map_err(StoreError::clone);
+            // The server now has a tombstone, so a late acquisition can't take the lock.
+            if released.is_ok() && was_unanswered {
+                self.unanswered.change(lock, |entry| *entry = None);
+            }
+
+            answer(
+                *index,
+                released.map(|held| Released {
+                    held: held.get(place) == Some(&true),
+                    settled: true,
+                }),
+            );
+        }
+    }
+
+    /// Sends the release, and returns whether each lock was held. Only a single lock can have a
+    /// result.
+    async fn release_all(
+        &self,
+        locks: &[(usize, &Lock<'_>)],
+        unanswered: &[bool],
+        time: Duration,
+    ) -> Result<Vec<bool>> {
+        if let ([(_, lock)], [unanswered]) = (locks, unanswered) {
+            return self.release_one(lock, *unanswered, time).await;
+        }
+
+        let (keys, tokens) = keys_and_tokens(locks.iter().map(|(_, lock)| *lock));
+        let values: Values<'_> = &[&keys, &tokens, &unanswered];
+        column(
+            &self
+                .pools
+                .query_once(&self.queries.release_several, values, Value::default, time)
+                .await?,
+        )
+    }
+
+    /// Releases one lock by group commit. Saves its result, and deletes its mark with that.
+    async fn release_one(
+        &self,
+        lock: &Lock<'_>,
+        unanswered: bool,
+        time: Duration,
+    ) -> Result<Vec<bool>> {
+        let result = lock.save.map(|save| save.result);
+        let keep = lock.save.map(|save| millis(save.keep));
+
+        // `distlock_release` never replaces a saved result.
+        if result.is_some() && lock.replaces_result {
+            let values: Values<'_> = &[&lock.key, &lock.token, &result, &keep];
+            self.query(&self.queries.replace_held, values, time).await?;
+        }
+
+        let mark = if result.is_some() { lock.mark } else { None };
+        let mark_key = mark.map(|mark| mark.key.as_str());
+        let plain: Values<'_> = &[&lock.key, &lock.token, &result, &keep, &unanswered];
+        let unmarking: Values<'_> = &[
+            &lock.key,
+            &lock.token,
+            &result,
+            &keep,
+            &unanswered,
+            &mark_key,
+        ];
+        let (query, values) = match result {
+            Some(_) if mark.is_some() => (&self.queries.release_unmarking, unmarking),
+            Some(_) => (&self.queries.release_saving, plain),
+            None if lock.mode.is_shared() => (&self.queries.release_share, plain),
+            None => (&self.queries.release, plain),
+        };
+
+        let member = || {
+            let mut object = json!({
+                "key": lock.key, "token": lock.token, "result": result, "keep": keep,
+                "unanswered": unanswered,
+            });
+            if let (Some(mark_key), Value::Object(fields)) = (mark_key, &mut object) {
+                fields.insert("mark_key".to_owned(), mark_key.into());
+            }
+            object
+        };
+
+        let held = column(&self.pools.query_once(query, values, member, time).await?)?;
+        if let Some(mark) = mark
+            && held == [true]
+        {
+            mark.confirm();
+        }
+        Ok(held)
+    }
+}
+
+/// Limits a request to `time`, including the wait for a connection.
+async fn within<T>(time: Duration, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
+    let late = |_| Err(StoreError::unanswered(format!("no answer within {time:?}")));
+    timeout(time, boxed(request)).await.unwrap_or_else(late)
+}

@@ -1,0 +1,566 @@
+//! The lock algorithm, as pure functions on the [`Record`] of a key. The caller passes in the time,
+//! and makes each call atomic, with a mutex or with compare-and-swap.
+//!
+//! A record has the holders, a FIFO queue, the saved result and the last fencing token. Holders,
+//! queue entries and the result each have an expiry, and [`Record::prune`] runs before every rule.
+//! So a crashed process needs no cleanup.
+//!
+//! An acquisition is decided in this order:
+//!
+//! 1. An idempotent call gets the saved result, if there is one.
+//! 2. A token that already holds the lock is granted again, so a request can be retried.
+//! 3. The caller is refused if the holders leave no room for its mode.
+//! 4. The caller is refused if it would share the lock, and the key is reserved for another mode.
+//! 5. The caller is refused if another waiter is next in the queue.
+//! 6. Otherwise, the lock is granted.
+//!
+//! A *reservation* keeps a caller that retries without queueing from starving, such as a writer
+//! behind overlapping readers. It refuses new sharers of other modes until the caller's next try. A
+//! *cooldown* follows, in which the key can't be reserved, so those don't starve either.
+//!
+//! # Invariants
+//!
+//! - All holders have compatible modes, and don't outnumber the permits of any of them.
+//! - A revoked holder keeps its place until it releases or expires, but its renewals fail.
+//! - Only a holder saves a result. The exceptions need a key without a holder: a late result if
+//!   the key has none, and a compare-and-swap of the result.
+//! - Each fencing token is at least [`FencingToken::STEP`] above the last, and at least the time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::FencingToken;
+use crate::base::clock::{Time, from_unix_millis};
+use crate::builtin::wait::pace::waiter_timeout;
+use crate::store::{
+    Acquired, Grant, Holder, Lock, LockMode, LockStatus, Refusal, Renewed, Replacement, Save,
+    SavedResult, StoreError, Waiter, key_is_busy,
+};
+
+/// How much later than announced a retry may arrive and still find its reservation.
+const RETRY_SLACK: Duration = Duration::from_millis(250);
+
+/// The token of the queue entry that outlasts a reservation. While it exists, nobody can reserve
+/// the key, so the callers that the reservation refused get the lock.
+const COOLDOWN: &str = "cooldown";
+
+/// The token of the queue entry whose `since` is the time of the last write.
+const WRITTEN: &str = "written";
+
+/// The backward step of the clock above which records are corrected. A smaller difference may come
+/// from an estimate of the clock.
+const MIN_CLOCK_STEP_MILLIS: u64 = 1_000;
+
+/// The current time, by the store's two clocks.
+#[derive(Clone, Copy)]
+pub(crate) struct Now {
+    /// The clock by which leases and results expire.
+    pub(crate) time: Time,
+    /// The wall clock. Fencing tokens are at least this, so they keep rising after a record was
+    /// deleted.
+    pub(crate) unix_micros: u64,
+}
+
+/// The whole state of one key. Both lists are in order of arrival.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Record {
+    pub(crate) holders: Vec<Caller>,
+    /// The waiters, and the entries with [`CallerRole::Reserves`].
+    pub(crate) queue: Vec<Caller>,
+    pub(crate) result: Option<Saved>,
+    /// The last fencing token issued, or 0.
+    pub(crate) last_token: u64,
+}
+
+/// A holder, or an entry of the queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Caller {
+    pub(crate) role: CallerRole,
+    pub(crate) mode: LockMode,
+    /// The expiry of a holder's lease, or of a queue entry.
+    pub(crate) until: Time,
+    /// The time at which the entry was added, in milliseconds since 1970.
+    pub(crate) since: u64,
+    pub(crate) token: String,
+    pub(crate) owner: String,
+}
+
+/// A caller's relation to the lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CallerRole {
+    Holds,
+    /// Holds the lock, but can't renew it.
+    Revoked,
+    Waits,
+    /// A reservation for callers of this mode, which nobody owns or renews. The [`COOLDOWN`] and
+    /// [`WRITTEN`] entries have this role, too.
+    Reserves,
+}
+
+/// The saved result of an idempotent call, and its expiry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Saved {
+    pub(crate) text: Arc<str>,
+    pub(crate) until: Time,
+}
+
+/// Acquires all locks or none, without queueing. `records[i]` is the record of `locks[i]`.
+pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
+    let pairs = || records.iter().zip(locks);
+    if let Some(done) = pairs().find_map(|(record, lock)| record.replay(lock)) {
+        return done;
+    }
+
+    let refusal = pairs().enumerate().find_map(|(index, (record, lock))| {
+        Some(Refusal {
+            index,
+            ..record.refusal(lock, now)?
+        })
+    });
+    let Some(refusal) = refusal else {
+        return grant(records, locks, now);
+    };
+
+    // A reservation or cooldown of one key prevents a new reservation of any. Otherwise, the keys
+    // could be reserved in turns, and never be free together.
+    if records
+        .iter()
+        .flat_map(|record| &record.queue)
+        .all(|entry| entry.role == CallerRole::Waits)
+    {
+        for (record, lock) in records.iter_mut().zip(locks) {
+            record.reserve(lock, now);
+        }
+    }
+
+    Acquired::Refused(refusal)
+}
+
+/// Makes the caller a holder of all locks. The caller must have passed [`Record::refusal`].
+fn grant(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
+    let mut grant = Grant::default();
+    for (record, lock) in records.iter_mut().zip(locks) {
+        // Remove the caller's queue entry, and use up a reservation for its mode.
+        record.queue.retain(|entry| {
+            entry.token != lock.token && !(entry.reserves() && entry.mode.is_like(lock.mode))
+        });
+        upsert(&mut record.holders, CallerRole::Holds, lock, lock.ttl, now);
+        grant.contended |= record.waiters().next().is_some();
+    }
+
+    if locks.iter().any(|lock| lock.fenced) {
+        grant.fencing_token = issue_token(records, now);
+    }
+
+    Acquired::Granted(grant)
+}
+
+/// Issues one fencing token for all records, above the last token of each.
+fn issue_token(records: &mut [Record], now: Now) -> Option<FencingToken> {
+    let token = records
+        .iter()
+        .map(|record| record.last_token.saturating_add(FencingToken::STEP))
+        .max()?
+        .max(now.unix_micros);
+
+    for record in records {
+        record.last_token = token;
+    }
+    FencingToken::new(token)
+}
+
+impl Caller {
+    /// Returns whether this entry is a reservation, as opposed to a waiter or a cooldown.
+    fn reserves(&self) -> bool {
+        self.role == CallerRole::Reserves && self.token != COOLDOWN
+    }
+}
+
+impl Record {
+    /// Removes the expired holders, queue entries and result. Each step begins with this.
+    pub(crate) fn prune(&mut self, now: Now) {
+        self.holders.retain(|holder| holder.until > now.time);
+        self.queue.retain(|entry| entry.until > now.time);
+        if self
+            .result
+            .as_ref()
+            .is_some_and(|saved| saved.until <= now.time)
+        {
+            self.result = None;
+        }
+    }
+
+    /// Stores the time of this write for [`rewind`](Self::rewind). It takes the form of an expired
+    /// reservation, which every version of distlock ignores.
+    pub(crate) fn stamp_write(&mut self, now: Now) {
+        if !self.holders.is_empty() || !self.queue.is_empty() {
+            // The entry expires at time 0, and its `since` is now.
+            let lock = Lock {
+                owner: "-",
+                ..Lock::new("", WRITTEN, Duration::ZERO)
+            };
+            let epoch = Now {
+                time: Time::default(),
+                ..now
+            };
+            upsert(
+                &mut self.queue,
+                CallerRole::Reserves,
+                &lock,
+                Duration::ZERO,
+                epoch,
+            );
+        }
+    }
+
+    /// Corrects the record if the clock was set back since the last write. Returns whether the
+    /// record has changed.
+    ///
+    /// Each caller keeps the time that it had left at that write. Results keep their expiry, since
+    /// the clock may be set forward again.
+    ///
+    /// A record that an older version of distlock wrote lacks the time of the write. With
+    /// `trusts_since`, each caller's arrival time stands in for it.
+    pub(crate) fn rewind(&mut self, trusts_since: bool, now: Now) -> bool {
+        let written = self
+            .queue
+            .iter()
+            .find(|entry| entry.token == WRITTEN)
+            .map(|entry| entry.since);
+
+        let mut has_changed = false;
+        for caller in self.holders.iter_mut().chain(&mut self.queue) {
+            let written = written
+                .max(trusts_since.then_some(caller.since))
+                .unwrap_or_default();
+            let step = written.saturating_sub(now.unix_micros / 1_000);
+            let until = caller.until.saturating_sub(Duration::from_millis(step));
+            if step > MIN_CLOCK_STEP_MILLIS && until > now.time {
+                caller.until = until;
+                caller.since = caller.since.saturating_sub(step);
+                has_changed = true;
+            }
+        }
+
+        has_changed
+    }
+
+    /// Returns the latest expiry in the record. After that, only the fencing token is left.
+    pub(crate) fn end(&self) -> Time {
+        let callers = self
+            .holders
+            .iter()
+            .chain(&self.queue)
+            .map(|caller| caller.until);
+        callers
+            .chain(self.result.as_ref().map(|saved| saved.until))
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// Enqueues a waiter or refreshes its entry, and grants the lock if the waiter is next.
+    ///
+    /// An entry that was refreshed less than `slack` ago stays as it is, so that most polls write
+    /// nothing.
+    pub(crate) fn wait(&mut self, lock: &Lock<'_>, slack: Duration, now: Now) -> Acquired {
+        if let Some(done) = self.replay(lock) {
+            self.remove(lock);
+            return done;
+        }
+
+        self.keep_waiting(lock, waiter_timeout(lock), slack, now);
+        match self.refusal(lock, now) {
+            Some(refusal) => Acquired::Refused(refusal),
+            None => grant(std::slice::from_mut(self), &[*lock], now),
+        }
+    }
+
+    /// Extends a waiter's entry to `time` from now, and returns who still blocks the waiter. Never
+    /// adds an entry or grants the lock.
+    ///
+    /// Returns `None` if the waiter has to call [`wait`](Self::wait): its entry is gone, it can get
+    /// the lock, or there is a result for it.
+    pub(crate) fn heartbeat(
+        &mut self,
+        lock: &Lock<'_>,
+        time: Duration,
+        slack: Duration,
+        now: Now,
+    ) -> Option<Refusal> {
+        self.queue.iter().find(|entry| entry.token == lock.token)?;
+        self.keep_waiting(lock, time, slack, now);
+
+        let refusal = self.refusal(lock, now)?;
+        if lock.idempotent && self.result.is_some() {
+            return None;
+        }
+
+        Some(refusal)
+    }
+
+    /// Adds or extends a waiter's entry, unless that was done less than `slack` ago.
+    fn keep_waiting(&mut self, lock: &Lock<'_>, time: Duration, slack: Duration, now: Now) {
+        let fresh = now.time.saturating_add(time).saturating_sub(slack);
+        if !self.queue.iter().any(|own| {
+            own.token == lock.token && own.role == CallerRole::Waits && own.until > fresh
+        }) {
+            upsert(&mut self.queue, CallerRole::Waits, lock, time, now);
+        }
+    }
+
+    /// Extends a holder's lease, and saves the lock's result if it has one.
+    pub(crate) fn renew(&mut self, lock: &Lock<'_>, now: Now) -> Result<Renewed, StoreError> {
+        match self.holder(lock).map(|holder| holder.role) {
+            Some(CallerRole::Holds) => {
+                upsert(&mut self.holders, CallerRole::Holds, lock, lock.ttl, now);
+            }
+            // A revoked holder gets no more time, but may still save its result.
+            Some(_) if lock.save.is_none() => return Err(StoreError::revoked()),
+            _ => {}
+        }
+
+        Ok(if self.save(lock, now) {
+            Renewed::Extended
+        } else {
+            Renewed::Lost
+        })
+    }
+
+    /// Saves the lock's result if it has one, and removes the caller as holder and as waiter.
+    /// Returns whether the lock was still held, as [`save`](Self::save) does.
+    pub(crate) fn release(&mut self, lock: &Lock<'_>, now: Now) -> bool {
+        let held = self.save(lock, now);
+        self.remove(lock);
+        held
+    }
+
+    /// Issues a new fencing token to a holder. Returns `None` to any other caller.
+    pub(crate) fn fencing_token(&mut self, lock: &Lock<'_>, now: Now) -> Option<FencingToken> {
+        self.holder(lock)?;
+        issue_token(std::slice::from_mut(self), now)
+    }
+
+    /// Replaces or deletes the result if it is the expected one. Returns the result that was found.
+    pub(crate) fn replace_result(
+        &mut self,
+        replacement: Replacement<'_>,
+        now: Now,
+    ) -> Result<Option<String>, StoreError> {
+        let found = self.result();
+        if found.as_deref() != replacement.old {
+            return Ok(found);
+        }
+
+        if !self.holders.is_empty() {
+            return Err(key_is_busy());
+        }
+
+        self.result = replacement.save().map(|save| Saved {
+            text: save.result.into(),
+            until: now.time.saturating_add(save.keep),
+        });
+        Ok(found)
+    }
+
+    /// Deletes the result if it is the one that `lock` means, and returns whether it was.
+    pub(crate) fn forget(&mut self, lock: &Lock<'_>) -> bool {
+        let is_meant = |saved: &mut Saved| lock.may_forget(&saved.text);
+        self.result.take_if(is_meant).is_some()
+    }
+
+    pub(crate) fn result(&self) -> Option<String> {
+        self.result.as_ref().map(|saved| saved.text.to_string())
+    }
+
+    /// Marks all holders as revoked, and returns them.
+    pub(crate) fn revoke(&mut self, now: Now) -> Vec<Holder> {
+        for holder in &mut self.holders {
+            holder.role = CallerRole::Revoked;
+        }
+        self.status("", now).holders
+    }
+
+    pub(crate) fn status(&self, key: &str, now: Now) -> LockStatus {
+        let holder = |caller: &Caller| Holder {
+            token: Some(caller.token.clone()),
+            since: from_unix_millis(caller.since),
+            remaining: Some(caller.until.saturating_since(now.time)),
+            is_revoked: caller.role == CallerRole::Revoked,
+            ..Holder::new(&caller.owner, caller.mode)
+        };
+        LockStatus {
+            holders: self.holders.iter().map(holder).collect(),
+            waiters: self
+                .waiters()
+                .map(|caller| Waiter::new(&caller.owner, caller.mode))
+                .collect(),
+            result: self
+                .result
+                .as_ref()
+                .map(|saved| SavedResult::lasting(Some(saved.until.saturating_since(now.time)))),
+            ..LockStatus::new(key)
+        }
+    }
+
+    /// Returns the tokens of the waiters to wake: all after a new result, and otherwise the next
+    /// waiter if there is room for it. So a reader that gets the lock wakes the next reader.
+    pub(crate) fn due_waiters(&self, has_new_result: bool) -> impl Iterator<Item = &str> {
+        let first = self
+            .next_waiter()
+            .filter(|first| self.has_room_for(first.mode));
+        self.waiters()
+            .filter(move |waiter| has_new_result || Some(*waiter) == first)
+            .map(|waiter| &*waiter.token)
+    }
+
+    /// Returns the waiters in FIFO order, without the reservations.
+    pub(crate) fn waiters(&self) -> impl Iterator<Item = &Caller> {
+        self.queue
+            .iter()
+            .filter(|caller| caller.role == CallerRole::Waits)
+    }
+
+    /// Returns the first waiter that no reservation blocks.
+    fn next_waiter(&self) -> Option<&Caller> {
+        self.waiters()
+            .find(|waiter| self.reservation_against(waiter.mode).is_none())
+    }
+
+    /// Returns the reservation that blocks callers of `mode`. A reservation blocks only callers
+    /// that would share the lock in another mode.
+    fn reservation_against(&self, mode: LockMode) -> Option<&Caller> {
+        self.queue
+            .iter()
+            .find(|entry| entry.reserves() && mode.is_shared() && !entry.mode.is_like(mode))
+    }
+
+    /// Reserves the key until a refused caller's next try, if others share the lock in another
+    /// mode. Their leases may overlap without end, so the lock might never be free.
+    fn reserve(&mut self, lock: &Lock<'_>, now: Now) {
+        let pause = lock.reserved_pause();
+        let is_shared = self
+            .holders
+            .iter()
+            .any(|holder| holder.mode.is_shared() && !holder.mode.is_like(lock.mode));
+        if is_shared && !pause.is_zero() {
+            for (token, time) in [
+                ("reservation", pause + RETRY_SLACK),
+                (COOLDOWN, 2 * pause + RETRY_SLACK),
+            ] {
+                let entry = Lock {
+                    token,
+                    owner: "another caller",
+                    ..*lock
+                };
+                upsert(&mut self.queue, CallerRole::Reserves, &entry, time, now);
+            }
+        }
+    }
+
+    fn holder(&self, lock: &Lock<'_>) -> Option<&Caller> {
+        self.holders
+            .iter()
+            .find(|holder| holder.token == lock.token)
+    }
+
+    /// Returns the saved result, if there is one and the call is idempotent.
+    fn replay(&self, lock: &Lock<'_>) -> Option<Acquired> {
+        if !lock.idempotent {
+            return None;
+        }
+        self.result().map(Acquired::Done)
+    }
+
+    fn remove(&mut self, lock: &Lock<'_>) {
+        self.holders.retain(|holder| holder.token != lock.token);
+        self.queue.retain(|entry| entry.token != lock.token);
+    }
+
+    /// Saves the lock's result, if it has one and may save it. Returns whether the lock is held or,
+    /// with a result, whether that result is saved.
+    fn save(&mut self, lock: &Lock<'_>, now: Now) -> bool {
+        let held = self.holder(lock).is_some();
+        let Some(Save { result, keep, late }) = lock.save else {
+            return held;
+        };
+
+        if held || late && self.result.is_none() && self.holders.is_empty() {
+            self.result = Some(Saved {
+                text: result.into(),
+                until: now.time.saturating_add(keep),
+            });
+            return true;
+        }
+
+        // This may be the retry of a request that saved the result, and whose reply was lost.
+        self.result
+            .as_ref()
+            .is_some_and(|saved| *saved.text == *result)
+    }
+
+    /// Returns whether one more holder in `mode` is compatible with all current holders.
+    fn has_room_for(&self, mode: LockMode) -> bool {
+        let mut modes = self.holders.iter().map(|holder| holder.mode).chain([mode]);
+        // If callers disagree on the number of permits, the lowest number counts.
+        modes.all(|other| other.is_like(mode) && self.holders.len() < other.max_holders())
+    }
+
+    /// Returns who blocks the caller: the holders, a reservation, or the next waiter. Returns
+    /// `None` if the caller may have the lock.
+    fn refusal(&self, lock: &Lock<'_>, now: Now) -> Option<Refusal> {
+        if self.holder(lock).is_some() {
+            return None;
+        }
+
+        if self.has_room_for(lock.mode) {
+            let first = self.reservation_against(lock.mode).or(self.next_waiter());
+            let first = first.filter(|first| first.token != lock.token)?;
+            return Some(Refusal::by(
+                format!("{}, which waits for it", first.owner),
+                first.until.saturating_since(now.time),
+            ));
+        }
+
+        // Report the holder whose expiry lets the caller in. One free permit is enough, but a
+        // writer needs all readers to leave.
+        let alike = self
+            .holders
+            .iter()
+            .all(|holder| holder.mode.is_like(lock.mode));
+        let by_end = |holder: &&Caller| holder.until;
+        let holders = self.holders.iter();
+        let holder = if alike {
+            holders.min_by_key(by_end)
+        } else {
+            holders.max_by_key(by_end)
+        }?;
+
+        Some(Refusal::by_several(
+            &holder.owner,
+            self.holders.len() - 1,
+            holder.until.saturating_since(now.time),
+        ))
+    }
+}
+
+/// Appends a caller that expires after `time`, or updates a known caller in its position. A revoked
+/// caller stays revoked.
+fn upsert(callers: &mut Vec<Caller>, role: CallerRole, lock: &Lock<'_>, time: Duration, now: Now) {
+    let until = now.time.saturating_add(time);
+    if let Some(known) = callers.iter_mut().find(|known| known.token == lock.token) {
+        if known.role != CallerRole::Revoked {
+            known.role = role;
+        }
+        known.mode = lock.mode;
+        known.until = until;
+    } else {
+        callers.push(Caller {
+            role,
+            mode: lock.mode,
+            until,
+            since: now.unix_micros / 1_000,
+            token: lock.token.into(),
+            owner: lock.owner.into(),
+        });
+    }
+}

@@ -1,0 +1,467 @@
+//! The read-modify-write loop (a *step*) that applies a rule to the records of one or more keys.
+//!
+//! 1. Lock the in-process mutex of each key, in key order.
+//! 2. If there is one key and the backend can guess its record from a cache, apply the rule to the
+//!    guess and try the compare-and-swap (CAS) at once. A free key then takes one round trip.
+//! 3. Read the records, and remove their expired entries.
+//! 4. Apply the rule to a copy.
+//! 5. Write each changed record by CAS, in key order. After a conflict, back off and go to 3.
+//! 6. Wake the waiters of this process that may now get the lock.
+//!
+//! # Invariants
+//!
+//! - The CAS alone provides mutual exclusion between processes. The mutexes are FIFO, and only
+//!   order the steps of this process: a release follows the acquisition that it undoes. Only a
+//!   cancelled acquisition of several keys can begin later, on another thread. It then finds its
+//!   caller gone, and writes nothing.
+//! - Steps run on the store's own threads, so a caller that isn't polled blocks no other caller.
+//! - A step over several keys isn't atomic. A rule may run again on records that an earlier try has
+//!   already changed, so it must be idempotent.
+//! - The output of a rule that ran on a guess is returned only if its CAS has succeeded.
+//! - A write without a reply may still be applied later. Its token then counts as *unanswered* for
+//!   [`MAX_WRITE_DELAY`], and refusals and releases for that token are reported as unsettled.
+
+use std::any::Any;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::time::{Instant, sleep};
+
+use super::backend::{Backend, Change, Found, damaged};
+use super::format;
+use super::rules::{Now, Record};
+use crate::base::clock::Time;
+use crate::base::erased::{boxed, join_all, sort_by, sort_by_key};
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::builtin::wait::waiters::Waiters;
+use crate::store::{Lock, StoreError, is_listed};
+
+/// How long a record is kept for its last fencing token. Tokens keep rising if the clock is set
+/// back by less than this.
+const TOKEN_LIFE_MICROS: u64 = 3_600_000_000;
+
+/// How long a write without a reply may still reach the backend.
+const MAX_WRITE_DELAY: Duration = Duration::from_secs(60);
+
+/// The upper bound of the backoff after a conflict.
+const MAX_PAUSE_MILLIS: u64 = 20;
+
+/// The token of a step that deletes an expired record. Other steps that change nothing write
+/// nothing.
+pub(super) const SWEEPER: &str = "sweeper";
+
+/// The token of a step that revokes a lock.
+pub(super) const REVOKER: &str = "revoker";
+
+/// The number of keys up to which a step writes one at a time. With more keys, it writes them in
+/// about this many rounds, each with several concurrent writes.
+const MAX_SERIAL_WRITES: usize = 16;
+
+/// Changes the records of some locks. Its types are erased, so that all rules share one copy of a step.
+pub(super) type Rule = dyn Fn(&mut [Record], &[Lock<'_>], Now) -> Output + Send + Sync;
+
+/// The value that a [`Rule`] returns to its caller.
+pub(super) type Output = Box<dyn Any + Send>;
+
+/// The mutexes of the keys that have a running or waiting step.
+type KeyMutexes = Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>;
+
+/// Runs steps on a backend.
+pub(super) struct Steps<B> {
+    pub(super) backend: B,
+    pub(super) waiters: Waiters,
+    mutexes: KeyMutexes,
+    /// The tokens with a write that may still arrive, each with the time until which it may.
+    unanswered: Mutex<HashMap<String, Time>>,
+}
+
+impl<B: Backend> Steps<B> {
+    pub(super) fn new(backend: B) -> Steps<B> {
+        let waiters = Waiters::default();
+        // A backend has no notifications, so waiters poll.
+        waiters.wakeups.never_come();
+        Steps {
+            backend,
+            waiters,
+            mutexes: Mutex::default(),
+            unanswered: Mutex::default(),
+        }
+    }
+
+    /// Returns whether an earlier write for this token may still arrive.
+    pub(super) fn has_unanswered(&self, token: &str) -> bool {
+        self.unanswered
+            .lock()
+            .get(token)
+            .is_some_and(|until| Time::now() < *until)
+    }
+
+    /// Returns the mutex of a key, unlocked. Creates the mutex if the key has none.
+    fn key_mutex<'a>(&'a self, key: &'a str) -> KeyMutex<'a> {
+        let all = &self.mutexes;
+        let mutex = all.lock().entry(key.to_owned()).or_default().clone();
+        KeyMutex {
+            mutex,
+            _cleanup: RemoveUnused { all, key },
+        }
+    }
+
+    /// Runs one step, and returns the output of `rule`. `rule` gets the records in the order of
+    /// `locks`, and is called again after each conflict until `deadline`.
+    ///
+    /// `is_gone` tells whether the caller was cancelled. The step then stops, unless it has already
+    /// written.
+    pub(super) async fn run(
+        &self,
+        locks: &[Lock<'_>],
+        deadline: Instant,
+        is_gone: impl Fn() -> bool,
+        rule: &Rule,
+    ) -> Result<Output> {
+        let mut keys: Vec<_> = locks.iter().map(|lock| lock.key).collect();
+        // One order for all steps, so that two of them never deadlock.
+        sort_by(&mut keys, Ord::cmp);
+        let entries: Vec<_> = keys.iter().map(|key| self.key_mutex(key)).collect();
+        let mut guards = Vec::new();
+        for entry in &entries {
+            guards.push(entry.mutex.lock().await);
+        }
+
+        // Whether this step may have changed a record. A write without a reply counts, except for a
+        // guessed one that is tracked in `lost_reply`.
+        let mut has_written = false;
+        let mut max_pause = 0;
+
+        // The error of a guessed write to an existing record, if that write got no reply.
+        let mut lost_reply = None;
+        if let [lock] = locks
+            && let Some(found) = self.backend.guess(lock.key)
+            && corrected(lock, &found).is_none()
+            && !is_gone()
+        {
+            let has_record = found.record.is_some();
+            match self
+                .apply(locks, vec![found], Origin::Guess, rule, &mut has_written)
+                .await
+            {
+                Ok(Applied::Done(output)) if has_written => return Ok(output),
+                // Usually, the server had closed an idle connection, so go on with a read. The
+                // creation of a record can simply be repeated (next arm). For a change of an
+                // existing record, keep the error in case the read finds nothing left to write.
+                Err(error) if error.is_unanswered() && has_record => {
+                    lost_reply = Some(error);
+                    has_written = false;
+                }
+                // The guess was wrong or remains unverified, or the write has failed.
+                _ => {}
+            }
+        }
+
+        let error = loop {
+            if is_gone() && !has_written {
+                break StoreError::transient("the caller is gone");
+            }
+
+            let attempt = async {
+                let found = try_join_all(locks.iter().map(|lock| boxed(self.get(lock)))).await?;
+                self.apply(locks, found, Origin::Read, rule, &mut has_written)
+                    .await
+            };
+            let conflict = match attempt.await {
+                // If nothing was left to write, the lost request may have made the change. A
+                // release would then wrongly report that the lock wasn't held.
+                Ok(Applied::Done(output)) => {
+                    return match lost_reply {
+                        Some(error) if !has_written => Err(error),
+                        _ => Ok(output),
+                    };
+                }
+                Ok(Applied::Conflict(key)) => key,
+                Err(error) => break error,
+            };
+
+            // Give up before the timeout, which would report the request as unanswered.
+            if Instant::now() + 2 * Duration::from_millis(MAX_PAUSE_MILLIS) >= deadline {
+                let place = self.backend.locate(conflict);
+                break StoreError::transient(format!(
+                    "other processes keep {place} busy; one of them may be paused"
+                ));
+            }
+
+            // Random backoff with a bound that grows linearly. The first retries follow at once,
+            // since a timer takes at least a millisecond.
+            if max_pause > 2 {
+                sleep(Duration::from_millis(fastrand::u64(..=max_pause - 2))).await;
+            }
+            max_pause = (max_pause + 1).min(MAX_PAUSE_MILLIS);
+        };
+
+        Err(if has_written || lost_reply.is_some() {
+            error.after_unanswered()
+        } else {
+            error
+        })
+    }
+
+    /// Makes one try: applies `rule` to the `found` records, and writes those that have changed.
+    ///
+    /// Records are written in key order, and the first one alone. So of two callers that race for
+    /// the same keys, the loser fails on the first key and writes none.
+    async fn apply<'a>(
+        &self,
+        locks: &[Lock<'a>],
+        found: Vec<Found<B::Version>>,
+        origin: Origin,
+        rule: &Rule,
+        has_written: &mut bool,
+    ) -> Result<Applied<'a>> {
+        let now = clocks(
+            found
+                .iter()
+                .map(|found| found.now)
+                .min()
+                .unwrap_or_default(),
+        );
+
+        let mut before = Vec::with_capacity(locks.len());
+        for (index, (lock, found)) in locks.iter().zip(&found).enumerate() {
+            before.push(
+                self.parse(lock, found, now)
+                    .map_err(|error| error.at(index))?,
+            );
+        }
+
+        let mut after = before.clone();
+        let output = rule(&mut after, locks, now);
+
+        let mut keys: Vec<_> = locks
+            .iter()
+            .zip(found)
+            .zip(before.iter().zip(&after))
+            .collect();
+        sort_by_key(&mut keys, |((lock, _), _)| lock.key);
+
+        let mut writes = Vec::new();
+        for ((lock, Found { record, .. }), (before, after)) in keys {
+            let is_swept =
+                lock.token == SWEEPER && record.is_some() && expires(after) <= now.unix_micros;
+            if before != after || is_swept {
+                let guessed_now = match origin {
+                    Origin::Guess => Some(now.unix_micros),
+                    Origin::Read => None,
+                };
+                let change = Change {
+                    guessed_now,
+                    ..change(lock, before, after, now)
+                };
+                let old = record.map(|(_, old)| old);
+                writes.push(async move { (lock.key, self.write(lock, old, change).await) });
+            }
+        }
+
+        let mut at_once = 1;
+        while !writes.is_empty() {
+            let results = join_all(writes.drain(..at_once.min(writes.len()))).await;
+            at_once = locks.len().div_ceil(MAX_SERIAL_WRITES);
+
+            *has_written |= results.iter().any(|(_, written)| {
+                written
+                    .as_ref()
+                    .map_or_else(StoreError::is_unanswered, |done| *done)
+            });
+            for (key, written) in results {
+                if !written? {
+                    return Ok(Applied::Conflict(key));
+                }
+            }
+        }
+
+        for (before, after) in before.iter().zip(&after) {
+            for token in after.due_waiters(after.result != before.result) {
+                self.waiters.wakeups.wake(token);
+            }
+        }
+
+        Ok(Applied::Done(output))
+    }
+
+    /// Reads a record. If the clock was set back since the record was written, first writes it back
+    /// with corrected times.
+    async fn get(&self, lock: &Lock<'_>) -> Result<Found<B::Version>> {
+        let first = self.backend.get(lock.key).await?;
+        if corrected(lock, &first).is_none() {
+            return Ok(first);
+        }
+
+        // The backend may read its clock before the record, and another process may write in
+        // between. That looks like a clock that was set back. The second reading of the clock is
+        // later than the write, if the record is still the same.
+        let second = self.backend.get(lock.key).await?;
+        let now = clocks(second.now);
+        if let (Some(mut record), Some((text, old))) = (corrected(lock, &second), second.record)
+            && first.record.is_some_and(|(first, _)| first == text)
+        {
+            record.prune(now);
+
+            // Ignore a failure: a read-only user gets the record uncorrected.
+            let _ = self
+                .backend
+                .put_if(lock.key, Some(old), change(lock, &record, &record, now))
+                .await;
+        }
+
+        self.backend.get(lock.key).await
+    }
+
+    /// Parses a record, and removes its expired entries. A missing record counts as empty.
+    fn parse(&self, lock: &Lock<'_>, found: &Found<B::Version>, now: Now) -> Result<Record> {
+        let Some((text, _)) = &found.record else {
+            return Ok(Record::default());
+        };
+
+        let mut record =
+            format::read(text).ok_or_else(|| damaged(&self.backend.locate(lock.key)))?;
+        record.prune(now);
+        Ok(record)
+    }
+
+    /// Sends one CAS, and returns whether it has succeeded. Without a reply, the token is
+    /// unanswered.
+    async fn write(
+        &self,
+        lock: &Lock<'_>,
+        old: Option<B::Version>,
+        change: Change,
+    ) -> Result<bool> {
+        // A guard, because this future is dropped at the timeout.
+        let mut guard = UnansweredGuard(Some(&self.unanswered), lock.token);
+        let written = self.backend.put_if(lock.key, old, change).await;
+        if !written.as_ref().is_err_and(StoreError::is_unanswered) {
+            guard.0 = None;
+        }
+        written
+    }
+}
+
+/// Where the records of a try come from.
+#[derive(Clone, Copy)]
+enum Origin {
+    /// The backend has predicted them, and no read has confirmed them.
+    Guess,
+    Read,
+}
+
+/// The result of one try of a step.
+enum Applied<'a> {
+    /// All changed records are written. Contains the output of the rule.
+    Done(Output),
+    /// The CAS for this key has failed: another process has changed the record, or is changing it.
+    Conflict(&'a str),
+}
+
+/// Derives both of the rules' clocks from the backend's.
+fn clocks(unix_micros: u64) -> Now {
+    Now {
+        time: format::time(unix_micros),
+        unix_micros,
+    }
+}
+
+/// Returns the record with corrected times, if the clock seems to have been set back since it was
+/// written.
+fn corrected<V>(lock: &Lock<'_>, found: &Found<V>) -> Option<Record> {
+    let mut record = format::read(&found.record.as_ref()?.0)?;
+    record
+        .rewind(lock.token == REVOKER, clocks(found.now))
+        .then_some(record)
+}
+
+/// Builds the write that replaces `before` with `after`. It deletes a record that has expired.
+fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change {
+    let expires = expires(after);
+    let lease_end = after
+        .holders
+        .iter()
+        .map(|holder| format::micros(holder.until))
+        .max()
+        .unwrap_or_default();
+
+    // A backend lists only held keys, so the record of a mark or a job, which `list_results` must
+    // find, counts as held.
+    let held_until = if is_listed(lock.key) {
+        expires
+    } else {
+        lease_end
+    };
+
+    let is_durable = before.result != after.result || before.last_token != after.last_token;
+    let is_holder = |record: &Record| {
+        let mut holders = record.holders.iter();
+        holders.any(|holder| &*holder.token == lock.token)
+    };
+    let text = || {
+        let mut written = after.clone();
+        written.stamp_write(now);
+        format::write(&written)
+    };
+
+    Change {
+        record: (expires > now.unix_micros).then(text),
+        held_until,
+        expires,
+        is_durable,
+        is_expendable: !is_durable && after.result.is_none() && after.last_token == 0,
+        is_only_token: format::micros(after.end()) <= now.unix_micros && after.result.is_none(),
+        is_renewal: is_holder(before) && is_holder(after) && before.result == after.result,
+        guessed_now: None,
+    }
+}
+
+/// Returns the time from which a record may be deleted, in microseconds since 1970.
+fn expires(record: &Record) -> u64 {
+    // A fencing token is at least the time of its issue, so it serves as a timestamp.
+    format::micros(record.end()).max(record.last_token.saturating_add(TOKEN_LIFE_MICROS))
+}
+
+/// Marks a token as unanswered when dropped. Setting the first field to `None` disarms the guard.
+struct UnansweredGuard<'a>(Option<&'a Mutex<HashMap<String, Time>>>, &'a str);
+
+impl Drop for UnansweredGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(mut unanswered) = self.0.map(Mutex::lock) {
+            let now = Time::now();
+            // Remove expired entries only when the map would have to grow.
+            if unanswered.len() == unanswered.capacity() {
+                unanswered.retain(|_, until| *until > now);
+            }
+            unanswered.insert(self.1.to_owned(), now.saturating_add(MAX_WRITE_DELAY));
+        }
+    }
+}
+
+/// A handle to the FIFO mutex of a key. Dropping the last handle removes the mutex from the map.
+struct KeyMutex<'a> {
+    mutex: Arc<tokio::sync::Mutex<()>>,
+    /// Dropped after `mutex`.
+    _cleanup: RemoveUnused<'a>,
+}
+
+/// Removes the mutex of a key when dropped, unless a step has a handle to it.
+struct RemoveUnused<'a> {
+    all: &'a KeyMutexes,
+    key: &'a str,
+}
+
+impl Drop for RemoveUnused<'_> {
+    fn drop(&mut self) {
+        // A step clones a mutex only while it has locked the map.
+        let mut all = self.all.lock();
+        let is_unused = |mutex| Arc::strong_count(mutex) == 1;
+        if all.get(self.key).is_some_and(is_unused) {
+            all.remove(self.key);
+        }
+    }
+}

@@ -1,0 +1,513 @@
+//! Implements [`Store`] for any [`Backend`].
+//!
+//! Each request is spawned as a task on a thread of the store, where it runs one step (see
+//! `step`). The task has its own timeout, and outlives a cancelled caller. In the background, a
+//! sweep deletes expired records, and heartbeats keep the waiters in their queues.
+
+use std::fmt;
+use std::hash::{DefaultHasher, Hasher};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join;
+use futures_util::{FutureExt, TryFutureExt};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, warn};
+
+use super::backend::{Backend, Page, Search};
+use super::rules::{self, Now, Record};
+use super::step::{Output, REVOKER, Rule, SWEEPER, Steps};
+use crate::base::erased::{boxed, join_all};
+use crate::base::task::{IoThread, spawn_with_output};
+use crate::builtin::Result;
+use crate::builtin::sweeping::Sweeping;
+use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
+use crate::builtin::wait::pace::waiter_timeout;
+use crate::builtin::wait::waiters;
+use crate::store::{
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, MarkChange, OnWaitEvent,
+    OwnedLock, Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
+    concurrently, is_listed, paged, pages,
+};
+use crate::{FencingToken, LockError};
+
+/// The limit on concurrent steps: for acquisitions, and within each list of renewals, releases or
+/// heartbeats.
+const MAX_IN_FLIGHT: usize = 64;
+
+/// The limit on concurrent steps of a sweep or a listing.
+const MAX_BACKGROUND: usize = MAX_IN_FLIGHT / 4;
+
+/// The number of threads for a backend that may block. One thread would limit the rate of calls.
+const BLOCKING_THREADS: usize = 2;
+
+/// The pause between two pages of a sweep. It is skipped after a page with many expired records.
+const SWEEP_PAUSE: Duration = Duration::from_secs(2);
+
+/// The timeout of sweeps and migrations, and the longest time that a step retries after conflicts.
+const LONG_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a shutdown waits for requests in flight, so that it can close their connections.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A [`Store`] on a [`Backend`]. It runs the backend on a thread of its own, and deletes expired
+/// records in the background.
+pub struct RecordStore<B> {
+    steps: Arc<Steps<B>>,
+    connect_timeout: Duration,
+    /// The threads that run the calls of the backend. Only a backend that may block has more than
+    /// one.
+    threads: Vec<IoThread>,
+    /// A further thread for the timeouts, if the backend may block `threads`.
+    timers: Option<IoThread>,
+    /// Set from a shutdown until the next acquisition. Pauses the sweep, which would reconnect.
+    is_disconnected: AtomicBool,
+    sweeping: Sweeping,
+}
+
+impl<B: Backend> RecordStore<B> {
+    /// Makes a store. `connect_timeout` limits [`Backend::connect`]. Nothing is sent yet.
+    ///
+    /// # Errors
+    ///
+    /// If its thread can't be started.
+    pub fn new(backend: B, connect_timeout: Duration) -> Result<RecordStore<B>, LockError> {
+        let start =
+            |name| IoThread::start(name).map_err(|error| LockError::no_thread("the store", &error));
+        let threads = (0..if B::MAY_BLOCK { BLOCKING_THREADS } else { 1 })
+            .map(|_| start("distlock-records"))
+            .collect::<Result<_, LockError>>()?;
+
+        Ok(RecordStore {
+            steps: Arc::new(Steps::new(backend)),
+            connect_timeout,
+            threads,
+            timers: B::MAY_BLOCK.then(|| start("distlock-timers")).transpose()?,
+            is_disconnected: AtomicBool::new(false),
+            sweeping: Sweeping::default(),
+        })
+    }
+
+    /// Runs `work` that concerns no key, as [`on_thread_of`](Self::on_thread_of) does.
+    async fn on_thread<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        time: Duration,
+        work: impl FnOnce(Arc<Steps<B>>) -> F,
+    ) -> Result<T> {
+        self.on_thread_of("", time, boxed(work(self.steps.clone())))
+            .await
+    }
+
+    /// Spawns `work` on the thread of `key`, and waits at most `time` for it. Dropping this future
+    /// doesn't cancel the work. A key always has the same thread, so its steps begin in order.
+    async fn on_thread_of<T: Send + 'static>(
+        &self,
+        key: &str,
+        time: Duration,
+        work: Reply<'static, T>,
+    ) -> Result<T> {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(key.as_bytes());
+        let [hash, ..] = hasher.finish().to_le_bytes();
+        let thread = self
+            .threads
+            .get(usize::from(hash) % self.threads.len())
+            .ok_or_else(|| StoreError::permanent("the store has no thread"))?;
+
+        let task = spawn_with_output(&thread.runtime, async move { timeout(time, work).await });
+        let answer = match &self.timers {
+            Some(timers) => timers.timeout(time, task).await.ok(),
+            None => Some(task.await),
+        };
+
+        match answer {
+            Some(Ok(Ok(answer))) => answer,
+            Some(Err(_)) => Err(StoreError::unanswered("the store's thread has ended")),
+            _ => Err(StoreError::unanswered(format!(
+                "{self:?} did not answer within {time:?}"
+            ))),
+        }
+    }
+
+    /// Applies `rule` to the records of `locks`, with the timeout and on the thread of the first
+    /// lock.
+    async fn step<T: Send + 'static>(
+        &self,
+        locks: &[Lock<'_>],
+        rule: impl Fn(&mut [Record], &[Lock<'_>], Now) -> T + Send + Sync + 'static,
+    ) -> Result<T> {
+        let rule: Box<Rule> =
+            Box::new(move |records, locks, now| Box::new(rule(records, locks, now)));
+        match boxed(self.erased_step(locks, rule)).await?.downcast() {
+            Ok(output) => Ok(*output),
+            Err(_) => Err(StoreError::permanent("a step has lost its output")),
+        }
+    }
+
+    async fn erased_step(&self, locks: &[Lock<'_>], rule: Box<Rule>) -> Result<Output> {
+        let (key, time) = locks
+            .first()
+            .map_or(("", LONG_TIMEOUT), |lock| (lock.key, lock.timeout));
+        let locks: Vec<_> = locks.iter().map(OwnedLock::new).collect();
+
+        // Nothing is sent. The channel closes when this future is dropped, which tells the step
+        // that its caller is gone.
+        let (caller, _alive) = oneshot::channel::<()>();
+        let steps = self.steps.clone();
+        let step = async move {
+            let locks: Vec<_> = locks.iter().map(OwnedLock::get).collect();
+            let deadline = Instant::now() + time.min(LONG_TIMEOUT);
+            steps
+                .run(&locks, deadline, || caller.is_closed(), &*rule)
+                .await
+        };
+        self.on_thread_of(key, time, boxed(step)).await
+    }
+
+    /// Like [`step`](Self::step), for one lock.
+    async fn step_one<T: Send + 'static>(
+        &self,
+        lock: Lock<'_>,
+        rule: impl Fn(&mut Record, &Lock<'_>, Now) -> T + Send + Sync + 'static,
+    ) -> Result<T> {
+        let first = move |records: &mut [Record], locks: &[Lock<'_>], now| {
+            Some(rule(records.first_mut()?, locks.first()?, now))
+        };
+        self.step(&[lock], first)
+            .await?
+            .ok_or_else(|| StoreError::permanent("a step has lost its record"))
+    }
+
+    /// Deletes the mark of a call whose result is saved. After a failure, distlock tries again.
+    async fn delete_mark(&self, mark: &MarkChange, timeout: Duration) {
+        let lock = Lock {
+            timeout,
+            ..Lock::new(&mark.key, "", Duration::ZERO)
+        };
+        let old = Some(mark.text.as_str());
+        let found = self.replace_result(lock, old, "", Duration::ZERO).await;
+        if found.is_ok_and(|found| found.as_deref() == old) {
+            mark.confirm();
+        }
+    }
+
+    async fn keys(
+        &self,
+        search: Search,
+        from: Option<B::Cursor>,
+        time: Duration,
+    ) -> Result<Page<B::Cursor>> {
+        self.on_thread(time, |steps| async move {
+            steps.backend.keys(search, from).await
+        })
+        .await
+    }
+
+    /// Deletes the expired records of one page. Returns their number, and the cursor of the next
+    /// page.
+    async fn sweep(&self, from: Option<B::Cursor>) -> Result<(usize, Option<B::Cursor>)> {
+        let (keys, next) = self.keys(Search::Expired, from, LONG_TIMEOUT).await?;
+
+        let mut deleted = 0;
+        for keys in keys.chunks(MAX_BACKGROUND) {
+            // The rule changes nothing. The step reads the record again, so it spares a record that
+            // another process has used since the search.
+            let delete = |key| self.step_one(Lock::new(key, SWEEPER, Duration::ZERO), |_, _, _| ());
+            for outcome in join_all(keys.iter().map(|key| delete(key))).await {
+                match outcome {
+                    Ok(()) => deleted += 1,
+                    Err(error) => {
+                        debug!(target: "distlock", %error, "an expired record was not deleted");
+                    }
+                }
+            }
+        }
+
+        Ok((deleted, next))
+    }
+}
+
+impl<B: Backend> fmt::Debug for RecordStore<B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.steps.backend.fmt(f)
+    }
+}
+
+impl<B: Backend> Store for RecordStore<B> {
+    fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
+        Ok(())
+    }
+
+    fn carries_marks(&self) -> bool {
+        B::DELETES_MARKS
+    }
+
+    fn connect(&self) -> Reply<'_, ()> {
+        boxed(self.on_thread(self.connect_timeout, |steps| async move {
+            steps.backend.connect().await
+        }))
+    }
+
+    fn disconnect(&self) -> Boxed<'_, ()> {
+        self.is_disconnected.store(true, Ordering::Relaxed);
+        boxed(async {
+            self.sweeping.wait().await;
+            let close =
+                |steps: Arc<Steps<B>>| async move { steps.backend.disconnect().map(Ok).await };
+            // A shutdown goes on after the timeout, even if some connections are still open.
+            let _ = self.on_thread(CLOSE_TIMEOUT, close).await;
+        })
+    }
+
+    fn migrate(&self) -> Reply<'_, ()> {
+        boxed(self.on_thread(LONG_TIMEOUT, |steps| async move {
+            steps.backend.migrate().await
+        }))
+    }
+
+    fn shard(&self, _: &str) -> Option<Shard> {
+        Some(Shard::new(0, MAX_IN_FLIGHT))
+    }
+
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
+        boxed(self.on_thread(
+            lock.timeout,
+            |steps| async move { steps.backend.ping().await },
+        ))
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
+        self.is_disconnected.store(false, Ordering::Relaxed);
+
+        let step = self.step(locks, |records, locks, now| {
+            let answer = rules::acquire(records, locks, now);
+            if locks.len() > 1 && !matches!(answer, Acquired::Granted(_)) {
+                // Records are written one by one, so an earlier try of this step may have acquired
+                // some of the locks. Give those back.
+                for (record, lock) in records.iter_mut().zip(locks) {
+                    record.holders.retain(|holder| holder.token != lock.token);
+                }
+            }
+            answer
+        });
+
+        boxed(step.map(|mut answer| {
+            if let Ok(Acquired::Refused(refusal)) = &mut answer {
+                refusal.unsettled = locks
+                    .iter()
+                    .any(|lock| self.steps.has_unanswered(lock.token));
+            }
+            answer
+        }))
+    }
+
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
+        let ask = move || {
+            self.step_one(lock, |record, lock, now| {
+                match record.wait(lock, waiter_timeout(lock) / 4, now) {
+                    Acquired::Granted(grant) => waiters::AcquireReply::Granted(grant),
+                    Acquired::Done(result) => waiters::AcquireReply::Done(result),
+                    Acquired::Refused(refusal) => {
+                        let ahead = record
+                            .waiters()
+                            .position(|waiter| waiter.token == lock.token)
+                            .and_then(|ahead| ahead.try_into().ok());
+                        waiters::AcquireReply::Refused { refusal, ahead }
+                    }
+                }
+            })
+        };
+        Some(boxed(async move {
+            self.steps
+                .waiters
+                .ask_until_granted(&lock, &|| boxed(ask()), report)
+                .await
+        }))
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        concurrently(MAX_IN_FLIGHT, locks, answer, move |&lock| async move {
+            self.step_one(lock, Record::renew).await?
+        })
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        concurrently(MAX_IN_FLIGHT, locks, answer, move |&lock| async move {
+            let held = self.step_one(lock, Record::release).await?;
+
+            // A lock carries a mark only if the backend has `DELETES_MARKS`. A deletion within the
+            // release ends the mark even if the process exits right after the call.
+            if let Some(mark) = lock.mark
+                && held
+                && lock.save.is_some()
+            {
+                self.delete_mark(mark, lock.timeout).await;
+            }
+
+            Ok(Released {
+                held,
+                settled: !self.steps.has_unanswered(lock.token),
+            })
+        })
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
+        boxed(self.step_one(lock, Record::fencing_token))
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
+        boxed(self.step_one(lock, |record, _, _| record.result()))
+    }
+
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
+        boxed(self.step_one(lock, |record, lock, _| record.forget(lock)))
+    }
+
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Reply<'a, Option<String>> {
+        let old = old.map(str::to_owned);
+        let new = new.to_owned();
+        let step = self.step_one(lock, move |record, _, now| {
+            let replacement = Replacement {
+                old: old.as_deref(),
+                new: &new,
+                keep,
+            };
+            record.replace_result(replacement, now)
+        });
+        boxed(async { step.await? })
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
+        boxed(self.step_one(lock, |record, lock, now| record.status(lock.key, now)))
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        paged(None, move |from| async move {
+            let (mut keys, next) = self.keys(Search::Held, from, timeout).await?;
+            keys.retain(|key| key.starts_with(prefix) && !is_listed(key));
+
+            let mut page = Vec::new();
+            for keys in keys.chunks(MAX_BACKGROUND) {
+                let status = |key| {
+                    self.status(Lock {
+                        timeout,
+                        ..Lock::new(key, "", Duration::ZERO)
+                    })
+                };
+                for status in join_all(keys.iter().map(|key| status(key))).await {
+                    match status {
+                        Ok(status) if status.is_held() => page.push(status),
+                        Ok(_) => {}
+                        Err(error) if error.is_transient() => return Err(error),
+                        Err(error) => {
+                            warn!(target: "distlock", %error, "a lock is missing from the list");
+                        }
+                    }
+                }
+            }
+
+            Ok((page, next.map(Some)))
+        })
+    }
+
+    fn list_results<'a>(
+        &'a self,
+        prefix: &'a str,
+        suffix: &'a str,
+        timeout: Duration,
+    ) -> Pages<'a, String> {
+        pages(None, move |from| async move {
+            let (mut keys, next) = self.keys(Search::Held, from, timeout).await?;
+            keys.retain(|key| key.starts_with(prefix) && key.ends_with(suffix));
+            Ok((keys, next.map(Some)))
+        })
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
+        // The step recognizes this token, and then also corrects an older version's record after
+        // the clock was set back.
+        let lock = Lock {
+            token: REVOKER,
+            ..lock
+        };
+        boxed(self.step_one(lock, |record, _, now| record.revoke(now)))
+    }
+
+    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
+        let findings = self.on_thread(timeout, |steps| async move {
+            Ok(steps.backend.diagnose().await)
+        });
+        boxed(boxed(findings).unwrap_or_else(|error| Finding::of_connection(&error)))
+    }
+
+    fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {
+        let sweeps = async {
+            let mut from = None;
+            loop {
+                while self.is_disconnected.load(Ordering::Relaxed) {
+                    sleep(SWEEP_PAUSE).await;
+                }
+
+                match self.sweeping.run(boxed(self.sweep(from.take()))).await {
+                    Ok((deleted, next)) => {
+                        from = next;
+                        if deleted < MAX_BACKGROUND {
+                            sleep(SWEEP_PAUSE).await;
+                        }
+                    }
+                    Err(error) => {
+                        debug!(target: "distlock", %error, "expired records were not searched for");
+                        sleep(SWEEP_PAUSE).await;
+                    }
+                }
+            }
+        };
+
+        boxed(
+            join(
+                boxed(sweeps),
+                boxed(self.steps.waiters.send_heartbeats(self)),
+            )
+            .map(drop),
+        )
+    }
+}
+
+impl<B: Backend> SendHeartbeats for RecordStore<B> {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
+        let mut refusals = Vec::new();
+        for locks in locks.chunks(MAX_IN_FLIGHT) {
+            let mut steps = Vec::new();
+            for lock in locks {
+                let time = waiter_timeout(lock);
+                // A short timeout, so that one stuck key doesn't cost the other waiters their
+                // positions.
+                let lock = Lock {
+                    timeout: time / 4,
+                    ..*lock
+                };
+                steps.push(self.step_one(lock, move |record, lock, now| {
+                    record.heartbeat(lock, time + extra, time / 4, now)
+                }));
+            }
+
+            // An error becomes `None`, which makes that waiter poll by itself.
+            refusals.extend(
+                join_all(steps)
+                    .await
+                    .into_iter()
+                    .map(Result::unwrap_or_default),
+            );
+        }
+
+        Ok(refusals)
+    }
+}

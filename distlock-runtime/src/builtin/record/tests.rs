@@ -1,0 +1,69 @@
+//! Tests of a store on a backend that may block.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::thread::{self, ThreadId};
+use std::time::Duration;
+
+use super::backend::{Backend, Change, Found, Page, Search};
+use super::store::RecordStore;
+use crate::base::clock::unix_micros;
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::store::{Lock, Store};
+
+const LONG: Duration = Duration::from_secs(60);
+
+/// Has no records, and notes which threads read each key.
+#[derive(Clone, Default)]
+struct Threads(Arc<Mutex<HashMap<String, HashSet<ThreadId>>>>);
+
+impl std::fmt::Debug for Threads {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a backend for tests")
+    }
+}
+
+impl Backend for Threads {
+    type Version = ();
+    type Cursor = ();
+
+    const MAY_BLOCK: bool = true;
+
+    async fn get(&self, key: &str) -> Result<Found<()>> {
+        let mut threads = self.0.lock();
+        let of_key = threads.entry(key.to_owned()).or_default();
+        of_key.insert(thread::current().id());
+        let now = unix_micros();
+        Ok(Found { record: None, now })
+    }
+
+    async fn put_if(&self, _: &str, _: Option<()>, _: Change) -> Result<bool> {
+        Ok(true)
+    }
+
+    async fn keys(&self, _: Search, _: Option<()>) -> Result<Page<()>> {
+        Ok((Vec::new(), None))
+    }
+}
+
+/// On another thread, a release could overtake the request that it undoes.
+#[tokio::test]
+async fn a_key_keeps_its_thread() {
+    let threads = Threads::default();
+    let store = RecordStore::new(threads.clone(), LONG).unwrap();
+    for key in (0..32).map(|key: u8| key.to_string()) {
+        let locks = [Lock {
+            timeout: LONG,
+            ..Lock::new(&key, "token", LONG)
+        }];
+        store.acquire(&locks).await.unwrap();
+        store.wait(locks[0], &|_| ()).unwrap().await.unwrap();
+        store.renew(&locks, &|_, _| ()).await;
+        store.release(&locks, &|_, _| ()).await;
+    }
+    let threads = threads.0.lock();
+    assert!(threads.values().all(|of_key| of_key.len() == 1));
+    let all: HashSet<_> = threads.values().flatten().collect();
+    assert_eq!(all.len(), 2);
+}

@@ -1,0 +1,189 @@
+//! The Redis store: on one server, on a primary that Sentinel monitors, in a cluster, or on several
+//! independent servers (Redlock). This file chooses the implementation for a configuration.
+//!
+//! `redis/README.md` has a map of the files, and says what Redis contains.
+
+mod urls;
+mod topology;
+mod operations;
+mod transport;
+mod protocol;
+
+use std::sync::Arc;
+
+use redis::{Client, ConnectionAddr};
+
+use self::protocol::identity::Identity;
+use self::topology::cluster::Cluster;
+use self::topology::redlock::Redlock;
+use self::topology::server::Server;
+use self::topology::store::RedisStore;
+use self::transport::client::{Setup, configure, is_tls};
+use self::transport::connector::Target;
+use self::transport::sentinel::Service;
+use self::urls::Deployment;
+pub(super) use self::urls::SCHEMES;
+use super::config::Setting::{
+    self, ConnectTimeout, Credentials, Keys, PoolSize, Prefix, ReplicaAcks, SkipCheck,
+};
+use super::config::StoreConfig;
+use super::net::tls::{Tls, Trust};
+use crate::LockError;
+use crate::base::sync::Mutex;
+use crate::builtin::net::names::Names;
+use crate::store::Store;
+use crate::types::error::invalid;
+
+/// Creates a store for a URL. Nothing is sent before the store is used.
+pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    over(urls::parse(config.url())?, config)
+}
+
+/// Creates a Redlock store with one URL for each server.
+pub(super) fn open_redlock(
+    urls: &[String],
+    config: &StoreConfig,
+) -> Result<Arc<dyn Store>, LockError> {
+    over(urls::redlock(urls)?, config)
+}
+
+/// Creates a store with the connection settings of the application's own client.
+pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    config
+        .certificates
+        .none_for("a client of the `redis` crate has its own certificates")?;
+
+    let info = configure(own.get_connection_info().clone());
+    #[cfg(feature = "tls-no-provider")]
+    if is_tls(&info) {
+        // A client with native TLS needs no provider, so a missing one is no error here.
+        let _ = super::net::tls::install_provider();
+    }
+
+    let tls = match *info.addr() {
+        ConnectionAddr::TcpTls {
+            insecure,
+            tls_params: None,
+            ..
+        } => {
+            let trust = if insecure {
+                Trust::Unchecked
+            } else {
+                Trust::AuthorityAndName
+            };
+            Some(Tls::new(trust, &config.certificates, &[])?)
+        }
+        _ => None,
+    };
+
+    Ok(over_one(
+        Target::Server(Arc::new(info)),
+        Arc::new(Setup {
+            tls,
+            has_own_client: true,
+            ..setup(config)?
+        }),
+    ))
+}
+
+/// Creates the store that fits a deployment.
+fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    let has_tls = match &servers {
+        Deployment::One(info)
+        | Deployment::Service { primary: info, .. }
+        | Deployment::Cluster { template: info, .. } => is_tls(info),
+        Deployment::Redlock(servers) => servers.iter().all(is_tls),
+    };
+    if !has_tls {
+        config
+            .certificates
+            .none_for("the URL asks for no TLS; begin it with `rediss`")?;
+    }
+
+    #[cfg(feature = "tls-no-provider")]
+    if has_tls {
+        super::net::tls::install_provider()?;
+    }
+
+    let in_cluster = matches!(servers, Deployment::Cluster { .. });
+    let setup = Arc::new(Setup {
+        // In Redlock, a request to a slow server outlives its caller. If a failed batch resent that
+        // request, it could arrive after its own release.
+        has_batches: !matches!(servers, Deployment::Redlock(_)),
+        in_cluster,
+        may_be_sharded: in_cluster.into(),
+        ..setup(config)?
+    });
+
+    let target = |info| Target::Server(Arc::new(configure(info)));
+    Ok(match servers {
+        Deployment::One(info) => over_one(target(info), setup),
+        Deployment::Service {
+            name,
+            sentinels,
+            primary,
+        } => {
+            let sentinels = sentinels.into_iter().map(configure).collect();
+            let service = Service::new(name, sentinels, configure(primary), setup.clone());
+            over_one(Target::Service(Arc::new(service)), setup)
+        }
+        Deployment::Cluster { seeds, template } => Arc::new(RedisStore::new(
+            Cluster::new(seeds, configure(template), setup.clone()),
+            setup,
+        )),
+        Deployment::Redlock(_) if config.replica_acks > 0 => {
+            return Err(invalid(
+                "replica_acks",
+                "over several servers a majority of them is what confirms a lock",
+            ));
+        }
+        Deployment::Redlock(servers) => {
+            let server = |info| Server::new(target(info), &setup);
+            let servers = servers.into_iter().map(server).collect();
+            Arc::new(Redlock::new(servers, setup))
+        }
+    })
+}
+
+/// Creates a store on a single server, or on the primary of a Sentinel service.
+fn over_one(target: Target, setup: Arc<Setup>) -> Arc<dyn Store> {
+    Arc::new(RedisStore::new(Server::new(target, &setup), setup))
+}
+
+/// Validates the configuration, and returns the settings that all servers share.
+fn setup(config: &StoreConfig) -> Result<Setup, LockError> {
+    config.check(
+        "Redis",
+        &[
+            Prefix,
+            Keys,
+            ConnectTimeout,
+            Setting::Tls,
+            Credentials,
+            ReplicaAcks,
+            SkipCheck,
+        ],
+        &[PoolSize],
+    )?;
+
+    let prefix = config.redis_prefix()?.to_owned();
+    if prefix.contains(['{', '}']) {
+        return Err(invalid(
+            "prefix",
+            "it must not contain braces, which mark the part of a name that decides on its slot",
+        ));
+    }
+
+    let tls = Tls::new(Trust::AuthorityAndName, &config.certificates, &[])?;
+    Ok(Setup {
+        config: config.clone(),
+        tls: Some(tls),
+        has_own_client: false,
+        has_batches: true,
+        in_cluster: false,
+        may_be_sharded: false.into(),
+        identity: Identity::new(prefix, config.keys.unwrap_or_default()),
+        names: Names::default(),
+        logged: Mutex::default(),
+    })
+}

@@ -1,0 +1,354 @@
+//! Acquires locks over one connection, and parses the replies.
+//!
+//! The first attempt for a plain exclusive lock is one `SET NX PX`. Everything else runs a script.
+//! Scripts recognize the caller's own value, so a request whose reply was lost can be retried.
+
+use std::slice::from_ref;
+use std::time::Duration;
+
+use redis::Value;
+
+use super::eval::{RequestSize, too_few};
+use crate::FencingToken;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::builtin::Result;
+use crate::builtin::redis::protocol::address::elements;
+use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::protocol::errors::is_wrong_type;
+use crate::builtin::redis::protocol::name::Name;
+use crate::builtin::redis::protocol::outcomes::RenewReply;
+use crate::builtin::redis::protocol::scripts::{
+    ACQUIRE, ACQUIRE_ALL, SHARE, WAIT, acquire_all, acquire_marking, millis,
+};
+use crate::builtin::redis::protocol::value::{OTHER_PROGRAM, is_bare_lock, is_value_of, owner};
+use crate::builtin::redis::transport::connection::{Connection, since, timeout_of};
+use crate::builtin::wait::waiters::AcquireReply;
+use crate::store::{Boxed, Grant, Lock, Refusal, StoreError, WILL_QUEUE};
+use crate::types::error::WITHOUT_EXPIRY;
+use crate::types::options::Options;
+
+/// The status of an acquiring script that has refused the lock.
+const REFUSED: i64 = 0;
+
+/// The status of an acquiring script that has granted the lock.
+const GRANTED: i64 = 1;
+
+/// The status of an acquiring script that has found a saved result.
+const HAS_RESULT: i64 = 2;
+
+/// The status of an acquiring script that has granted the lock, and created its mark.
+const GRANTED_WITH_MARK: i64 = 3;
+
+/// The `PTTL` of a key without an expiry.
+const NO_EXPIRY: i64 = -1;
+
+/// The kind of an acquisition, which decides on the command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AcquireKind {
+    /// No earlier request with these tokens is unanswered.
+    First,
+    /// An earlier request may have set the locks.
+    Retry,
+    /// Joins the lock's queue if the lock isn't granted.
+    Wait,
+}
+
+/// The place of a refused caller in the lock's queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum QueuePosition {
+    First,
+    /// The caller is behind others, or not in the queue.
+    Unknown,
+}
+
+impl Connection {
+    /// Acquires all locks, or none.
+    pub(crate) async fn acquire(
+        &self,
+        locks: &[Lock<'_>],
+        kind: AcquireKind,
+    ) -> Result<AcquireReply> {
+        // A plain `SET` also serves a retry if there are no scripts: `query_holder` then recognizes
+        // our own value.
+        let may_set = kind == AcquireKind::First
+            || kind == AcquireKind::Retry && !self.link.capabilities.has_scripts;
+        match locks {
+            [lock] if may_set && !lock.fenced && !lock.idempotent && !lock.mode.is_shared() => {
+                self.set(lock).await
+            }
+            // Box the slow paths to keep the future small.
+            [lock] => boxed(self.acquire_by_script(lock, kind)).await,
+            _ => boxed(self.acquire_all(locks)).await,
+        }
+    }
+
+    /// Acquires a lock by a plain `SET`, which costs as much as in hand-written code.
+    async fn set(&self, lock: &Lock<'_>) -> Result<AcquireReply> {
+        let name = self.identity().name_of(lock);
+        let mut set = Command::new("SET")
+            .name(&name, "")
+            .value(lock)
+            .arg("NX")
+            .arg("PX")
+            .number(millis(lock.ttl));
+        set.is_deferrable = true;
+
+        match self.send(&set, lock.timeout).await {
+            Ok(Value::Okay) => Ok(AcquireReply::Granted(Grant::default())),
+            // The caller joins the queue next, so it doesn't need the holder's name.
+            Ok(Value::Nil) if lock.next_try == WILL_QUEUE => Ok(AcquireReply::Refused {
+                refusal: Refusal::by("another caller", Duration::ZERO),
+                ahead: None,
+            }),
+            // Box the slow path to keep the future small.
+            Ok(Value::Nil) => boxed(self.query_holder(&name, lock)).await,
+            Ok(other) => Err(self.unexpected(&other)),
+            Err(error) => Err(self.explain(error)),
+        }
+    }
+
+    /// Reads the holder and the remaining ttl of a lock whose `SET` was refused.
+    ///
+    /// The holder may have changed since the `SET`. A stale refusal is harmless: it only serves
+    /// messages and the backoff before the next attempt.
+    async fn query_holder(&self, name: &Name<'_>, lock: &Lock<'_>) -> Result<AcquireReply> {
+        let begin = Time::now();
+        // Read only the start, because another program's value may be megabytes long.
+        let holder = Command::new("GETRANGE")
+            .name(name, "")
+            .number(0)
+            .number(399);
+        let commands = [holder, Command::new("PTTL").name(name, "")];
+
+        // The SET was refused, so a failure of these commands leaves nothing to undo.
+        let explain = |error| self.explain(error).nothing_done();
+        let replies = self
+            .send_all(&commands, lock.timeout)
+            .await
+            .map_err(explain)?;
+
+        if let Some(Err(error)) = replies.first()
+            && is_wrong_type(error)
+        {
+            // A bare key of another type is another program's lock, such as Redisson's hash.
+            if self.identity().is_bare()
+                && let Some(Ok(remaining)) = replies.get(1)
+            {
+                return self.refused("", remaining, 0, QueuePosition::Unknown);
+            }
+
+            // A shared lock is a sorted set. The script checks whether all of its leases have
+            // expired.
+            return self
+                .acquire_by_script(&since(begin, lock), AcquireKind::Retry)
+                .await;
+        }
+
+        let replies: Result<Vec<_>, _> = replies.into_iter().collect();
+        match replies.map_err(explain)?.as_slice() {
+            [found, remaining] => {
+                let found = self.text(found)?;
+                if is_value_of(lock, &found) {
+                    // An earlier request of ours has set the lock. Restart its lease, which the
+                    // caller counts from this attempt.
+                    let lock = since(begin, lock);
+                    if self.link.capabilities.has_scripts {
+                        return self.acquire_by_script(&lock, AcquireKind::Retry).await;
+                    }
+
+                    let mut renewed = self.renew_without_scripts(&[lock], Time::now()).await;
+                    let reply = renewed.pop().unwrap_or_else(too_few)?;
+                    if RenewReply::parse(reply) == RenewReply::Extended {
+                        return Ok(AcquireReply::Granted(Grant::default()));
+                    }
+                }
+
+                self.refused(&found, remaining, 0, QueuePosition::Unknown)
+            }
+            other => Err(self.unexpected(&Value::Array(other.to_vec()))),
+        }
+    }
+
+    /// Acquires one lock with the script for its mode and for `kind`.
+    async fn acquire_by_script(&self, lock: &Lock<'_>, kind: AcquireKind) -> Result<AcquireReply> {
+        let script = match kind {
+            AcquireKind::Wait => &WAIT,
+            _ if lock.mode.is_shared() => &SHARE,
+            _ => &ACQUIRE,
+        };
+
+        let marking = match kind {
+            AcquireKind::First => self.eval_with_mark(script, acquire_marking, lock).await,
+            AcquireKind::Retry | AcquireKind::Wait => None,
+        };
+        let reply = match marking {
+            Some(reply) => reply?,
+            None => {
+                self.eval(
+                    script,
+                    &Lock {
+                        mark: None,
+                        ..*lock
+                    },
+                )
+                .await?
+            }
+        };
+
+        let status = elements(&reply).first().unwrap_or(&reply);
+        if let Some(mark) = lock.mark
+            && *status == Value::Int(GRANTED_WITH_MARK)
+        {
+            mark.confirm();
+        }
+
+        self.parse_reply(&reply, from_ref(lock), kind).await
+    }
+
+    /// Acquires several locks atomically, with `ACQUIRE_ALL`.
+    async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<AcquireReply> {
+        let Some(first) = locks.first() else {
+            return Ok(AcquireReply::Granted(Grant::default()));
+        };
+
+        let has_result = locks.iter().any(|lock| lock.idempotent);
+        let command = |eval| {
+            let command = acquire_all(eval, first, locks, self.identity());
+            // The batch script doesn't look for saved results.
+            if has_result {
+                command
+            } else {
+                self.batchable(command, &ACQUIRE_ALL, first, RequestSize::SeveralLocks)
+            }
+        };
+
+        let reply = self.call(&ACQUIRE_ALL, &command, timeout_of(locks)).await?;
+        self.parse_reply(&reply, locks, AcquireKind::Retry).await
+    }
+
+    /// Parses the reply of an acquiring script: an array that begins with the status. A grant may
+    /// also be the status alone.
+    async fn parse_reply(
+        &self,
+        reply: &Value,
+        locks: &[Lock<'_>],
+        kind: AcquireKind,
+    ) -> Result<AcquireReply> {
+        match elements(reply) {
+            [] if matches!(reply, Value::Int(GRANTED | GRANTED_WITH_MARK)) => {
+                Ok(AcquireReply::Granted(Grant::default()))
+            }
+            [
+                Value::Int(GRANTED | GRANTED_WITH_MARK),
+                token,
+                Value::Int(others),
+            ] => {
+                let fencing_token = if locks.first().is_some_and(|lock| lock.fenced) {
+                    let parsed = self.text(token)?.parse().ok().and_then(FencingToken::new);
+                    Some(parsed.ok_or_else(|| self.unexpected(token))?)
+                } else {
+                    None
+                };
+                Ok(AcquireReply::Granted(Grant {
+                    fencing_token,
+                    contended: *others > 0,
+                }))
+            }
+            // A script answers with the length in place of a long result.
+            [Value::Int(HAS_RESULT), Value::Int(bytes @ 0..), _] => {
+                self.replay(locks, usize::try_from(*bytes).unwrap_or(usize::MAX), kind)
+                    .await
+            }
+            [Value::Int(HAS_RESULT), result, _] => Ok(AcquireReply::Done(self.text(result)?)),
+            [
+                Value::Int(REFUSED),
+                holder,
+                remaining,
+                Value::Int(index),
+                Value::Int(first),
+            ] => {
+                let index = usize::try_from(*index).unwrap_or_default();
+                let position = if *first == 1 {
+                    QueuePosition::First
+                } else {
+                    QueuePosition::Unknown
+                };
+                self.refused(&self.text(holder)?, remaining, index, position)
+            }
+            _ => Err(self.unexpected(reply)),
+        }
+    }
+
+    /// Downloads the long result that a script has found. If the result has expired meanwhile,
+    /// tries to acquire the locks again. The future is boxed because it is recursive.
+    fn replay<'a>(
+        &'a self,
+        locks: &'a [Lock<'a>],
+        bytes: usize,
+        kind: AcquireKind,
+    ) -> Boxed<'a, Result<AcquireReply>> {
+        boxed(async move {
+            let Some(lock) = locks.iter().find(|lock| lock.idempotent) else {
+                return too_few();
+            };
+            match self.download(lock, bytes).await? {
+                Some(result) => Ok(AcquireReply::Done(result)),
+                None => self.acquire(locks, kind).await,
+            }
+        })
+    }
+
+    /// Builds the refusal for the lock at `index`. `remaining` is its `PTTL`. A key without an
+    /// expiry is no lock, and gives an error, unless it is a bare key.
+    fn refused(
+        &self,
+        holder: &str,
+        remaining: &Value,
+        index: usize,
+        position: QueuePosition,
+    ) -> Result<AcquireReply> {
+        let is_foreign = self.identity().is_bare() && !is_bare_lock(holder);
+        let mut name = if is_foreign {
+            OTHER_PROGRAM.to_owned()
+        } else {
+            owner(holder)
+        };
+
+        let remaining = match remaining {
+            Value::Int(NO_EXPIRY) if holder.is_empty() => {
+                let found = "a value that is not a string, or an empty one";
+                return Err(StoreError::foreign(found).at(index));
+            }
+            // Many locks have no expiry, such as redis-py's by default, or get it by a second
+            // command. Their holder deletes them.
+            Value::Int(NO_EXPIRY) if is_foreign => {
+                name.push_str(WITHOUT_EXPIRY);
+                Options::MAX_TTL
+            }
+            Value::Int(NO_EXPIRY) => {
+                let dots = if holder.chars().count() > 40 {
+                    ".."
+                } else {
+                    ""
+                };
+                let found = format!("the string `{holder:.40}{dots}` without an expiry");
+                return Err(StoreError::foreign(found).at(index));
+            }
+            // -2 means that the lock expired between `GETRANGE` and `PTTL`.
+            Value::Int(millis) => Duration::from_millis(u64::try_from(*millis).unwrap_or(0)),
+            other => return Err(self.unexpected(other)),
+        };
+
+        let refusal = Refusal {
+            index,
+            holder: name,
+            remaining,
+            unsettled: false,
+        };
+        Ok(AcquireReply::Refused {
+            refusal,
+            ahead: (position == QueuePosition::First).then_some(0),
+        })
+    }
+}

@@ -1,0 +1,244 @@
+//! Turns a server's settings into the findings of `Store::diagnose`.
+
+use std::time::Duration;
+
+use crate::builtin::ServerCheck;
+use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::transport::checks::Info;
+use crate::builtin::redis::transport::connection::Connection;
+use crate::builtin::redis::transport::connector::waiters_poll;
+use crate::store::{Finding, Severity};
+
+/// How a lock survives the failure of its server.
+#[derive(Clone, Copy)]
+pub(crate) enum Replication {
+    /// This many replicas acknowledge each lock.
+    Acks(u32),
+    /// Other independent servers have copies (Redlock).
+    Quorum,
+}
+
+impl Connection {
+    /// Returns findings about the server's `INFO`, and about our user's right to publish.
+    pub(crate) async fn diagnose(
+        &self,
+        replication: Replication,
+        timeout: Duration,
+    ) -> Vec<Finding> {
+        let info = self.request(&Command::new("INFO"), timeout).await;
+        let mut findings = match info.and_then(|info| self.text(&info)) {
+            Ok(info) => judge(&Info(&info), replication),
+            Err(error) => {
+                let fix = "grant `+info`; it shows the version, eviction, persistence and replicas";
+                vec![Finding::unknown("settings", error.to_string(), fix)]
+            }
+        };
+
+        if !self.identity().is_bare()
+            && let Err(error) = self.try_to_publish(timeout).await
+        {
+            findings.push(waiters_poll(&error));
+        }
+
+        findings
+    }
+}
+
+/// Returns four findings: version, eviction, persistence and replicas.
+fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
+    let problems = info.problems();
+    let judged = |check, name, severity, good: &str| match problems
+        .iter()
+        .find(|(found, _)| *found == check)
+    {
+        Some((_, text)) => {
+            let (found, fix) = text
+                .rsplit_once("; ")
+                .unwrap_or((text, "upgrade the server"));
+            Finding::problem(severity, name, found, fix)
+        }
+        None => Finding::ok(name, good),
+    };
+
+    let version = match (info.field("valkey_version"), info.field("redis_version")) {
+        (Some(version), _) => format!("Valkey {version}"),
+        (None, version) => format!("Redis {}", version.unwrap_or("of an unknown version")),
+    };
+
+    // Without a memory limit, no policy evicts anything yet.
+    let eviction = if info.field("maxmemory") == Some("0") {
+        Severity::Warning
+    } else {
+        Severity::Error
+    };
+    let age = if info.is_too_old() {
+        Severity::Error
+    } else {
+        Severity::Warning
+    };
+    // Replicas that confirm each lock keep it if the server fails, unless all fail together.
+    let persistence = match replication {
+        Replication::Acks(1..) => Severity::Warning,
+        _ => Severity::Error,
+    };
+
+    let role = judged(ServerCheck::Role, "replicas", Severity::Error, "");
+    let mut findings = vec![
+        judged(ServerCheck::Version, "version", age, &version),
+        judged(
+            ServerCheck::Eviction,
+            "eviction",
+            eviction,
+            "`maxmemory-policy noeviction`",
+        ),
+        judged(
+            ServerCheck::Persistence,
+            "persistence",
+            persistence,
+            "`appendonly yes`",
+        ),
+        if role.severity == Severity::Ok {
+            replicas(info, replication)
+        } else {
+            role
+        },
+    ];
+
+    // Managed services omit fields. Report a missing field as unknown, not as good.
+    for (finding, field) in findings.iter_mut().zip([
+        "redis_version",
+        "maxmemory_policy",
+        "aof_enabled",
+        "connected_slaves",
+    ]) {
+        if info.field(field).is_none() || field == "aof_enabled" && info.is_loading() {
+            *finding = Finding::unknown(
+                finding.check,
+                format!("`INFO` doesn't tell `{field}` now"),
+                "look it up at the server",
+            );
+        }
+    }
+
+    findings
+}
+
+/// Compares the number of connected replicas with what `replication` needs.
+fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
+    let connected: u32 = info
+        .field("connected_slaves")
+        .and_then(|count| count.parse().ok())
+        .unwrap_or_default();
+
+    match (connected, replication) {
+        (0, Replication::Acks(0) | Replication::Quorum) => {
+            Finding::ok("replicas", "none, so no failover loses a lock")
+        }
+        (_, Replication::Quorum) => Finding::warning(
+            "replicas",
+            format!("{connected}, and a promoted one may vote for a second holder"),
+            "run the servers of Redlock without replicas",
+        ),
+        (_, Replication::Acks(0)) => Finding::warning(
+            "replicas",
+            format!(
+                "{connected}, which confirm nothing, so a failover can lose a lock or a result"
+            ),
+            "set `replica_acks` in your services, or use fencing tokens",
+        ),
+        (_, Replication::Acks(acks)) if acks > connected => Finding::error(
+            "replicas",
+            format!("{connected}, and `replica_acks` is {acks}, so no lock is granted"),
+            "connect more replicas, or lower `replica_acks`",
+        ),
+        (_, Replication::Acks(acks)) if acks < connected => Finding::warning(
+            "replicas",
+            format!(
+                "{connected}, of which {acks} confirm each lock, so a failover to another one can \
+                 lose a lock or a result"
+            ),
+            "set `replica_acks` to the number of replicas, or use fencing tokens",
+        ),
+        (_, Replication::Acks(acks)) => Finding::ok(
+            "replicas",
+            format!("{connected}, of which {acks} confirm each lock"),
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn problems(info: &str, replication: Replication) -> Vec<(&'static str, Severity)> {
+        let findings = judge(&Info(info), replication)
+            .into_iter()
+            .filter(|finding| finding.severity != Severity::Ok);
+        findings
+            .map(|finding| (finding.check, finding.severity))
+            .collect()
+    }
+
+    #[test]
+    fn settings_are_judged_by_their_risk() {
+        const GOOD: &str = "redis_version:7.2.0\nmaxmemory:0\nmaxmemory_policy:noeviction\naof_enabled:1\nconnected_slaves:0\n";
+        let table = [
+            (
+                "redis_version:5.0.14",
+                Replication::Acks(0),
+                ("version", Severity::Error),
+            ),
+            (
+                "redis_version:6.0.0",
+                Replication::Acks(0),
+                ("version", Severity::Warning),
+            ),
+            (
+                "maxmemory_policy:allkeys-lru",
+                Replication::Acks(0),
+                ("eviction", Severity::Warning),
+            ),
+            (
+                "loading:1\naof_enabled:0",
+                Replication::Acks(0),
+                ("persistence", Severity::Unknown),
+            ),
+            (
+                "connected_slaves:1",
+                Replication::Acks(2),
+                ("replicas", Severity::Error),
+            ),
+            (
+                "connected_slaves:2",
+                Replication::Acks(1),
+                ("replicas", Severity::Warning),
+            ),
+            (
+                "connected_slaves:1\naof_enabled:0",
+                Replication::Acks(1),
+                ("persistence", Severity::Warning),
+            ),
+            (
+                "connected_slaves:1",
+                Replication::Quorum,
+                ("replicas", Severity::Warning),
+            ),
+        ];
+        for (field, replication, expected) in table {
+            assert_eq!(
+                problems(&format!("{field}\n{GOOD}"), replication),
+                [expected]
+            );
+        }
+        assert_eq!(
+            problems(&format!("connected_slaves:1\n{GOOD}"), Replication::Acks(1)),
+            []
+        );
+        assert!(
+            problems("", Replication::Quorum)
+                .iter()
+                .map(|(_, severity)| severity)
+                .eq(&[Severity::Unknown; 4])
+        );
+    }
+}

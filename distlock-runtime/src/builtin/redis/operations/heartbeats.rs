@@ -1,0 +1,77 @@
+//! Sends the heartbeats that keep idle waiters in their queues.
+
+use std::slice::from_ref;
+use std::time::Duration;
+
+use redis::Value;
+
+use crate::builtin::Result;
+use crate::builtin::redis::protocol::errors::is_noscript;
+use crate::builtin::redis::protocol::scripts::{HEARTBEAT, heartbeat};
+use crate::builtin::redis::protocol::value::owner;
+use crate::builtin::redis::transport::connection::{Connection, timeout_of};
+use crate::builtin::wait::heartbeats::Refusals;
+use crate::store::{Lock, Refusal};
+
+impl Connection {
+    /// Sends the heartbeats of all locks in one command. If the keys may be on several shards,
+    /// pipelines one command for each lock.
+    pub(crate) async fn heartbeats(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
+        let command = |eval, locks: &[Lock<'_>]| heartbeat(eval, locks, self.identity(), extra);
+        let timeout = timeout_of(locks);
+
+        if self.endpoint.setup.has_one_shard() {
+            match self
+                .call(&HEARTBEAT, &|eval| command(eval, locks), timeout)
+                .await
+            {
+                // The server may refuse the command because of one lock, or because of their slots.
+                Err(error) if !error.is_transient() => {}
+                reply => return Ok(self.refusals(&reply?)),
+            }
+        }
+
+        let mut commands: Vec<_> = locks
+            .iter()
+            .map(|lock| command(HEARTBEAT.by_hash(), from_ref(lock)))
+            .collect();
+        let explain = |error| self.explain(error);
+        let mut replies = self.send_all(&commands, timeout).await.map_err(explain)?;
+
+        // After `NOSCRIPT`, resend the pipeline with one `EVAL`, which loads the script for the
+        // commands behind it.
+        let unknown = replies
+            .iter()
+            .position(|reply| reply.as_ref().is_err_and(is_noscript));
+        if let Some((first, lock)) =
+            unknown.and_then(|index| commands.get_mut(index).zip(locks.get(index)))
+        {
+            *first = command(HEARTBEAT.by_text(), from_ref(lock));
+            replies = self.send_all(&commands, timeout).await.map_err(explain)?;
+        }
+
+        Ok(replies
+            .into_iter()
+            .map(|reply| self.refusals(&reply.ok()?).pop()?)
+            .collect())
+    }
+
+    /// Parses the pairs of holder and remaining milliseconds that `HEARTBEAT` returns. -1 becomes
+    /// `None`: that waiter has to run `WAIT` itself.
+    fn refusals(&self, reply: &Value) -> Refusals {
+        let obstacle = |pair: &[Value]| {
+            let [holder, Value::Int(remaining)] = pair else {
+                return None;
+            };
+            let remaining = Duration::from_millis(u64::try_from(*remaining).ok()?);
+            Some(Refusal::by(owner(&self.text(holder).ok()?), remaining))
+        };
+
+        reply
+            .as_sequence()
+            .unwrap_or_default()
+            .chunks(2)
+            .map(obstacle)
+            .collect()
+    }
+}

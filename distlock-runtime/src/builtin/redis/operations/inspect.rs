@@ -1,0 +1,106 @@
+//! Reads the status of locks, revokes them, and scans for their keys.
+
+use std::time::Duration;
+
+use redis::from_redis_value_ref;
+
+use crate::builtin::Result;
+use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::protocol::identity::Identity;
+use crate::builtin::redis::protocol::name::Pattern;
+use crate::builtin::redis::protocol::scripts::Script;
+use crate::builtin::redis::protocol::value::{OTHER_PROGRAM, holder, is_bare_lock, owner};
+use crate::builtin::redis::transport::connection::Connection;
+use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, StoreError, Waiter};
+
+/// The `COUNT` of `SCAN`: about how many keys one call examines.
+const COUNT: u64 = 1_000;
+
+/// Holders or waiters, each with its mode, its value and its remaining milliseconds.
+type Callers = Vec<(String, Vec<u8>, i64)>;
+
+impl Connection {
+    /// Runs `STATUS` or `REVOKE`.
+    pub(crate) async fn inspect(
+        &self,
+        script: &'static Script,
+        lock: &Lock<'_>,
+    ) -> Result<LockStatus> {
+        let reply = self.eval(script, lock).await?;
+        let (holders, waiters, result): (Callers, Callers, i64) =
+            from_redis_value_ref(&reply).map_err(|_| self.unexpected(&reply))?;
+
+        let mut status = LockStatus::new(lock.key);
+        for (kind, value, remaining) in &holders {
+            let value = String::from_utf8_lossy(value);
+            // The script sends no value for a key that has no string. Without an expiry, that is
+            // data.
+            let may_be_lock = *remaining >= 0 || !value.is_empty();
+            if self.identity().is_bare() && may_be_lock && !is_bare_lock(&value) {
+                status.holders.push(Holder {
+                    remaining: duration(*remaining),
+                    ..Holder::new(OTHER_PROGRAM, LockMode::Exclusive)
+                });
+                continue;
+            }
+
+            let remaining = duration(*remaining).ok_or_else(|| {
+                StoreError::foreign("a value without an expiry, or of another type")
+            })?;
+            let holder = holder(&value, mode(kind));
+            status.holders.push(Holder {
+                remaining: Some(remaining),
+                ..holder
+            });
+        }
+
+        for (kind, value, _) in &waiters {
+            status.waiters.push(Waiter::new(
+                owner(&String::from_utf8_lossy(value)),
+                mode(kind),
+            ));
+        }
+
+        // `result` is a `PTTL`, so -2 means that no result is saved.
+        status.result = (result != -2).then(|| SavedResult::lasting(duration(result)));
+        Ok(status)
+    }
+
+    /// Runs one `SCAN`. Returns the next cursor, which is 0 at the end, and the keys found.
+    pub(crate) async fn scan(
+        &self,
+        pattern: Pattern<'_>,
+        cursor: u64,
+        timeout: Duration,
+    ) -> Result<(u64, Vec<String>)> {
+        let Identity { prefix, layout, .. } = self.identity();
+        let scan = Command::new("SCAN")
+            .number(cursor)
+            .arg("MATCH")
+            .arg(&pattern.glob(*layout, prefix))
+            .arg("COUNT")
+            .number(COUNT);
+
+        let reply = self.request(&scan, timeout).await?;
+        let (next, found): (u64, Vec<Vec<u8>>) =
+            from_redis_value_ref(&reply).map_err(|_| self.unexpected(&reply))?;
+
+        let key = |name: &Vec<u8>| {
+            pattern.key_in(*layout, str::from_utf8(name).ok()?.strip_prefix(prefix)?)
+        };
+        Ok((next, found.iter().filter_map(key).collect()))
+    }
+}
+
+fn duration(millis: i64) -> Option<Duration> {
+    millis.try_into().ok().map(Duration::from_millis)
+}
+
+/// Parses a mode as the scripts write it: empty, `r`, or `p<permits>`.
+fn mode(kind: &str) -> LockMode {
+    match kind.strip_prefix('p') {
+        Some(permits) => LockMode::Permits(permits.parse().unwrap_or(u32::MAX)),
+        None if kind.is_empty() => LockMode::Exclusive,
+        None => LockMode::Read,
+    }
+}

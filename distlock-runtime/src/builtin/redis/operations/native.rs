@@ -1,0 +1,75 @@
+//! Releases and renewals by the compare-and-delete and compare-and-set commands of newer servers.
+//! Such a command costs the server a sixth of a script.
+
+use std::sync::atomic::Ordering;
+
+use redis::Value;
+
+use crate::base::clock::Time;
+use crate::builtin::Result;
+use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::protocol::errors::is_unsupported;
+use crate::builtin::redis::protocol::outcomes::Freed;
+use crate::builtin::redis::protocol::scripts::{FREE_UNWAITED, millis};
+use crate::builtin::redis::transport::connection::{Connection, left, timeout_of};
+use crate::store::Lock;
+
+impl Connection {
+    /// Releases an exclusive lock that nobody waits for. Nothing is released if the lock isn't
+    /// ours, or if others wait: they have added a flag to the value.
+    pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Result<Freed> {
+        let name = self.identity().name_of(lock);
+        if !self.refuses_native.load(Ordering::Relaxed)
+            && let Some(delete) = self.link.capabilities.delete(&name, lock)
+        {
+            match self.send(&delete, lock.timeout).await {
+                // Our user may lack the right, or a proxy may not know the command.
+                Err(error) if is_unsupported(&error) => {
+                    self.refuses_native.store(true, Ordering::Relaxed);
+                }
+                reply => {
+                    return self
+                        .int_reply(reply, &FREE_UNWAITED)
+                        .map(Freed::from_unwaited);
+                }
+            }
+        }
+
+        self.run(&FREE_UNWAITED, lock)
+            .await
+            .map(Freed::from_unwaited)
+    }
+
+    /// Renews exclusive locks by `SET .. IFEQ`, on a server without scripts. Such a server has no
+    /// queues, so no waiter has changed our values.
+    pub(crate) async fn renew_without_scripts(
+        &self,
+        locks: &[Lock<'_>],
+        begin: Time,
+    ) -> Vec<Result<i64>> {
+        let renew = |lock: &Lock<'_>| {
+            Command::new("SET")
+                .name(&self.identity().name_of(lock), "")
+                .value(lock)
+                .arg("IFEQ")
+                .value(lock)
+                .arg("PX")
+                .number(millis(lock.ttl))
+        };
+        let renewals: Vec<_> = locks.iter().map(renew).collect();
+
+        let was_set = |reply| match reply {
+            Ok(Value::Okay) => Ok(1),
+            Ok(Value::Nil) => Ok(0),
+            Ok(other) => Err(self.unexpected(&other)),
+            Err(error) => Err(self.explain(error)),
+        };
+        match self
+            .send_all(&renewals, left(timeout_of(locks), begin))
+            .await
+        {
+            Ok(replies) => replies.into_iter().map(was_set).collect(),
+            Err(error) => vec![Err(self.explain(error)); locks.len()],
+        }
+    }
+}

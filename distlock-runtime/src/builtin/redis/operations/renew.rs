@@ -1,0 +1,108 @@
+//! Renews locks. One command renews many exclusive locks, which costs client and server less than a
+//! command for each.
+
+use futures_util::future::join;
+use redis::Value;
+
+use super::eval::too_few;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::builtin::Result;
+use crate::builtin::redis::protocol::scripts::{RENEW_ALL, renew_all, renewal};
+use crate::builtin::redis::transport::connection::{Connection, left, timeout_of};
+use crate::store::{Lock, StoreError};
+
+/// The reply of the renewal script for each lock: positive for success, 0 if the lock is lost, and
+/// -1 if it is revoked.
+type Replies = Vec<Result<i64>>;
+
+impl Connection {
+    /// Renews locks. If the connection stays silent meanwhile, the next try gets a new one.
+    pub(crate) async fn renew(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
+        let replies = self.send_renewals(locks, begin).await;
+
+        let is_unanswered =
+            |reply: &Result<_>| reply.as_ref().is_err_and(StoreError::is_unanswered);
+        if replies.iter().any(is_unanswered) {
+            self.retire_if_silent_for(timeout_of(locks));
+        }
+        replies
+    }
+
+    /// Renews exclusive locks in one command. A shared lock, and a lock with a result to save, has
+    /// a command of its own. So has each lock if there may be several shards.
+    async fn send_renewals(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
+        if !self.link.capabilities.has_scripts {
+            return self.renew_without_scripts(locks, begin).await;
+        }
+        if !self.endpoint.setup.has_one_shard() {
+            return self.run_all(&renewal, locks, begin).await;
+        }
+
+        let is_exclusive = |lock: &Lock<'_>| !lock.mode.is_shared() && lock.save.is_none();
+        if locks.len() > 1 && locks.iter().all(is_exclusive) {
+            return self.renew_together(locks, begin).await;
+        }
+
+        let (exclusive, shared): (Vec<Lock<'_>>, Vec<_>) =
+            locks.iter().partition(|lock| is_exclusive(lock));
+        if exclusive.len() < 2 {
+            return self.run_all(&renewal, locks, begin).await;
+        }
+
+        let together = self.renew_together(&exclusive, begin);
+        let (exclusive, shared) = join(
+            boxed(together),
+            boxed(self.run_all(&renewal, &shared, begin)),
+        )
+        .await;
+
+        // Merge the replies back into the order of `locks`.
+        let mut exclusive = exclusive.into_iter();
+        let mut shared = shared.into_iter();
+        let replies = locks.iter().map(|lock| {
+            if is_exclusive(lock) {
+                exclusive.next()
+            } else {
+                shared.next()
+            }
+        });
+        replies.map(|reply| reply.unwrap_or_else(too_few)).collect()
+    }
+
+    /// Renews exclusive locks by `RENEW_ALL`. Falls back to single commands if the server rejects
+    /// it.
+    async fn renew_together(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
+        let command = |eval| renew_all(eval, locks, self.identity());
+        let left = left(timeout_of(locks), begin);
+        let replies = match self.call(&RENEW_ALL, &command, left).await {
+            Ok(lost) => self
+                .renewed_except(&lost, locks.len())
+                .ok_or_else(|| self.unexpected(&lost)),
+            // The server may refuse the command because of one lock, or because there are so many.
+            Err(error) if !error.is_transient() => {
+                return self.run_all(&renewal, locks, begin).await;
+            }
+            Err(error) => Err(error),
+        };
+        replies.unwrap_or_else(|error| vec![Err(error); locks.len()])
+    }
+
+    /// Parses the reply of `RENEW_ALL`, which lists only the locks that weren't renewed. Returns
+    /// `None` if the reply is malformed.
+    fn renewed_except(&self, lost: &Value, locks: usize) -> Option<Replies> {
+        let Value::Array(lost) = lost else {
+            return None;
+        };
+
+        let mut replies = vec![Ok(1); locks];
+        for pair in lost.chunks(2) {
+            let [Value::Int(index), why] = pair else {
+                return None;
+            };
+            *replies.get_mut(usize::try_from(*index).ok()?)? = self.number(why);
+        }
+
+        Some(replies)
+    }
+}

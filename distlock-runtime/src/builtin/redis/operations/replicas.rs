@@ -1,0 +1,205 @@
+//! Waits until enough replicas acknowledge a lock or a saved result (`replica_acks`).
+//!
+//! `WAIT` blocks its connection until replicas acknowledge or its timeout passes. So it runs on a
+//! second connection. On the shared one, a failing replica would stall every caller.
+//!
+//! # Steps
+//!
+//! 1. The caller opens the second connection, and then acquires the lock over the shared one.
+//! 2. The caller joins the second connection's `AckBatch`, with a renewal for each of its locks.
+//! 3. One member at a time is the leader. It pipelines the renewals of all members, and one `WAIT`.
+//! 4. If enough replicas acknowledge, each member whose renewals succeeded is confirmed. A member
+//!    whose renewal failed gets that error. If too few acknowledge, only the leader fails, and the
+//!    next leader retries for the others within its own timeout.
+//!
+//! # Why this is correct
+//!
+//! `WAIT` covers only the writes of its own connection, and the renewals are those writes.
+//! Replication keeps the order of writes, so a replica that has a renewal also has the earlier
+//! acquisition. The renewal also proves that this server still has the lock.
+//!
+//! This can't be a `Store` that wraps another: `WAIT` must go to the node that has granted the
+//! lock, and only the code that follows a cluster's redirects knows that node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{RedisError, Value};
+
+use crate::base::clock::Time;
+use crate::builtin::Result;
+use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::protocol::scripts::{Script, millis};
+use crate::builtin::redis::transport::ack_batch::Renewal;
+use crate::builtin::redis::transport::connection::{Connection, left, timeout_of};
+use crate::builtin::redis::transport::pool::Pool;
+use crate::store::{Lock, StoreError};
+
+/// The number of replicas that must acknowledge a lock, and the connections for `WAIT`.
+pub(crate) struct Replicas {
+    pub(crate) count: u32,
+    pub(crate) pool: Arc<Pool>,
+}
+
+/// Chooses the script whose write the replicas must acknowledge for a lock.
+type Write = fn(&Lock<'_>) -> &'static Script;
+
+/// The connection for `WAIT`, which is opened before the write that it confirms.
+pub(crate) struct AckRoute {
+    connection: Arc<Connection>,
+    /// The start of the timeout that the write and its confirmation share.
+    pub(crate) sent: Time,
+}
+
+impl Replicas {
+    /// Opens the connection for `WAIT`, and starts the timeout.
+    pub(crate) async fn connect(&self, timeout: Duration) -> Result<AckRoute> {
+        let connection = self.pool.get(timeout).await?;
+        Ok(AckRoute {
+            connection,
+            sent: Time::now(),
+        })
+    }
+
+    /// Runs `write` for each lock, and returns once enough replicas have acknowledged it. Retries
+    /// once if the connection was closed.
+    pub(crate) async fn confirm(
+        &self,
+        write: Write,
+        route: &AckRoute,
+        locks: &[Lock<'_>],
+    ) -> Result<()> {
+        let left = || left(timeout_of(locks), route.sent);
+        match self
+            .join_batch(write, &route.connection, locks, left())
+            .await
+        {
+            // The server may have closed an idle connection.
+            Err(interrupted) if interrupted.is_interrupted() => {
+                let connection = self.pool.get(left()).await?;
+                self.join_batch(write, &connection, locks, left()).await
+            }
+            reply => reply,
+        }
+    }
+
+    /// Joins the connection's batch, and sends it unless an earlier leader has settled this member.
+    async fn join_batch(
+        &self,
+        write: Write,
+        connection: &Connection,
+        locks: &[Lock<'_>],
+        timeout: Duration,
+    ) -> Result<()> {
+        let begin = Time::now();
+
+        // Send the script's text. After a `NOSCRIPT`, `WAIT` would have no write to wait for.
+        let renewals = locks.iter().map(|lock| {
+            let script = write(lock);
+            (
+                script,
+                script.command(script.source.by_text(), lock, connection.identity()),
+            )
+        });
+        let member = connection.acks.join(renewals.collect());
+
+        let (wait, limit) = split_timeout(timeout);
+        let Ok(_leader) = tokio::time::timeout(limit, connection.acks.leader.lock()).await else {
+            return Err(self.timed_out(connection, wait));
+        };
+
+        // An earlier leader has sent our renewals while we waited for the mutex.
+        if let Some(reply) = member.take_result() {
+            return reply;
+        }
+
+        let sent = self.send_batch(connection, left(timeout, begin)).await;
+        member.take_result().unwrap_or(sent)
+    }
+
+    /// Pipelines the renewals of all members and one `WAIT`, and settles the members (step 4).
+    /// Returns an error if too few replicas have acknowledged.
+    async fn send_batch(&self, connection: &Connection, timeout: Duration) -> Result<()> {
+        let (wait_time, timeout) = split_timeout(timeout);
+        let members = connection.acks.members();
+        let renewals = members
+            .iter()
+            .flat_map(|member| &member.renewals)
+            .map(|(_, renewal)| renewal.clone());
+        let wait = Command::new("WAIT")
+            .number(u64::from(self.count))
+            .number(millis(wait_time));
+        let commands: Vec<_> = renewals.chain([wait]).collect();
+
+        let mut replies = match connection.send_all(&commands, timeout).await {
+            Ok(replies) => replies,
+            Err(error) if error.is_timeout() => return Err(self.timed_out(connection, wait_time)),
+            Err(error) => return Err(connection.explain(error)),
+        };
+
+        let enough = match replies.pop().unwrap_or(Ok(Value::Nil)) {
+            Ok(Value::Int(count)) if count >= i64::from(self.count) => Ok(()),
+            Ok(Value::Int(count)) => Err(StoreError::transient(format!(
+                "{count} of {} replicas of {} confirmed the lock within {}ms, so it does not count",
+                self.count,
+                connection.address(),
+                wait_time.as_millis()
+            ))),
+            Ok(other) => Err(connection.unexpected(&other)),
+            Err(error) => Err(connection.explain(error)),
+        };
+
+        let mut replies = replies.into_iter();
+        for member in members {
+            match are_held(connection, &member.renewals, replies.by_ref()) {
+                // Leave the member unsettled: it may have time left for another `WAIT`.
+                Ok(()) if enough.is_err() => {}
+                reply => member.complete(reply),
+            }
+        }
+
+        enough
+    }
+
+    /// Returns the error for a `WAIT` that got no reply in time.
+    fn timed_out(&self, connection: &Connection, wait_time: Duration) -> StoreError {
+        StoreError::unanswered(format!(
+            "{} did not say in time how many of {} replicas confirmed the lock within {}ms, so it \
+             does not count",
+            connection.address(),
+            self.count,
+            wait_time.as_millis()
+        ))
+    }
+}
+
+/// Consumes the replies to one member's renewals. Fails unless all of them succeeded.
+fn are_held(
+    connection: &Connection,
+    renewals: &[Renewal],
+    replies: &mut impl Iterator<Item = Result<Value, RedisError>>,
+) -> Result<()> {
+    // Consume all of them before an early return, so that the next member reads its own.
+    let replies: Vec<_> = renewals.iter().zip(replies).collect();
+
+    for ((script, _), renewed) in replies {
+        if connection.int_reply(renewed, script)? != 1 {
+            let text = format!(
+                "a lock was gone from {} before replicas confirmed it",
+                connection.address()
+            );
+            return Err(StoreError::transient(text));
+        }
+    }
+
+    Ok(())
+}
+
+/// Returns the timeout to pass to `WAIT`, and the timeout for its reply. The last sixteenth of
+/// `time` is left for releasing the lock again.
+fn split_timeout(time: Duration) -> (Duration, Duration) {
+    let limit = time * 15 / 16;
+    // Redis checks the timeouts of `WAIT` ten times a second, so the reply may be 100 ms late.
+    let wait = limit.saturating_sub(Duration::from_millis(120));
+    (wait.max(time / 2), limit)
+}

@@ -1,0 +1,268 @@
+//! Tracks unanswered acquisitions. They got no reply, so they may have set a lock, or may
+//! still set it. A release over another connection could overtake such a request. The lock would
+//! then block others until it expires.
+//!
+//! # Data
+//!
+//! [`Unanswered`] maps a lock (token and key) to an entry, [`PendingRequests`], which lists the
+//! connection of each unanswered request. An entry expires some seconds after the lock's ttl.
+//!
+//! # Invariant
+//!
+//! Redis runs the commands of a connection in order. So a reply to a later command on the same
+//! connection proves that the request has run, or never will. Only a batched release can be written
+//! before an earlier acquisition, so step 4 first closes the open batches.
+//!
+//! # Steps
+//!
+//! 1. Each acquisition runs under an [`InFlight`] guard. If it is cancelled or gets no reply, the
+//!    guard adds its connection to the entry.
+//! 2. A reply to a later acquisition of the lock resolves the requests on that connection.
+//! 3. A release first goes over the current connection. If it finds the lock held and the
+//!    [`Origin`] is known, it skips step 4.
+//! 4. Otherwise the release is repeated over each connection in the entry. A reply resolves the
+//!    requests on that connection. Without a reply, the connection is dropped, and its requests
+//!    stay unanswered.
+//! 5. While the entry exists, a release reports `settled: false`, and the lock manager repeats it
+//!    later.
+
+use std::sync::Arc;
+
+use crate::base::clock::Time;
+use crate::base::erased::join_all;
+use crate::builtin::Result;
+use crate::builtin::expiring_map::ExpiringMap;
+use crate::builtin::redis::protocol::outcomes::Freed;
+use crate::builtin::redis::transport::connection::{Connection, since};
+use crate::builtin::wait::waiters::AcquireReply;
+use crate::store::{Lock, Released, StoreError};
+
+/// The number of connections from which an entry gives up that of its oldest request for each new
+/// request. An entry keeps its connections open.
+const MAX_CONNECTIONS: usize = 4;
+
+/// The unanswered requests of a store.
+pub(crate) struct Unanswered(ExpiringMap<PendingRequests>);
+
+/// The unanswered requests for one lock.
+#[derive(Default)]
+struct PendingRequests {
+    /// The connection of each request. `None` if the connection has failed or was dropped for
+    /// [`MAX_CONNECTIONS`], so that no reply can resolve the request.
+    requests: Vec<Option<Arc<Connection>>>,
+    /// Whether another request for the lock was granted, and the lock wasn't released since.
+    granted: bool,
+}
+
+/// A guard for an acquisition in flight. Dropping it without a reply records it as unanswered.
+pub(crate) struct InFlight<'a> {
+    unanswered: &'a Unanswered,
+    locks: &'a [Lock<'a>],
+    /// The connection of the request. `None` before the request is sent, and after its reply.
+    pub(crate) sent_on: Option<Arc<Connection>>,
+}
+
+impl Unanswered {
+    pub(crate) fn new() -> Unanswered {
+        Unanswered(ExpiringMap::new())
+    }
+
+    /// Returns `true` if a request for one of the locks is unanswered.
+    pub(crate) fn has(&self, locks: &[Lock<'_>]) -> bool {
+        !self.0.is_empty()
+            && locks
+                .iter()
+                .any(|lock| self.0.change(lock, |entry| entry.is_some()))
+    }
+
+    /// Returns the guard for an acquisition of `locks`.
+    pub(crate) fn begin<'a>(&'a self, locks: &'a [Lock<'a>]) -> InFlight<'a> {
+        InFlight {
+            unanswered: self,
+            locks,
+            sent_on: None,
+        }
+    }
+
+    /// Awaits `release`, and then releases the lock behind its unanswered requests (steps 3 to 5).
+    pub(crate) async fn release(
+        &self,
+        lock: &Lock<'_>,
+        release: impl Future<Output = Result<Released>>,
+    ) -> Result<Released> {
+        let begin = Time::now();
+        // Finish `release` before using the old connections. Otherwise one of them could delete the
+        // lock first and lose its reply. `release` would then find nothing, and report a loss to a
+        // holder that never lost its lock.
+        let mut held = release.await?.held;
+
+        let (connections, origin) = self.0.change(lock, |entry| match entry {
+            Some(entry) => (entry.connections(), entry.origin(lock)),
+            None => (Vec::new(), Origin::Unknown),
+        });
+
+        // If the lock's origin is known, the caller needn't wait for old connections, which may
+        // hang.
+        if !held || origin == Origin::Unknown {
+            held |= self.release_behind(&since(begin, lock), &connections).await;
+        }
+
+        if held {
+            self.0
+                .change(lock, |entry| PendingRequests::freed(entry, origin));
+        }
+        Ok(Released {
+            held,
+            settled: !self.has(&[*lock]),
+        })
+    }
+
+    /// Releases the lock over each connection. Returns `true` if one of the releases found it held.
+    async fn release_behind(&self, lock: &Lock<'_>, connections: &[Arc<Connection>]) -> bool {
+        let releases = connections.iter().map(async |connection| {
+            let reply = connection
+                .release_behind(&Lock {
+                    save: None,
+                    ..*lock
+                })
+                .await;
+            let has_reply = !reply.as_ref().is_err_and(StoreError::is_unanswered);
+            self.0.change(lock, |entry| {
+                if has_reply {
+                    PendingRequests::resolve(entry, connection);
+                } else if let Some(entry) = entry {
+                    entry.drop_connection(connection);
+                }
+            });
+            reply.is_ok_and(|freed| freed == Freed::Released)
+        });
+
+        join_all(releases).await.contains(&true)
+    }
+}
+
+/// The request that has set a lock which a release finds held.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    /// A request that was granted. The unanswered requests may still arrive.
+    Grant,
+    /// The only unanswered request, which so has arrived.
+    OnlyRequest,
+    /// Any of several requests, or a handover from the queue.
+    Unknown,
+}
+
+impl InFlight<'_> {
+    /// Records the outcome of the request. Unless it is an unanswered error, this disarms the
+    /// guard, and resolves earlier requests on the same connection.
+    pub(crate) fn finish(&mut self, reply: &Result<AcquireReply>) {
+        if reply.as_ref().is_err_and(StoreError::is_unanswered) {
+            return;
+        }
+        let Some(connection) = self.sent_on.take() else {
+            return;
+        };
+        if self.unanswered.0.is_empty() {
+            return;
+        }
+
+        let granted = matches!(reply, Ok(AcquireReply::Granted(_)));
+        for lock in self.locks {
+            self.unanswered.0.change(lock, |entry| {
+                PendingRequests::resolve(entry, &connection);
+                if let Some(entry) = entry {
+                    entry.granted |= granted;
+                }
+            });
+        }
+    }
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        let Some(connection) = self.sent_on.take() else {
+            return;
+        };
+
+        for lock in self.locks {
+            self.unanswered
+                .0
+                .change(lock, |entry| entry.get_or_insert_default().add(&connection));
+        }
+    }
+}
+
+impl PendingRequests {
+    /// Adds an unanswered request.
+    fn add(&mut self, connection: &Arc<Connection>) {
+        if self.connections().len() >= MAX_CONNECTIONS
+            && let Some(oldest) = self.requests.iter_mut().find(|request| request.is_some())
+        {
+            *oldest = None;
+        }
+
+        self.requests.push(Some(connection.clone()));
+    }
+
+    /// Returns the connections, without duplicates.
+    fn connections(&self) -> Vec<Arc<Connection>> {
+        let mut connections = Vec::new();
+        for connection in self.requests.iter().flatten() {
+            if !connections
+                .iter()
+                .any(|known| Arc::ptr_eq(known, connection))
+            {
+                connections.push(connection.clone());
+            }
+        }
+        connections
+    }
+
+    /// Removes the requests on `connection`, which has replied. Removes the entry with its last
+    /// request.
+    fn resolve(entry: &mut Option<PendingRequests>, connection: &Arc<Connection>) {
+        let Some(PendingRequests { requests, .. }) = entry else {
+            return;
+        };
+
+        requests.retain(|request| !is_sent_on(request.as_ref(), connection));
+        if requests.is_empty() {
+            *entry = None;
+        }
+    }
+
+    /// Drops `connection`, which has not replied. Its requests stay unanswered.
+    fn drop_connection(&mut self, connection: &Arc<Connection>) {
+        for request in &mut self.requests {
+            if is_sent_on(request.as_ref(), connection) {
+                *request = None;
+            }
+        }
+    }
+
+    /// Returns which request must have set the lock, given that it was held.
+    fn origin(&self, lock: &Lock<'_>) -> Origin {
+        match self.requests.as_slice() {
+            _ if self.granted => Origin::Grant,
+            // A waiter may have been handed the lock, while its request is still in flight.
+            [_] if !lock.waits => Origin::OnlyRequest,
+            _ => Origin::Unknown,
+        }
+    }
+
+    /// Records that the lock was held, and has been released.
+    fn freed(entry: &mut Option<PendingRequests>, origin: Origin) {
+        if origin == Origin::OnlyRequest {
+            *entry = None;
+        } else if origin == Origin::Grant
+            && let Some(entry) = entry
+        {
+            entry.granted = false;
+        }
+    }
+}
+
+/// Returns `true` if `request` was sent on `connection`, and can still be resolved.
+fn is_sent_on(request: Option<&Arc<Connection>>, connection: &Arc<Connection>) -> bool {
+    request.is_some_and(|sent_on| Arc::ptr_eq(sent_on, connection))
+}

@@ -1,0 +1,333 @@
+//! Converts the errors of the `redis` crate to `StoreError`s. These say whether the request may
+//! have run, whether a retry may succeed, and how to fix the cause.
+
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{ConnectionAddr, ErrorKind, RedisError, ServerErrorKind};
+
+use super::scripts::Source;
+use crate::builtin::net::dial::DialError;
+use crate::builtin::net::{certificates, tls};
+use crate::store::StoreError;
+
+/// Classifies and describes the error of a command.
+pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
+    let text = describe(&error, address);
+    let explained = match error.kind() {
+        _ if is_about_certificates(&error) => StoreError::permanent(text),
+        _ if error.is_connection_dropped() => StoreError::interrupted(text),
+        ErrorKind::Io | ErrorKind::Parse | ErrorKind::UnexpectedReturnType => {
+            StoreError::unanswered(text)
+        }
+        _ if is_wrong_type(&error) => StoreError::foreign("a value that is not a string"),
+        // A cluster follows `MOVED` before the error reaches a caller.
+        ErrorKind::Server(
+            ServerErrorKind::NoPerm | ServerErrorKind::CrossSlot | ServerErrorKind::Moved,
+        ) => StoreError::permanent(text),
+        // The script may have written something before it reached the key on another node.
+        ErrorKind::Server(_) if is_non_local(&error) => StoreError::unanswered(text),
+        // `ERR` usually means that our request is wrong. The exception is a server that is full.
+        ErrorKind::Server(ServerErrorKind::ResponseError)
+            if !mentions(&error, "max number of clients") =>
+        {
+            StoreError::permanent(text)
+        }
+        ErrorKind::Extension if error.code() == Some("NOFENCE") => StoreError::permanent(format!(
+            "`{}` holds no fencing token, or one more than a day ahead of the server's clock; if \
+             that clock is right, delete the key",
+            error.detail().unwrap_or_default()
+        )),
+        _ if matches!(error.code(), Some("WRONGPASS" | "NOAUTH" | "DENIED")) => {
+            StoreError::permanent(text)
+        }
+        // BUSY, MISCONF, OOM, NOREPLICAS and codes of later versions describe the state of the
+        // server, not our request.
+        ErrorKind::Server(_) | ErrorKind::Extension => StoreError::transient(text),
+        _ => StoreError::permanent(text),
+    };
+
+    // Omit a source that quotes the request, which may contain the password.
+    if mentions(&error, QUOTED) {
+        explained
+    } else {
+        explained.with_source(error)
+    }
+}
+
+/// The words after which a server quotes the arguments of an unknown command. For `HELLO`, these
+/// include the password.
+const QUOTED: &str = ", with args beginning with";
+
+/// The end of the message about a connection that was closed in place of a reply.
+pub(crate) const CLOSING_PROXY: &str =
+    "as a proxy does that lacks a command; docs/stores/redis.md says what a proxy must pass on";
+
+/// Returns the server's message without the quoted arguments.
+fn unquoted(error: &RedisError) -> Option<&str> {
+    let detail = error.detail()?;
+    Some(
+        detail
+            .split_once(QUOTED)
+            .map_or(detail, |(detail, _)| detail),
+    )
+}
+
+/// Like [`explain`], but names the ACL right that our user lacks, or the command that scripts may
+/// not run. The server doesn't always name them. We can, from the `prefix` of all our keys and
+/// channels, and from the text of the `script`.
+pub(crate) fn explain_with(
+    error: RedisError,
+    address: &str,
+    prefix: &str,
+    script: Option<&Source>,
+) -> StoreError {
+    let is_unknown = ["command called from", "not allowed from script"]
+        .iter()
+        .any(|text| mentions(&error, text));
+    if is_unknown && let Some(command) = failed_command(&error, script) {
+        let text = format!(
+            "{address} doesn't allow `{command}` in scripts, which this lock needs; see \
+             docs/stores/redis.md"
+        );
+        return StoreError::permanent(text).with_source(error);
+    }
+
+    let Some(right) = missing_right(&error, prefix, script) else {
+        return explain(error, address);
+    };
+    let detail = error.detail().unwrap_or_default();
+    let text = format!("{address} refused our user, who lacks {right}: {detail}");
+    StoreError::permanent(text).with_source(error)
+}
+
+/// Returns the command in the line of the script that has failed. Redis names the line from version
+/// 7.0 on.
+fn failed_command<'a>(error: &RedisError, script: Option<&'a Source>) -> Option<&'a str> {
+    let line = error
+        .detail()?
+        .split_once("@user_script:")?
+        .1
+        .split(|c: char| !c.is_ascii_digit())
+        .next()?;
+    script?.command_of_line(line.parse().ok()?)
+}
+
+/// Describes the right that our user lacks, in the syntax of an ACL rule. Returns `None` for other
+/// errors, and if the server names the right itself.
+fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> Option<String> {
+    let detail = error.detail()?;
+    if detail.contains("can't run this command") {
+        return Some(match failed_command(error, script) {
+            Some(command) => format!("the right `+{}`", command.to_ascii_lowercase()),
+            None => "one of the rights that waiting and fencing tokens need".to_owned(),
+        });
+    }
+
+    if !detail.to_ascii_lowercase().contains("no permissions") && !detail.contains("can't access") {
+        return None;
+    }
+
+    if detail.contains("the keys") || detail.contains("a key") {
+        return Some(format!("the right `~{prefix}*`"));
+    }
+    (detail.contains("the channels") || detail.contains("a channel"))
+        .then(|| format!("the right `&{prefix}*`"))
+}
+
+/// Converts an error that happened while connecting, when no command can have run.
+pub(crate) fn explain_connect(error: RedisError, address: &str) -> StoreError {
+    explain(error, address).nothing_done()
+}
+
+impl DialError for RedisError {
+    fn is_permanent(&self) -> bool {
+        !explain(self.clone(), "").is_transient()
+    }
+}
+
+/// Returns the error for a connect timeout.
+pub(crate) fn not_connected_within(time: Duration, address: &str) -> StoreError {
+    // A port without TLS takes the handshake for the start of a command, and waits for the rest.
+    let hint = if address.ends_with("(TLS)") {
+        "; it is down, or this port has no TLS"
+    } else {
+        ""
+    };
+    StoreError::transient(format!(
+        "{address} could not be connected to within {time:?}{hint}"
+    ))
+}
+
+/// Returns `true` if the connection can't be used again: it is broken or not logged in, or its
+/// replies may no longer match the commands.
+pub(crate) fn spoils_connection(error: &RedisError) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::Io | ErrorKind::Parse | ErrorKind::AuthenticationFailed
+    ) || error.code() == Some("NOAUTH")
+}
+
+/// Returns `true` if the server replies as a replica.
+pub(crate) fn is_demoted(error: &RedisError) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::Server(ServerErrorKind::ReadOnly | ServerErrorKind::MasterDown)
+    )
+}
+
+/// Returns the message for an error, with a fix where one is known.
+fn describe(error: &RedisError, address: &str) -> String {
+    if error.is_timeout() {
+        return format!("{address} did not answer in time");
+    }
+    if error.kind() == ErrorKind::Parse {
+        return format!("what answers at {address} is no Redis server, or speaks another protocol");
+    }
+    if lacks_hello(error) {
+        return format!(
+            "{address} doesn't know the command HELLO; add `?protocol=resp2` to the URL"
+        );
+    }
+    if error.code() == Some("NOAUTH") {
+        return format!("{address} wants a password, as in `redis://user:password@host` (NOAUTH)");
+    }
+    if is_about_certificates(error) {
+        let fix = "check the URL's `cacert`, `cert` and `key`, or `root_certificates` and \
+                   `client_certificate` of the builder";
+        return format!(
+            "{address} can't be trusted, or does not trust us: {error}{}; {fix}",
+            certificates::hint(&error.to_string())
+        );
+    }
+    if error.is_io_error() {
+        return format!("the connection to {address} broke or could not be made ({error})");
+    }
+
+    match (error.code(), unquoted(error)) {
+        (Some("MOVED"), Some(detail)) => {
+            format!(
+                "{address} is a node of a cluster, which is connected to by `redis-cluster://`: it \
+                 answered MOVED {detail}"
+            )
+        }
+        (Some("NOPERM"), Some(detail)) => {
+            format!(
+                "{address} refused our user, who lacks a right: {detail}; docs/stores/redis.md \
+                 lists all that are needed"
+            )
+        }
+        (_, Some(detail)) if detail.contains("scripting engine") => {
+            format!(
+                "{address} runs no scripts, which this lock needs: load Valkey's module for Lua \
+                 ({detail})"
+            )
+        }
+        (_, Some(detail)) if detail.contains("cluster support disabled") => {
+            format!(
+                "{address} is no node of a cluster; `redis://` is for a single server ({detail})"
+            )
+        }
+        (Some(code), Some(detail)) => format!("{address} answered {code} {detail}"),
+        (Some(code), None) => format!("{address} answered {code}"),
+        _ => format!("{address}: {error}"),
+    }
+}
+
+/// Returns `true` if the server doesn't speak RESP3: it is too old, or a proxy. The `redis` crate
+/// recognizes only some of the messages.
+fn lacks_hello(error: &RedisError) -> bool {
+    let unknown = |detail: &str| {
+        detail
+            .to_ascii_lowercase()
+            .starts_with("unknown command 'hello'")
+    };
+    error.kind() == ErrorKind::RESP3NotSupported || error.detail().is_some_and(unknown)
+}
+
+/// Returns `true` if the `redis` crate was built without TLS for Tokio. It has no error kind for
+/// that.
+pub(crate) fn lacks_tls(error: &RedisError) -> bool {
+    error.kind() == ErrorKind::InvalidClientConfig
+        && error.to_string().contains("Cannot connect to TCP with TLS")
+}
+
+/// Returns `true` if a script accessed a key on another node. This happens in a cluster while a
+/// slot migrates.
+pub(crate) fn is_non_local(error: &RedisError) -> bool {
+    mentions(error, "access a non local key")
+}
+
+fn is_about_certificates(error: &RedisError) -> bool {
+    io_error(error).is_some_and(tls::is_about_certificates)
+}
+
+/// Adds a likely reason to the error if the server closed a connection at once. The server says
+/// why, but the `redis` crate may see the end of the connection first.
+pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) -> RedisError {
+    let ended = |error: &io::Error| {
+        use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+        matches!(
+            error.kind(),
+            BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof
+        )
+    };
+    if !io_error(&error).is_some_and(ended) {
+        return error;
+    }
+
+    let hint = if matches!(address, ConnectionAddr::TcpTls { .. }) {
+        "as it does where the server misses or does not trust our certificate, see \
+         `client_certificate`"
+    } else {
+        "as it does where the server has as many clients as its `maxclients` allows, wants TLS, or \
+         is twemproxy, which distlock doesn't support"
+    };
+    RedisError::from((ErrorKind::Io, hint, error.to_string()))
+}
+
+/// Returns the I/O error inside a `RedisError`, which keeps it behind an `Arc`.
+fn io_error(error: &RedisError) -> Option<&io::Error> {
+    error
+        .source()?
+        .downcast_ref::<Arc<dyn Error + Send + Sync>>()?
+        .downcast_ref()
+}
+
+/// Returns `true` if the text of an error says that our user's ACL doesn't allow a key.
+pub(crate) fn is_forbidden_key(error: &impl std::fmt::Display) -> bool {
+    error.to_string().contains("permissions to access")
+}
+
+/// Returns `true` if a command was rejected because its keys are in several slots.
+pub(crate) fn is_cross_slot(error: &StoreError) -> bool {
+    let error = error
+        .source()
+        .and_then(|source| source.downcast_ref::<RedisError>());
+    error.is_some_and(has_several_slots)
+}
+
+/// Like [`is_cross_slot`], for an error that hasn't been explained yet.
+pub(crate) fn has_several_slots(error: &RedisError) -> bool {
+    error.kind() == ErrorKind::Server(ServerErrorKind::CrossSlot) || mentions(error, "CROSSSLOT")
+}
+
+pub(crate) fn is_noscript(error: &RedisError) -> bool {
+    error.kind() == ErrorKind::Server(ServerErrorKind::NoScript)
+}
+
+/// Returns `true` if the server doesn't know a command, or doesn't let our user run it.
+pub(crate) fn is_unsupported(error: &RedisError) -> bool {
+    error.kind() == ErrorKind::Server(ServerErrorKind::NoPerm) || mentions(error, "unknown command")
+}
+
+pub(crate) fn is_wrong_type(error: &RedisError) -> bool {
+    // `DELEX` has a text of its own.
+    error.code() == Some("WRONGTYPE") || mentions(error, "Key should be of string type")
+}
+
+fn mentions(error: &RedisError, text: &str) -> bool {
+    error.detail().is_some_and(|detail| detail.contains(text))
+}

@@ -1,0 +1,101 @@
+//! The names that a store uses in Redis, and the highest fencing token that it has seen.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use uuid::Uuid;
+
+use super::name::{BARE_HELPERS, Name};
+use crate::FencingToken;
+use crate::base::text::OneLine;
+use crate::builtin::KeyLayout;
+use crate::store::{Finding, Lock, LockMode, Unsupported};
+
+/// The identity of one store, which is the same on all of its servers.
+pub(crate) struct Identity {
+    /// The prefix of the store's keys and of its channel.
+    pub(crate) prefix: String,
+    pub(crate) layout: KeyLayout,
+    /// The store's random id in queues, in 32 characters. It is part of the name of its
+    /// [`channel`](Self::channel).
+    pub(crate) name: String,
+    /// The highest fencing token that this store has seen. The next one will be above it, even if
+    /// the server forgets its last token.
+    highest_fence: AtomicU64,
+}
+
+impl Identity {
+    pub(crate) fn new(prefix: String, layout: KeyLayout) -> Identity {
+        Identity {
+            prefix,
+            layout,
+            name: Uuid::new_v4().simple().to_string(),
+            highest_fence: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the name of a lock's key in Redis.
+    pub(crate) fn name_of<'a>(&'a self, lock: &Lock<'a>) -> Name<'a> {
+        Name::new(self.layout, &self.prefix, lock.key)
+    }
+
+    /// Returns the cluster slot of a lock and of its helper keys.
+    pub(crate) fn slot(&self, key: &str) -> u16 {
+        Name::new(self.layout, &self.prefix, key).slot()
+    }
+
+    /// Returns `true` if the locks share their names with other programs.
+    pub(crate) fn is_bare(&self) -> bool {
+        self.layout == KeyLayout::Bare
+    }
+
+    /// Refuses a lock that the layout can't have.
+    pub(crate) fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        if !self.is_bare() {
+            return Ok(());
+        }
+
+        let only_exclusive = "with `keys=bare` there are only exclusive locks, because other \
+            programs expect a string at the key; use a second lock manager without that setting";
+        let (option, reason) = match lock.mode {
+            LockMode::Exclusive if lock.key.starts_with(BARE_HELPERS) => (
+                "key",
+                "with `keys=bare` it must not begin with `distlock:{`, as distlock's own keys do",
+            ),
+            LockMode::Exclusive => return Ok(()),
+            LockMode::Read => ("mode", only_exclusive),
+            LockMode::Permits(_) => ("permits", only_exclusive),
+        };
+        Err(Unsupported {
+            option,
+            reason: reason.to_owned(),
+        })
+    }
+
+    /// Returns the finding that shows where the locks are.
+    pub(crate) fn layout_finding(&self) -> Finding {
+        let prefix = OneLine(&self.prefix);
+        let found = match self.layout {
+            KeyLayout::Tagged => format!("tagged: the lock `k` is the key `{prefix}{{k}}`"),
+            KeyLayout::Bare => format!(
+                "bare: the lock `k` is the key `{prefix}k`, which it shares with any `SET NX` lock"
+            ),
+        };
+        Finding::ok("keys", found)
+    }
+
+    /// Returns the channel on which scripts notify the waiters of this store.
+    pub(crate) fn channel(&self) -> String {
+        format!("{}waiter:{}", self.prefix, self.name)
+    }
+
+    /// Records a fencing token that a server has issued.
+    pub(crate) fn observe(&self, token: Option<FencingToken>) {
+        if let Some(token) = token {
+            self.highest_fence.fetch_max(token.get(), Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn highest_fence(&self) -> u64 {
+        self.highest_fence.load(Ordering::Relaxed)
+    }
+}

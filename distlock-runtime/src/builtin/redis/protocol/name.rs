@@ -1,0 +1,203 @@
+//! The names of a lock and of its helper keys in Redis, and their cluster slot.
+//!
+//! | Layout | The lock | A helper key |
+//! |---|---|---|
+//! | tagged | `<prefix>{<key>}` | `<prefix>{<key>}:result` |
+//! | bare | `<prefix><key>` | `<prefix>distlock:{<tag>}<key>:result` |
+//!
+//! # Invariants
+//!
+//! - A lock and its helper keys are in one slot, so that one script can use them all.
+//! - No two keys share a name. In the tagged layout, the key is encoded and so has no `}`. In the
+//!   bare layout, the tag has no `}`, and a key that begins with [`BARE_HELPERS`] is refused.
+//! - The helper keys of a bare lock have a namespace of their own. The application may use a name
+//!   such as `{order:42}:result` itself.
+
+use std::borrow::Cow;
+use std::sync::LazyLock;
+
+use crc::{CRC_16_XMODEM, Crc};
+
+use super::command::Command;
+use crate::builtin::KeyLayout;
+use crate::types::key::{decode_hash_tag, encode_hash_tag};
+
+/// The number of slots in a cluster:
+/// <https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/>.
+pub(crate) const SLOTS: u16 = 16_384;
+
+/// The text after the prefix in each helper key of a bare lock.
+pub(crate) const BARE_HELPERS: &str = "distlock:{";
+
+/// The suffix of the helper key that has a saved result.
+pub(crate) const RESULT: &str = ":result";
+
+/// The name of a lock in Redis.
+pub(crate) struct Name<'a> {
+    layout: KeyLayout,
+    /// Has no braces.
+    prefix: &'a str,
+    /// Encoded by `encode_hash_tag` in the tagged layout.
+    key: Cow<'a, str>,
+}
+
+impl<'a> Name<'a> {
+    pub(crate) fn new(layout: KeyLayout, prefix: &'a str, key: &'a str) -> Name<'a> {
+        let key = match layout {
+            KeyLayout::Tagged => encode_hash_tag(key),
+            KeyLayout::Bare => Cow::Borrowed(key),
+        };
+        Name {
+            layout,
+            prefix,
+            key,
+        }
+    }
+
+    /// Returns the slot of the lock and of its helper keys.
+    pub(crate) fn slot(&self) -> u16 {
+        slot_of(self.hashed())
+    }
+
+    /// Returns the text from which Redis computes the lock's slot, in two parts: the name's hash
+    /// tag, or the whole name if it has none.
+    fn hashed(&self) -> [&str; 2] {
+        if self.layout == KeyLayout::Tagged {
+            return ["", &self.key];
+        }
+
+        let after_brace = self.key.split_once('{').map(|(_, rest)| rest);
+        match after_brace.and_then(|rest| rest.split_once('}')) {
+            Some((tag, _)) if !tag.is_empty() => ["", tag],
+            _ => [self.prefix, &self.key],
+        }
+    }
+}
+
+impl Command {
+    /// Adds the name of a lock if `suffix` is empty, or else that of its helper key.
+    pub(crate) fn name(self, name: &Name<'_>, suffix: &str) -> Command {
+        let Name { prefix, key, .. } = name;
+        match name.layout {
+            KeyLayout::Tagged => self.joined(&[prefix, "{", key, "}", suffix]),
+            KeyLayout::Bare if suffix.is_empty() => self.joined(&[prefix, key]),
+            KeyLayout::Bare => {
+                let mut digits = itoa::Buffer::new();
+                let [head, tail] = match name.hashed() {
+                    // No hash tag can contain this text, so use another one with the same slot.
+                    [_, tail] if tail.contains('}') => ["", digits.format(tag_in(name.slot()))],
+                    hashed => hashed,
+                };
+                self.joined(&[prefix, BARE_HELPERS, head, tail, "}", key, suffix])
+            }
+        }
+    }
+}
+
+fn slot_of(parts: [&str; 2]) -> u16 {
+    static CRC: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
+    let mut digest = CRC.digest();
+    for part in parts {
+        digest.update(part.as_bytes());
+    }
+    digest.finalize() % SLOTS
+}
+
+/// Returns the smallest number whose decimal digits hash to `slot`.
+fn tag_in(slot: u16) -> u32 {
+    /// Each slot has a number below this one.
+    const LIMIT: u32 = 110_000;
+    static BY_SLOT: LazyLock<Vec<u32>> = LazyLock::new(|| {
+        let mut by_slot = vec![0; SLOTS.into()];
+        // The numbers descend, so the smallest one of each slot is written last.
+        for number in (0..LIMIT).rev() {
+            let slot = slot_of(["", itoa::Buffer::new().format(number)]);
+            if let Some(smallest) = by_slot.get_mut(usize::from(slot)) {
+                *smallest = number;
+            }
+        }
+        by_slot
+    });
+
+    BY_SLOT.get(usize::from(slot)).copied().unwrap_or_default()
+}
+
+/// Selects the keys of a `SCAN`.
+#[derive(Clone, Copy)]
+pub(crate) struct Pattern<'a> {
+    /// The start of the keys, without the store's own prefix.
+    pub(crate) prefix: &'a str,
+    /// `Some` scans for saved results whose keys end with this text. `None` scans for locks.
+    pub(crate) suffix: Option<&'a str>,
+}
+
+impl Pattern<'_> {
+    /// Returns the glob pattern for a store with this layout and prefix.
+    pub(crate) fn glob(self, layout: KeyLayout, store_prefix: &str) -> String {
+        let store_prefix = literal(store_prefix);
+        let [start, end] = [self.prefix, self.suffix.unwrap_or_default()]
+            .map(|part| literal(&Name::new(layout, "", part).key));
+
+        match (layout, self.suffix) {
+            (KeyLayout::Tagged, None) => format!("{store_prefix}{{{start}*}}"),
+            (KeyLayout::Tagged, Some(_)) => format!("{store_prefix}{{{start}*{end}}}{RESULT}"),
+            (KeyLayout::Bare, None) => format!("{store_prefix}{start}*"),
+            (KeyLayout::Bare, Some(_)) => {
+                format!("{store_prefix}{BARE_HELPERS}*}}{start}*{end}{RESULT}")
+            }
+        }
+    }
+
+    /// Returns the key in a name that [`glob`](Self::glob) has matched. `name` lacks the store's
+    /// prefix. Returns `None` if the name isn't one of the selected ones after all.
+    pub(crate) fn key_in(self, layout: KeyLayout, name: &str) -> Option<String> {
+        let name = match self.suffix {
+            Some(_) => name.strip_suffix(RESULT)?,
+            None => name,
+        };
+
+        match (layout, self.suffix) {
+            (KeyLayout::Tagged, _) => {
+                Some(decode_hash_tag(name.strip_prefix('{')?.strip_suffix('}')?))
+            }
+            (KeyLayout::Bare, None) if name.starts_with(BARE_HELPERS) => None,
+            (KeyLayout::Bare, None) => Some(name.to_owned()),
+            (KeyLayout::Bare, Some(_)) => {
+                // The glob's first `*` may also have matched a `}` in the key.
+                let (_, key) = name.split_once('}')?;
+                key.starts_with(self.prefix).then(|| key.to_owned())
+            }
+        }
+    }
+}
+
+/// Escapes a text for use in a glob pattern.
+fn literal(text: &str) -> String {
+    let mut pattern = String::new();
+    for c in text.chars() {
+        if "*?[]\\".contains(c) {
+            pattern.push('\\');
+        }
+        pattern.push(c);
+    }
+    pattern
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Measured with `CLUSTER KEYSLOT` of Redis 7.0.15, on `lock:{..}`.
+    #[test]
+    fn slots_are_those_of_the_server() {
+        let slot = |key| Name::new(KeyLayout::Tagged, "lock:", key).slot();
+        assert_eq!((slot("order:42"), slot("a}b{c")), (8691, 3912));
+    }
+
+    #[test]
+    fn each_slot_has_a_tag() {
+        for slot in 0..SLOTS {
+            assert_eq!(slot_of(["", &tag_in(slot).to_string()]), slot);
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! The value of a lock in Redis. Programs in other languages read and write the same format.
+
+use super::command::Command;
+use crate::base::clock::from_unix_millis;
+use crate::store::{Holder, Lock, LockMode};
+
+/// Returns the parts of a lock's value: `<token>--<time>/<owner>`. The time is in milliseconds
+/// since 1970, and may be missing with its dashes. Older versions accept digits and dashes there. A
+/// revocation adds `.revoked` before the slash.
+///
+/// If the lock is exclusive and wasn't acquired through the queue, a slash follows. The scripts
+/// append the wait flag `+` to such a value while others wait. So a plain compare-and-delete fails
+/// exactly when the release has to serve a queue.
+fn parts<'a>(lock: &Lock<'a>, digits: &'a mut itoa::Buffer) -> [&'a str; 6] {
+    let (dashes, time) = if lock.asked_at == 0 {
+        ("", "")
+    } else {
+        ("--", digits.format(lock.asked_at))
+    };
+    [
+        lock.token,
+        dashes,
+        time,
+        "/",
+        lock.owner,
+        if has_wait_flag(lock) { "/" } else { "" },
+    ]
+}
+
+/// Returns `true` if waiters flag this lock's value with a `+`. See [`parts`].
+pub(crate) fn has_wait_flag(lock: &Lock<'_>) -> bool {
+    lock.mode == LockMode::Exclusive && !lock.waits
+}
+
+/// Returns `true` if a value from Redis, which may be truncated, has this lock's token.
+pub(crate) fn is_value_of(lock: &Lock<'_>, found: &str) -> bool {
+    found
+        .strip_prefix(lock.token)
+        .is_some_and(|rest| rest.starts_with('/') || rest.starts_with("--"))
+}
+
+impl Command {
+    /// Adds the value of a lock.
+    pub(crate) fn value(self, lock: &Lock<'_>) -> Command {
+        self.joined(&parts(lock, &mut itoa::Buffer::new()))
+    }
+}
+
+/// The holder's name for a bare key that distlock hasn't set. Its value may be the application's
+/// data, so no message quotes it.
+pub(crate) const OTHER_PROGRAM: &str = "another program";
+
+/// Returns `true` if the value of a bare key is one of ours. The application's own data may begin
+/// with a UUID, too, so this also asks for the time and the final slash. `revoke.lua` has the same
+/// rule.
+pub(crate) fn is_bare_lock(value: &str) -> bool {
+    let Holder { token, since, .. } = holder(value, LockMode::Exclusive);
+    token.is_some() && since.is_some() && value.ends_with('/')
+}
+
+/// Returns the owner in one of our values, or the first 64 characters of another program's value.
+pub(crate) fn owner(value: &str) -> String {
+    match value.split_at_checked(36) {
+        Some((token, rest)) if uuid::Uuid::try_parse(token).is_ok() => {
+            let owner = rest.split_once('/').map_or(rest, |(_, owner)| owner);
+            owner
+                .strip_suffix("/+")
+                .or(owner.strip_suffix('/'))
+                .unwrap_or(owner)
+                .to_owned()
+        }
+        _ => value.chars().take(64).collect(),
+    }
+}
+
+/// Parses a value into its holder. Another program's value yields only an owner.
+pub(crate) fn holder(value: &str, mode: LockMode) -> Holder {
+    let holder = Holder::new(owner(value), mode);
+    let ours = value
+        .split_once('/')
+        .and_then(|(head, _)| head.split_at_checked(36));
+    let Some((token, marks)) = ours.filter(|(token, _)| uuid::Uuid::try_parse(token).is_ok())
+    else {
+        return holder;
+    };
+
+    let (marks, is_revoked) = marks
+        .strip_suffix(".revoked")
+        .map_or((marks, false), |marks| (marks, true));
+    let since = marks
+        .split_once("--")
+        .and_then(|(_, time)| from_unix_millis(time.parse().ok()?));
+
+    Holder {
+        token: Some(token.to_owned()),
+        since,
+        is_revoked,
+        ..holder
+    }
+}
+
+/// Returns the token in a notification, whose payload is a value up to its first slash.
+pub(crate) fn token(head: &str) -> &str {
+    head.split_once("--").map_or(head, |(token, _)| token)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{holder, is_value_of, owner, parts};
+    use crate::store::{Lock, LockMode};
+
+    const TOKEN: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
+
+    #[test]
+    fn the_holder_is_named_by_its_label() {
+        assert_eq!(
+            owner("0f8fad5b-d9cb-469f-a165-70867728950e/web-1/3121"),
+            "web-1/3121"
+        );
+        assert_eq!(
+            owner("0f8fad5b-d9cb-469f-a165-70867728950e/web-1/3121/"),
+            "web-1/3121"
+        );
+        assert_eq!(
+            owner("0f8fad5b-d9cb-469f-a165-70867728950e/web-1/3121/+"),
+            "web-1/3121"
+        );
+        assert_eq!(
+            owner("0f8fad5b-d9cb-469f-a165-70867728950e.12/web-1/3121/"),
+            "web-1/3121"
+        );
+        assert_eq!(owner("0f8fad5b-d9cb-469f-a165-70867728950e/c/c++"), "c/c++");
+        assert_eq!(
+            owner("locked-by-a-python-script"),
+            "locked-by-a-python-script"
+        );
+        assert_eq!(owner(&"x".repeat(100)).len(), 64);
+    }
+
+    #[test]
+    fn only_an_exclusive_lock_whose_caller_does_not_wait_has_a_slash_at_its_end() {
+        let lock = Lock::new("k", TOKEN, Duration::from_secs(1));
+        let value = |lock: Lock<'_>| parts(&lock, &mut itoa::Buffer::new()).concat();
+        assert_eq!(value(lock), format!("{TOKEN}/test/"));
+        assert_eq!(
+            value(Lock {
+                waits: true,
+                ..lock
+            }),
+            format!("{TOKEN}/test")
+        );
+        assert_eq!(
+            value(Lock {
+                asked_at: 17,
+                ..lock
+            }),
+            format!("{TOKEN}--17/test/")
+        );
+        assert_eq!(
+            value(Lock {
+                mode: LockMode::Read,
+                ..lock
+            }),
+            format!("{TOKEN}/test")
+        );
+    }
+
+    #[test]
+    fn a_value_tells_what_it_has() {
+        for (marks, since, is_revoked) in [
+            ("", 0, false),
+            ("--17", 17, false),
+            (".revoked", 0, true),
+            (".2--17.revoked", 17, true),
+        ] {
+            let found = holder(
+                &format!("{TOKEN}{marks}/a--1.revoked/7/+"),
+                LockMode::Exclusive,
+            );
+            assert_eq!(
+                (found.token.as_deref(), found.owner.as_str()),
+                (Some(TOKEN), "a--1.revoked/7")
+            );
+            assert_eq!(
+                (found.since, found.is_revoked),
+                (crate::base::clock::from_unix_millis(since), is_revoked)
+            );
+        }
+        assert_eq!(
+            holder(TOKEN, LockMode::Exclusive).token,
+            None,
+            "another program has set this"
+        );
+    }
+
+    #[test]
+    fn a_value_is_recognised_by_its_token() {
+        let lock = Lock::new("k", TOKEN, Duration::from_secs(1));
+        assert!(is_value_of(&lock, &format!("{TOKEN}/test/+")));
+        assert!(
+            !is_value_of(&lock, &format!("{TOKEN}.2/test/")),
+            "this is another attempt's"
+        );
+    }
+}

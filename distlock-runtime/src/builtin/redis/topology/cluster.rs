@@ -1,0 +1,281 @@
+//! Routes requests to the nodes of a Redis Cluster. A lock and its helper keys share a hash tag, so
+//! they are in one slot.
+//!
+//! - `topology` caches which node owns each slot, and refreshes that map.
+//! - `view` parses and merges what the nodes report.
+//! - `redirects` follows `MOVED`, `ASK`, `TRYAGAIN` and `CLUSTERDOWN` for one request.
+//!
+//! The `redis` crate has a cluster client, too, but one task drives its connections to all nodes.
+//! While that task reconnects to one node, commands to all others wait, including renewals.
+
+mod redirects;
+mod topology;
+mod view;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+
+use self::redirects::{Redirect, Redirects};
+pub(crate) use self::topology::Cluster;
+use self::topology::gather;
+use super::part::Part;
+use super::server::{Redundancy, Server, Servers};
+use crate::FencingToken;
+use crate::base::erased::{boxed, join_all, sort_by_key};
+use crate::base::sync::Mutex;
+use crate::base::task::TaskSet;
+use crate::builtin::Result;
+use crate::builtin::redis::operations::acquire::AcquireKind;
+use crate::builtin::redis::transport::connection::{Connection, time_to_connect};
+use crate::builtin::redis::transport::pool::Pool;
+use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
+use crate::builtin::wait::waiters::AcquireReply;
+use crate::builtin::wait::wakeups::Wakeups;
+use crate::store::{Answer, Boxed, Cause, Finding, Lock, Released, Renewed, StoreError};
+
+impl Cluster {
+    /// Sends each node one request for its locks, by `all`, concurrently. So a failing node delays
+    /// no replies about the locks of other nodes. A lock that is redirected, or whose node is
+    /// unknown, is sent alone by `one`, which follows redirects.
+    async fn fan_out<T: Send>(
+        &self,
+        locks: &[Lock<'_>],
+        answer: Answer<'_, T>,
+        all: for<'a> fn(&'a Server, &'a [Lock<'a>], Answer<'a, T>) -> Boxed<'a, ()>,
+        one: for<'a> fn(&'a Cluster, &'a Lock<'a>) -> Boxed<'a, Result<T>>,
+    ) {
+        let parts = self.by_node(locks).into_iter().map(async |(node, part)| {
+            let alone = match node {
+                Some(node) => {
+                    let redirected = Mutex::new(Vec::new());
+                    let on_reply = |index, outcome: Result<T>| {
+                        if outcome.as_ref().is_err_and(StoreError::is_transient) {
+                            // The node may have failed over.
+                            self.refresh_soon();
+                        }
+                        if outcome.as_ref().err().and_then(Redirect::of).is_some() {
+                            redirected.lock().push(index);
+                        } else {
+                            answer(part.outer_index(index), outcome);
+                        }
+                    };
+                    all(&node, &part.locks, &on_reply).await;
+                    redirected.into_inner()
+                }
+                None => (0..part.locks.len()).collect(),
+            };
+
+            let alone = alone
+                .iter()
+                .filter_map(|index| Some((*index, part.locks.get(*index)?)));
+            join_all(alone.map(async |(index, lock)| {
+                answer(part.outer_index(index), one(self, lock).await);
+            }))
+            .await;
+        });
+
+        join_all(parts).await;
+    }
+
+    /// Groups locks by the owners of their slots. `None` stands for an unknown or stale owner.
+    fn by_node<'a>(&self, locks: &[Lock<'a>]) -> Vec<(Option<Arc<Server>>, Part<'a>)> {
+        let mut nodes = HashMap::new();
+        for (index, lock) in locks.iter().enumerate() {
+            let owner = self.trusted_owner(self.slot(lock.key));
+            let (_, part) = nodes
+                .entry(owner.as_ref().map(Arc::as_ptr))
+                .or_insert((owner, Part::default()));
+            part.push(index, *lock);
+        }
+        nodes.into_values().collect()
+    }
+}
+
+impl SendHeartbeats for Cluster {
+    /// Identifies the node of a key by the address of its `Server` in memory. 0 if it is unknown.
+    fn node(&self, key: &str) -> u64 {
+        self.known_owner(self.slot(key))
+            .map_or(0, |node| Arc::as_ptr(&node).addr() as u64)
+    }
+
+    /// Sends heartbeats without following redirects. A waiter whose slot has moved sends its own
+    /// request, which follows the redirect.
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
+        Redirects::begin(self, locks, self.connect_timeout())
+            .await?
+            .node()
+            .send(locks, extra)
+            .await
+    }
+}
+
+impl Servers for Cluster {
+    /// Discovers the nodes, and connects to those that own slots. One working node is enough: locks
+    /// may be on other nodes than a failed one, and a replica may soon replace that.
+    async fn connect(&self) -> Result<()> {
+        self.discover().await?;
+
+        let mut tries = TaskSet::new();
+        for node in self.owners() {
+            // Check the rights on a key of this node. Any other key would count as a `MOVED` error
+            // in the server's statistics.
+            let is_own = |key: &String| {
+                self.known_owner(self.slot(key))
+                    .is_some_and(|owner| Arc::ptr_eq(&owner, &node))
+            };
+            let key = (0..u16::MAX)
+                .map(|number| number.to_string())
+                .find(is_own)
+                .unwrap_or_default();
+            tries.spawn(async move { node.connect_and_check(&key).await });
+        }
+
+        let (connected, mut failures) = gather(&mut tries).await;
+        // Let slow nodes finish connecting in the background.
+        tries.detach_all();
+
+        // A missing right sorts last, and fails the call. A node that is down grants no lock,
+        // but a node on which we lack a right would grant locks that we can't renew or release.
+        sort_by_key(&mut failures, |error| error.is(Cause::IncompleteRights));
+        match failures.pop() {
+            Some(error) if connected.is_empty() || error.is(Cause::IncompleteRights) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    async fn acquire(
+        &self,
+        locks: &[Lock<'_>],
+        kind: AcquireKind,
+        sent_on: &mut Option<Arc<Connection>>,
+    ) -> Result<AcquireReply> {
+        let mut redirects =
+            Redirects::begin(self, locks, time_to_connect(locks, self.connect_timeout())).await?;
+        loop {
+            let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
+            let reply = redirects.node().acquire(&in_time, kind, sent_on).await;
+
+            if let Some(Redirect::TryAgain) = reply.as_ref().err().and_then(Redirect::of)
+                && let Some(lock) = in_time.iter().find(|lock| lock.idempotent)
+                && let Ok(Some(result)) = self
+                    .on_owner(lock, |node, lock| boxed(node.result(lock)))
+                    .await
+            {
+                // The script's keys are split between two nodes, but a read of the result names
+                // only one key, and so works during the migration.
+                return Ok(AcquireReply::Done(result));
+            }
+
+            match reply {
+                Err(error) if redirects.follow(&error).await => {}
+                reply => return redirects.end(reply),
+            }
+        }
+    }
+
+    async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
+        self.fan_out(
+            locks,
+            answer,
+            |node, locks, answer| boxed(node.renew(locks, answer)),
+            |cluster, lock| boxed(cluster.on_owner(lock, |node, lock| boxed(node.renew_one(lock)))),
+        )
+        .await;
+    }
+
+    async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
+        match locks {
+            [lock] => answer(0, self.release_one(lock).await),
+            _ => {
+                self.fan_out(
+                    locks,
+                    answer,
+                    |node, locks, answer| boxed(node.release(locks, answer)),
+                    |cluster, lock| boxed(cluster.release_one(lock)),
+                )
+                .await;
+            }
+        }
+    }
+
+    async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
+        let mut redirects = Redirects::within(self, lock).await?;
+        loop {
+            let mut answer = redirects.node().release_one(&redirects.in_time(lock)).await;
+
+            // The lock and its queue are on different nodes, so release the lock alone. With a
+            // result to save, retry until one node has all keys.
+            if lock.save.is_none()
+                && let Some(Redirect::TryAgain) = answer.as_ref().err().and_then(Redirect::of)
+            {
+                answer = redirects
+                    .node()
+                    .release_alone(&redirects.in_time(lock))
+                    .await;
+            }
+
+            match answer {
+                Err(error) if redirects.follow(&error).await => {}
+                answer => return redirects.end(answer),
+            }
+        }
+    }
+
+    async fn on_owner<T: Send>(
+        &self,
+        lock: &Lock<'_>,
+        request: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
+    ) -> Result<T> {
+        let mut redirects = Redirects::within(self, lock).await?;
+        loop {
+            match request(redirects.node(), &redirects.in_time(lock)).await {
+                Err(error) if redirects.follow(&error).await => {}
+                answer => return redirects.end(answer),
+            }
+        }
+    }
+
+    async fn pools(&self) -> Result<Vec<Arc<Pool>>> {
+        self.discover().await?;
+        Ok(self.owners().iter().map(|node| node.pool.clone()).collect())
+    }
+
+    async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {
+        Server::findings_of_all(&self.owners(), Redundancy::Replicas, timeout).await
+    }
+
+    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<()> {
+        let mut redirects = Redirects::begin(self, locks, self.connect_timeout()).await?;
+        loop {
+            let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
+            match Servers::raise(redirects.node(), &in_time, token).await {
+                Err(error) if redirects.follow(&error).await => {}
+                answer => return redirects.end(answer),
+            }
+        }
+    }
+
+    /// Subscribes at one node, because the cluster forwards messages to all nodes. Moves to another
+    /// node when that one loses its slots or stops replying. The subscription's connection would
+    /// show neither.
+    async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
+        loop {
+            let node = match self.answering().await {
+                Ok(node) => node,
+                Err(error) => return error,
+            };
+
+            let lost = boxed(self.lost(&node));
+            if let Either::Left((error, _)) = select(boxed(node.subscribe(wakeups)), lost).await {
+                return error;
+            }
+        }
+    }
+
+    async fn run_in_background(&self) {
+        self.watch().await;
+    }
+}

@@ -1,0 +1,239 @@
+//! Follows the redirects of one request in a cluster.
+//!
+//! The caller sends its command to [`Redirects::node`], and passes each error to
+//! [`Redirects::follow`], until that returns `false`:
+//!
+//! - `MOVED` updates the slot map, and selects the named node.
+//! - `ASK` selects the named node with `ASKING`, and leaves the map alone.
+//! - `TRYAGAIN` and `CLUSTERDOWN` back off, and select the slot's owner again.
+//!
+//! All attempts share one deadline. A redirect to a node that the cluster doesn't know is not
+//! followed.
+
+use std::error::Error;
+use std::slice::from_ref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{ErrorKind, RedisError, ServerErrorKind};
+
+use super::{Cluster, Server};
+use crate::base::clock::Time;
+use crate::builtin::Result;
+use crate::builtin::net::url::Host;
+use crate::builtin::redis::protocol::errors::is_non_local;
+use crate::store::{Lock, StoreError};
+
+/// The number of redirects that are followed without a backoff. Usually one is enough, but two
+/// nodes may name each other for a moment.
+const MAX_INSTANT_REDIRECTS: u32 = 4;
+
+/// The most consecutive `MOVED` and `ASK` redirects that a command follows.
+const MAX_REDIRECTS: u32 = 100;
+
+/// The routing state of one command.
+pub(super) struct Redirects<'a> {
+    cluster: &'a Cluster,
+    slot: u16,
+    node: Arc<Server>,
+    followed: u32,
+    /// Whether an earlier attempt may have run, although it has returned an error.
+    may_be_done: bool,
+    /// Whether the last redirect said that the slot is migrating.
+    is_migrating: bool,
+    /// The deadline for all attempts.
+    until: Time,
+}
+
+/// An error reply that says where or when to resend a command.
+pub(super) enum Redirect {
+    /// Another node has the slot now.
+    Moved(Host),
+    /// The slot is being moved to another node, which may have the keys of the command already.
+    Ask(Host),
+    /// The slot is being moved, and each of the two nodes has some keys of the command.
+    TryAgain,
+    /// No node has the slot, or the cluster has no majority.
+    Down,
+}
+
+impl Redirect {
+    /// Returns the redirect in an error, if there is one.
+    pub(super) fn of(error: &StoreError) -> Option<Redirect> {
+        let error: &RedisError = error.source()?.downcast_ref()?;
+        let address = || {
+            error
+                .redirect_node()
+                .and_then(|(address, _)| Host::parse(address))
+        };
+        match error.kind() {
+            ErrorKind::Server(ServerErrorKind::Moved) => address().map(Redirect::Moved),
+            ErrorKind::Server(ServerErrorKind::Ask) => address().map(Redirect::Ask),
+            ErrorKind::Server(ServerErrorKind::TryAgain) => Some(Redirect::TryAgain),
+            ErrorKind::Server(ServerErrorKind::ClusterDown | ServerErrorKind::MasterDown) => {
+                Some(Redirect::Down)
+            }
+            _ if is_non_local(error) => Some(Redirect::TryAgain),
+            _ => None,
+        }
+    }
+}
+
+impl<'a> Redirects<'a> {
+    /// Finds the owner of the first lock's slot, within `search`. The lock's timeout starts after
+    /// that.
+    pub(super) async fn begin(
+        cluster: &'a Cluster,
+        locks: &[Lock<'_>],
+        search: Duration,
+    ) -> Result<Self> {
+        let lock = locks
+            .first()
+            .ok_or_else(|| StoreError::permanent("no lock was asked for"))?;
+        let slot = cluster.slot(lock.key);
+        let node = cluster.owner(slot, search).await?;
+        Ok(Redirects {
+            cluster,
+            slot,
+            node,
+            followed: 0,
+            may_be_done: false,
+            is_migrating: false,
+            until: Time::after(lock.timeout),
+        })
+    }
+
+    /// Like [`begin`](Self::begin), but the lock's timeout includes the search.
+    pub(super) async fn within(cluster: &'a Cluster, lock: &Lock<'_>) -> Result<Self> {
+        let until = Time::after(lock.timeout);
+        Ok(Redirects {
+            until,
+            ..Redirects::begin(cluster, from_ref(lock), lock.timeout).await?
+        })
+    }
+
+    /// Returns the node to send the command to.
+    pub(super) fn node(&self) -> &Server {
+        &self.node
+    }
+
+    /// Returns the lock with the time until the deadline as its timeout.
+    pub(super) fn in_time<'l>(&self, lock: &Lock<'l>) -> Lock<'l> {
+        Lock {
+            timeout: self.left(),
+            ..*lock
+        }
+    }
+
+    /// Handles the error of an attempt. Returns `true` if the caller should resend the command to
+    /// [`node`](Self::node).
+    pub(super) async fn follow(&mut self, error: &StoreError) -> bool {
+        self.may_be_done |= error.is_unanswered();
+        let Some(redirect) = Redirect::of(error) else {
+            // The node may have failed over.
+            if error.is_transient() {
+                self.cluster.refresh_soon();
+            }
+            return false;
+        };
+
+        self.followed += 1;
+        self.is_migrating = matches!(redirect, Redirect::Ask(_) | Redirect::TryAgain);
+        let next = match redirect {
+            Redirect::Moved(address) => self
+                .known(address)
+                .await
+                .map(|address| self.cluster.move_slot(self.slot, &address)),
+            Redirect::Ask(address) => self
+                .known(address)
+                .await
+                .map(|address| Arc::new(self.cluster.node_at(&address).asking())),
+            Redirect::TryAgain => {
+                self.owner_after(Duration::from_millis(fastrand::u64(5..20)))
+                    .await
+            }
+            Redirect::Down => {
+                self.cluster.refresh_soon();
+                self.owner_after(Duration::from_millis(fastrand::u64(50..100)))
+                    .await
+            }
+        };
+        let Some(next) = next else { return false };
+        self.node = next;
+
+        if self.followed > MAX_INSTANT_REDIRECTS {
+            tokio::time::sleep(Duration::from_millis(fastrand::u64(5..20)).min(self.left())).await;
+        }
+        self.followed <= MAX_REDIRECTS && !self.left().is_zero()
+    }
+
+    /// Returns a redirect's address if it belongs to our cluster, after a refresh if necessary. A
+    /// node that has joined another cluster redirects to the nodes of that cluster.
+    async fn known(&self, mut address: Host) -> Option<Host> {
+        // An empty host means the host of the node that has replied.
+        if address.name.is_empty() {
+            address.name = Host::parse(self.node.address())
+                .map(|own| own.name)
+                .unwrap_or_default();
+        }
+
+        if self.cluster.knows(&address) {
+            return Some(address);
+        }
+
+        self.cluster
+            .refresh_all(Duration::ZERO, self.left())
+            .await
+            .ok()?;
+        self.cluster.knows(&address).then_some(address)
+    }
+
+    /// Converts the outcome of the last attempt to the final result. Explains a redirect that was
+    /// not resolved, and marks the error as unanswered if an earlier attempt may have run.
+    pub(super) fn end<T>(&self, answer: Result<T>) -> Result<T> {
+        answer.map_err(|error| {
+            let index = error.index();
+            let slot = self.slot;
+            let migrating = || {
+                format!(
+                    "slot {slot} is on its way from one node of the cluster to another, and what \
+                     is asked for may be on both: {error}"
+                )
+            };
+            let error = match Redirect::of(&error) {
+                Some(Redirect::Ask(_) | Redirect::TryAgain) => StoreError::transient(migrating()),
+                // The retries have used up the time, and left too little for the last answer.
+                None if self.is_migrating
+                    && error.is_unanswered()
+                    && !error.is_interrupted()
+                    && !error.is_unsettled() =>
+                {
+                    StoreError::unanswered(migrating())
+                }
+                Some(Redirect::Moved(address)) => StoreError::transient(format!(
+                    "{} says that slot {slot} of the cluster is at {address}, which says otherwise",
+                    self.node.address()
+                )),
+                _ => error,
+            };
+
+            if self.may_be_done {
+                error.after_unanswered().at(index)
+            } else {
+                error
+            }
+        })
+    }
+
+    /// Sleeps for `pause`, and then returns the slot's owner.
+    async fn owner_after(&mut self, pause: Duration) -> Option<Arc<Server>> {
+        // A migration or a failover ends by itself, so only the deadline limits these retries.
+        self.followed = 0;
+        tokio::time::sleep(pause.min(self.left())).await;
+        self.cluster.owner(self.slot, self.left()).await.ok()
+    }
+
+    fn left(&self) -> Duration {
+        self.until.remaining()
+    }
+}

@@ -1,0 +1,285 @@
+//! Refreshes the cached topology.
+//!
+//! A background task refreshes every [`PERIOD`] from [`SAMPLE`] random nodes, and soon after a
+//! failure from all nodes. A request refreshes by itself if the owner of its slot is unknown or
+//! stale. Concurrent callers share one refresh.
+//!
+//! # Steps
+//!
+//! 1. Query the nodes concurrently with `CLUSTER NODES` and `CLUSTER SLOTS`.
+//! 2. Discard the views that describe another cluster.
+//! 3. If no remaining view has slots, query the seeds. If all that reply describe another cluster,
+//!    adopt that cluster.
+//! 4. Merge the views into the topology.
+//!
+//! The nodes know each other by address, so a seed's host name may move to another cluster
+//! unnoticed. The background task therefore also queries the seeds that are names.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join, select_ok};
+use redis::Value;
+use tokio::time::timeout;
+
+use super::{Cluster, Server, gather};
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::base::task::TaskSet;
+use crate::builtin::Result;
+use crate::builtin::net::names;
+use crate::builtin::net::url::Host;
+use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::topology::cluster::view::{View, of_one_cluster};
+use crate::store::StoreError;
+
+/// The interval between background refreshes.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// The interval between two queries of the seeds that are names.
+const SEED_PERIOD: Duration = Duration::from_secs(2);
+
+/// The shortest time between two refreshes that failures trigger.
+const MIN_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The number of nodes that a periodic refresh queries.
+const SAMPLE: usize = 5;
+
+/// The longest wait for another caller's refresh, before taking over.
+const MAX_WAIT: Duration = Duration::from_millis(500);
+
+impl Cluster {
+    /// Refreshes from all nodes, unless a refresh has just run.
+    pub(crate) async fn discover(&self) -> Result<()> {
+        boxed(self.refresh(usize::MAX, MIN_INTERVAL, self.connect_timeout())).await
+    }
+
+    /// Returns the owner of a slot. If it is unknown or stale, refreshes first, within `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the refresh fails, or finds no owner. No command for a lock has been sent then.
+    pub(crate) async fn owner(&self, slot: u16, timeout: Duration) -> Result<Arc<Server>> {
+        if let Some(owner) = self.trusted_owner(slot) {
+            return Ok(owner);
+        }
+
+        boxed(self.refresh_all(MIN_INTERVAL, timeout)).await?;
+        self.known_owner(slot).ok_or_else(|| {
+            StoreError::transient(format!("of {self:?}, no node is known to have slot {slot}"))
+        })
+    }
+
+    /// Returns the first owner of slots that replies.
+    pub(crate) async fn answering(&self) -> Result<Arc<Server>> {
+        let owners = self.owners();
+        if owners.is_empty() {
+            return Err(StoreError::transient(format!(
+                "of {self:?}, no node is known to have slots"
+            )));
+        }
+
+        let query =
+            |node: Arc<Server>| boxed(async move { node.topology(PERIOD).await.map(|_| node) });
+        select_ok(owners.into_iter().map(query))
+            .await
+            .map(|(node, _)| node)
+    }
+
+    /// Waits until a node has lost its slots, or doesn't reply.
+    pub(crate) async fn lost(&self, node: &Arc<Server>) {
+        loop {
+            tokio::time::sleep(PERIOD).await;
+            let has_slots = self.owners().iter().any(|owner| Arc::ptr_eq(owner, node));
+            if !has_slots || node.topology(PERIOD).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Refreshes in the background, and never returns.
+    pub(crate) async fn watch(&self) {
+        join(
+            boxed(self.refresh_periodically()),
+            boxed(self.follow_seeds()),
+        )
+        .await;
+    }
+
+    /// Adopts another cluster if all seeds that reply belong to it, as new processes do.
+    async fn follow_seeds(&self) {
+        while self.seeds.iter().any(|seed| names::may_move(&seed.name)) {
+            tokio::time::sleep(SEED_PERIOD).await;
+
+            let begin = Time::now();
+            let (all, _) = query(self.seed_nodes(), self.connect_timeout()).await;
+
+            let _turn = self.refreshing.lock().await;
+            let ids = self.state.read().ids.clone();
+            if of_one_cluster(all.clone(), &ids).is_empty() {
+                let views = of_one_cluster(all, &BTreeSet::new());
+                if has_claims(&views) {
+                    let is_new = true;
+                    self.merge(&views, is_new, begin);
+                }
+            }
+        }
+    }
+
+    async fn refresh_periodically(&self) {
+        loop {
+            let is_urgent = timeout(PERIOD, self.wakeup.notified()).await.is_ok();
+            if is_urgent {
+                tokio::time::sleep(MIN_INTERVAL.saturating_sub(self.updated().age())).await;
+            } else if self.updated().age() < PERIOD * 3 / 4 {
+                // Another caller has refreshed recently.
+                continue;
+            }
+
+            let max_nodes = if is_urgent { usize::MAX } else { SAMPLE };
+            if boxed(self.refresh(max_nodes, MIN_INTERVAL, self.connect_timeout()))
+                .await
+                .is_err()
+            {
+                // Callers that need a node get the error themselves. Back off, because each failing
+                // command requests another refresh.
+                tokio::time::sleep(MIN_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Refreshes from all nodes within the timeout `within`, unless the last refresh is younger
+    /// than `age`.
+    pub(crate) async fn refresh_all(&self, age: Duration, within: Duration) -> Result<()> {
+        let late =
+            |_| StoreError::transient(format!("{self:?} could not be found out about in time"));
+        timeout(within, boxed(self.refresh(usize::MAX, age, within)))
+            .await
+            .map_err(late)?
+    }
+
+    /// Refreshes from up to `max_nodes` nodes, unless the last refresh is younger than `age`.
+    /// `within` is the timeout for each node.
+    async fn refresh(&self, max_nodes: usize, age: Duration, within: Duration) -> Result<()> {
+        let called = Time::now();
+        let is_done = || self.updated().saturating_add(age) >= called;
+        if is_done() {
+            return Ok(());
+        }
+
+        // The holder of the mutex may be on a blocked runtime. So after `MAX_WAIT`, one of the
+        // waiting callers takes over.
+        let turn = timeout(MAX_WAIT, self.refreshing.lock()).await;
+        let _takeover = if turn.is_err() && !is_done() {
+            Some(self.takeover.lock().await)
+        } else {
+            None
+        };
+
+        // Another caller has refreshed while we waited for a mutex.
+        if is_done() {
+            return Ok(());
+        }
+
+        let begin = Time::now();
+        let (views, _) = query(self.sample(max_nodes), within).await;
+        let ids = self.state.read().ids.clone();
+        let mut views = of_one_cluster(views, &ids);
+        let mut is_new = false;
+
+        if !has_claims(&views) {
+            // No known node has a usable view. Fall back to the seeds, which define the cluster
+            // even if it has been replaced.
+            let (all, failures) = query(self.seed_nodes(), within).await;
+            views = of_one_cluster(all.clone(), &ids);
+            is_new = views.is_empty();
+            if is_new {
+                views = of_one_cluster(all, &BTreeSet::new());
+            }
+            if !has_claims(&views) {
+                return Err(self.explain(&views, &failures));
+            }
+        }
+
+        self.merge(&views, is_new, begin);
+        Ok(())
+    }
+
+    fn seed_nodes(&self) -> Vec<(Host, Arc<Server>)> {
+        let node = |seed: &Host| (seed.clone(), self.node_at(seed));
+        self.seeds.iter().map(node).collect()
+    }
+
+    /// Returns up to `max_nodes` random nodes.
+    fn sample(&self, max_nodes: usize) -> Vec<(Host, Arc<Server>)> {
+        let mut nodes: Vec<_> = self
+            .state
+            .read()
+            .nodes
+            .iter()
+            .map(|(address, node)| (address.clone(), node.server.clone()))
+            .collect();
+
+        fastrand::shuffle(&mut nodes);
+        nodes.truncate(max_nodes);
+        nodes
+    }
+
+    /// Returns the error for a refresh that found no slots. It is permanent only if no view was
+    /// usable and all failures are permanent.
+    fn explain(&self, views: &[View], failures: &[StoreError]) -> StoreError {
+        let mut reasons: Vec<_> = failures.iter().map(StoreError::to_string).collect();
+        if !views.is_empty() {
+            reasons.push("nobody has any slots yet".to_owned());
+        }
+        if reasons.is_empty() {
+            reasons.push("none of them answered in time".to_owned());
+        }
+        reasons.dedup();
+
+        let text = format!("{self:?} can't be found out about: {}", reasons.join("; "));
+        if views.is_empty()
+            && !failures.is_empty()
+            && failures.iter().all(|failure| !failure.is_transient())
+        {
+            StoreError::permanent(text)
+        } else {
+            StoreError::transient(text)
+        }
+    }
+}
+
+fn has_claims(views: &[View]) -> bool {
+    views.iter().any(|view| !view.claims.is_empty())
+}
+
+/// Queries nodes concurrently for their views.
+async fn query(nodes: Vec<(Host, Arc<Server>)>, within: Duration) -> (Vec<View>, Vec<StoreError>) {
+    let mut queries = TaskSet::new();
+    for (address, node) in nodes {
+        queries.spawn(async move {
+            let (nodes, slots) = node.topology(within).await?;
+            Ok(View::read(&nodes, &slots, &address))
+        });
+    }
+    gather(&mut queries).await
+}
+
+impl Server {
+    /// Returns the node's replies to `CLUSTER NODES` and `CLUSTER SLOTS`.
+    async fn topology(&self, timeout: Duration) -> Result<(String, Value)> {
+        let connection = self.connection(timeout).await?;
+        let queries = ["NODES", "SLOTS"].map(|what| Command::new("CLUSTER").arg(what));
+        let answers: Result<Vec<_>, _> = connection
+            .send_all(&queries, timeout)
+            .await
+            .and_then(Result::from_iter);
+
+        let mut answers = answers
+            .map_err(|error| connection.explain(error))?
+            .into_iter();
+        let mut next = || answers.next().unwrap_or(Value::Nil);
+        Ok((connection.text(&next())?, next()))
+    }
+}

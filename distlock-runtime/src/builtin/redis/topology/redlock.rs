@@ -1,0 +1,476 @@
+//! Redlock: locks on several independent servers. See
+//! <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>.
+//!
+//! A lock is held while a majority of the servers has its value. Any two majorities share a server,
+//! and a server has one value per key. So two callers can't both hold a lock, unless a server loses
+//! a value early. The lock manager counts the lease from before the request, which covers the time
+//! that the vote takes. Only exclusive locks are supported, without a queue or saved results.
+//!
+//! # Acquiring
+//!
+//! 1. Create a value for this attempt (`placement.rs`).
+//! 2. Send it to the servers concurrently (`round.rs`, `rpc.rs`). Stop waiting as soon as a
+//!    majority has granted the lock, or no longer can (`quorum.rs`).
+//! 3. If a fencing token is needed, take the highest that the servers have issued, and store it on
+//!    a majority. Any later majority overlaps with that one, and so issues a higher token.
+//! 4. If the attempt has failed, delete its value wherever it may exist. While that is unconfirmed
+//!    for any server, the outcome says so, and the lock manager releases the lock again later.
+//!
+//! # Renewing and releasing
+//!
+//! Both go to the servers on which a value may exist, and report each lock as soon as a majority
+//! agrees. The other servers count as not having the lock. After a renewal, the value is also set
+//! on the servers that lack it, so that a lock survives the loss of one server after another.
+//!
+//! Requests to slow servers outlive the call, and their replies are still recorded.
+
+mod rpc;
+mod node;
+mod operator;
+mod placement;
+mod quorum;
+mod request;
+mod round;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use self::node::Node;
+use self::placement::Placements;
+use self::quorum::{AcquireVotes, Tally, Verdict, Votes};
+use self::request::{Request, by_lock};
+use self::round::Round;
+use super::list::{about, list};
+use super::server::{Redundancy, Server};
+use super::store::MAX_IN_FLIGHT;
+use crate::FencingToken;
+use crate::base::erased::boxed;
+use crate::builtin::Result;
+use crate::builtin::redis::protocol::scripts::{REVOKE, STATUS};
+use crate::builtin::redis::transport::client::Setup;
+use crate::store::{
+    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Pages, Refusal,
+    Released, Renewed, Shard, Store, StoreError, Unsupported,
+};
+
+/// The time that `connect` waits for the other servers once a majority is connected.
+const GRACE: Duration = Duration::from_millis(250);
+
+/// The most servers in a Redlock.
+pub(crate) const MAX_SERVERS: usize = 64;
+
+/// The store that keeps locks on several independent servers.
+pub(crate) struct Redlock {
+    nodes: Vec<Arc<Node>>,
+    placements: Placements,
+    setup: Arc<Setup>,
+}
+
+impl fmt::Debug for Redlock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Redlock over ")?;
+        f.debug_list().entries(&self.nodes).finish()
+    }
+}
+
+impl Store for Redlock {
+    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        let only_exclusive = "over several independent servers there are none but exclusive locks, \
+                              since no server knows of all holders; leave `mode` and `permits` \
+                              out, or use one server, Sentinel or a cluster";
+        let (option, reason) = match lock.mode {
+            LockMode::Exclusive if lock.idempotent => (
+                "idempotent",
+                "over several independent servers no result can be saved in one step with the \
+                 release; use one server, Sentinel or a cluster",
+            ),
+            LockMode::Exclusive => return self.setup.identity.check(lock),
+            LockMode::Read => ("mode", only_exclusive),
+            LockMode::Permits(_) => ("permits", only_exclusive),
+        };
+        Err(Unsupported {
+            option,
+            reason: reason.to_owned(),
+        })
+    }
+
+    /// Connects to all servers, and succeeds with a majority. The others get [`GRACE`] more, and
+    /// join later if they come back.
+    fn connect(&self) -> Boxed<'_, Result<()>> {
+        boxed(async move {
+            let mut round = Round::with_all(&self.nodes, |_| true, |node, _| rpc::connect(node));
+            let mut count = self.votes();
+            while count.verdict() != Verdict::Yes {
+                match round.next().await {
+                    Some((node, answer)) => count.add(node, answer.map(|()| true)),
+                    None => return Err(count.unanswered(&self.nodes).nothing_done()),
+                }
+            }
+
+            let rest = async { while round.next().await.is_some() {} };
+            // A majority is connected, so a timeout here is no error.
+            let _ = tokio::time::timeout(GRACE, rest).await;
+            Ok(())
+        })
+    }
+
+    fn shard(&self, _: &str) -> Option<Shard> {
+        Some(Shard {
+            has_bare_keys: self.setup.identity.is_bare(),
+            ..Shard::new(0, MAX_IN_FLIGHT)
+        })
+    }
+
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {
+        boxed(async move {
+            let mut pings = FuturesUnordered::new();
+            let mut count = self.votes();
+            for node in &self.nodes {
+                pings.push(boxed(
+                    async move { (node.index, node.server.ping(&lock).await) },
+                ));
+            }
+
+            while let Some((node, answer)) = pings.next().await {
+                count.add(node, answer.map(|()| true));
+                if count.verdict() == Verdict::Yes {
+                    return Ok(());
+                }
+            }
+            Err(count.unanswered(&self.nodes).nothing_done())
+        })
+    }
+
+    /// Acquires all locks on a majority of the servers. Each server grants all of them, or none.
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired>> {
+        boxed(async move {
+            let requests = Request::begin(&self.placements, locks);
+            let ask = |node, ready| rpc::acquire(node, requests.clone(), ready);
+            let mut round = Round::begin(&self.nodes, |_| true, ask);
+
+            let mut votes = AcquireVotes::new(self.votes());
+            // `round.next()` turns to the deferred servers once the others have replied. Stop
+            // before that if a server has refused the lock.
+            while votes.count.verdict() == Verdict::Open
+                && (round.is_waiting() || votes.wants_more())
+                && let Some((node, answer)) = round.next().await
+            {
+                votes.add(node, answer);
+            }
+
+            // Record the replies that have arrived already, so that a rollback skips the servers
+            // that have refused.
+            round.drain_ready();
+
+            let outcome = if votes.count.verdict() == Verdict::Yes {
+                // Without a queue, we can't tell whether others wait.
+                let grant = |fencing_token| {
+                    Acquired::Granted(Grant {
+                        fencing_token,
+                        contended: true,
+                    })
+                };
+                self.raise(&requests, &votes.minted).await.map(grant)
+            } else {
+                for node in &round.deferred {
+                    votes.count.not_asked(node.index);
+                }
+                votes.refusal(&self.nodes)
+            };
+
+            if let Ok(Acquired::Granted(grant)) = &outcome {
+                for request in &*requests {
+                    request.value.grant();
+                }
+                self.setup.identity.observe(grant.fencing_token);
+                return outcome;
+            }
+
+            let is_last = outcome.as_ref().is_err_and(|error| !error.is_transient());
+            self.roll_back(&requests, is_last).await;
+
+            // Check every lock, because `is_settled` also forgets a settled lock.
+            let mut settled = true;
+            for lock in locks {
+                settled &= self.placements.is_settled(lock);
+            }
+
+            match outcome {
+                Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal {
+                    unsettled: !settled,
+                    ..refusal
+                })),
+                Err(error) if settled => Err(error.nothing_done()),
+                outcome => outcome,
+            }
+        })
+    }
+
+    /// Renews each lock that a majority still has.
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        boxed(async move {
+            // A quorum hides a dead connection to one server. The request on that connection must
+            // time out before the next renewal, or the server's copy expires.
+            let locks: &Vec<_> = &locks
+                .iter()
+                .map(|lock| Lock {
+                    timeout: lock.timeout.min(lock.ttl / 4),
+                    ..*lock
+                })
+                .collect();
+
+            let requests = Request::about(locks, |lock| self.placements.holding(lock));
+            let ask = |node, _| rpc::renew(node, requests.clone());
+            let mut round = Round::with_all(&self.nodes, |node| may_exist(&requests, node), ask);
+
+            let mut extended = Vec::new();
+            let renewed = |index: usize, held: Result<bool>| {
+                // One revoked copy is enough: `set_missing` may have written an unrevoked one just
+                // after the revocation.
+                if requests
+                    .iter()
+                    .any(|request| request.index == index && request.value.is_revoked())
+                {
+                    return answer(index, Err(StoreError::revoked()));
+                }
+
+                if let (Ok(true), Some(lock)) = (&held, locks.get(index)) {
+                    extended.push(*lock);
+                }
+                let renewed = |held| {
+                    if held {
+                        Renewed::Extended
+                    } else {
+                        Renewed::Lost
+                    }
+                };
+                answer(index, held.map(renewed));
+            };
+
+            self.decide(&requests, locks.len(), &mut round, renewed)
+                .await;
+            self.set_missing(&extended).await;
+        })
+    }
+
+    /// Deletes all values of the locks, wherever they may exist.
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        boxed(async move {
+            let requests = Request::about(locks, |lock| self.placements.close(lock));
+            let ask = |node, _| rpc::release(node, requests.clone());
+            let mut round = Round::begin(&self.nodes, |node| may_exist(&requests, node), ask);
+
+            let released = |index: usize, held: Result<bool>| {
+                let settled = locks
+                    .get(index)
+                    .is_some_and(|lock| self.placements.is_settled(lock));
+                answer(index, held.map(|held| Released { held, settled }));
+            };
+            self.decide(&requests, locks.len(), &mut round, released)
+                .await;
+        })
+    }
+
+    /// Issues a fencing token for a lock that a majority still has.
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>>> {
+        boxed(async move {
+            let requests = Request::about(&[lock], |lock| self.placements.holding(lock));
+            let mut round = Round::with_all(
+                &self.nodes,
+                |_| true,
+                |node, _| rpc::mint(node, requests.clone()),
+            );
+
+            let mut count = self.votes();
+            let mut minted = BTreeSet::new();
+            while !count.is_decided()
+                && let Some((node, answer)) = round.next().await
+            {
+                if let Ok(Some(token)) = answer {
+                    minted.insert(token);
+                }
+                count.add(node, answer.map(|token| token.is_some()));
+            }
+
+            if !count.outcome(&self.nodes)? {
+                return Ok(None);
+            }
+
+            let token = self.raise(&requests, &minted).await?;
+            self.setup.identity.observe(token);
+            Ok(token)
+        })
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus>> {
+        boxed(async move { self.inspect(&STATUS, &lock).await })
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        let status =
+            move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
+        let pools = self
+            .nodes
+            .iter()
+            .map(|node| node.server.pool.clone())
+            .collect();
+        list(pools, (self.nodes.len() - 1) / 2, prefix, timeout, status)
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
+        boxed(async move { Ok(self.inspect(&REVOKE, &lock).await?.holders) })
+    }
+
+    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
+        boxed(async move {
+            let servers: Vec<_> = self.nodes.iter().map(|node| &node.server).collect();
+            let mut findings =
+                Server::findings_of_all(&servers, Redundancy::Redlock, timeout).await;
+            findings.push(self.setup.identity.layout_finding());
+            findings
+        })
+    }
+}
+
+impl Redlock {
+    pub(crate) fn new(servers: Vec<Server>, setup: Arc<Setup>) -> Redlock {
+        let placements = Placements::new(servers.len());
+        let nodes = servers
+            .into_iter()
+            .enumerate()
+            .map(|(index, server)| Arc::new(Node::new(index, server)))
+            .collect();
+        Redlock {
+            nodes,
+            placements,
+            setup,
+        }
+    }
+
+    fn votes(&self) -> Votes {
+        Votes::new(self.nodes.len())
+    }
+
+    /// Sends releases for a failed attempt to the connected servers, behind its acquisitions. Waits
+    /// for the replies only if `is_last` says that the caller won't retry.
+    async fn roll_back(&self, requests: &Arc<[Request]>, is_last: bool) {
+        // Close the values before looking where they may exist, so that no `SET` starts unseen in
+        // between.
+        for request in requests.iter() {
+            request.value.close();
+        }
+
+        let ask = |node, _| rpc::release(node, requests.clone());
+        let mut round = Round::with_all(
+            &self.nodes,
+            |node| may_exist(requests, node) && node.server.pool.is_ready(),
+            ask,
+        );
+
+        round.send().await;
+        while is_last && round.next().await.is_some() {}
+    }
+
+    /// Stores the highest of the `minted` tokens on a majority, and returns it. If a server's clock
+    /// is more than a day ahead, the others reject its token, and the next lower one is tried.
+    /// Returns `None` if no token was minted.
+    async fn raise(
+        &self,
+        requests: &Arc<[Request]>,
+        minted: &BTreeSet<FencingToken>,
+    ) -> Result<Option<FencingToken>> {
+        for token in minted.iter().rev() {
+            let mut count = self.votes();
+            let mut round = Round::begin(
+                &self.nodes,
+                |_| true,
+                |node, _| rpc::raise(node, requests.clone(), *token),
+            );
+            while count.verdict() == Verdict::Open
+                && let Some((node, answer)) = round.next().await
+            {
+                count.add(node, answer);
+            }
+
+            if count.outcome(&self.nodes)? {
+                return Ok(Some(*token));
+            }
+        }
+
+        if minted.is_empty() {
+            return Ok(None);
+        }
+        Err(StoreError::transient(
+            "the clocks of the servers are more than a day apart; set them right",
+        ))
+    }
+
+    /// Counts the replies of a round for each of `locks` locks. Calls `answer` once per lock: as
+    /// soon as a majority agrees, or with an error at the end of the round.
+    async fn decide<A, F>(
+        &self,
+        requests: &[Request],
+        locks: usize,
+        round: &mut Round<A, Vec<Result<bool>>>,
+        mut answer: impl FnMut(usize, Result<bool>),
+    ) where
+        A: Fn(Arc<Node>, bool) -> F,
+        F: Future<Output = Vec<Result<bool>>> + Send + 'static,
+    {
+        let mut tally = Tally::new(locks, self.nodes.len());
+        // A server that certainly has none of the values gets no request, and counts as a no.
+        for node in self.nodes.iter().filter(|node| !may_exist(requests, node)) {
+            let absent = vec![Ok(false); locks];
+            for (index, held) in tally.add(node.index, absent) {
+                answer(index, Ok(held));
+            }
+        }
+
+        while !tally.is_over()
+            && let Some((node, answers)) = round.next().await
+        {
+            let decided = tally.add(node, by_lock(locks, requests, answers));
+            if tally.is_over() {
+                // If all servers have answered by now, a release is settled, and the watchdog
+                // needn't repeat it.
+                round.drain_ready();
+            }
+            for (index, held) in decided {
+                answer(index, Ok(held));
+            }
+        }
+
+        for (index, error) in tally.rest(&self.nodes) {
+            answer(index, Err(error));
+        }
+    }
+
+    /// Sets held locks on the servers that certainly lack them: those that were unreachable at the
+    /// acquisition, or have restarted without their data. Doesn't wait for the replies. The new
+    /// copies count from the next renewal on.
+    async fn set_missing(&self, locks: &[Lock<'_>]) {
+        let requests = Request::about(locks, |lock| self.placements.holding(lock));
+        let is_missing = |node: &Node| {
+            requests
+                .iter()
+                .any(|request| request.value.lacks(node.index))
+        };
+
+        let ask = |node, _| rpc::set_missing(node, requests.clone());
+        Round::with_all(&self.nodes, |node| is_missing(node) && node.is_ready(), ask)
+            .send()
+            .await;
+    }
+}
+
+/// Returns `true` if the value of any request may exist on the server.
+fn may_exist(requests: &[Request], node: &Node) -> bool {
+    requests
+        .iter()
+        .any(|request| request.value.may_exist(node.index))
+}

@@ -1,0 +1,374 @@
+//! Tracks on which servers the values of a lock may exist.
+//!
+//! Each attempt to acquire a lock has its own [`LockValue`]: `<token>`, then `<token>.2`, and so
+//! on. A failed attempt is rolled back while the next one runs. With distinct values, a late
+//! release can't delete what the next attempt has set.
+//!
+//! # Data
+//!
+//! [`Placements`] maps a lock to the values of its attempts. Each value has a [`CopyState`] for
+//! each server.
+//!
+//! # Invariants
+//!
+//! - `may_exist` errs on the safe side. It is set before a `SET` is sent, and cleared only when a
+//!   reply proves that the value is absent and that no `SET` can still arrive.
+//! - No `SET` begins once a value is closed. A release closes the value before it reads
+//!   `may_exist`. So either the release sees the server, or the `SET` is not sent.
+//! - A value has one `SET` at a time on a server, or two if the first was resent after a closed
+//!   connection. So a deletion proves absence, and after a resend the second deletion does.
+//! - A request that finds nothing proves absence only if no `SET` overlapped with it. See
+//!   [`Probe`].
+//!
+//! A lock is settled when none of its values may exist anywhere. It is then forgotten.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::base::clock::unix_millis;
+use crate::base::sync::Mutex;
+use crate::builtin::expiring_map::ExpiringMap;
+use crate::store::Lock;
+
+/// The locks whose values may exist on some server.
+pub(super) struct Placements {
+    locks: ExpiringMap<Placement>,
+    servers: usize,
+}
+
+/// The values of one lock, oldest first.
+#[derive(Default)]
+struct Placement {
+    values: Vec<Arc<LockValue>>,
+    /// The number of attempts so far.
+    count: u32,
+}
+
+/// The value of one attempt to acquire a lock, and its state on each server.
+#[derive(Default)]
+pub(super) struct LockValue {
+    /// The token in the value: that of the lock, with a number behind it from the second attempt
+    /// on.
+    pub(super) token: String,
+    /// The time in the value, in milliseconds since 1970.
+    pub(super) asked_at: u64,
+    /// Whether any server has reported the value as revoked.
+    revoked: AtomicBool,
+    /// The state on each server, by its index.
+    copies: Mutex<Vec<CopyState>>,
+    /// Whether the value is being released or rolled back, so that no `SET` may begin.
+    closed: AtomicBool,
+    /// Whether the attempt has acquired the lock.
+    granted: AtomicBool,
+}
+
+/// Our knowledge about a value on one server.
+#[derive(Clone, Default)]
+struct CopyState {
+    /// Whether the value is on the server, or may still get there.
+    may_exist: bool,
+    /// Whether a `SET` has had no reply.
+    in_flight: bool,
+    /// Whether a `SET` was resent after a closed connection, so that the first may still arrive.
+    resent: bool,
+    /// The number of `SET`s begun, without resends. A [`Probe`] uses it as a version.
+    sets: u64,
+}
+
+/// A snapshot from before a request that may find the value absent. That request may overtake a
+/// concurrent `SET`, so its reply counts only if no `SET` was in flight or has begun since.
+pub(super) struct Probe<'a> {
+    value: &'a LockValue,
+    server: usize,
+    /// [`CopyState::sets`] when the probe began. `None` if a `SET` was in flight then.
+    sets: Option<u64>,
+}
+
+impl Placements {
+    pub(super) fn new(servers: usize) -> Placements {
+        Placements {
+            locks: ExpiringMap::new(),
+            servers,
+        }
+    }
+
+    /// Begins an attempt, and closes all earlier ones. Returns the new value, and the earlier
+    /// values that may still exist somewhere.
+    pub(super) fn begin(&self, lock: &Lock<'_>) -> (Arc<LockValue>, Vec<Arc<LockValue>>) {
+        self.locks.change(lock, |placement| {
+            let placement = placement.get_or_insert_default();
+            for value in &placement.values {
+                value.close();
+            }
+            placement.values.retain(|value| !value.is_absent());
+            let earlier = placement.values.clone();
+
+            placement.count += 1;
+            let token = match placement.count {
+                1 => lock.token.to_owned(),
+                number => format!("{}.{number}", lock.token),
+            };
+            let value = Arc::new(LockValue::new(token, self.servers));
+            placement.values.push(value.clone());
+            (value, earlier)
+        })
+    }
+
+    /// Returns all values of a lock. An unknown lock may have been acquired through another store,
+    /// so it gets one granted value that may exist on all servers.
+    fn of(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
+        self.locks.change(lock, |placement| {
+            let unknown = || {
+                let value = LockValue::new(lock.token.to_owned(), self.servers);
+                for copy in &mut *value.copies.lock() {
+                    copy.may_exist = true;
+                }
+                value.grant();
+                Placement {
+                    values: vec![Arc::new(value)],
+                    count: 1,
+                }
+            };
+
+            placement.get_or_insert_with(unknown).values.clone()
+        })
+    }
+
+    /// Closes all values of a lock. Returns those that may still exist somewhere.
+    pub(super) fn close(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
+        let mut values = self.of(lock);
+        for value in &values {
+            value.close();
+        }
+        values.retain(|value| !value.is_absent());
+        values
+    }
+
+    /// Returns the values by which a lock may be held: the granted ones, and the latest. These
+    /// differ while a held lock is acquired again.
+    pub(super) fn holding(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
+        let mut values = self.of(lock);
+        let last = values.last().cloned();
+        values.retain(|value| {
+            value.granted.load(Ordering::SeqCst)
+                || last.as_ref().is_some_and(|last| Arc::ptr_eq(value, last))
+        });
+        values
+    }
+
+    /// Returns `true` if no value of the lock may exist anywhere, and then forgets the lock.
+    pub(super) fn is_settled(&self, lock: &Lock<'_>) -> bool {
+        self.locks.change(lock, |placement| {
+            if let Some(Placement { values, .. }) = placement
+                && values.iter().all(|value| value.is_absent())
+            {
+                *placement = None;
+            }
+            placement.is_none()
+        })
+    }
+}
+
+impl LockValue {
+    fn new(token: String, servers: usize) -> LockValue {
+        LockValue {
+            token,
+            asked_at: unix_millis(),
+            copies: Mutex::new(vec![CopyState::default(); servers]),
+            ..LockValue::default()
+        }
+    }
+
+    /// Calls `change` with the state on one server, under the mutex.
+    fn with<T: Default>(&self, server: usize, change: impl FnOnce(&mut CopyState) -> T) -> T {
+        self.copies
+            .lock()
+            .get_mut(server)
+            .map(change)
+            .unwrap_or_default()
+    }
+
+    /// Records that a `SET` is about to be sent. Returns `false` if the value is closed.
+    #[must_use = "nothing may be sent if this says no"]
+    pub(super) fn begin_set(&self, server: usize) -> bool {
+        self.with(server, |copy| {
+            // Check under the mutex. A release that closes the value after this check reads
+            // `may_exist` under the same mutex, and so sees this server.
+            let open = !self.closed.load(Ordering::SeqCst);
+            if open {
+                copy.may_exist = true;
+                copy.in_flight = true;
+                copy.sets += 1;
+            }
+            open
+        })
+    }
+
+    /// Records that the `SET` is about to be resent. Returns `false` if the value is closed.
+    #[must_use = "nothing may be sent if this says no"]
+    pub(super) fn begin_resend(&self, server: usize) -> bool {
+        self.with(server, |copy| {
+            copy.resent = !self.closed.load(Ordering::SeqCst);
+            copy.resent
+        })
+    }
+
+    /// Prevents any further `SET` of the value.
+    pub(super) fn close(&self) {
+        self.closed.store(true, Ordering::SeqCst);
+    }
+
+    /// Records that the attempt has acquired the lock.
+    pub(super) fn grant(&self) {
+        self.granted.store(true, Ordering::SeqCst);
+    }
+
+    /// Records that a server has reported the value as revoked.
+    pub(super) fn revoke(&self) {
+        self.revoked.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn is_revoked(&self) -> bool {
+        self.revoked.load(Ordering::SeqCst)
+    }
+
+    /// Records that the server has set the value. After a resend, the first `SET` stays in flight.
+    pub(super) fn was_set(&self, server: usize) {
+        self.with(server, |copy| copy.in_flight &= copy.resent);
+    }
+
+    /// Records that one `SET` has left nothing on the server: it was refused or not sent, or its
+    /// value was deleted.
+    pub(super) fn mark_absent(&self, server: usize) {
+        self.with(server, CopyState::mark_absent);
+    }
+
+    /// Takes a snapshot. Call this before sending a request that may find the value absent.
+    pub(super) fn probe(&self, server: usize) -> Probe<'_> {
+        Probe {
+            value: self,
+            server,
+            sets: self.with(server, |copy| (!copy.in_flight).then_some(copy.sets)),
+        }
+    }
+
+    pub(super) fn may_exist(&self, server: usize) -> bool {
+        self.with(server, |copy| copy.may_exist)
+    }
+
+    /// Returns `true` if the lock is held by this value, and the server certainly doesn't have it.
+    pub(super) fn lacks(&self, server: usize) -> bool {
+        let is_held = self.granted.load(Ordering::SeqCst) && !self.closed.load(Ordering::SeqCst);
+        is_held && !self.may_exist(server)
+    }
+
+    /// Returns `true` if no server can have the value.
+    fn is_absent(&self) -> bool {
+        !self.copies.lock().iter().any(|copy| copy.may_exist)
+    }
+}
+
+impl Probe<'_> {
+    /// Records that the request didn't find the value. Has no effect if a `SET` overlapped with it.
+    pub(super) fn found_nothing(self) {
+        self.value.with(self.server, |copy| {
+            if self.sets == Some(copy.sets) {
+                copy.mark_absent();
+            }
+        });
+    }
+}
+
+impl CopyState {
+    fn mark_absent(&mut self) {
+        // After a resend, this accounts for only one of the two `SET`s.
+        if !std::mem::take(&mut self.resent) {
+            self.may_exist = false;
+            self.in_flight = false;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{LockValue, Placements};
+    use crate::store::Lock;
+
+    const LOCK: Lock<'_> = Lock::new(
+        "k",
+        "0f8fad5b-d9cb-469f-a165-70867728950e",
+        Duration::from_secs(1),
+    );
+
+    #[test]
+    fn nothing_is_set_once_it_is_taken_back() {
+        let value = LockValue::new(String::new(), 5);
+        assert!(value.begin_set(0));
+        value.close();
+        assert!(!value.begin_set(1) && !value.begin_resend(0));
+        assert!(value.may_exist(0) && !value.may_exist(1));
+        value.probe(0).found_nothing();
+        assert!(value.may_exist(0), "its request may still come");
+        value.was_set(0);
+        value.probe(0).found_nothing();
+        assert!(value.is_absent());
+    }
+
+    #[test]
+    fn a_probe_may_overtake_a_concurrent_set() {
+        let value = LockValue::new(String::new(), 5);
+        let earlier = value.probe(0);
+        assert!(value.begin_set(0));
+        let later = value.probe(0);
+        value.was_set(0);
+        earlier.found_nothing();
+        later.found_nothing();
+        assert!(value.may_exist(0));
+        let last = value.probe(0);
+        assert!(value.begin_set(1));
+        last.found_nothing();
+        assert!(
+            !value.may_exist(0),
+            "a request to another server doesn't count"
+        );
+    }
+
+    #[test]
+    fn of_two_requests_one_may_come_after_the_other() {
+        let value = LockValue::new(String::new(), 5);
+        assert!(value.begin_set(3) && value.begin_resend(3));
+        value.was_set(3);
+        value.mark_absent(3);
+        value.probe(3).found_nothing();
+        assert!(
+            value.may_exist(3),
+            "one of them was freed, and the other may come"
+        );
+        value.mark_absent(3);
+        assert!(value.is_absent());
+    }
+
+    #[test]
+    fn each_attempt_has_a_value_of_its_own_until_nothing_is_left() {
+        let placements = Placements::new(3);
+        let (first, _) = placements.begin(&LOCK);
+        assert!(first.token == LOCK.token && first.begin_set(2) && !placements.is_settled(&LOCK));
+        let (second, earlier) = placements.begin(&LOCK);
+        assert!(second.token == format!("{}.2", LOCK.token) && earlier.len() == 1);
+        assert!(
+            !first.begin_set(1),
+            "an earlier attempt sets nothing any more"
+        );
+        first.mark_absent(2);
+        assert!(placements.is_settled(&LOCK) && placements.begin(&LOCK).0.token == LOCK.token);
+    }
+
+    #[test]
+    fn a_lock_that_is_unknown_may_stand_everywhere() {
+        let placements = Placements::new(3);
+        let values = placements.of(&LOCK);
+        assert!((0..3).all(|server| values[0].may_exist(server)) && !values[0].may_exist(3));
+    }
+}

@@ -1,0 +1,145 @@
+//! Sends a request to several servers concurrently, and yields the replies as they arrive.
+//!
+//! A server that is disconnected or silent can be deferred: it gets the request only if the others
+//! can't decide. So a dead server doesn't slow down each call.
+
+use std::sync::Arc;
+
+use futures_util::future::poll_immediate;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use tokio::runtime::Handle;
+
+use super::node::Node;
+use crate::base::erased::boxed;
+use crate::store::Boxed;
+
+/// One request to several servers.
+///
+/// The caller polls the requests itself, because a task for each would cost more than the rest of
+/// an acquisition. Dropping the round moves the unfinished requests to a task, so that their
+/// replies are still recorded.
+pub(super) struct Round<A, T: Send + 'static> {
+    /// Creates the request for a server. Its second argument says that the server is known to be
+    /// connected.
+    ask: A,
+    /// The requests in flight, each with the index of its server. The futures are boxed, because
+    /// they are large and get moved.
+    pending: FuturesUnordered<Boxed<'static, (usize, T)>>,
+    /// The servers that have not been sent the request yet.
+    pub(super) deferred: Vec<Arc<Node>>,
+}
+
+/// Whether a server is known to be connected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Readiness {
+    Ready,
+    Unknown,
+}
+
+impl<A, F, T: Send + 'static> Round<A, T>
+where
+    A: Fn(Arc<Node>, bool) -> F,
+    F: Future<Output = T> + Send + 'static,
+{
+    /// Starts a round with the `wanted` servers that are ready, and defers the others. Defers none
+    /// if the ready servers are too few for a majority.
+    pub(super) fn begin(
+        nodes: &[Arc<Node>],
+        wanted: impl Fn(&Node) -> bool,
+        ask: A,
+    ) -> Round<A, T> {
+        let mut round = Round {
+            ask,
+            pending: FuturesUnordered::new(),
+            deferred: Vec::new(),
+        };
+        for node in nodes.iter().filter(|node| wanted(node)).cloned() {
+            if node.is_ready() {
+                round.ask_node(node, Readiness::Ready);
+            } else {
+                round.deferred.push(node);
+            }
+        }
+
+        if round.pending.len() <= nodes.len() / 2 {
+            round.ask_deferred();
+        }
+        round
+    }
+
+    /// Starts a round with all `wanted` servers, ready or not.
+    pub(super) fn with_all(
+        nodes: &[Arc<Node>],
+        wanted: impl Fn(&Node) -> bool,
+        ask: A,
+    ) -> Round<A, T> {
+        let mut round = Round {
+            ask,
+            pending: FuturesUnordered::new(),
+            deferred: nodes.iter().filter(|node| wanted(node)).cloned().collect(),
+        };
+        round.ask_deferred();
+        round
+    }
+
+    /// Starts the requests to the deferred servers.
+    fn ask_deferred(&mut self) {
+        for node in std::mem::take(&mut self.deferred) {
+            self.ask_node(node, Readiness::Unknown);
+        }
+    }
+
+    fn ask_node(&mut self, node: Arc<Node>, readiness: Readiness) {
+        let ready = readiness == Readiness::Ready;
+        let index = node.index;
+        let request = (self.ask)(node, ready);
+        self.pending
+            .push(boxed(async move { (index, request.await) }));
+    }
+
+    /// Returns the next reply with the index of its server, or `None` after the last. Once all
+    /// requests in flight have ended, turns to the deferred servers.
+    ///
+    /// # Cancel safety
+    ///
+    /// No reply is lost if the future is dropped.
+    pub(super) async fn next(&mut self) -> Option<(usize, T)> {
+        if !self.is_waiting() {
+            self.ask_deferred();
+        }
+        self.pending.next().await
+    }
+
+    /// Returns `true` if a request is in flight.
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    /// Polls the requests without waiting, so that they record the replies that have arrived.
+    /// Discards their results.
+    pub(super) fn drain_ready(&mut self) {
+        while let Some(Some(_)) = self.pending.next().now_or_never() {}
+    }
+
+    /// Polls the requests once to send them, and doesn't wait for the replies.
+    pub(super) async fn send(&mut self) {
+        // A result can be discarded, because the request has recorded its reply.
+        poll_immediate(self.pending.next()).await;
+    }
+}
+
+impl<A, T: Send + 'static> Drop for Round<A, T> {
+    fn drop(&mut self) {
+        if self.pending.is_empty() {
+            return;
+        }
+
+        let mut pending = std::mem::take(&mut self.pending);
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(boxed(
+                async move { while pending.next().await.is_some() {} },
+            ));
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! The requests to one server of a Redlock.
+//!
+//! Each function records its reply in the `Node` and in the lock's values before it returns. So the
+//! reply also counts if the caller has stopped waiting.
+
+use std::sync::Arc;
+
+use super::node::Node;
+use super::placement::LockValue;
+use super::request::{Request, locks_of, timeout_of};
+use crate::base::erased::{boxed, join_all};
+
+use crate::FencingToken;
+use crate::builtin::Result;
+use crate::builtin::redis::operations::acquire::AcquireKind;
+use crate::builtin::redis::protocol::outcomes::Freed;
+use crate::builtin::redis::protocol::scripts::FREE;
+use crate::builtin::redis::topology::server::Servers;
+use crate::builtin::wait::waiters::AcquireReply;
+use crate::store::{Lock, Renewed, StoreError};
+
+type Requests = Arc<[Request]>;
+
+/// Connects to the server. A failure is logged at once.
+pub(super) async fn connect(node: Arc<Node>) -> Result<()> {
+    let connected = node.server.connect().await;
+    match &connected {
+        Ok(()) => node.succeeded(),
+        Err(error) => node.log_failure(error),
+    }
+    connected
+}
+
+/// Acquires all locks, or none. If values of earlier attempts may exist on the server, the script
+/// replaces them. `ready` says that the server is connected already.
+pub(super) async fn acquire(
+    node: Arc<Node>,
+    requests: Requests,
+    ready: bool,
+) -> Result<AcquireReply> {
+    let index = node.index;
+    let timeout = timeout_of(&requests);
+
+    // Limit connecting to the timeout of a command.
+    if !ready && let Err(error) = node.server.pool.get(timeout).await {
+        node.failed(&error);
+        return Err(error);
+    }
+
+    if !begin_all(&requests, index, LockValue::begin_set) {
+        return Err(StoreError::transient(
+            "the attempt was over before there was a connection",
+        ));
+    }
+
+    let earlier = || requests.iter().flat_map(|request| &request.earlier);
+    let kind = if earlier().any(|value| value.may_exist(index)) {
+        AcquireKind::Retry
+    } else {
+        AcquireKind::First
+    };
+    let probes: Vec<_> = earlier().map(|value| value.probe(index)).collect();
+
+    let call = node.track(timeout);
+    let locks = locks_of(&requests);
+    let mut answer = node
+        .server
+        .acquire_unconfirmed(&locks, kind, &mut None)
+        .await;
+
+    // The connection was closed. Resend once, unless the attempt has been rolled back meanwhile.
+    if answer.as_ref().is_err_and(StoreError::is_interrupted)
+        && boxed(node.server.pool.get(timeout)).await.is_ok()
+        && begin_all(&requests, index, LockValue::begin_resend)
+    {
+        answer = boxed(
+            node.server
+                .acquire_unconfirmed(&locks, AcquireKind::Retry, &mut None),
+        )
+        .await;
+    }
+
+    call.finish(&answer);
+    for request in requests.iter() {
+        record_set(&request.value, index, &answer);
+    }
+
+    // The server has our value, so it has none of the earlier ones.
+    if let Ok(AcquireReply::Granted(_)) = answer {
+        for probe in probes {
+            probe.found_nothing();
+        }
+    }
+
+    answer
+}
+
+/// Calls `begin` for each value, and returns `true` if all may be sent. If one is closed, undoes
+/// the calls before it: nobody would release what the request sets.
+fn begin_all(requests: &[Request], index: usize, begin: fn(&LockValue, usize) -> bool) -> bool {
+    for (done, request) in requests.iter().enumerate() {
+        if !begin(&request.value, index) {
+            for request in requests.iter().take(done) {
+                request.value.mark_absent(index);
+            }
+            return false;
+        }
+    }
+    true
+}
+
+/// Records the outcome of a request that sets a value.
+fn record_set(value: &LockValue, index: usize, answer: &Result<AcquireReply>) {
+    match answer {
+        Ok(AcquireReply::Granted(_)) => value.was_set(index),
+        // The request may still arrive, so it stays in flight.
+        Err(error) if error.is_unanswered() => {}
+        _ => value.mark_absent(index),
+    }
+}
+
+/// Sets each held lock that the server certainly lacks, unless the key has another holder there.
+pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
+    let set_one = async |request: &Request| {
+        if !request.value.lacks(node.index) || !request.value.begin_set(node.index) {
+            return;
+        }
+
+        let call = node.track(request.timeout);
+        let lock = Lock {
+            fenced: false,
+            ..request.lock()
+        };
+        let answer = node
+            .server
+            .acquire_unconfirmed(&[lock], AcquireKind::First, &mut None)
+            .await;
+        call.finish(&answer);
+
+        record_set(&request.value, node.index, &answer);
+    };
+    join_all(requests.iter().map(set_one)).await;
+}
+
+/// Issues a fencing token if the server has one of the values of a lock.
+pub(super) async fn mint(node: Arc<Node>, requests: Requests) -> Result<Option<FencingToken>> {
+    let call = node.track(timeout_of(&requests));
+    for request in requests.iter() {
+        let answer = node.server.mint(&request.lock()).await;
+        call.finish(&answer);
+        if !matches!(answer, Ok(None)) {
+            return answer;
+        }
+    }
+    Ok(None)
+}
+
+/// Raises the last fencing tokens of all locks. Returns `true` if the server accepts the token.
+pub(super) async fn raise(
+    node: Arc<Node>,
+    requests: Requests,
+    token: FencingToken,
+) -> Result<bool> {
+    let call = node.track(timeout_of(&requests));
+    let answer = node.server.raise(&locks_of(&requests), token).await;
+    call.finish(&answer);
+    answer
+}
+
+/// Deletes the values that may exist on the server. Returns for each request whether the server had
+/// its value.
+pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Result<bool>> {
+    let call = node.track(timeout_of(&requests));
+    let probes: Vec<_> = requests
+        .iter()
+        .map(|Request { value, .. }| value.may_exist(node.index).then(|| value.probe(node.index)))
+        .collect();
+    let existing: Vec<_> = requests
+        .iter()
+        .zip(&probes)
+        .filter(|(_, probe)| probe.is_some())
+        .map(|(one, _)| one.lock())
+        .collect();
+
+    let mut answers = node.server.run_all(&FREE, &existing).await.into_iter();
+    let answers = requests.iter().zip(probes).map(|(request, probe)| {
+        let Some((probe, answer)) = probe.and_then(|probe| Some((probe, answers.next()?))) else {
+            return Ok(false);
+        };
+        let answer = answer.map(Freed::from_release);
+        call.finish(&answer);
+        match &answer {
+            Ok(Freed::Released) => request.value.mark_absent(node.index),
+            // Finding nothing proves less than a deletion: the release may have overtaken a `SET`.
+            Ok(_) => probe.found_nothing(),
+            Err(_) => {}
+        }
+        answer.map(|freed| freed == Freed::Released)
+    });
+    answers.collect()
+}
+
+/// Renews all values. Returns for each request whether the server still has its value.
+pub(super) async fn renew(node: Arc<Node>, requests: Requests) -> Vec<Result<bool>> {
+    let call = node.track(timeout_of(&requests));
+    let probes: Vec<_> = requests
+        .iter()
+        .map(|request| request.value.probe(node.index))
+        .collect();
+
+    let answers = node.server.renew_all(&locks_of(&requests)).await;
+
+    let mut held = Vec::with_capacity(answers.len());
+    for ((answer, probe), request) in answers.into_iter().zip(probes).zip(&*requests) {
+        if answer.as_ref().is_err_and(StoreError::is_revoked) {
+            // The value is still there, and has to be released.
+            call.finish(&Ok(()));
+            request.value.revoke();
+            held.push(Ok(false));
+            continue;
+        }
+
+        call.finish(&answer);
+        if let Ok(Renewed::Lost) = answer {
+            probe.found_nothing();
+        }
+        held.push(answer.map(|renewed| renewed == Renewed::Extended));
+    }
+    held
+}

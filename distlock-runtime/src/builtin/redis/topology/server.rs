@@ -1,0 +1,587 @@
+//! The lock operations on one server: a single Redis, the primary of a Sentinel service, or a node
+//! of a cluster or a Redlock. This layer gets a connection from the pool, and waits for replicas if
+//! that is configured.
+//!
+//! [`Servers`] is the interface that a single server and a cluster have in common.
+
+mod operator;
+mod release;
+
+use std::fmt;
+use std::future::pending;
+use std::slice::from_ref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tracing::warn;
+
+pub(crate) use self::operator::Redundancy;
+use self::release::released;
+use crate::FencingToken;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::builtin::Result;
+use crate::builtin::redis::operations::acquire::AcquireKind;
+use crate::builtin::redis::operations::eval::too_few;
+use crate::builtin::redis::operations::replicas::{AckRoute, Replicas};
+use crate::builtin::redis::protocol::outcomes::{Freed, RenewReply};
+use crate::builtin::redis::protocol::scripts::{
+    KEEP, MINT, RAISE, RELEASE, Script, raise, renewal,
+};
+use crate::builtin::redis::protocol::value::has_wait_flag;
+use crate::builtin::redis::transport::client::Setup;
+use crate::builtin::redis::transport::connection::{
+    Connection, left, since, time_to_connect, timeout_of,
+};
+use crate::builtin::redis::transport::connector::{Connector, Target};
+use crate::builtin::redis::transport::pool::Pool;
+use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
+use crate::builtin::wait::waiters::AcquireReply;
+use crate::builtin::wait::wakeups::Wakeups;
+use crate::store::{
+    Answer, Boxed, Finding, Lock, LockStatus, Released, Renewed, Replacement, StoreError,
+};
+
+/// One server.
+#[derive(Clone)]
+pub(crate) struct Server {
+    pub(super) pool: Arc<Pool>,
+    /// Whether the first connection's checks have passed.
+    is_checked: Arc<AtomicBool>,
+    /// Whether the right to publish has been probed.
+    tried_to_publish: Arc<AtomicBool>,
+    /// Set if replicas must confirm a lock.
+    replicas: Option<Arc<Replicas>>,
+    /// Whether `ASKING` goes before each command.
+    asking: bool,
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Redis at {}", self.address())
+    }
+}
+
+impl Server {
+    /// Connects. The first call also checks the server's settings, and our user's rights to `key`.
+    pub(super) async fn connect_and_check(&self, key: &str) -> Result<()> {
+        let connection = self.connected().await?;
+        if !self.is_checked.load(Ordering::Relaxed) {
+            connection.check().await;
+            connection.check_topology().await?;
+            connection.check_rights(key).await?;
+
+            // The flag is set last, so that the next call repeats a check that has failed.
+            self.is_checked.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn new(target: Target, setup: &Arc<Setup>) -> Server {
+        let connector = Connector::new(target, setup.clone());
+        let count = setup.config.replica_acks;
+        let replicas = (count > 0).then(|| {
+            Arc::new(Replicas {
+                count,
+                pool: Pool::new(connector.without_checks()),
+            })
+        });
+
+        Server {
+            pool: Pool::new(connector),
+            is_checked: Arc::default(),
+            tried_to_publish: Arc::default(),
+            replicas,
+            asking: false,
+        }
+    }
+
+    /// Returns a view of this node that sends `ASKING` before each command, for a slot that is
+    /// migrating to it.
+    pub(crate) fn asking(&self) -> Server {
+        Server {
+            asking: true,
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.pool.connector.endpoint.address
+    }
+
+    /// Returns the current runtime's connection, and opens it within `timeout` if necessary.
+    pub(crate) async fn connection(&self, timeout: Duration) -> Result<Arc<Connection>> {
+        let connection = self.pool.get(timeout).await?;
+        Ok(if self.asking {
+            Arc::new(connection.asking())
+        } else {
+            connection
+        })
+    }
+
+    /// Like [`connection`](Self::connection), with the whole connect timeout.
+    async fn connected(&self) -> Result<Arc<Connection>> {
+        self.connection(self.connect_timeout()).await
+    }
+
+    fn connect_timeout(&self) -> Duration {
+        self.pool.connector.connect_timeout()
+    }
+
+    /// Acquires all locks, or none, without waiting for replicas. Stores the connection in
+    /// `sent_on` before sending.
+    pub(crate) async fn acquire_unconfirmed(
+        &self,
+        locks: &[Lock<'_>],
+        kind: AcquireKind,
+        sent_on: &mut Option<Arc<Connection>>,
+    ) -> Result<AcquireReply> {
+        let connection = self
+            .connection(time_to_connect(locks, self.connect_timeout()))
+            .await?;
+        *sent_on = Some(connection.clone());
+        connection.acquire(locks, kind).await
+    }
+
+    /// Acquires locks, and releases them again if too few replicas confirm them.
+    fn acquire_confirmed<'a>(
+        &'a self,
+        replicas: &'a Replicas,
+        locks: &'a [Lock<'_>],
+        kind: AcquireKind,
+        sent_on: &'a mut Option<Arc<Connection>>,
+    ) -> Boxed<'a, Result<AcquireReply>> {
+        boxed(async move {
+            // Open both connections first, so that connecting takes nothing from the request's timeout.
+            let begin = Time::now();
+            let timeout = time_to_connect(locks, self.connect_timeout());
+            self.pool.get(timeout).await?;
+            let route = replicas.connect(left(timeout, begin)).await?;
+
+            // A lock that the replicas don't confirm is released here, and its mark would stay.
+            let unmarked: Vec<_> = locks
+                .iter()
+                .map(|&lock| Lock { mark: None, ..lock })
+                .collect();
+            let reply = self.acquire_unconfirmed(&unmarked, kind, sent_on).await?;
+
+            if let (AcquireReply::Done(_), Some(asked)) =
+                (&reply, locks.iter().find(|lock| lock.idempotent))
+            {
+                // Confirm the result, too. If a failover lost it, the work would run again, and later
+                // callers would get another result than this one.
+                return match self.confirm_result(replicas, &route, asked).await {
+                    Ok(true) => Ok(reply),
+                    // The result has expired since the script read it.
+                    Ok(false) => self.acquire_confirmed(replicas, locks, kind, sent_on).await,
+                    Err(error) => Err(error.nothing_done()),
+                };
+            }
+
+            let AcquireReply::Granted(_) = reply else {
+                return Ok(reply);
+            };
+            let Err(unconfirmed) = replicas.confirm(renewal, &route, locks).await else {
+                return Ok(reply);
+            };
+
+            if kind != AcquireKind::Wait && locks.iter().all(|lock| lock.waits) {
+                // The caller has waited for each of these locks, and holds them already. It releases
+                // them itself.
+                return Err(unconfirmed.nothing_done());
+            }
+
+            // Leave the release some time, even if `WAIT` has used up the timeout.
+            let locks: Vec<_> = locks
+                .iter()
+                .map(|lock| Lock {
+                    timeout: left(lock.timeout, route.sent).max(lock.timeout / 8),
+                    ..*lock
+                })
+                .collect();
+
+            let released = self.run_all(&RELEASE, &locks).await;
+            if released.iter().any(Result::is_err) {
+                let text =
+                    format!("{unconfirmed}; whether it could be released again is not known");
+                return Err(StoreError::unsettled(text));
+            }
+            Err(unconfirmed.nothing_done())
+        })
+    }
+
+    /// Waits until enough replicas have a saved result that was just read. Returns `false` if the
+    /// result has expired since.
+    async fn confirm_result(
+        &self,
+        replicas: &Replicas,
+        route: &AckRoute,
+        lock: &Lock<'_>,
+    ) -> Result<bool> {
+        let unconfirmed = match replicas.confirm(|_| &KEEP, route, from_ref(lock)).await {
+            Ok(()) => return Ok(true),
+            // The timeout is used up, so there is no time for another read.
+            Err(silent) if silent.is_unanswered() => return Err(silent),
+            Err(unconfirmed) => unconfirmed,
+        };
+
+        // Tell an expired result from too few replicas.
+        match self.connected().await?.result(lock).await? {
+            None => Ok(false),
+            Some(_) => Err(unconfirmed),
+        }
+    }
+
+    /// Raises the last fencing tokens of locks to `token`. Returns `false` if the server rejects it
+    /// for being more than a day ahead of its clock.
+    pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool> {
+        let connection = self.connected().await?;
+        let answer = connection
+            .call(
+                &RAISE,
+                &|eval| raise(eval, locks, token, connection.identity()),
+                timeout_of(locks),
+            )
+            .await?;
+        Ok(connection.number(&answer)? == 1)
+    }
+
+    /// Runs a script that returns an integer for each lock, in one pipeline.
+    pub(crate) async fn run_all(
+        &self,
+        script: &'static Script,
+        locks: &[Lock<'_>],
+    ) -> Vec<Result<i64>> {
+        let begin = Time::now();
+        match self.connection(timeout_of(locks)).await {
+            Ok(_) if locks.is_empty() => Vec::new(),
+            Ok(connection) => connection.run_all(&|_| script, locks, begin).await,
+            Err(error) => vec![Err(error); locks.len()],
+        }
+    }
+
+    /// Renews each lock. Waits for replicas only if a single lock has a result to save.
+    pub(crate) async fn renew_all(&self, locks: &[Lock<'_>]) -> Vec<Result<Renewed>> {
+        if let ([lock], Some(replicas)) = (locks, &self.replicas)
+            && lock.save.is_some()
+        {
+            return vec![
+                boxed(self.save_confirmed(replicas, lock))
+                    .await
+                    .and_then(renewed),
+            ];
+        }
+
+        self.renew_unconfirmed(locks)
+            .await
+            .into_iter()
+            .map(|answer| answer.map(RenewReply::parse).and_then(renewed))
+            .collect()
+    }
+
+    async fn renew_unconfirmed(&self, locks: &[Lock<'_>]) -> Vec<Result<i64>> {
+        let begin = Time::now();
+        match self.connection(timeout_of(locks)).await {
+            Ok(connection) => connection.renew(locks, begin).await,
+            Err(error) => vec![Err(error); locks.len()],
+        }
+    }
+
+    /// Saves a result by a renewal, which keeps the lock, and waits until enough replicas have it.
+    /// Returns the renewal's reply.
+    async fn save_confirmed(&self, replicas: &Replicas, lock: &Lock<'_>) -> Result<RenewReply> {
+        let route = replicas.connect(lock.timeout).await?;
+        let answer = self
+            .renew_unconfirmed(from_ref(lock))
+            .await
+            .pop()
+            .unwrap_or_else(too_few)
+            .map(RenewReply::parse)?;
+
+        if matches!(answer, RenewReply::Extended | RenewReply::OnlySaved) {
+            replicas.confirm(|_| &KEEP, &route, from_ref(lock)).await?;
+        }
+        Ok(answer)
+    }
+
+    /// Renews one lock.
+    pub(crate) async fn renew_one(&self, lock: &Lock<'_>) -> Result<Renewed> {
+        self.renew_all(&[*lock]).await.pop().unwrap_or_else(too_few)
+    }
+
+    /// Checks that the server accepts requests. Retries once if the connection was closed.
+    pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
+        match self.connected().await?.ping(lock).await {
+            Err(error) if error.is_interrupted() => self.connected().await?.ping(lock).await,
+            answer => answer,
+        }
+    }
+
+    /// Issues a new fencing token, and waits for replicas. Returns `None` if the lock isn't ours.
+    pub(crate) async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>> {
+        let token = self.connected().await?.run(&MINT, lock).await?;
+        let token =
+            FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
+
+        if let (Some(_), Some(replicas)) = (token, &self.replicas) {
+            let route = replicas.connect(self.connect_timeout()).await?;
+            replicas.confirm(renewal, &route, from_ref(lock)).await?;
+        }
+        Ok(token)
+    }
+
+    /// Reads a lock's saved result, and waits until enough replicas have it.
+    pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>> {
+        let connection = self.connected().await?;
+        let replicas = match &self.replicas {
+            Some(replicas) if !lock.is_of_holder => replicas,
+            _ => return connection.result(lock).await,
+        };
+
+        let route = replicas.connect(self.connect_timeout()).await?;
+        let Some(saved) = connection.result(lock).await? else {
+            return Ok(None);
+        };
+        Ok(self
+            .confirm_result(replicas, &route, lock)
+            .await?
+            .then_some(saved))
+    }
+
+    /// Deletes a lock's saved result. Returns `true` if there was one.
+    pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
+        self.connected().await?.forget(lock).await
+    }
+
+    /// Compares and swaps a lock's saved result, and waits until enough replicas have the new one.
+    pub(crate) async fn replace_result(
+        &self,
+        lock: &Lock<'_>,
+        replacement: Replacement<'_>,
+    ) -> Result<Option<String>> {
+        let connection = self.connection(lock.timeout).await?;
+        let must_confirm = !lock.is_of_holder && replacement.save().is_some();
+        let replicas = match &self.replicas {
+            Some(replicas) if must_confirm => replicas,
+            _ => return connection.replace_result(lock, replacement).await,
+        };
+
+        let route = replicas.connect(self.connect_timeout()).await?;
+        let found = connection.replace_result(lock, replacement).await?;
+
+        if found.as_deref() == replacement.old {
+            let confirmed = replicas.confirm(|_| &KEEP, &route, from_ref(lock)).await;
+            // The swap has been applied, so the caller must not conclude that nothing was done.
+            confirmed.map_err(StoreError::after_unanswered)?;
+        }
+        Ok(found)
+    }
+
+    /// Runs `STATUS` or `REVOKE`.
+    pub(crate) async fn inspect(
+        &self,
+        script: &'static Script,
+        lock: &Lock<'_>,
+    ) -> Result<LockStatus> {
+        self.connected().await?.inspect(script, lock).await
+    }
+
+    /// Probes once whether our user may publish, and logs a warning if not. The scripts ignore a
+    /// failed notification, so nothing else would show it.
+    async fn try_to_publish(&self) {
+        if self.tried_to_publish.swap(true, Ordering::Relaxed) {
+            return;
+        }
+
+        let Ok(connection) = self.connected().await else {
+            return;
+        };
+        if let Err(error) = connection.try_to_publish(self.connect_timeout()).await {
+            warn!(
+                target: "distlock",
+                %error,
+                "can't notify waiting callers, so they poll: slower, but still safe"
+            );
+        }
+    }
+}
+
+/// Converts the reply of a renewal.
+fn renewed(answer: RenewReply) -> Result<Renewed> {
+    match answer {
+        RenewReply::Extended | RenewReply::OnlySaved => Ok(Renewed::Extended),
+        RenewReply::Lost => Ok(Renewed::Lost),
+        RenewReply::Revoked => Err(StoreError::revoked()),
+    }
+}
+
+/// The servers behind a `RedisStore`: one server, or the nodes of a cluster.
+pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
+    fn connect(&self) -> impl Future<Output = Result<()>> + Send;
+
+    /// Acquires all locks, or none. They are in one slot. Stores the connection in `sent_on` before
+    /// sending, so that the caller can track an unanswered request.
+    fn acquire(
+        &self,
+        locks: &[Lock<'_>],
+        kind: AcquireKind,
+        sent_on: &mut Option<Arc<Connection>>,
+    ) -> impl Future<Output = Result<AcquireReply>> + Send;
+
+    fn renew(
+        &self,
+        locks: &[Lock<'_>],
+        answer: Answer<'_, Renewed>,
+    ) -> impl Future<Output = ()> + Send;
+
+    fn release(
+        &self,
+        locks: &[Lock<'_>],
+        answer: Answer<'_, Released>,
+    ) -> impl Future<Output = ()> + Send;
+
+    fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Released>> + Send;
+
+    /// Runs `request` on the server that has the lock. A cluster repeats it after each redirect.
+    fn on_owner<T: Send>(
+        &self,
+        lock: &Lock<'_>,
+        request: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
+    ) -> impl Future<Output = Result<T>> + Send;
+
+    /// Returns the pools of all servers that may have locks.
+    fn pools(&self) -> impl Future<Output = Result<Vec<Arc<Pool>>>> + Send;
+
+    fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
+
+    /// Raises the last fencing tokens of locks that are in one slot.
+    fn raise(
+        &self,
+        locks: &[Lock<'_>],
+        token: FencingToken,
+    ) -> impl Future<Output = Result<()>> + Send;
+
+    /// Wakes waiters for as long as the subscription lasts. Returns why it has ended.
+    fn subscribe(&self, wakeups: &Wakeups) -> impl Future<Output = StoreError> + Send;
+
+    /// Runs in the background for as long as the store is in use.
+    fn run_in_background(&self) -> impl Future<Output = ()> + Send {
+        pending()
+    }
+}
+
+impl SendHeartbeats for Server {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
+        self.connection(timeout_of(locks))
+            .await?
+            .heartbeats(locks, extra)
+            .await
+    }
+}
+
+impl Servers for Server {
+    async fn connect(&self) -> Result<()> {
+        self.connect_and_check("ping").await
+    }
+
+    async fn acquire(
+        &self,
+        locks: &[Lock<'_>],
+        kind: AcquireKind,
+        sent_on: &mut Option<Arc<Connection>>,
+    ) -> Result<AcquireReply> {
+        match &self.replicas {
+            None => self.acquire_unconfirmed(locks, kind, sent_on).await,
+            Some(replicas) => self.acquire_confirmed(replicas, locks, kind, sent_on).await,
+        }
+    }
+
+    async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
+        for (index, renewed) in self.renew_all(locks).await.into_iter().enumerate() {
+            answer(index, renewed);
+        }
+    }
+
+    async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
+        match locks {
+            [] => {}
+            [lock] => answer(0, self.release_one(lock).await),
+            // Only `release_one` waits for replicas to confirm a result.
+            _ if self.replicas.is_some() && locks.iter().any(|lock| lock.save.is_some()) => {
+                for (index, lock) in locks.iter().enumerate() {
+                    answer(index, self.release_one(lock).await);
+                }
+            }
+            _ => boxed(self.release_all(locks, answer)).await,
+        }
+    }
+
+    /// Releases a lock as cheaply as hand-written code does, if nobody waits for it.
+    async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
+        let begin = Time::now();
+        // Keep the lock until enough replicas have the result.
+        if let (Some(_), Some(replicas)) = (&lock.save, &self.replicas) {
+            return match boxed(self.save_confirmed(replicas, lock)).await? {
+                RenewReply::Extended => {
+                    let lock = Lock {
+                        save: None,
+                        ..*lock
+                    };
+                    boxed(self.release_by_script(&lock, Ok(()), begin)).await
+                }
+                RenewReply::Lost => Ok(released(Freed::NotOurs)),
+                // An earlier request has saved the result and released the lock.
+                RenewReply::OnlySaved | RenewReply::Revoked => Ok(released(Freed::Released)),
+            };
+        }
+
+        // Try a plain compare-and-delete first. It finds nothing if waiters have flagged the value,
+        // and the script then serves the queue.
+        let mut fast_path = Ok(());
+        if has_wait_flag(lock) && lock.save.is_none() {
+            let connection = self.connection(lock.timeout).await?;
+            let answer = connection.free_unwaited(&since(begin, lock)).await;
+            if let Ok(freed) = answer
+                && (freed == Freed::Released || !connection.link.capabilities.has_scripts)
+            {
+                return Ok(released(freed));
+            }
+            fast_path = answer.map(drop);
+        }
+
+        // Box the slow path to keep the future small.
+        boxed(self.release_by_script(lock, fast_path, begin)).await
+    }
+
+    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<()> {
+        if Server::raise(self, locks, token).await? {
+            return Ok(());
+        }
+        Err(StoreError::transient(format!(
+            "the clock of {} is more than a day behind that of another node; set both right",
+            self.address()
+        )))
+    }
+
+    async fn on_owner<T: Send>(
+        &self,
+        lock: &Lock<'_>,
+        request: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
+    ) -> Result<T> {
+        request(self, lock).await
+    }
+
+    async fn pools(&self) -> Result<Vec<Arc<Pool>>> {
+        Ok(vec![self.pool.clone()])
+    }
+
+    async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {
+        self.findings(Redundancy::Replicas, timeout).await
+    }
+
+    async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
+        self.try_to_publish().await;
+        self.pool.connector.subscribe(wakeups).await
+    }
+}

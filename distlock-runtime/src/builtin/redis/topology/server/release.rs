@@ -1,0 +1,89 @@
+//! The slow paths of a release: several locks, locks with waiters, and migrating slots.
+//!
+//! A release by `RELEASE` is retried once if the connection was closed, because the server may have
+//! closed an idle one. Only a retry that finds the lock replaces the error. "Not held" proves
+//! nothing then, because the first request may have released the lock.
+
+use super::Server;
+use crate::base::clock::Time;
+use crate::builtin::Result;
+use crate::builtin::redis::protocol::outcomes::Freed;
+use crate::builtin::redis::protocol::scripts::{FREE, RELEASE};
+use crate::builtin::redis::transport::connection::since;
+use crate::store::{Answer, Lock, Released, StoreError};
+
+impl Server {
+    /// Releases a lock without touching its queue, which may be on another node during a migration.
+    /// Waiters notice the release at their next poll.
+    pub(crate) async fn release_alone(&self, lock: &Lock<'_>) -> Result<Released> {
+        self.connection(lock.timeout)
+            .await?
+            .run(&FREE, lock)
+            .await
+            .map(Freed::from_release)
+            .map(released)
+    }
+
+    /// Releases several locks in one pipeline.
+    pub(super) async fn release_all(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
+        let begin = Time::now();
+        let mut answers = self.run_all(&RELEASE, locks).await;
+
+        if answers
+            .iter()
+            .any(|answer| answer.as_ref().is_err_and(StoreError::is_interrupted))
+        {
+            let locks: Vec<_> = locks.iter().map(|lock| since(begin, lock)).collect();
+            let again = self.run_all(&RELEASE, &locks).await;
+            for (first, again) in answers.iter_mut().zip(again) {
+                if first.is_err()
+                    && matches!(again, Ok(reply) if Freed::from_release(reply) == Freed::Released)
+                {
+                    *first = again;
+                }
+            }
+        }
+
+        for (index, freed) in answers.into_iter().enumerate() {
+            answer(index, freed.map(Freed::from_release).map(released));
+        }
+    }
+
+    /// Releases a lock that others may wait for. `fast_path` is `Ok` if the fast path has released
+    /// nothing, or was skipped. After an error there, only the retry remains.
+    pub(super) async fn release_by_script(
+        &self,
+        lock: &Lock<'_>,
+        fast_path: Result<()>,
+        begin: Time,
+    ) -> Result<Released> {
+        let mut answer = match fast_path {
+            Ok(()) => {
+                self.connection(lock.timeout)
+                    .await?
+                    .release(&since(begin, lock))
+                    .await
+            }
+            Err(error) => Err(error),
+        };
+
+        if answer.as_ref().is_err_and(StoreError::is_interrupted) {
+            let lock = since(begin, lock);
+            if let Ok(connection) = self.connection(lock.timeout).await
+                && let Ok(Freed::Released) = connection.release(&lock).await
+            {
+                answer = Ok(Freed::Released);
+            }
+        }
+
+        answer.map(released)
+    }
+}
+
+/// Converts the reply of a release.
+pub(super) fn released(freed: Freed) -> Released {
+    Released {
+        held: freed == Freed::Released,
+        settled: true,
+    }
+}

@@ -1,0 +1,303 @@
+//! Checks a server's settings and our user's rights after connecting. A dangerous setting is logged
+//! as a warning. It is an error if a command is missing or forbidden, or if the URL has the wrong
+//! scheme for the server.
+
+use std::time::Duration;
+
+use redis::{RedisError, Value};
+use tracing::{debug, warn};
+
+use super::connection::Connection;
+use crate::builtin::ServerCheck;
+use crate::builtin::redis::protocol::capabilities::older_than;
+use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::protocol::errors::{CLOSING_PROXY, is_forbidden_key, is_unsupported};
+use crate::store::{Cause, Lock, StoreError};
+
+/// The oldest version on which locks work.
+const MIN_VERSION: (u32, u32) = (6, 0);
+
+/// The oldest version that distlock is tested with.
+const TESTED: (u32, u32) = (7, 0);
+
+/// The number of keys that show whether a server has all slots.
+const SAMPLE_KEYS: u32 = 16;
+
+/// The checks that need `INFO`.
+const BY_INFO: [ServerCheck; 4] = [
+    ServerCheck::Version,
+    ServerCheck::Role,
+    ServerCheck::Eviction,
+    ServerCheck::Persistence,
+];
+
+impl Connection {
+    /// Logs a warning for each dangerous setting of the server.
+    pub(crate) async fn check(&self) {
+        let address = self.address();
+        let config = &self.endpoint.setup.config;
+
+        if !self.link.capabilities.has_scripts {
+            let text = "this Valkey runs no scripts, so a call that has to wait fails; load its \
+                        module for Lua";
+            self.warn(ServerCheck::Scripts, text);
+        }
+
+        if BY_INFO
+            .iter()
+            .all(|check| config.skipped_checks.contains(check))
+        {
+            return;
+        }
+
+        let info = match self
+            .send(&Command::new("INFO"), config.connect_timeout())
+            .await
+        {
+            Ok(Value::BulkString(text)) => String::from_utf8_lossy(&text).into_owned(),
+            Ok(Value::VerbatimString { text, .. }) => text,
+            // The next connection tries again.
+            Err(error) if error.is_io_error() => {
+                return debug!(target: "distlock", address, %error, "the server was not inspected");
+            }
+            _ => {
+                let text = "the server's eviction and persistence can't be checked, because it \
+                    doesn't answer INFO; grant `+info`, or check them yourself and \
+                    call `skip_check(ServerCheck::Eviction)`";
+                return self.warn(ServerCheck::Eviction, text);
+            }
+        };
+
+        for (check, finding) in Info(&info).problems() {
+            self.warn(check, &finding);
+        }
+    }
+
+    /// Fails if the URL names one server, and that is a node of a cluster. Only some keys would
+    /// work there. A proxy may also say that it is a cluster, so this asks for keys.
+    pub(crate) async fn check_topology(&self) -> Result<(), StoreError> {
+        if self.endpoint.setup.in_cluster || self.link.capabilities.is_standalone {
+            return Ok(());
+        }
+
+        let get = |number: u32| {
+            let key = format!("ping:{number}");
+            let name = self
+                .identity()
+                .name_of(&Lock::new(&key, "", Duration::ZERO));
+            Command::new("GET").name(&name, ":ping")
+        };
+        let commands: Vec<_> = (0..SAMPLE_KEYS).map(get).collect();
+
+        let mut errors = self.probe(&commands).await?.into_iter().flatten();
+        match errors.find(|error| error.code() == Some("MOVED")) {
+            Some(moved) => Err(self.explain(moved)),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if our user may set a lock, but can't renew or release it: a right is missing, or a
+    /// command is disabled. The probing commands change nothing.
+    pub(crate) async fn check_rights(&self, key: &str) -> Result<(), StoreError> {
+        let name = self.identity().name_of(&Lock::new(key, "", Duration::ZERO));
+        let on_key = |command| Command::new(command).name(&name, ":ping");
+        let mut commands = vec![on_key("SET").arg("").arg("XX")];
+        if self.link.capabilities.has_scripts {
+            commands.extend([
+                on_key("GET"),
+                on_key("DEL"),
+                on_key("PEXPIRE").number(1),
+                // A proxy needs a key to choose the shard of a script.
+                Command::new("EVAL").arg("").number(1).name(&name, ":ping"),
+                // This is the SHA-1 of the empty script.
+                Command::new("EVALSHA")
+                    .arg("da39a3ee5e6b4b0d3255bfef95601890afd80709")
+                    .number(1)
+                    .name(&name, ":ping"),
+            ]);
+        } else {
+            commands.push(on_key("DELIFEQ").arg(""));
+        }
+
+        let errors = self.probe(&commands).await?;
+
+        // The ACL of the code that shares bare keys allows those, but not the helper keys, which a
+        // release may name. A user who may at least read them can inspect locks.
+        let of_read = errors.get(1).and_then(Option::as_ref);
+        if self.identity().is_bare() && of_read.is_some_and(is_forbidden_key) {
+            return Err(StoreError::permanent(format!(
+                "with `keys=bare`, our user also needs distlock's own keys; add `~{}distlock:*` to \
+                 its ACL",
+                self.identity().prefix
+            ))
+            .because(Cause::IncompleteRights));
+        }
+
+        // A user may be limited to other keys than ours. Redis checks the command before the key.
+        let is_refused = |error: &RedisError| is_unsupported(error) && !is_forbidden_key(error);
+        let mut refusals = errors.into_iter().map(|error| error.filter(is_refused));
+        match (refusals.next().flatten(), refusals.flatten().next()) {
+            // A user who may not even `SET` is read-only, and can still inspect locks.
+            (Some(error), _) if error.code() == Some("NOPERM") => Ok(()),
+            (Some(_), _) => Err(StoreError::permanent(format!(
+                "{} doesn't know the command SET; if it is a sentinel, write \
+                 `redis-sentinel://host#service`",
+                self.address()
+            ))),
+            (None, Some(error)) => Err(StoreError::permanent(format!(
+                "a lock couldn't be renewed or released: {}",
+                self.explain(error)
+            ))
+            .because(Cause::IncompleteRights)),
+            (None, None) => Ok(()),
+        }
+    }
+
+    /// Sends commands as a pipeline, and returns the error reply of each, if it has one. Fails if
+    /// there are no replies, because nothing is proved then.
+    async fn probe(&self, commands: &[Command]) -> Result<Vec<Option<RedisError>>, StoreError> {
+        let time = self.endpoint.setup.config.connect_timeout();
+        match self.send_all(commands, time).await {
+            Ok(replies) => Ok(replies.into_iter().map(Result::err).collect()),
+            Err(error) if error.is_connection_dropped() => Err(StoreError::transient(format!(
+                "{} closed the connection after the login, {CLOSING_PROXY}",
+                self.address()
+            ))),
+            Err(error) => Err(self.explain(error).nothing_done()),
+        }
+    }
+
+    /// Logs a finding once per store, unless its check is skipped.
+    fn warn(&self, check: ServerCheck, finding: &str) {
+        let setup = &self.endpoint.setup;
+        if !setup.config.skipped_checks.contains(&check)
+            && setup.logged.lock().insert(finding.to_owned())
+        {
+            warn!(target: "distlock", address = self.address(), ?check, "{finding}");
+        }
+    }
+}
+
+/// The reply to `INFO`.
+pub(crate) struct Info<'a>(pub(crate) &'a str);
+
+impl Info<'_> {
+    pub(crate) fn field(&self, name: &str) -> Option<&str> {
+        self.0
+            .lines()
+            .find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'))
+    }
+
+    /// Returns `true` while the server loads its data. Redis then reports its append-only file as
+    /// off, whatever its configuration says.
+    pub(crate) fn is_loading(&self) -> bool {
+        self.field("loading") == Some("1") || self.field("async_loading") == Some("1")
+    }
+
+    pub(crate) fn is_too_old(&self) -> bool {
+        self.field("redis_version")
+            .is_some_and(|version| older_than(version, MIN_VERSION))
+    }
+
+    /// Returns a message for each dangerous setting. The fix follows the last semicolon.
+    pub(crate) fn problems(&self) -> Vec<(ServerCheck, String)> {
+        let mut findings = Vec::new();
+        if let Some(version) = self
+            .field("redis_version")
+            .filter(|version| older_than(version, TESTED))
+        {
+            let text = if self.is_too_old() {
+                format!(
+                    "Redis {version} is older than 6.0, which distlock needs; upgrade to 7.0 or \
+                     later"
+                )
+            } else {
+                format!("Redis {version} is older than 7.0, with which distlock is tested")
+            };
+            findings.push((ServerCheck::Version, text));
+        }
+
+        if let Some(policy) = self
+            .field("maxmemory_policy")
+            .filter(|policy| *policy != "noeviction")
+        {
+            let text = format!(
+                "Redis has `maxmemory-policy {policy}`: when memory is short, it deletes held \
+                 locks, saved results and marks, so work runs again; set `noeviction`, or leave a service without that setting such as \
+                 ElastiCache Serverless"
+            );
+            findings.push((ServerCheck::Eviction, text));
+        }
+
+        if self.field("role") == Some("slave") {
+            let text = "this Redis is a replica, and refuses locks until it is promoted; connect \
+                        to its primary";
+            findings.push((ServerCheck::Role, text.to_owned()));
+        }
+
+        if self.field("aof_enabled") == Some("0") && !self.is_loading() {
+            let text = "Redis has `appendonly no`: after a restart, two callers can hold the same \
+                        lock, and saved results are gone; set `appendonly yes`, or, on a service \
+                        without that setting such as ElastiCache, have replicas confirm locks with \
+                        `replica_acks`";
+            findings.push((ServerCheck::Persistence, text.to_owned()));
+        }
+
+        findings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sound_server_is_not_worth_a_word() {
+        let sound = "# Server\r\nredis_version:7.0.15\r\nrole:master\r\nmaxmemory_policy:noeviction\r\naof_enabled:1\r\n";
+        assert!(Info(sound).problems().is_empty());
+        assert!(Info("").problems().is_empty());
+    }
+
+    #[test]
+    fn only_persistence_is_skipped_while_loading() {
+        let checks = |state: &str| -> Vec<_> {
+            let info = format!("maxmemory_policy:allkeys-lru\r\n{state}\r\naof_enabled:0\r\n");
+            Info(&info)
+                .problems()
+                .into_iter()
+                .map(|(check, _)| check)
+                .collect()
+        };
+        assert_eq!(
+            checks("loading:1\r\nasync_loading:0"),
+            [ServerCheck::Eviction]
+        );
+        assert_eq!(
+            checks("loading:0\r\nasync_loading:1"),
+            [ServerCheck::Eviction]
+        );
+        assert_eq!(
+            checks("loading:0\r\nasync_loading:0"),
+            [ServerCheck::Eviction, ServerCheck::Persistence]
+        );
+    }
+
+    #[test]
+    fn each_danger_is_named() {
+        let found =
+            Info("redis_version:6.2.14\r\nmaxmemory_policy:allkeys-lru\r\nrole:slave\r\naof_enabled:0\r\n").problems();
+        let told = [
+            (ServerCheck::Version, "6.2.14"),
+            (ServerCheck::Eviction, "allkeys-lru"),
+            (ServerCheck::Role, "replica"),
+            (ServerCheck::Persistence, "two callers"),
+        ];
+        assert_eq!(found.len(), told.len(), "{found:?}");
+        for ((check, text), (expected, part)) in found.iter().zip(told) {
+            assert!(
+                *check == expected && text.contains(part),
+                "{expected:?}: {text}"
+            );
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The settings that all connections of a store share.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use redis::{ConnectionAddr, ConnectionInfo};
+
+use crate::base::sync::Mutex;
+use crate::builtin::net::dial::keepalive;
+use crate::builtin::net::names::Names;
+use crate::builtin::net::tls::Tls;
+use crate::builtin::redis::protocol::identity::Identity;
+use crate::builtin::{Credentials, StoreConfig};
+
+/// The configuration and state that all servers of one store share.
+pub(crate) struct Setup {
+    pub(crate) config: StoreConfig,
+    /// `None` if the application's own client has certificates, which it doesn't expose.
+    pub(crate) tls: Option<Tls>,
+    /// Whether the settings are those of the application's own client.
+    pub(crate) has_own_client: bool,
+    /// Whether scripts may be combined into batches.
+    pub(crate) has_batches: bool,
+    /// Whether the servers are the nodes of a cluster.
+    pub(crate) in_cluster: bool,
+    /// Whether the keys may be on several shards, so that one command must not name the keys of
+    /// unrelated locks. Set in a cluster, after a `CROSSSLOT` error, and by a connection to a server
+    /// that may be a proxy. It is never cleared.
+    pub(crate) may_be_sharded: AtomicBool,
+    pub(crate) identity: Identity,
+    pub(crate) names: Names,
+    /// The warnings that checks have logged already, about any server.
+    pub(crate) logged: Mutex<HashSet<String>>,
+}
+
+impl Setup {
+    /// Returns whether one command may name the keys of any locks.
+    pub(crate) fn has_one_shard(&self) -> bool {
+        !self.may_be_sharded.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn assume_shards(&self) {
+        self.may_be_sharded.store(true, Ordering::Relaxed);
+    }
+}
+
+pub(crate) fn is_tls(info: &ConnectionInfo) -> bool {
+    matches!(info.addr(), ConnectionAddr::TcpTls { .. })
+}
+
+/// Makes connections send without delay and notice their end. The defaults of the `redis` crate
+/// leave Nagle's algorithm on, and notice a dead server only after minutes.
+pub(crate) fn configure(info: ConnectionInfo) -> ConnectionInfo {
+    let mut tcp = info.tcp_settings().clone().set_nodelay(true);
+    if tcp.keepalive().is_none() {
+        tcp = tcp.set_keepalive(keepalive());
+    }
+
+    #[cfg(target_os = "linux")]
+    if tcp.user_timeout().is_none() {
+        tcp = tcp.set_user_timeout(std::time::Duration::from_secs(20));
+    }
+
+    info.set_tcp_settings(tcp)
+}
+
+/// Returns `info` with the credentials from the application's callback, if there are any.
+pub(crate) fn with_login(info: &ConnectionInfo, login: Option<&Credentials>) -> ConnectionInfo {
+    let Some(Credentials { user, password }) = login else {
+        return info.clone();
+    };
+
+    let mut settings = info.redis_settings().clone().set_password(password);
+    if let Some(user) = user {
+        settings = settings.set_username(user);
+    }
+    info.clone().set_redis_settings(settings)
+}

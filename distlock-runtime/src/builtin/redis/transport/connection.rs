@@ -1,0 +1,280 @@
+//! A connection to a server, and its health.
+//!
+//! The outcome of each command updates the health. The pool replaces a connection that is broken,
+//! has been silent for too long, leads to a former primary, or has an address that the host name
+//! has left. Commands in flight on the old
+//! connection can still get their replies.
+
+use std::iter::from_fn;
+use std::slice::from_ref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use redis::{RedisError, Value};
+
+use super::ack_batch::AckBatch;
+use super::client::Setup;
+use super::link::Link;
+use super::sentinel::Primary;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::builtin::Result;
+use crate::builtin::downloads::Downloads;
+use crate::builtin::net::reconnect::Usable;
+use crate::builtin::net::silence::Tolerance;
+use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::protocol::errors::{explain_with, is_demoted, spoils_connection};
+use crate::builtin::redis::protocol::identity::Identity;
+use crate::builtin::redis::protocol::scripts::Source;
+use crate::store::{Lock, StoreError, WILL_QUEUE};
+
+/// The time without any reply after which the timeout of a renewal retires the connection. A
+/// renewal with a shorter timeout retires it sooner, because its lease is short.
+const MAX_RENEWAL_SILENCE: Duration = Duration::from_millis(500);
+
+/// The age that a connection must have before it is retired because its server is a replica.
+const MIN_DEMOTED_AGE: Duration = Duration::from_millis(500);
+
+/// The description of one server, which its connections share.
+pub(crate) struct Endpoint {
+    /// The server's address for messages, without user and password.
+    pub(crate) address: String,
+    /// Set if sentinels have named the server as the primary.
+    pub(crate) primary: Option<Primary>,
+    pub(crate) setup: Arc<Setup>,
+}
+
+impl Endpoint {
+    /// Converts the error of a command, which may have run a `script`.
+    pub(crate) fn explain(&self, error: RedisError, script: Option<&Source>) -> StoreError {
+        explain_with(error, &self.address, &self.setup.identity.prefix, script)
+    }
+}
+
+/// A connection that worked when it was last used.
+pub(crate) struct Connection {
+    pub(crate) link: Link,
+    /// Whether the server has rejected its compare-and-delete command, so that releases use a
+    /// script.
+    pub(crate) refuses_native: AtomicBool,
+    tolerance: Tolerance,
+    opened: Time,
+    pub(crate) endpoint: Arc<Endpoint>,
+    /// Whether `ASKING` goes before each command.
+    asking: bool,
+    /// The callers that wait for replicas over this connection.
+    pub(crate) acks: AckBatch,
+    /// The limit on the bytes of long results in flight.
+    pub(crate) downloads: Downloads,
+}
+
+impl Connection {
+    /// Wraps a link whose opening has taken `handshake`.
+    pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>, handshake: Duration) -> Connection {
+        if !link.capabilities.is_standalone {
+            endpoint.setup.assume_shards();
+        }
+        Connection {
+            link,
+            refuses_native: false.into(),
+            tolerance: Tolerance {
+                command_timeout: endpoint.setup.config.command_timeout(),
+                handshake,
+            },
+            opened: Time::now(),
+            endpoint,
+            asking: false,
+            acks: AckBatch::default(),
+            downloads: Downloads::default(),
+        }
+    }
+
+    /// Returns a view of this connection that sends `ASKING` before each command, for a slot that
+    /// is migrating to this node.
+    pub(crate) fn asking(&self) -> Connection {
+        Connection {
+            opened: self.opened,
+            asking: true,
+            ..Connection::new(
+                self.link.clone(),
+                self.endpoint.clone(),
+                self.tolerance.handshake,
+            )
+        }
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.endpoint.address
+    }
+
+    pub(crate) fn identity(&self) -> &Identity {
+        &self.endpoint.setup.identity
+    }
+
+    /// Publishes an empty message, to find out whether scripts can notify waiting callers.
+    pub(crate) async fn try_to_publish(&self, timeout: Duration) -> Result<()> {
+        let publish = Command::new("PUBLISH")
+            .arg(&self.identity().channel())
+            .arg("");
+        self.request(&publish, timeout).await.map(drop)
+    }
+
+    /// Converts a string reply. Any other reply is an error.
+    pub(crate) fn text(&self, value: &Value) -> Result<String> {
+        match value {
+            Value::BulkString(bytes) => Ok(String::from_utf8_lossy(bytes).into_owned()),
+            Value::SimpleString(text) | Value::VerbatimString { text, .. } => Ok(text.clone()),
+            Value::Okay => Ok("OK".to_owned()),
+            other => Err(self.unexpected(other)),
+        }
+    }
+
+    /// Converts an integer reply. Any other reply is an error.
+    pub(crate) fn number(&self, reply: &Value) -> Result<i64> {
+        match reply {
+            Value::Int(reply) => Ok(*reply),
+            other => Err(self.unexpected(other)),
+        }
+    }
+
+    pub(crate) fn explain(&self, error: RedisError) -> StoreError {
+        self.endpoint.explain(error, None)
+    }
+
+    /// Returns the error for a reply of the wrong shape. The command may have run.
+    pub(crate) fn unexpected(&self, reply: &Value) -> StoreError {
+        StoreError::unanswered(format!(
+            "{} answered {reply:?}, which makes no sense here",
+            self.address()
+        ))
+    }
+
+    /// Sends a command, and converts its error to a `StoreError`.
+    pub(crate) async fn request(&self, command: &Command, timeout: Duration) -> Result<Value> {
+        self.send(command, timeout)
+            .await
+            .map_err(|error| self.explain(error))
+    }
+
+    /// Sends a command, and returns its reply. An error reply becomes an `Err`.
+    pub(crate) async fn send(
+        &self,
+        command: &Command,
+        timeout: Duration,
+    ) -> Result<Value, RedisError> {
+        if self.asking {
+            let mut replies = boxed(self.send_all(from_ref(command), timeout)).await?;
+            return replies.pop().unwrap_or(Ok(Value::Nil));
+        }
+
+        let reply = self.link.send(command, timeout).await;
+        self.update_health(reply.as_ref().err(), timeout);
+        reply
+    }
+
+    /// Sends commands as a pipeline. The outer error is a timeout or a broken connection, and the
+    /// inner errors are error replies.
+    pub(crate) async fn send_all(
+        &self,
+        commands: &[Command],
+        timeout: Duration,
+    ) -> Result<Vec<Result<Value, RedisError>>, RedisError> {
+        let with_asking: Vec<_>;
+        let commands = if self.asking {
+            with_asking = commands
+                .iter()
+                .flat_map(|command| [Command::new("ASKING"), command.clone()])
+                .collect();
+            &with_asking
+        } else {
+            commands
+        };
+
+        let replies = self.link.send_all(commands, timeout).await;
+        self.update_health(replies.as_ref().err(), timeout);
+
+        let extract = |reply: Value| {
+            let reply = reply.extract_error();
+            if let Err(error) = &reply {
+                self.update_health(Some(error), timeout);
+            }
+            reply
+        };
+        let mut replies = replies?.into_iter().map(extract);
+        if self.asking {
+            // The replies come in pairs. If `ASKING` was rejected, report that error: the command's
+            // own reply is then only a redirect.
+            return Ok(from_fn(|| Some(replies.next()?.and(replies.next()?))).collect());
+        }
+        Ok(replies.collect())
+    }
+
+    /// Marks the connection as broken if the outcome of a command calls for that. A connection that
+    /// has been silent for long may be dead, although the kernel hasn't noticed.
+    fn update_health(&self, error: Option<&RedisError>, timeout: Duration) {
+        let broken = match error {
+            Some(error) if error.is_timeout() => {
+                let silence = self.link.silence();
+                silence.record_timeout(timeout);
+                silence.is_too_long(self.tolerance, timeout)
+            }
+            Some(error) if spoils_connection(error) => true,
+            // After a failover, a new connection may reach the new primary. Until there is one, the
+            // minimum age prevents a tight loop of reconnects.
+            Some(error) if is_demoted(error) => self.opened.age() >= MIN_DEMOTED_AGE,
+            _ => false,
+        };
+
+        if broken {
+            self.link.broken.store(true, Ordering::Release);
+        }
+    }
+
+    /// Marks the connection as broken if it was silent while a renewal, or a ping for one, has
+    /// waited for `time`.
+    pub(crate) fn retire_if_silent_for(&self, time: Duration) {
+        if self.link.silence().record_timeout(time) >= MAX_RENEWAL_SILENCE.min(time) {
+            self.link.broken.store(true, Ordering::Release);
+        }
+    }
+}
+
+impl Usable for Connection {
+    fn is_usable(&self) -> bool {
+        !self.link.broken.load(Ordering::Acquire)
+            && !self.link.silence().has_lasted(self.tolerance)
+            && self
+                .endpoint
+                .primary
+                .as_ref()
+                .is_none_or(Primary::is_trusted)
+    }
+}
+
+/// Returns the timeout of a request for several locks. All of them have the same.
+pub(crate) fn timeout_of(locks: &[Lock<'_>]) -> Duration {
+    locks.first().map_or(Duration::ZERO, |lock| lock.timeout)
+}
+
+/// Returns how long an acquisition may take to connect. A caller that joins the queue next gets at
+/// most its own timeout, because it can go on connecting while it waits.
+pub(crate) fn time_to_connect(locks: &[Lock<'_>], connect_timeout: Duration) -> Duration {
+    match locks.first() {
+        Some(lock) if lock.next_try == WILL_QUEUE => lock.timeout.min(connect_timeout),
+        _ => connect_timeout,
+    }
+}
+
+/// Returns the rest of a timeout that began at `begin`.
+pub(crate) fn left(timeout: Duration, begin: Time) -> Duration {
+    timeout.saturating_sub(begin.age())
+}
+
+/// Returns the lock with the time since `begin` subtracted from its timeout.
+pub(crate) fn since<'a>(begin: Time, lock: &Lock<'a>) -> Lock<'a> {
+    Lock {
+        timeout: left(lock.timeout, begin),
+        ..*lock
+    }
+}

@@ -1,0 +1,161 @@
+//! A logged-in connection, over our own `Socket` or over a connection of the `redis` crate. It
+//! sends commands, and knows nothing about locks.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use redis::aio::{MultiplexedConnection, SendError};
+use redis::{AsyncConnectionConfig, Client, ConnectionInfo, PushInfo, PushKind, RedisError, Value};
+
+use super::login::log_in;
+use super::socket::Socket;
+use super::stream::Stream;
+use crate::base::clock::MAX_TIMER;
+use crate::base::erased::boxed;
+use crate::builtin::net::names::NameWatch;
+use crate::builtin::net::silence::Silence;
+use crate::builtin::redis::protocol::capabilities::Capabilities;
+use crate::builtin::redis::protocol::command::Command;
+
+/// An open connection.
+#[derive(Clone)]
+pub(crate) struct Link {
+    transport: Transport,
+    /// Whether new commands have to go over another connection: this one has failed, or its host
+    /// name has moved.
+    pub(crate) broken: Arc<AtomicBool>,
+    pub(crate) capabilities: Capabilities,
+}
+
+/// The implementation behind a link.
+#[derive(Clone)]
+enum Transport {
+    Socket(Socket),
+    /// For TLS whose certificates only the `redis` crate knows: those of the application's client,
+    /// or the roots that are compiled in.
+    Tls {
+        redis: MultiplexedConnection,
+        silence: Arc<Silence>,
+        /// The crate resolves the name itself, so a watch that outlives the socket leads no new
+        /// connection to the old address.
+        _peer: NameWatch,
+    },
+}
+
+/// Logs in over `stream`, and detects the server's capabilities. Without a stream, the `redis`
+/// crate connects by itself.
+pub(super) async fn establish(
+    stream: Option<Stream>,
+    peer: NameWatch,
+    info: &ConnectionInfo,
+) -> Result<Link, RedisError> {
+    let settings = info.redis_settings();
+    let broken = peer.flag();
+    let transport = if let Some(stream) = stream {
+        let stream = boxed(log_in(stream, settings)).await?;
+        Transport::Socket(Socket::new(stream, broken.clone(), peer))
+    } else {
+        let mut config = AsyncConnectionConfig::new()
+            .set_connection_timeout(None)
+            .set_response_timeout(None);
+        if settings.protocol().supports_resp3() {
+            // With RESP3, the `redis` crate reports the end of a connection by a push. So no
+            // command has to fail to find it out.
+            let broken = broken.clone();
+            config = config.set_push_sender(move |push: PushInfo| {
+                if push.kind == PushKind::Disconnection {
+                    broken.store(true, Ordering::Release);
+                }
+                Ok::<_, SendError>(())
+            });
+        }
+
+        Transport::Tls {
+            redis: Client::open(info.clone())?
+                .get_multiplexed_async_connection_with_config(&config)
+                .await?,
+            silence: Arc::new(Silence::new()),
+            _peer: peer,
+        }
+    };
+
+    let mut link = Link {
+        transport,
+        broken,
+        capabilities: Capabilities::BASELINE,
+    };
+
+    // `HELLO` needs no ACL right. But only RESP3 guarantees that the server knows the command: a
+    // proxy might close the connection instead.
+    if settings.protocol().supports_resp3() {
+        match link.send(&Command::new("HELLO"), MAX_TIMER).await {
+            Ok(hello) => link.capabilities = Capabilities::of(&hello),
+            // A lost reply must not make the server count as a proxy from now on.
+            Err(error) if error.is_io_error() => return Err(error),
+            Err(_) => {}
+        }
+    }
+
+    Ok(link)
+}
+
+impl Link {
+    pub(crate) fn silence(&self) -> &Silence {
+        match &self.transport {
+            Transport::Socket(socket) => socket.silence(),
+            Transport::Tls { silence, .. } => silence,
+        }
+    }
+
+    /// Keeps later commands from overtaking those that are deferred, or in an open batch.
+    pub(crate) fn close_batches(&self) {
+        if let Transport::Socket(socket) = &self.transport {
+            socket.close_batches();
+        }
+    }
+
+    /// Sends a command, and returns its reply. An error reply becomes an `Err`.
+    pub(crate) async fn send(
+        &self,
+        command: &Command,
+        timeout: Duration,
+    ) -> Result<Value, RedisError> {
+        let reply = match &self.transport {
+            Transport::Socket(socket) => socket.send(command, timeout).await,
+            Transport::Tls { redis, silence, .. } => {
+                boxed(with_timeout(redis, timeout).send_packed_command(&command.for_redis()))
+                    .await
+                    .inspect(|_| silence.end())
+            }
+        };
+        reply.and_then(Value::extract_error)
+    }
+
+    /// Sends commands as a pipeline. Returns a reply for each, which may be an error reply.
+    pub(crate) async fn send_all(
+        &self,
+        commands: &[Command],
+        timeout: Duration,
+    ) -> Result<Vec<Value>, RedisError> {
+        match &self.transport {
+            Transport::Socket(socket) => socket.send_all(commands, timeout).await,
+            Transport::Tls { redis, silence, .. } => {
+                let mut pipeline = redis::pipe();
+                for command in commands {
+                    pipeline.add_command(command.for_redis());
+                }
+                with_timeout(redis, timeout)
+                    .send_packed_commands(&pipeline, 0, commands.len())
+                    .await
+                    .inspect(|_| silence.end())
+            }
+        }
+    }
+}
+
+fn with_timeout(redis: &MultiplexedConnection, timeout: Duration) -> MultiplexedConnection {
+    let mut redis = redis.clone();
+    redis.set_response_timeout(timeout);
+    redis
+}

@@ -1,0 +1,215 @@
+//! The connections to one server: one for each Tokio runtime that uses it.
+//!
+//! A connection is driven by a task on the runtime that has opened it. If runtimes shared a
+//! connection, one that is blocked or shut down would stall the others, above all the renewals.
+//!
+//! Each runtime has a [`Slot`] with its latest attempt to connect. All callers of the runtime share
+//! that attempt, and then its connection while it is usable. A task on the runtime owns a
+//! [`SlotRemover`], so the slot is removed when the runtime shuts down.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::runtime::{self, Handle};
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+
+use super::connection::Connection;
+use super::connector::Connector;
+use crate::base::clock::MAX_TIMER;
+use crate::base::erased::boxed;
+use crate::base::sync::RwLock;
+use crate::builtin::Result;
+use crate::builtin::net::reconnect::{Reconnect, runtime};
+use crate::builtin::redis::protocol::errors::not_connected_within;
+use crate::store::StoreError;
+
+/// The connections to one server.
+pub(crate) struct Pool {
+    pub(crate) connector: Connector,
+    slots: RwLock<Vec<Slot>>,
+}
+
+/// One runtime's connection.
+struct Slot {
+    /// A unique id. Two threads of a runtime may create slots at once, and the loser's remover must
+    /// not remove the winner's slot.
+    number: u64,
+    id: runtime::Id,
+    attempt: Reconnect<Connection>,
+    /// The task that watches for failovers, and removes the slot when its runtime shuts down.
+    watcher: AbortHandle,
+}
+
+/// An attempt to connect. The value is `None` until the attempt ends.
+type Connecting = watch::Receiver<Option<Result<Arc<Connection>>>>;
+
+impl Pool {
+    pub(crate) fn new(connector: Connector) -> Arc<Pool> {
+        Arc::new(Pool {
+            connector,
+            slots: RwLock::default(),
+        })
+    }
+
+    /// Returns the current runtime's connection. If there is no usable one, opens one within
+    /// `timeout`. If `timeout` is at least the connect timeout, waits for as long as the handshake
+    /// makes progress.
+    ///
+    /// # Errors
+    ///
+    /// After an error, no command has been sent.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the attempt to connect goes on, and the next caller joins it.
+    pub(crate) async fn get(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>> {
+        match self.with_attempt(Reconnect::connection) {
+            Some(connection) => Ok(connection),
+            // Box the slow path to keep the future small.
+            None => boxed(self.connect(timeout)).await,
+        }
+    }
+
+    /// Returns `true` if the current runtime has a usable connection.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.with_attempt(Reconnect::connection).is_some()
+    }
+
+    /// Returns the error of the current runtime's latest attempt to connect, if it has failed.
+    pub(crate) fn last_error(&self) -> Option<StoreError> {
+        self.with_attempt(Reconnect::failure)
+    }
+
+    /// Starts to connect in the background, unless the current runtime has a usable connection or
+    /// is opening one.
+    pub(crate) fn begin(self: &Arc<Self>) {
+        if self.with_attempt(Reconnect::current).is_none()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            // Callers that need the connection join the attempt later.
+            self.join_attempt(&runtime);
+        }
+    }
+
+    /// Calls `look` with the current runtime's latest attempt to connect.
+    fn with_attempt<T>(&self, look: impl FnOnce(&Reconnect<Connection>) -> Option<T>) -> Option<T> {
+        let id = Handle::try_current().ok()?.id();
+        look(&self.slots.read().iter().find(|slot| slot.id == id)?.attempt)
+    }
+
+    /// Waits for an attempt to connect. This is the slow path of [`get`](Self::get).
+    async fn connect(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>> {
+        let address = &self.connector.endpoint.address;
+        let ended = || {
+            StoreError::transient(format!(
+                "the runtime ended while it was connecting to {address}"
+            ))
+        };
+        let mut attempt = self.join_attempt(&runtime()?).ok_or_else(ended)?;
+
+        // The attempt applies the connect timeout itself, and knows whether the server is silent or
+        // just slow.
+        let limit = if timeout < self.connector.connect_timeout() {
+            timeout
+        } else {
+            MAX_TIMER
+        };
+        match tokio::time::timeout(limit, attempt.wait_for(Option::is_some)).await {
+            Ok(Ok(outcome)) => outcome.clone().ok_or_else(ended)?,
+            Ok(Err(_)) => Err(ended()),
+            Err(_) => Err(not_connected_within(timeout, address)),
+        }
+    }
+
+    /// Returns the runtime's current attempt to connect, or starts one. Returns `None` if the
+    /// runtime is shutting down.
+    fn join_attempt(self: &Arc<Self>, runtime: &Handle) -> Option<Connecting> {
+        self.ensure_slot(runtime);
+        let mut slots = self.slots.write();
+        let slot = slots.iter_mut().find(|slot| slot.id == runtime.id())?;
+
+        let again = slot.attempt.has_begun();
+        let (attempt, sender) = slot.attempt.join();
+        if let Some(sender) = sender {
+            let pool = self.clone();
+            runtime.spawn(boxed(async move {
+                sender.send_replace(Some(pool.connector.connect(again).await));
+            }));
+        }
+
+        Some(attempt)
+    }
+
+    /// Adds a slot for the runtime, unless it has one or is shutting down.
+    fn ensure_slot(self: &Arc<Self>, runtime: &Handle) {
+        let has_one = |slots: &[Slot]| slots.iter().any(|slot| slot.id == runtime.id());
+        if has_one(&self.slots.read()) {
+            return;
+        }
+
+        // Create the slot before locking. A runtime that is shutting down drops the watcher inside
+        // `spawn`, and the watcher's `SlotRemover` takes the same lock.
+        let slot = Slot::new(runtime, self);
+
+        let mut slots = self.slots.write();
+        // Another thread of the same runtime may have added a slot since the check above.
+        if !slot.watcher.is_finished() && !has_one(&slots) {
+            slots.push(slot);
+        }
+    }
+}
+
+impl Slot {
+    fn new(runtime: &Handle, pool: &Arc<Pool>) -> Slot {
+        static NUMBER: AtomicU64 = AtomicU64::new(0);
+        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        let remover = SlotRemover {
+            pool: Arc::downgrade(pool),
+            number,
+        };
+
+        let connector = pool.connector.clone();
+        let watcher = runtime.spawn(boxed(async move {
+            let _remover = remover;
+            connector.watch().await;
+        }));
+
+        Slot {
+            number,
+            id: runtime.id(),
+            attempt: Reconnect::new(),
+            watcher: watcher.abort_handle(),
+        }
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.watcher.abort();
+    }
+}
+
+/// A guard that removes a slot when it is dropped. A runtime drops all its tasks when it shuts
+/// down.
+struct SlotRemover {
+    pool: Weak<Pool>,
+    number: u64,
+}
+
+impl Drop for SlotRemover {
+    fn drop(&mut self) {
+        let Some(pool) = self.pool.upgrade() else {
+            return;
+        };
+
+        let left: Vec<_> = pool
+            .slots
+            .write()
+            .extract_if(.., |slot| slot.number == self.number)
+            .collect();
+        // Drop the slot after unlocking, because its destructors may take the lock again.
+        drop(left);
+    }
+}

@@ -1,0 +1,235 @@
+//! Finds the primary of a Sentinel service.
+//!
+//! # A search
+//!
+//! 1. [`Service::find`] queries all sentinels concurrently for the primary's address and epoch.
+//! 2. It connects to each server that a sentinel names, and checks its `ROLE`.
+//! 3. After each reply, [`PrimaryElection`] says whether there is a winner. Once any server has
+//!    confirmed that it is a primary, missing replies get only [`GRACE`] more.
+//! 4. The winner becomes the known primary. If its address is new, connections to the old primary
+//!    become unusable.
+//!
+//! Each new connection begins with a search. Between searches, `watch.rs` polls the sentinels.
+
+mod query;
+mod election;
+mod watch;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use redis::ConnectionInfo;
+use tokio::sync::watch as latest;
+use tokio::time::{Instant, timeout_at};
+
+use self::election::{Predecessor, PrimaryElection, Vote};
+use super::client::Setup;
+use super::link::Link;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::builtin::net::dial::handshake;
+use crate::builtin::net::url::Host;
+use crate::builtin::{Credentials, Result};
+use crate::store::Boxed;
+
+/// The time that a search waits for missing replies once it has found a primary, because another
+/// sentinel may know a later one. This is many round trips, so it only passes if a sentinel or a
+/// named server is silent.
+const GRACE: Duration = Duration::from_millis(100);
+
+/// A Sentinel service: a primary with its replicas, and the sentinels that monitor them.
+pub(crate) struct Service {
+    name: String,
+    pub(super) sentinels: Vec<ConnectionInfo>,
+    /// The addresses of the sentinels, for messages.
+    names: Vec<String>,
+    /// The settings of connections to the primary. The address is ignored.
+    primary: ConnectionInfo,
+    setup: Arc<Setup>,
+    /// The winner of the latest search. Receivers are notified only if the address changes.
+    known: latest::Sender<Option<KnownPrimary>>,
+    /// The start of the latest search or poll that has left the known primary standing, in
+    /// nanoseconds.
+    confirmed: AtomicU64,
+}
+
+/// The primary that was found last.
+#[derive(Clone)]
+struct KnownPrimary {
+    address: Host,
+    /// The epoch of the failover that has promoted it.
+    epoch: u64,
+    /// The time at which the search ended.
+    since: Time,
+}
+
+/// A server that was found to be the primary of a service.
+#[derive(Clone)]
+pub(crate) struct Primary {
+    service: Arc<Service>,
+    address: Host,
+}
+
+/// A reply during a search.
+enum Event {
+    /// The vote of the sentinel at this index.
+    Sentinel(usize, Vote),
+    /// A connection to a named server that is a primary, or the reason for rejecting the server.
+    Server(Host, Result<Link>),
+}
+
+impl Service {
+    /// Creates a service. `primary` has the settings for the primary, and its address is ignored.
+    pub(crate) fn new(
+        name: String,
+        sentinels: Vec<ConnectionInfo>,
+        primary: ConnectionInfo,
+        setup: Arc<Setup>,
+    ) -> Service {
+        let names = sentinels
+            .iter()
+            .map(|sentinel| sentinel.addr().to_string())
+            .collect();
+
+        Service {
+            name,
+            sentinels,
+            names,
+            primary,
+            setup,
+            known: latest::Sender::default(),
+            confirmed: AtomicU64::new(0),
+        }
+    }
+
+    /// Describes the service, for messages while no primary is known.
+    pub(crate) fn describe(&self) -> String {
+        format!(
+            "the primary of `{}` (sentinels: {})",
+            self.name,
+            self.names.join(", ")
+        )
+    }
+
+    /// Searches for the primary, and returns it with a connection to it. A query is abandoned once
+    /// its peer has been silent for `time`.
+    pub(crate) async fn find(
+        self: &Arc<Self>,
+        time: Duration,
+        login: Option<&Credentials>,
+    ) -> Result<(Primary, Link)> {
+        let begin = Time::now();
+        let mut election = PrimaryElection::new(self.sentinels.len());
+        let mut queries = FuturesUnordered::<Boxed<'_, _>>::new();
+        for (index, sentinel) in self.sentinels.iter().enumerate() {
+            queries.push(boxed(handshake(
+                time,
+                boxed(async move { Event::Sentinel(index, self.vote_of(sentinel).await) }),
+            )));
+        }
+
+        let mut grace = None;
+        loop {
+            let is_over = queries.is_empty() || grace.is_some_and(|grace| grace <= Instant::now());
+            if let Some((address, epoch, link)) =
+                election.winner(self.predecessor(begin).as_ref(), is_over)
+            {
+                self.remember(&address, epoch, begin);
+                return Ok((
+                    Primary {
+                        service: self.clone(),
+                        address,
+                    },
+                    link,
+                ));
+            }
+
+            let next = match grace {
+                Some(grace) if !is_over => timeout_at(grace, queries.next()).await,
+                _ => Ok(queries.next().await),
+            };
+            match next {
+                Ok(Some(Some(Event::Sentinel(sentinel, vote)))) => {
+                    if let Some(address) = election.vote(sentinel, vote) {
+                        queries.push(boxed(handshake(
+                            time,
+                            boxed(async move {
+                                let link = query::primary(self, &address, login).await;
+                                Event::Server(address, link)
+                            }),
+                        )));
+                    }
+                }
+                Ok(Some(Some(Event::Server(address, outcome)))) => {
+                    election.set_role(&address, outcome);
+                }
+                // One query has timed out, or the grace period has ended.
+                Ok(Some(None)) | Err(_) => {}
+                Ok(None) => return Err(election.explain(&self.name, &self.names)),
+            }
+
+            if grace.is_none() && election.has_primary() {
+                grace = Some(Instant::now() + GRACE);
+            }
+        }
+    }
+
+    /// Queries one sentinel over a new connection. A failure becomes a vote, too.
+    async fn vote_of(&self, sentinel: &ConnectionInfo) -> Vote {
+        match query::sentinel(self, sentinel).await {
+            Ok((vote, _)) => vote,
+            Err(error) => Vote::Failed(query::failure_of_sentinel(error, sentinel)),
+        }
+    }
+
+    /// Returns the known primary, as seen by a search that began at `begin`. A concurrent search
+    /// may have found it after that.
+    fn predecessor(&self, begin: Time) -> Option<Predecessor> {
+        let known = self.known.borrow();
+        known.as_ref().map(|known| Predecessor {
+            epoch: known.epoch,
+            is_older: known.since < begin,
+        })
+    }
+
+    /// Makes the winner of a search that began at `begin` the known primary.
+    fn remember(&self, address: &Host, epoch: u64, begin: Time) {
+        self.mark_fresh(begin);
+        self.known.send_if_modified(|known| {
+            let moved = known.as_ref().is_none_or(|known| known.address != *address);
+            *known = Some(KnownPrimary {
+                address: address.clone(),
+                epoch,
+                since: Time::now(),
+            });
+            moved
+        });
+    }
+
+    /// Records that the known primary stood unchallenged at the time `at`.
+    fn mark_fresh(&self, at: Time) {
+        self.confirmed.fetch_max(at.as_nanos(), Ordering::Relaxed);
+    }
+
+    /// Returns the time since the known primary was last confirmed.
+    fn age(&self) -> Duration {
+        Time::from_nanos(self.confirmed.load(Ordering::Relaxed)).age()
+    }
+}
+
+impl Primary {
+    pub(crate) fn describe(&self) -> String {
+        format!(
+            "{}, which sentinels name as the primary of `{}`,",
+            self.address, self.service.name
+        )
+    }
+
+    /// Returns the address and the settings for connections to this server.
+    pub(crate) fn info(&self) -> ConnectionInfo {
+        self.address.with_settings(&self.service.primary)
+    }
+}

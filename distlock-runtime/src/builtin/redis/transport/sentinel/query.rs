@@ -1,0 +1,122 @@
+//! The two queries of a search: which server does a sentinel name, and does that server report the
+//! role of a primary?
+
+use redis::{ConnectionInfo, ErrorKind, RedisError, Value};
+
+use super::Service;
+use super::election::Vote;
+use crate::base::clock::MAX_TIMER;
+use crate::builtin::net::url::Host;
+use crate::builtin::redis::protocol::address::{elements, text};
+use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::protocol::errors::explain_connect;
+use crate::builtin::redis::transport::link::{Link, establish};
+use crate::builtin::redis::transport::stream::connect;
+use crate::builtin::redis::transport::trial::{self, open};
+use crate::builtin::{Credentials, Result};
+use crate::store::StoreError;
+
+/// Connects to a sentinel, and returns its vote and the connection. The caller applies the timeout.
+pub(super) async fn sentinel(
+    service: &Service,
+    sentinel: &ConnectionInfo,
+) -> Result<(Vote, Link), RedisError> {
+    let greet = |stream, peer| async move {
+        let link = establish(stream, peer, sentinel).await?;
+        Ok((vote(&link, &service.name).await?, link))
+    };
+
+    let trial = trial::of_sentinel(sentinel, &service.setup, &service.name);
+    connect(sentinel, &service.setup, trial, greet).await
+}
+
+/// Queries the primary's address and epoch in one pipeline, so that both belong to the same
+/// failover. `SENTINEL MASTER` also names an address, but that one is stale during a failover.
+pub(super) async fn vote(sentinel: &Link, service: &str) -> Result<Vote, RedisError> {
+    let queries = ["GET-MASTER-ADDR-BY-NAME", "MASTER"]
+        .map(|name| Command::new("SENTINEL").arg(name).arg(service));
+    let mut replies = sentinel
+        .send_all(&queries, MAX_TIMER)
+        .await?
+        .into_iter()
+        .map(Value::extract_error);
+    let mut next = || replies.next().unwrap_or(Ok(Value::Nil));
+
+    let address = next()?;
+    if address == Value::Nil {
+        return Ok(Vote::Unknown);
+    }
+
+    let address = address_in(&address).ok_or((
+        ErrorKind::UnexpectedReturnType,
+        "it answers as no sentinel does",
+    ))?;
+    Ok(Vote::For(address, epoch_in(&next()?)))
+}
+
+/// Converts a sentinel's error. A sentinel has its own login, so `NOAUTH` needs another fix.
+pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) -> StoreError {
+    let address = format!("the sentinel {}", sentinel.addr());
+    if error.code() == Some("NOAUTH") {
+        let text = format!(
+            "{address} wants a password, as in `?sentinel_user=..&sentinel_password=..` (NOAUTH)"
+        );
+        return StoreError::permanent(text);
+    }
+
+    explain_connect(error, &address)
+}
+
+/// Connects to a server, and fails unless its `ROLE` is `master`.
+pub(super) async fn primary(
+    service: &Service,
+    address: &Host,
+    login: Option<&Credentials>,
+) -> Result<Link> {
+    let failed = |error| explain_connect(error, &address.to_string());
+    let link = open(
+        &address.with_settings(&service.primary),
+        &service.setup,
+        login,
+    )
+    .await
+    .map_err(failed)?;
+
+    let reply = link
+        .send(&Command::new("ROLE"), MAX_TIMER)
+        .await
+        .map_err(failed)?;
+
+    let role = elements(&reply).first().and_then(text);
+    match role.as_deref() {
+        Some("master") => Ok(link),
+        Some("slave") => Err(StoreError::transient(format!("{address} is a replica"))),
+        role => Err(StoreError::transient(format!(
+            "{address} is no primary, but a {}",
+            role.unwrap_or("server without a role")
+        ))),
+    }
+}
+
+/// Parses the reply to `SENTINEL GET-MASTER-ADDR-BY-NAME`.
+fn address_in(reply: &Value) -> Option<Host> {
+    let [host, port, ..] = elements(reply) else {
+        return None;
+    };
+    Some(Host {
+        name: text(host)?,
+        port: text(port)?.parse().ok()?,
+    })
+}
+
+/// Returns the `config-epoch` in the reply to `SENTINEL MASTER`. Returns 0 if it is missing, as
+/// with a proxy that imitates a sentinel.
+fn epoch_in(reply: &Value) -> u64 {
+    let mut pairs = elements(reply)
+        .chunks_exact(2)
+        .filter_map(|pair| Some((text(pair.first()?)?, text(pair.last()?)?)));
+    pairs
+        .find(|(name, _)| name == "config-epoch")
+        .and_then(|(_, epoch)| epoch.parse().ok())
+        .unwrap_or(0)
+}

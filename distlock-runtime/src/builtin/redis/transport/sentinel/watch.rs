@@ -1,0 +1,150 @@
+//! Detects failovers that break no connection.
+//!
+//! After a failover, the old primary accepts writes over its open connections for some more
+//! seconds. This lasts until `SENTINEL FAILOVER` makes it a replica or, after a freeze, until the
+//! sentinels notice that it is back. All these writes are lost, including locks.
+//!
+//! So a watcher polls the sentinels every [`PERIOD`]. If any names another server, the watcher runs
+//! a search. A connection is usable only while it leads to the known primary, and the last poll or
+//! search that left this primary standing is younger than [`MAX_AGE`].
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::election::Vote;
+use super::query;
+use super::{KnownPrimary, Link, Primary, Service};
+use crate::base::clock::Time;
+use crate::base::erased::{boxed, join_all};
+use crate::builtin::net::url::Host;
+
+/// The interval between polls. Sentinels notice a promotion within a second.
+const PERIOD: Duration = Duration::from_millis(500);
+
+/// The time after which an unconfirmed primary is no longer trusted. The process may have been
+/// paused during a failover.
+const MAX_AGE: Duration = Duration::from_secs(2);
+
+/// The timeout for each reply in a search that the watcher starts.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time for which the same dissenting votes start no new search, after a search has confirmed
+/// the known primary.
+const COOLDOWN: Duration = Duration::from_secs(5);
+
+/// A sentinel's index, and the server and epoch that it names.
+type Nomination = (usize, Host, u64);
+
+impl Primary {
+    /// Returns `true` if new commands may go to this server.
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.service.age() < MAX_AGE && !self.has_moved()
+    }
+
+    /// Returns `true` if a search has found another primary.
+    pub(crate) fn has_moved(&self) -> bool {
+        self.is_other_than(self.service.known.borrow().as_ref())
+    }
+
+    /// Waits until a search has found another primary.
+    pub(crate) async fn moved(&self) {
+        // This can't fail, because `self` keeps the sender alive.
+        let _ = self
+            .service
+            .known
+            .subscribe()
+            .wait_for(|known| self.is_other_than(known.as_ref()))
+            .await;
+    }
+
+    fn is_other_than(&self, known: Option<&KnownPrimary>) -> bool {
+        known.is_some_and(|known| known.address != self.address)
+    }
+}
+
+impl Service {
+    /// Polls the sentinels, and never returns. Each runtime has a watcher, which skips its poll if
+    /// another has just polled.
+    pub(crate) async fn watch(self: Arc<Self>) {
+        let mut connections = vec![None; self.sentinels.len()];
+        // The dissenting votes that the last search has overruled, and when.
+        let mut settled: Option<(Vec<Nomination>, Instant)> = None;
+        let mut next = Instant::now() + PERIOD;
+
+        loop {
+            sleep_until(next).await;
+            // Count the period from the start of the poll, so that a slow sentinel doesn't delay
+            // the next one.
+            next = Instant::now() + PERIOD;
+
+            let known = self.known.borrow().clone();
+            let Some(known) = known else {
+                continue;
+            };
+            if self.age() < PERIOD * 3 / 4 {
+                continue;
+            }
+
+            let begin = Time::now();
+            let mut others = self.poll(&mut connections).await;
+            others.retain(|(_, address, _)| *address != known.address);
+
+            let is_settled = |(before, at): &(Vec<Nomination>, Instant)| {
+                *before == others && at.elapsed() < COOLDOWN
+            };
+            if others.is_empty() || settled.as_ref().is_some_and(is_settled) {
+                self.mark_fresh(begin);
+                continue;
+            }
+
+            // A sentinel names another server. The known primary stays unconfirmed until a search
+            // finds it again, or replaces it.
+            let Ok(login) = self.setup.config.credentials().await else {
+                continue;
+            };
+            settled = match self.find(SEARCH_TIMEOUT, login.as_ref()).await {
+                Ok((primary, _)) if primary.address == known.address => {
+                    Some((others, Instant::now()))
+                }
+                _ => None,
+            };
+        }
+    }
+
+    /// Queries all sentinels concurrently, and returns their nominations in the order of the list.
+    /// Keeps the connections that have worked for the next poll.
+    async fn poll(&self, connections: &mut [Option<Link>]) -> Vec<Nomination> {
+        let mut queries = Vec::new();
+        for (index, (sentinel, connection)) in self.sentinels.iter().zip(connections).enumerate() {
+            queries.push(boxed(async move {
+                let is_usable = |link: &Link| !link.broken.load(Ordering::Acquire);
+                let (vote, link) = match connection.take().filter(is_usable) {
+                    Some(link) => (
+                        timeout(PERIOD, boxed(query::vote(&link, &self.name)))
+                            .await
+                            .ok()?
+                            .ok()?,
+                        link,
+                    ),
+                    None => timeout(PERIOD, boxed(query::sentinel(self, sentinel)))
+                        .await
+                        .ok()?
+                        .ok()?,
+                };
+
+                // Any failure above has dropped the connection, so the next poll opens a new one.
+                *connection = Some(link);
+
+                let Vote::For(address, epoch) = vote else {
+                    return None;
+                };
+                Some((index, address, epoch))
+            }));
+        }
+
+        join_all(queries).await.into_iter().flatten().collect()
+    }
+}

@@ -1,0 +1,413 @@
+//! A pipelined connection that many callers share.
+//!
+//! The `redis` crate has such connections, too. But it passes each command to a writer task, and
+//! that handoff dominates the time of a locked call. Here the callers write to the socket
+//! themselves.
+//!
+//! # Data
+//!
+//! One mutex guards the [`Queue`] of commands and the [`Writer`]. A task, the [`Reader`], owns the
+//! read half.
+//!
+//! # Steps
+//!
+//! 1. A caller adds its command to the queue, with a oneshot channel for the reply.
+//! 2. If the connection was idle, or [`FLUSH_BYTES`] are unsent, the caller writes at once. It
+//!    never waits for the socket.
+//! 3. Otherwise the caller wakes the reader. The reader yields once, so that other ready tasks can
+//!    add their commands, and then writes all of them together.
+//! 4. If a write returns `Pending`, only the reader writes until the socket has taken everything.
+//! 5. The reader passes each reply to the oldest entry of the queue.
+//!
+//! # Invariants
+//!
+//! - Replies are matched to callers by order alone. So a caller that times out or is cancelled
+//!   keeps its entry, and any error in writing, reading or parsing ends the connection.
+//! - There is one write at a time: a task takes the `Writer` out of the mutex to write. The mutex
+//!   is never held during I/O.
+//! - Unsent commands are never stranded: a task is writing and will look at the queue afterwards,
+//!   or the reader has been woken, or the reader waits for a full socket.
+
+mod queue;
+#[cfg(test)]
+mod tests;
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+use std::{io, mem};
+
+use redis::{RedisError, Value};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::oneshot::{self, error::RecvError};
+use tokio::task::JoinSet;
+
+use self::queue::Queue;
+use super::stream::Stream;
+use crate::base::erased::boxed;
+use crate::base::sync::{Mutex, MutexGuard};
+use crate::builtin::net::names::NameWatch;
+use crate::builtin::net::silence::Silence;
+use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::protocol::replies::{End, parse};
+
+/// The number of unsent bytes, about ten commands, at which a caller writes at once. If we waited
+/// for more, the server would idle meanwhile.
+/// `cargo xtask compare --only shared --only apart --only redlock` measures the effect of another
+/// number.
+const FLUSH_BYTES: usize = 1_200;
+
+/// The size of the buffer for one read.
+const READ_BYTES: usize = 8 * 1024;
+
+/// A handle to the shared connection.
+#[derive(Clone)]
+pub(crate) struct Socket {
+    shared: Arc<Shared>,
+    /// The reader's task, which is aborted when the last clone is dropped.
+    _reader: Arc<JoinSet<()>>,
+}
+
+/// The state that the callers and the reader share.
+struct Shared {
+    state: Mutex<SocketState>,
+    /// Set when the connection ends.
+    broken: Arc<AtomicBool>,
+    /// The reader ends the silence, so the reply to a caller that has given up counts, too.
+    silence: Silence,
+}
+
+/// The write side of the connection.
+struct SocketState {
+    queue: Queue,
+    /// `None` while a task is writing, and after the connection has ended.
+    writer: Option<Writer>,
+    /// Whether the last write returned `Pending`: the socket is full, or the task has used up its
+    /// Tokio budget. Only the reader writes then, because callers write with a no-op waker.
+    is_full: bool,
+    /// The waker of the reader's task.
+    reader: Waker,
+    /// Whether the reader has been woken to write the unsent commands.
+    reader_writes: bool,
+    has_ended: bool,
+}
+
+/// The write half of the stream, with its buffer.
+struct Writer {
+    stream: Box<dyn AsyncWrite + Send + Unpin>,
+    /// The bytes that were taken from the queue, but are not yet written.
+    bytes: Vec<u8>,
+}
+
+impl Socket {
+    /// Spawns the reader on the current runtime. When the connection ends, `broken` is set, and
+    /// `peer` is dropped.
+    pub(super) fn new(
+        Stream { reader, writer }: Stream,
+        broken: Arc<AtomicBool>,
+        peer: NameWatch,
+    ) -> Socket {
+        let state = SocketState {
+            queue: Queue::default(),
+            writer: Some(Writer {
+                stream: writer,
+                bytes: Vec::new(),
+            }),
+            is_full: false,
+            reader: Waker::noop().clone(),
+            reader_writes: false,
+            has_ended: false,
+        };
+        let shared = Arc::new(Shared {
+            state: Mutex::new(state),
+            broken,
+            silence: Silence::new(),
+        });
+
+        let reader = Reader {
+            stream: reader,
+            chunk: Box::new([0; READ_BYTES]),
+            received: Vec::new(),
+            end: End::NEW,
+            others_have_run: false,
+            shared: shared.clone(),
+            _peer: peer,
+        };
+
+        let mut task = JoinSet::new();
+        task.spawn(boxed(reader));
+        Socket {
+            shared,
+            _reader: Arc::new(task),
+        }
+    }
+
+    /// Sends a command, and returns its reply. The command may still run after a timeout, or after
+    /// the future is dropped.
+    pub(crate) async fn send(
+        &self,
+        command: &Command,
+        timeout: Duration,
+    ) -> Result<Value, RedisError> {
+        let reply = {
+            let mut state = self.shared.state.lock();
+            let is_alone = state.queue.is_idle();
+            // A command that is written at once needs no batch.
+            let reply = state.add(command, !is_alone);
+            self.shared.send(state, is_alone);
+            reply
+        };
+
+        in_time(timeout, reply).await
+    }
+
+    /// Sends commands as a pipeline, and returns a reply for each.
+    pub(crate) async fn send_all(
+        &self,
+        commands: &[Command],
+        timeout: Duration,
+    ) -> Result<Vec<Value>, RedisError> {
+        let replies: Vec<_> = {
+            let mut state = self.shared.state.lock();
+            let is_alone = state.queue.is_idle();
+            let may_batch = true;
+            let replies = commands
+                .iter()
+                .map(|command| state.add(command, may_batch))
+                .collect();
+            self.shared.send(state, is_alone);
+            replies
+        };
+
+        // The replies arrive in the order of their commands.
+        let all = async {
+            let mut values = Vec::with_capacity(replies.len());
+            for reply in replies {
+                values.push(reply.await?);
+            }
+            Ok(values)
+        };
+        in_time(timeout, all).await
+    }
+
+    pub(crate) fn silence(&self) -> &Silence {
+        &self.shared.silence
+    }
+
+    /// Keeps later commands from overtaking those that are deferred, or in an open batch.
+    pub(crate) fn close_batches(&self) {
+        self.shared.state.lock().queue.close_batches();
+    }
+}
+
+/// Waits for `reply`. Converts a timeout and the end of the connection to I/O errors.
+async fn in_time<T>(
+    timeout: Duration,
+    reply: impl Future<Output = Result<T, RecvError>>,
+) -> Result<T, RedisError> {
+    let kind = match tokio::time::timeout(timeout, reply).await {
+        Ok(Ok(reply)) => return Ok(reply),
+        Ok(Err(_)) => io::ErrorKind::BrokenPipe,
+        Err(_) => io::ErrorKind::TimedOut,
+    };
+    Err(io::Error::from(kind).into())
+}
+
+impl SocketState {
+    /// Queues a command, and returns the receiver of its reply.
+    fn add(&mut self, command: &Command, may_batch: bool) -> oneshot::Receiver<Value> {
+        let (caller, reply) = oneshot::channel();
+        if self.has_ended {
+            // The sender is dropped here, so the caller fails at once.
+            return reply;
+        }
+
+        if may_batch {
+            self.queue.add(command, caller);
+        } else {
+            self.queue.add_unbatched(command, caller);
+        }
+        reply
+    }
+}
+
+impl Shared {
+    /// Writes the unsent commands now (step 2), or leaves them to the reader (step 3). `is_alone`
+    /// says that the connection was idle.
+    fn send(&self, mut state: MutexGuard<'_, SocketState>, is_alone: bool) {
+        if !state.is_full && (is_alone || state.queue.encoded_bytes() >= FLUSH_BYTES) {
+            self.write(state, &mut Context::from_waker(Waker::noop()));
+        } else if !mem::replace(&mut state.reader_writes, true) {
+            let reader = state.reader.clone();
+            drop(state);
+            reader.wake();
+        }
+    }
+
+    /// Writes the unsent commands, unless another task is writing. Commands that are added
+    /// meanwhile are left to the reader, so that no caller writes for long.
+    fn write(&self, mut state: MutexGuard<'_, SocketState>, cx: &mut Context<'_>) {
+        let Some(mut writer) = state.writer.take() else {
+            return;
+        };
+
+        state.queue.close_batches();
+        writer.bytes.append(&mut state.queue.unsent);
+
+        // Unlock for the system call, so that other threads can queue commands meanwhile.
+        drop(state);
+        let written = writer.write(cx);
+        if matches!(written, Poll::Ready(Err(_))) {
+            // Some commands are lost, so later replies would go to the wrong callers.
+            return self.end();
+        }
+
+        let mut state = self.state.lock();
+        // The reader has ended the connection while the mutex was unlocked.
+        if state.has_ended {
+            return;
+        }
+
+        state.writer = Some(writer);
+        let was_full = mem::replace(&mut state.is_full, written.is_pending());
+
+        // Another thread may have queued commands and found the writer taken. And if the socket has
+        // just become full, the reader has to retry the write with its own waker.
+        let has_more = state.queue.has_unsent() && !mem::replace(&mut state.reader_writes, true);
+        if has_more || state.is_full && !was_full {
+            let reader = state.reader.clone();
+            drop(state);
+            reader.wake();
+        }
+    }
+
+    /// Ends the connection. All callers get an error.
+    fn end(&self) {
+        self.broken.store(true, Ordering::Release);
+
+        let mut state = self.state.lock();
+        state.has_ended = true;
+        let ended = (state.writer.take(), mem::take(&mut state.queue));
+        drop(state);
+
+        // Drop outside the mutex, because dropping the senders runs the callers' wakers.
+        drop(ended);
+    }
+}
+
+impl Writer {
+    /// Writes and flushes the buffer. After `Pending`, the rest stays in the buffer.
+    fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.bytes.is_empty() {
+            let written = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.bytes))?;
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            self.bytes.drain(..written);
+        }
+
+        // TLS has a buffer of its own.
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+}
+
+/// The task that reads replies and passes them to their callers. It also writes the commands that
+/// callers leave to it.
+struct Reader {
+    stream: Box<dyn AsyncRead + Send + Unpin>,
+    chunk: Box<[u8; READ_BYTES]>,
+    /// The bytes that follow the last complete reply.
+    received: Vec<u8>,
+    /// The scanner for the end of the next reply.
+    end: End,
+    /// Whether the reader has already yielded for the pending write.
+    others_have_run: bool,
+    shared: Arc<Shared>,
+    _peer: NameWatch,
+}
+
+impl Future for Reader {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let this = &mut *self;
+        this.write_for_all(cx);
+
+        loop {
+            let mut chunk = ReadBuf::new(&mut *this.chunk);
+            let read = ready!(Pin::new(&mut this.stream).poll_read(cx, &mut chunk));
+            let has_ended = read.is_err() || chunk.filled().is_empty();
+            this.received.extend_from_slice(chunk.filled());
+            this.shared.silence.end();
+
+            // Dispatch first, so that replies which arrived before the end reach their callers.
+            if this.dispatch().is_err() || has_ended {
+                return Poll::Ready(());
+            }
+        }
+    }
+}
+
+impl Reader {
+    /// Writes the unsent commands, after yielding once (step 3). Retries at once if the socket was
+    /// full (step 4).
+    fn write_for_all(&mut self, cx: &mut Context<'_>) {
+        let mut state = self.shared.state.lock();
+        state.reader.clone_from(cx.waker());
+
+        if state.is_full || state.reader_writes && mem::replace(&mut self.others_have_run, true) {
+            state.reader_writes = false;
+            self.others_have_run = false;
+            self.shared.write(state, cx);
+        } else if state.reader_writes {
+            // Yield: Tokio schedules a task that wakes itself behind all ready tasks.
+            cx.waker().wake_by_ref();
+        }
+    }
+
+    /// Passes all complete replies to their callers, and resends the members of batches that got
+    /// none. Fails on a malformed reply, and on a reply without a command.
+    fn dispatch(&mut self) -> Result<(), RedisError> {
+        let mut rest = self.received.as_slice();
+        while let Some((reply, next)) = self
+            .end
+            .find(rest)
+            .and_then(|length| rest.split_at_checked(length))
+        {
+            rest = next;
+            let reply = parse(reply)?;
+
+            // A RESP3 push is no reply to a command.
+            if !matches!(reply, Value::Push { .. }) {
+                let callers = self.shared.state.lock().queue.next_callers();
+                let failed = callers
+                    .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?
+                    .deliver(reply);
+
+                if !failed.members.is_empty() {
+                    let mut state = self.shared.state.lock();
+                    // A failed write on another thread may have ended the connection since the
+                    // queue was last locked.
+                    if !state.has_ended {
+                        state.queue.resend(failed);
+                        let is_alone = false;
+                        self.shared.send(state, is_alone);
+                    }
+                }
+            }
+        }
+
+        let read = self.received.len() - rest.len();
+        self.received.drain(..read);
+        Ok(())
+    }
+}
+
+/// Ends the connection when the reader returns, is aborted, or is dropped with its runtime.
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.shared.end();
+    }
+}

@@ -1,0 +1,180 @@
+//! Opens the TCP, TLS or Unix stream to a server or a sentinel.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use redis::io::tcp::socket2::SockRef;
+use redis::{ConnectionAddr, ConnectionInfo, RedisError};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+
+use super::client::Setup;
+use crate::base::erased::boxed;
+use crate::builtin::net::dial::dial;
+use crate::builtin::net::names::{NameWatch, Trial};
+use crate::builtin::net::tls::Tls;
+use crate::builtin::redis::protocol::errors::{lacks_tls, with_hint_at_start};
+
+/// Set once the `redis` crate has shown that it was built without TLS for Tokio. The application
+/// chooses its features, and only an attempt to connect tells them.
+static CRATE_LACKS_TLS: AtomicBool = AtomicBool::new(false);
+
+/// The halves of an open connection.
+pub(super) struct Stream {
+    pub(super) reader: Box<dyn AsyncRead + Send + Unpin>,
+    pub(super) writer: Box<dyn AsyncWrite + Send + Unpin>,
+}
+
+impl Stream {
+    pub(super) fn new(
+        (reader, writer): (
+            impl AsyncRead + Send + Unpin + 'static,
+            impl AsyncWrite + Send + Unpin + 'static,
+        ),
+    ) -> Stream {
+        Stream {
+            reader: Box::new(reader),
+            writer: Box::new(writer),
+        }
+    }
+}
+
+/// Opens a stream, and runs the handshake `greet` on it. Returns the result for the first of the
+/// host's addresses that works. The caller applies the timeout.
+///
+/// `greet` gets `None` if the `redis` crate has to connect, because only the crate knows the
+/// certificates: those of the application's client, or compiled-in roots.
+pub(super) async fn connect<T: Send, F: Future<Output = Result<T, RedisError>> + Send>(
+    info: &ConnectionInfo,
+    setup: &Setup,
+    trial: Trial,
+    greet: impl Fn(Option<Stream>, NameWatch) -> F + Sync,
+) -> Result<T, RedisError> {
+    let greet = |stream, peer| boxed(greet(stream, peer));
+    match boxed(connect_once(info, setup, &trial, &greet)).await {
+        Err(error) if lacks_tls(&error) => {
+            CRATE_LACKS_TLS.store(true, Ordering::Relaxed);
+            boxed(connect_once(info, setup, &trial, &greet)).await
+        }
+        connected => connected,
+    }
+}
+
+async fn connect_once<T: Send, F: Future<Output = Result<T, RedisError>> + Send>(
+    info: &ConnectionInfo,
+    setup: &Setup,
+    trial: &Trial,
+    greet: &(impl Fn(Option<Stream>, NameWatch) -> F + Sync),
+) -> Result<T, RedisError> {
+    // If the host name moves, `trial` tests whether its new address takes our login and writes.
+    let with_hint = |error| with_hint_at_start(error, info.addr());
+    let (host, port) = match info.addr() {
+        ConnectionAddr::TcpTls { host, port, .. } if own_tls(setup).is_none() => {
+            let peer = setup.names.watch_all(host, *port, trial.clone()).await;
+            return greet(None, peer).await.map_err(with_hint);
+        }
+        ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
+            (host, *port)
+        }
+        #[cfg(unix)]
+        ConnectionAddr::Unix(path) => {
+            let stream = Stream::new(tokio::net::UnixStream::connect(path).await?.into_split());
+            return greet(Some(stream), NameWatch::default())
+                .await
+                .map_err(with_hint);
+        }
+        _ => return greet(None, NameWatch::default()).await.map_err(with_hint),
+    };
+
+    let greet_address = |tcp: TcpStream| async move {
+        let address = tcp.peer_addr()?;
+
+        // A replica also passes the handshake, so test a new address if another one is in use.
+        let admitted = boxed(setup.names.admit(host, address)).await;
+        admitted.map_err(|error| std::io::Error::other(error.to_string()))?;
+
+        let peer = setup.names.watch(host, address, trial.clone());
+        greet(over_tcp(tcp, info, setup).await?, peer).await
+    };
+
+    let time = setup.config.connect_timeout();
+    let addresses = setup.names.addresses(host, port, time).await;
+    let addresses = addresses.map_err(|error| with_hint(error.into()))?;
+
+    let dialed = dial(addresses, time, RedisError::from, greet_address).await;
+    dialed.map_err(|errors| {
+        // Report the most telling error. A server's reply says more than a refused connection, such
+        // as that to the `::1` of `localhost`.
+        let error = errors
+            .into_iter()
+            .min_by_key(|error| (error.is_connection_refusal(), error.is_io_error()));
+        with_hint(error.unwrap_or_else(|| std::io::Error::other("the host has no address").into()))
+    })
+}
+
+/// Applies the settings of `info` to a connection, and runs the TLS handshake if it has one.
+/// Returns `None` if the `redis` crate has to connect.
+pub(super) async fn over_tcp(
+    tcp: TcpStream,
+    info: &ConnectionInfo,
+    setup: &Setup,
+) -> std::io::Result<Option<Stream>> {
+    if let Some(keepalive) = info.tcp_settings().keepalive() {
+        SockRef::from(&tcp).set_tcp_keepalive(keepalive)?;
+    }
+    #[cfg(target_os = "linux")]
+    SockRef::from(&tcp).set_tcp_user_timeout(info.tcp_settings().user_timeout())?;
+
+    match (info.addr(), own_tls(setup)) {
+        (ConnectionAddr::TcpTls { host, .. }, Some(tls)) => secure(tls, host, tcp).await,
+        (ConnectionAddr::TcpTls { .. }, None) => Ok(None),
+        _ => Ok(Some(Stream::new(tcp.into_split()))),
+    }
+}
+
+/// Returns our own TLS settings, unless the `redis` crate has to connect. The application's client
+/// keeps the TLS that the application has chosen for that crate, if there is any.
+fn own_tls(setup: &Setup) -> Option<&Tls> {
+    let is_ours = !setup.has_own_client || CRATE_LACKS_TLS.load(Ordering::Relaxed);
+    if is_ours { setup.tls.as_ref() } else { None }
+}
+
+/// Runs the TLS handshake. Returns `None` if the `redis` crate should try with its own roots: no
+/// certificates are configured, and TLS can't be set up or the issuer is unknown.
+#[cfg(feature = "tls-no-provider")]
+async fn secure(tls: &Tls, host: &str, tcp: TcpStream) -> std::io::Result<Option<Stream>> {
+    use std::io::Error;
+
+    let certificates = tls.certificates();
+    let has_fallback = certificates.roots.is_none()
+        && certificates.client.is_none()
+        && !CRATE_LACKS_TLS.load(Ordering::Relaxed);
+    let (config, name) = match (tls.config(), host.to_owned().try_into()) {
+        (Ok(config), Ok(name)) => (config, name),
+        _ if has_fallback => return Ok(None),
+        (Err(error), _) => return Err(Error::other(error)),
+        (_, Err(_)) => {
+            return Err(Error::other(
+                "TLS can't be set up for the name of this host",
+            ));
+        }
+    };
+
+    let unknown = rustls::Error::from(rustls::CertificateError::UnknownIssuer);
+    match tokio_rustls::TlsConnector::from(config)
+        .connect(name, tcp)
+        .await
+    {
+        Err(error)
+            if has_fallback
+                && error.get_ref().and_then(|cause| cause.downcast_ref()) == Some(&unknown) =>
+        {
+            Ok(None)
+        }
+        stream => Ok(Some(Stream::new(tokio::io::split(stream?)))),
+    }
+}
+
+#[cfg(not(feature = "tls-no-provider"))]
+fn secure(_: &Tls, _: &str, _: TcpStream) -> std::future::Ready<std::io::Result<Option<Stream>>> {
+    std::future::ready(Ok(None))
+}

@@ -1,0 +1,96 @@
+//! Opens links that follow their host name, and has the trials that a new address of the name has
+//! to pass first.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{ConnectionInfo, RedisError};
+
+use super::client::{Setup, with_login};
+use super::link::{Link, establish};
+use super::stream::{connect, over_tcp};
+use crate::base::clock::MAX_TIMER;
+use crate::base::erased::boxed;
+use crate::builtin::net::dial;
+use crate::builtin::net::names::{NameWatch, Trial};
+use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::protocol::errors::{explain_connect, is_unsupported};
+use crate::builtin::{Credentials, Result};
+use crate::store::{Cause, Lock};
+
+/// Connects and logs in. The caller applies the timeout.
+pub(crate) async fn open(
+    info: &ConnectionInfo,
+    setup: &Arc<Setup>,
+    login: Option<&Credentials>,
+) -> Result<Link, RedisError> {
+    let trial = of_server(info, setup);
+    let info = &with_login(info, login);
+    connect(info, setup, trial, |stream, peer| {
+        establish(stream, peer, info)
+    })
+    .await
+}
+
+/// Returns the trial for a server with locks.
+pub(super) fn of_server(info: &ConnectionInfo, setup: &Arc<Setup>) -> Trial {
+    let (info, setup) = (info.clone(), setup.clone());
+    Arc::new(move |address| boxed(try_to_write(info.clone(), setup.clone(), address)))
+}
+
+/// Returns the trial for a sentinel, which has to know the service.
+pub(super) fn of_sentinel(info: &ConnectionInfo, setup: &Arc<Setup>, service: &str) -> Trial {
+    let (info, setup) = (info.clone(), setup.clone());
+    let query = Command::new("SENTINEL").arg("MASTER").arg(service);
+    Arc::new(move |address| {
+        let (info, setup, query) = (info.clone(), setup.clone(), query.clone());
+        boxed(async move {
+            let failed = |error| explain_connect(error, &address.to_string());
+            let link = open_at(&info, &setup, address).await.map_err(failed)?;
+            match link.send(&query, MAX_TIMER).await {
+                // A proxy that imitates a sentinel may lack this command.
+                Err(error) if !is_unsupported(&error) => Err(failed(error)),
+                _ => Ok(()),
+            }
+        })
+    })
+}
+
+/// Logs in at `address`, and sends a write that changes nothing.
+async fn try_to_write(info: ConnectionInfo, setup: Arc<Setup>, address: SocketAddr) -> Result<()> {
+    let failed = |error| explain_connect(error, &address.to_string());
+    let info = with_login(&info, setup.config.credentials().await?.as_ref());
+    let link = open_at(&info, &setup, address).await.map_err(failed)?;
+
+    let lock = Lock::new("ping", "", Duration::ZERO);
+    let name = setup.identity.name_of(&lock);
+
+    // A server at `maxmemory` refuses a `SET`, but renews and releases the locks that it has.
+    let write = if link.capabilities.has_scripts {
+        Command::new("PEXPIRE").name(&name, ":ping").number(1)
+    } else {
+        Command::new("DELIFEQ").name(&name, ":ping").arg("")
+    };
+
+    match link.send(&write, MAX_TIMER).await {
+        Ok(_) => Ok(()),
+        // Any node of a working cluster leads to the others.
+        Err(error) if setup.in_cluster && error.redirect_node().is_some() => Ok(()),
+        // Redis checks our rights before its own role.
+        Err(error) if is_unsupported(&error) => {
+            let may_take_writes = setup.in_cluster || !link.capabilities.is_replica;
+            Err(failed(error).because(may_take_writes.then_some(Cause::Forbidden)))
+        }
+        Err(error) => Err(failed(error)),
+    }
+}
+
+async fn open_at(
+    info: &ConnectionInfo,
+    setup: &Setup,
+    address: SocketAddr,
+) -> Result<Link, RedisError> {
+    let stream = over_tcp(dial::connect(address).await?, info, setup).await?;
+    establish(stream, NameWatch::default(), info).await
+}

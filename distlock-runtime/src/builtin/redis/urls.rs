@@ -1,0 +1,349 @@
+//! Parses `scheme://[user:password@]host[:port],..[/db][?query][#service]`, also as other clients
+//! and providers write it.
+//!
+//! No error quotes text that may be part of a password. If a password isn't percent-encoded, its
+//! parts may be anywhere in the URL.
+
+mod query;
+#[cfg(test)]
+mod tests;
+
+use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion};
+use tracing::warn;
+
+use self::query::{INSECURE, Query};
+use super::topology::redlock::MAX_SERVERS;
+use crate::LockError;
+use crate::builtin::net::url::{ENCODE, Host, Url, unquoted};
+use crate::types::error::invalid;
+
+pub(crate) const SCHEMES: &[&str] = &[
+    "redis",
+    "rediss",
+    "redis+unix",
+    "unix",
+    "redis-sentinel",
+    "rediss-sentinel",
+    "redis-cluster",
+    "rediss-cluster",
+    "redlock",
+    "valkey",
+    "valkeys",
+    "valkey+unix",
+];
+
+/// The servers that a URL names.
+pub(super) enum Deployment {
+    One(ConnectionInfo),
+    /// A Sentinel service. `primary` has the settings for the primary, and its address is ignored.
+    Service {
+        name: String,
+        sentinels: Vec<ConnectionInfo>,
+        primary: ConnectionInfo,
+    },
+    /// A cluster. `template` has the settings for all nodes, and its address is ignored.
+    Cluster {
+        seeds: Vec<Host>,
+        template: ConnectionInfo,
+    },
+    Redlock(Vec<ConnectionInfo>),
+}
+
+/// The topology that the scheme of a URL names.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SchemeTopology {
+    Standalone,
+    Sentinel,
+    Cluster,
+    Redlock,
+}
+
+/// Parses a URL with one of the [`SCHEMES`].
+pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
+    let mut url = Url::split(text);
+    let scheme = scheme(url.scheme)?;
+    if scheme.ends_with("unix") {
+        return Ok(Deployment::One(info(
+            &text.replacen(url.scheme, &scheme, 1),
+            text.contains("protocol="),
+        )?));
+    }
+
+    let (transport, topology) = split_scheme(&scheme);
+    let has_sentinels = topology == SchemeTopology::Sentinel;
+    let service = split_off_service(&mut url, topology)?;
+    let query = Query::read(&url, transport == "rediss", has_sentinels)?;
+
+    let (hosts, path) = url
+        .location
+        .split_at(url.location.find('/').unwrap_or(url.location.len()));
+    // Encode the characters that would end the login when the `redis` crate parses it.
+    let login = url
+        .credentials
+        .map(|login| {
+            login
+                .replace('/', "%2F")
+                .replace('?', "%3F")
+                .replace('#', "%23")
+                + "@"
+        })
+        .unwrap_or_default();
+
+    // The `redis` crate validates the login, the host and the database.
+    let server = |host: &dyn std::fmt::Display| {
+        info(
+            &format!("{transport}://{login}{host}{path}{}", query.protocol),
+            !query.protocol.is_empty(),
+        )
+    };
+
+    if topology == SchemeTopology::Standalone {
+        if hosts.contains(',') {
+            return bad_url(
+                "several hosts are for `redis-sentinel://`, `redis-cluster://` and `redlock://`",
+            );
+        }
+        return Ok(Deployment::One(server(&hosts)?));
+    }
+
+    if login.matches('@').count() > 1 {
+        return bad_url(
+            "user and password stand in front of all hosts, once, and an `@` in them is written \
+             `%40`",
+        );
+    }
+
+    let hosts = Host::list(hosts, if has_sentinels { 26379 } else { 6379 })?;
+    if let Some(number) = repeated(&hosts) {
+        return bad_url(format!("its server no. {number} stands there twice"));
+    }
+
+    let first = || server(&hosts.first().map(Host::to_string).unwrap_or_default());
+    match topology {
+        SchemeTopology::Sentinel => {
+            let has_protocol = true;
+            let sentinel = |host| {
+                Ok(info(&format!("{transport}://{host}"), has_protocol)?
+                    .set_redis_settings(query.sentinel_login.clone()))
+            };
+            let sentinels = hosts
+                .iter()
+                .map(sentinel)
+                .collect::<Result<_, LockError>>()?;
+
+            Ok(Deployment::Service {
+                name: service_name(service)?,
+                sentinels,
+                primary: first()?,
+            })
+        }
+        SchemeTopology::Cluster if !matches!(path, "" | "/" | "/0") => {
+            bad_url("a cluster has no databases but 0, so there can't be a number behind the hosts")
+        }
+        SchemeTopology::Cluster => Ok(Deployment::Cluster {
+            template: first()?,
+            seeds: hosts,
+        }),
+        // A standalone server has returned above.
+        SchemeTopology::Redlock | SchemeTopology::Standalone => quorum(
+            hosts
+                .iter()
+                .map(|host| server(host))
+                .collect::<Result<_, _>>()?,
+        ),
+    }
+}
+
+/// Parses the URLs of independent servers, one for each.
+pub(super) fn redlock(urls: &[String]) -> Result<Deployment, LockError> {
+    let server = |(url, number): (&String, usize)| match parse(unquoted(url))? {
+        Deployment::One(info) => Ok(info),
+        _ => Err(invalid(
+            "redlock",
+            format!("server no. {number} of a Redlock is a service; name its servers one by one"),
+        )),
+    };
+    let servers: Vec<_> = urls.iter().zip(1..).map(server).collect::<Result<_, _>>()?;
+
+    let addresses: Vec<_> = servers
+        .iter()
+        .map(|info| info.addr().to_string().to_ascii_lowercase())
+        .collect();
+    match repeated(&addresses) {
+        Some(number) => Err(invalid(
+            "redlock",
+            format!("server no. {number} stands there twice; each server has one vote"),
+        )),
+        None => quorum(servers),
+    }
+}
+
+fn bad_url<T>(reason: impl Into<String>) -> Result<T, LockError> {
+    Err(invalid("url", reason))
+}
+
+/// Returns the scheme as `<transport>[-<topology>]`.
+fn scheme(given: &str) -> Result<String, LockError> {
+    let scheme = given.to_ascii_lowercase();
+    if !SCHEMES.contains(&scheme.as_str()) {
+        return bad_url(
+            "that of a Redis server must begin with `redis://`, `rediss://` or `redis+unix://`",
+        );
+    }
+
+    let scheme = scheme
+        .replacen("valkey", "redis", 1)
+        .replacen("redlock", "redis-redlock", 1);
+    if scheme.starts_with("rediss") && !cfg!(feature = "tls-no-provider") {
+        return bad_url(format!("`{scheme}://` needs the feature `tls` of distlock"));
+    }
+
+    Ok(scheme)
+}
+
+/// Splits a scheme that [`scheme`] has returned into its transport and its topology.
+fn split_scheme(scheme: &str) -> (&str, SchemeTopology) {
+    match scheme.split_once('-') {
+        None => (scheme, SchemeTopology::Standalone),
+        Some((transport, "sentinel")) => (transport, SchemeTopology::Sentinel),
+        Some((transport, "cluster")) => (transport, SchemeTopology::Cluster),
+        Some((transport, _)) => (transport, SchemeTopology::Redlock),
+    }
+}
+
+/// Removes the service name, which follows a `#`, from the URL, and returns it.
+fn split_off_service<'a>(
+    url: &mut Url<'a>,
+    topology: SchemeTopology,
+) -> Result<&'a str, LockError> {
+    if url.location.contains('@') {
+        return bad_url(format!("it has an `@` behind its hosts; {ENCODE}"));
+    }
+    if url.location.contains('#') && !url.query.is_empty() {
+        return bad_url(format!(
+            "the query (`?..`) has to stand in front of the name of the service (`#..`); {ENCODE}"
+        ));
+    }
+
+    let part = if url.query.is_empty() {
+        &mut url.location
+    } else {
+        &mut url.query
+    };
+    let (rest, service) = part.split_once('#').unwrap_or((part, ""));
+    *part = rest;
+
+    match service {
+        // The `redis` crate reads `#insecure` as an option that turns certificate checks off.
+        "insecure" if topology == SchemeTopology::Standalone => bad_url(INSECURE),
+        _ if service.contains('@') => bad_url(format!("it has an `@` behind its `#`; {ENCODE}")),
+        _ if service.is_empty() || topology == SchemeTopology::Sentinel => Ok(service),
+        _ => bad_url("a name (`#..`) is for `redis-sentinel://`, where it is that of the service"),
+    }
+}
+
+/// Validates the name of a Sentinel service.
+fn service_name(name: &str) -> Result<String, LockError> {
+    if name.is_empty() {
+        let form = "`redis-sentinel://[user:password@]host[:port],..[/db]#service`";
+        return bad_url(format!(
+            "the name of the service is missing: it has the form {form}"
+        ));
+    }
+
+    // Redis documents these characters for `sentinel monitor`.
+    if !name
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+    {
+        return bad_url(
+            "the name of the service, behind `#`, may only have letters, digits, `.`, `-` and `_`",
+        );
+    }
+
+    Ok(name.to_owned())
+}
+
+/// Parses the URL of one server. Adds the name of our library, and RESP3 unless the URL names a
+/// protocol.
+fn info(url: &str, has_protocol: bool) -> Result<ConnectionInfo, LockError> {
+    // The `redis` crate refuses `rediss://` unless the application has turned on its TLS.
+    let plain = url
+        .strip_prefix("rediss:")
+        .map(|rest| format!("redis:{rest}"));
+    let mut info = plain
+        .as_deref()
+        .unwrap_or(url)
+        .into_connection_info()
+        .map_err(|error| {
+            let form = "it has the form `redis://[user:password@]host[:port][/db]`";
+            invalid(
+                "url",
+                format!("{form}, and can't be read otherwise: {error}"),
+            )
+        })?;
+
+    if let (Some(_), ConnectionAddr::Tcp(host, port)) = (plain, info.addr().clone()) {
+        info = info.set_addr(ConnectionAddr::TcpTls {
+            host,
+            port,
+            insecure: false,
+            tls_params: None,
+        });
+    }
+
+    let mut settings = info
+        .redis_settings()
+        .clone()
+        .set_lib_name("distlock", env!("CARGO_PKG_VERSION"));
+    if !has_protocol {
+        settings = settings.set_protocol(ProtocolVersion::RESP3);
+    }
+    Ok(info.set_redis_settings(settings))
+}
+
+/// Stands in for a method that `redis` has from 1.0.5 on, and that then takes precedence. With an
+/// older version, `CLIENT LIST` shows the name of that crate in place of ours.
+#[allow(dead_code, reason = "only older versions of `redis` need it")]
+trait SetLibName: Sized {
+    fn set_lib_name(self, _name: &str, _version: &str) -> Self {
+        self
+    }
+}
+
+impl SetLibName for redis::RedisConnectionInfo {}
+
+/// Returns the position, from 1, of the first item that equals an earlier item.
+fn repeated<T: PartialEq>(items: &[T]) -> Option<usize> {
+    let is_repeated = |(index, item)| items.iter().take(index).any(|earlier| earlier == item);
+    Some(items.iter().enumerate().position(is_repeated)? + 1)
+}
+
+/// Checks the number of servers of a Redlock.
+fn quorum(all: Vec<ConnectionInfo>) -> Result<Deployment, LockError> {
+    let servers = all.len();
+    if servers < 3 {
+        let reason = format!(
+            "it needs at least three independent servers, and there are {servers}: of fewer, none \
+             may fail. Add servers, or use one with `redis://`"
+        );
+        return Err(invalid("redlock", reason));
+    }
+
+    if servers > MAX_SERVERS {
+        return Err(invalid(
+            "redlock",
+            format!("at most {MAX_SERVERS} servers are possible"),
+        ));
+    }
+
+    if servers.is_multiple_of(2) {
+        warn!(
+            target: "distlock",
+            servers,
+            "an even number of servers survives no more losses than one less would"
+        );
+    }
+
+    Ok(Deployment::Redlock(all))
+}

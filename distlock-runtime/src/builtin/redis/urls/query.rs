@@ -1,0 +1,108 @@
+//! Parses the query parameters of a URL.
+
+use percent_encoding::percent_decode_str;
+use redis::RedisConnectionInfo;
+
+use super::bad_url;
+use crate::LockError;
+
+use crate::builtin::net::url::Url;
+
+/// The parameters that tune other clients, and are ignored. None changes the server, the login or
+/// the encryption.
+const HARMLESS: &[&str] = &[
+    "client_name",
+    "decode_responses",
+    "dial_timeout",
+    "encoding",
+    "family",
+    "health_check_interval",
+    "max_connections",
+    "max_retries",
+    "pool_size",
+    "read_timeout",
+    "retry_on_timeout",
+    "socket_connect_timeout",
+    "socket_keepalive",
+    "socket_timeout",
+    "timeout",
+    "write_timeout",
+];
+
+/// The error for a URL that turns the verification of certificates off.
+pub(super) const INSECURE: &str = "it turns off the verification of certificates; trust the \
+     server's authority with `root_certificates`, or pass a client with the redis crate's \
+     `tls-rustls-insecure` to `redis_client`";
+
+/// The parameters that have an effect.
+pub(super) struct Query {
+    /// `?protocol=..`, or empty.
+    pub(super) protocol: String,
+    pub(super) sentinel_login: RedisConnectionInfo,
+}
+
+impl Query {
+    /// Parses the parameters. Fails on an unknown one, and on one that contradicts the scheme.
+    pub(super) fn read(
+        url: &Url<'_>,
+        has_tls: bool,
+        has_sentinels: bool,
+    ) -> Result<Query, LockError> {
+        let mut protocol = String::new();
+        let mut user = None;
+        let mut password = None;
+        for parameter in url.parameters() {
+            let wrong = |why: &str| bad_url(format!("its `{}` {why}", parameter.name));
+            match (
+                parameter.name,
+                parameter.value.to_ascii_lowercase().as_str(),
+            ) {
+                ("protocol", value @ ("2" | "resp2" | "3" | "resp3")) => {
+                    protocol = format!("?protocol={value}");
+                }
+                ("protocol", _) => return wrong("is `resp2` or `resp3`"),
+                (name @ ("sentinel_user" | "sentinel_password"), _) if has_sentinels => {
+                    let slot = if name == "sentinel_user" {
+                        &mut user
+                    } else {
+                        &mut password
+                    };
+                    let value = percent_decode_str(&parameter.value.replace('+', " "))
+                        .decode_utf8_lossy()
+                        .into_owned();
+                    if value.is_empty() || slot.replace(value).is_some() {
+                        return wrong("is empty, or there twice");
+                    }
+                }
+                ("ssl" | "tls" | "ssl_cert_reqs", "true" | "required" | "cert_required") => {
+                    if !has_tls {
+                        return wrong("asks for TLS, so it must begin with `rediss://`");
+                    }
+                }
+                ("ssl_cert_reqs", "none" | "cert_none") => return bad_url(INSECURE),
+                (name, value) if HARMLESS.contains(&name) && !value.contains('=') => {}
+                (name, _) if HARMLESS.contains(&name) => {
+                    return wrong("contains another parameter; separate them with `&`");
+                }
+                _ => return Err(parameter.unsupported()),
+            }
+        }
+
+        // All sentinels speak RESP2, which is enough for our queries. Without a library name, our
+        // user needs one right less.
+        let login = RedisConnectionInfo::default().set_skip_set_lib_name();
+        let sentinel_login = match (user, password) {
+            (None, None) => login,
+            (None, Some(password)) => login.set_password(password),
+            (Some(user), Some(password)) => login.set_username(user).set_password(password),
+            (Some(_), None) => {
+                return bad_url("there is a `sentinel_user` without a `sentinel_password`");
+            }
+        };
+
+        Ok(Query {
+            protocol,
+            sentinel_login,
+        })
+    }
+}

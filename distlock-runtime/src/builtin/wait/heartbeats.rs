@@ -1,0 +1,309 @@
+//! Batches the heartbeats of idle waiters, so that many waiters cost few requests.
+//!
+//! A store drops a waiter from its queue unless it hears from it regularly. [`Heartbeats::due`] has
+//! an entry for each idle waiter, with the time of its next heartbeat. The entry is a weak pointer
+//! to an [`IdleWaiter`], which the waiter's future owns. So a waiter that is woken or cancelled
+//! leaves the schedule without a search.
+//!
+//! Every [`TICK`], the background task [`Heartbeats::run`] does this:
+//!
+//! 1. Take the due waiters, and group them by the server that has their key.
+//! 2. For each server without a round in flight, start a round. It sends the server's waiters in
+//!    batches, one after the other.
+//! 3. Schedule each waiter that is still refused again, and leave the refusal in its mailbox.
+//! 4. Wake each other waiter, which then asks by itself.
+//!
+//! # Invariants
+//!
+//! - A heartbeat never adds a waiter to a queue. So a late heartbeat can't bring back a waiter that
+//!   has left.
+//! - Each idle waiter is scheduled, is in a round, or has been woken. A failed request wakes its
+//!   waiters, and so does the end of the background task.
+//! - A waiter whose future hasn't been polled for [`MAX_SILENCE`] gets no more heartbeats. So it
+//!   loses its position, and doesn't block the queue.
+
+use std::collections::{HashMap, HashSet};
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::pace::{BATCH_THRESHOLD, Pace};
+use super::wakeups::{Wakeup, Wakeups};
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::base::gauge::Gauge;
+use crate::base::sync::Mutex;
+use crate::store::{Lock, OnWaitEvent, OwnedLock, Refusal, StoreError, WaitEvent};
+
+/// The limit on the waiters in one request.
+const MAX_BATCH_LEN: usize = 500;
+/// The interval at which due heartbeats are collected.
+const TICK: Duration = Duration::from_millis(25);
+
+/// The heartbeat interval per waiter of the store. The interval grows with the number of waiters,
+/// which limits the store's writes.
+const SPACING: Duration = Duration::from_micros(100);
+
+/// The longest heartbeat interval. Redis treats a heartbeat that is dated further ahead as the sign
+/// of a wrong clock.
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a waiter gets heartbeats without being polled. A lock manager polls each live waiter
+/// more often than this.
+const MAX_SILENCE: Duration = Duration::from_secs(15);
+
+/// The reply to a batch: for each waiter, the refusal that still applies, or `None` if the waiter
+/// has to ask by itself.
+pub(crate) type Refusals = Vec<Option<Refusal>>;
+
+/// A store that can take the heartbeats of several waiters in one request.
+pub(crate) trait SendHeartbeats: Sync {
+    /// Returns an id of the server that has `key`. A batch has only the keys of one server.
+    fn node(&self, _key: &str) -> u64 {
+        0
+    }
+
+    /// Extends the queue positions of these waiters, by `extra` more than their own requests would.
+    /// Must never add a waiter to a queue.
+    fn send(
+        &self,
+        locks: &[Lock<'_>],
+        extra: Duration,
+    ) -> impl Future<Output = Result<Refusals, StoreError>> + Send;
+}
+
+/// The heartbeat schedule of one store.
+#[derive(Default)]
+pub(crate) struct Heartbeats {
+    /// The idle waiters, unordered, each with the time of its next heartbeat.
+    due: Mutex<Vec<(Time, Weak<IdleWaiter>)>>,
+    /// Wakes the background task when a waiter is added.
+    added: Notify,
+    /// Counts the running background tasks. A store that is used without a lock manager has none.
+    senders: Gauge,
+}
+
+/// A waiter whose heartbeats the background task sends.
+struct IdleWaiter {
+    lock: OwnedLock,
+    pace: Pace,
+    mailbox: Mutex<Mailbox>,
+}
+
+/// The data that a waiter and the background task pass to each other.
+struct Mailbox {
+    /// When the waiter's future was last polled.
+    polled: Time,
+    /// The refusal from the last heartbeat and its time, until the waiter has reported it.
+    refusal: Option<(Refusal, Time)>,
+}
+
+impl Heartbeats {
+    /// Returns `true` if a background task is running. Otherwise, waiters have to poll by
+    /// themselves.
+    pub(crate) fn are_sent(&self) -> bool {
+        self.senders.get() > 0
+    }
+
+    /// Has the background task send a waiter's heartbeats, the first one after `pause`. Returns
+    /// when the waiter is woken.
+    pub(crate) async fn keep(
+        &self,
+        lock: &Lock<'_>,
+        pace: Pace,
+        pause: Duration,
+        wakeup: &Wakeup<'_>,
+        report: OnWaitEvent<'_>,
+    ) {
+        let idle = Arc::new(IdleWaiter {
+            lock: OwnedLock::new(&Lock {
+                save: None,
+                ..*lock
+            }),
+            pace,
+            mailbox: Mutex::new(Mailbox {
+                polled: Time::now(),
+                refusal: None,
+            }),
+        });
+        self.due
+            .lock()
+            .push((Time::after(pause), Arc::downgrade(&idle)));
+        self.added.notify_one();
+
+        let mut woken = pin!(wakeup.woken());
+        // A heartbeat doesn't wake the waiter. Its refusal is reported at the next poll.
+        poll_fn(|cx| {
+            if let Some(refusal) = idle.take_refusal() {
+                report(WaitEvent::Refused(&refusal));
+            }
+            woken.as_mut().poll(cx)
+        })
+        .await;
+    }
+
+    /// Runs the background task. Each server has its own rounds, so that a silent server delays no
+    /// other.
+    pub(crate) async fn run(&self, store: &impl SendHeartbeats, wakeups: &Wakeups) {
+        let _sender = (self.senders.count(), WakeAllOnDrop(wakeups));
+        let mut rounds = FuturesUnordered::new();
+        let mut busy = HashSet::new();
+        let mut by_node = HashMap::<u64, Vec<_>>::new();
+
+        loop {
+            if rounds.is_empty() && self.due.lock().is_empty() {
+                self.added.notified().await;
+            }
+
+            let tick = Instant::now() + TICK;
+            while let Ok(Some(node)) = timeout_at(tick, rounds.next()).await {
+                busy.remove(&node);
+            }
+            // The loop above ends before the tick if no round is left.
+            sleep_until(tick).await;
+
+            for idle in self.take_due() {
+                by_node
+                    .entry(store.node(idle.lock.get().key))
+                    .or_default()
+                    .push(idle);
+            }
+
+            // The waiters of a server with a round in flight stay in `by_node` for a later tick.
+            for (node, due) in by_node.extract_if(|node, _| busy.insert(*node)) {
+                rounds.push(boxed(async move {
+                    self.round(store, due, wakeups).await;
+                    node
+                }));
+            }
+        }
+    }
+
+    /// Sends the heartbeats of one server. Only one batch is in flight, so that a renewal never
+    /// queues behind more.
+    ///
+    /// After a failure, the remaining waiters are woken without a request. They then ask by
+    /// themselves, under the lock manager's admission control.
+    async fn round(
+        &self,
+        store: &impl SendHeartbeats,
+        due: Vec<Arc<IdleWaiter>>,
+        wakeups: &Wakeups,
+    ) {
+        let extra = (SPACING * u32::try_from(wakeups.len()).unwrap_or(u32::MAX)).min(MAX_INTERVAL);
+        let mut works = true;
+        for batch in due.chunks(MAX_BATCH_LEN) {
+            let refusals = if works {
+                send(store, batch, extra).await
+            } else {
+                None
+            };
+            works = refusals.is_some();
+
+            let mut refusals = refusals.into_iter().flatten();
+            for idle in batch {
+                self.reschedule(idle, refusals.next().flatten(), extra, wakeups);
+            }
+        }
+    }
+
+    /// Removes the due entries from the schedule, and returns the waiters that still exist.
+    fn take_due(&self) -> Vec<Arc<IdleWaiter>> {
+        let now = Time::now();
+        self.due
+            .lock()
+            .extract_if(.., |(at, _)| *at <= now)
+            .filter_map(|(_, idle)| idle.upgrade())
+            .collect()
+    }
+
+    /// Schedules a waiter's next heartbeat. Wakes the waiter instead if the heartbeat has found no
+    /// `obstacle`, if too few waiters are left for batching, or if the waiter isn't being polled.
+    fn reschedule(
+        &self,
+        idle: &Arc<IdleWaiter>,
+        obstacle: Option<Refusal>,
+        extra: Duration,
+        wakeups: &Wakeups,
+    ) {
+        let now = Time::now();
+        let pace = idle.pace;
+        let stays = wakeups.len() > BATCH_THRESHOLD
+            && now.saturating_since(idle.mailbox.lock().polled) < MAX_SILENCE;
+        let Some(refusal) = obstacle else {
+            return wakeups.wake(idle.lock.get().token);
+        };
+        if !stays {
+            return wakeups.wake(idle.lock.get().token);
+        }
+
+        // Stretch the interval to `extra`, but to at most half the time since the queue has moved.
+        let pause = pace
+            .pause(wakeups.may_come(), now)
+            .max(extra.min(now.saturating_since(pace.moved) / 2));
+        let pause = if refusal.remaining.is_zero() {
+            pause
+        } else {
+            pace.before_expiry(pause, refusal.remaining)
+        };
+
+        idle.mailbox.lock().refusal = Some((refusal, now));
+        self.due
+            .lock()
+            .push((now.saturating_add(pause), Arc::downgrade(idle)));
+    }
+}
+
+/// Wakes all waiters when a background task ends. The waiters in its rounds would otherwise get no
+/// more heartbeats, and they may belong to another lock manager that shares the store.
+struct WakeAllOnDrop<'a>(&'a Wakeups);
+
+impl Drop for WakeAllOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.wake_up_to(usize::MAX);
+    }
+}
+
+/// Sends one batch, with the longest timeout among its waiters. Returns `None` after two failures.
+/// It retries once, because a pause of this process makes the request in flight time out.
+async fn send(
+    store: &impl SendHeartbeats,
+    batch: &[Arc<IdleWaiter>],
+    extra: Duration,
+) -> Option<Refusals> {
+    let timeout = batch.iter().map(|idle| idle.lock.get().timeout).max()?;
+    let locks: Vec<_> = batch
+        .iter()
+        .map(|idle| Lock {
+            timeout,
+            ..idle.lock.get()
+        })
+        .collect();
+
+    match store.send(&locks, extra).await {
+        Ok(refusals) => Some(refusals),
+        Err(_) => store.send(&locks, extra).await.ok(),
+    }
+}
+
+impl IdleWaiter {
+    /// Records a poll, and takes the last heartbeat's refusal, with its remaining time brought up
+    /// to date.
+    fn take_refusal(&self) -> Option<Refusal> {
+        let now = Time::now();
+        let mut mailbox = self.mailbox.lock();
+        mailbox.polled = now;
+
+        let (refusal, at) = mailbox.refusal.take()?;
+        Some(Refusal {
+            remaining: refusal.remaining.saturating_sub(now.saturating_since(at)),
+            ..refusal
+        })
+    }
+}

@@ -1,0 +1,95 @@
+//! Computes the polling interval of a waiter.
+//!
+//! With notifications, a waiter polls only as a heartbeat. Without them, the first waiter polls
+//! fast while the queue moves, and backs off while it stands still. Waiters further back poll more
+//! slowly.
+
+use std::time::Duration;
+
+use crate::base::clock::Time;
+use crate::store::Lock;
+
+/// The number of waiters up to which each polls by itself, without batched heartbeats. Polling
+/// finds a free lock one request sooner.
+pub(crate) const BATCH_THRESHOLD: usize = 16;
+
+/// The longest pause, and the heartbeat interval. It is less than a third of any
+/// [`waiter_timeout`].
+const MAX_PAUSE: Duration = Duration::from_millis(300);
+
+/// The shortest pause of the first waiter, without notifications.
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+/// The longest pause of the first waiter, without notifications.
+pub(crate) const MAX_FIRST_PAUSE: Duration = Duration::from_millis(50);
+
+/// Returns how long a store keeps the position of a silent waiter.
+///
+/// A heartbeat that takes as long as the command timeout allows must not cost the position. The
+/// upper bound limits how long a crashed waiter blocks the others.
+pub(crate) fn waiter_timeout(lock: &Lock<'_>) -> Duration {
+    lock.timeout
+        .clamp(Duration::from_secs(1), Duration::from_secs(5))
+}
+
+/// A waiter's view of the queue, from which its pauses are computed.
+#[derive(Clone, Copy)]
+pub(crate) struct Pace {
+    /// The number of waiters ahead of this one.
+    pub(crate) ahead: u32,
+    /// When the waiter last saw its position or the holder change.
+    pub(crate) moved: Time,
+}
+
+impl Pace {
+    /// Returns the pause before the next request. Without notifications, it grows with the
+    /// position, and with the time since the queue has moved.
+    pub(crate) fn pause(self, is_notified: bool, now: Time) -> Duration {
+        if is_notified {
+            return MAX_PAUSE;
+        }
+
+        let of_first = (now.saturating_since(self.moved) / 8).clamp(MIN_PAUSE, MAX_FIRST_PAUSE);
+        (of_first * self.ahead.saturating_mul(2).saturating_add(1)).min(MAX_PAUSE)
+    }
+
+    /// Shortens the first waiter's pause, so that it asks just after the holder's `remaining` time.
+    /// An expiry causes no notification.
+    pub(crate) fn before_expiry(self, pause: Duration, remaining: Duration) -> Duration {
+        if self.ahead == 0 {
+            pause.min(remaining.saturating_add(MIN_PAUSE))
+        } else {
+            pause
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn polling_slows_with_position_and_time() {
+        for (ahead, waited, expected) in [
+            (0, 0, 1),
+            (3, 0, 7),
+            (0, 80, 10),
+            (0, 9_000, 50),
+            (1, 9_000, 150),
+            (u32::MAX, 0, 300),
+        ] {
+            let (pace, now) = (
+                Pace {
+                    ahead,
+                    moved: Time::default(),
+                },
+                Time::from_nanos(waited * 1_000_000),
+            );
+            assert_eq!(
+                pace.pause(false, now).as_millis(),
+                expected,
+                "{ahead} ahead, after {waited} ms"
+            );
+            assert_eq!(pace.pause(true, now), MAX_PAUSE);
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Routes a server's notifications to the waiters, by their tokens.
+//!
+//! A store has one subscription for all its waiters, which begins when the first caller is refused.
+//! Each waiter has a [`Notify`], which keeps a notification that arrives during a request. A waiter
+//! that misses a notification finds the free lock with its next request or heartbeat.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tracing::{debug, warn};
+
+use super::pace::BATCH_THRESHOLD;
+use crate::base::sync::Mutex;
+use crate::store::StoreError;
+
+/// The backoff after a subscription has failed with a transient error.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The backoff after a permanent error.
+const LONG_PAUSE: Duration = Duration::from_secs(10);
+
+/// The waiters of a store, and the state of its subscription.
+#[derive(Default)]
+pub(crate) struct Wakeups {
+    by_token: Mutex<HashMap<String, Arc<Notify>>>,
+    /// Whether any caller has waited yet. Until then, the store needs no subscription.
+    needed: AtomicBool,
+    /// Wakes [`keep`](Self::keep) when `needed` is set.
+    begin: Notify,
+    /// Whether the server can't send notifications, so that the first waiter has to poll fast.
+    never_come: AtomicBool,
+    /// Whether the last subscription has failed. Only the first failure in a row logs a warning.
+    failed: AtomicBool,
+}
+
+impl Wakeups {
+    /// Registers a waiter, until the returned guard is dropped.
+    pub(crate) fn register(&self, token: &str) -> Wakeup<'_> {
+        let notify = Arc::new(Notify::new());
+        self.by_token
+            .lock()
+            .insert(token.to_owned(), notify.clone());
+        Wakeup {
+            wakeups: self,
+            token: token.to_owned(),
+            notify,
+        }
+    }
+
+    /// Starts the subscription, unless it has been started before.
+    pub(crate) fn need(&self) {
+        if !self.needed.load(Ordering::Relaxed) && !self.needed.swap(true, Ordering::Relaxed) {
+            self.begin.notify_one();
+        }
+    }
+
+    /// Lets the subscription end without a warning, and begin again for the next waiter. Returns
+    /// `false` if there still are waiters.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn pause(&self) -> bool {
+        let waiters = self.by_token.lock();
+        if waiters.is_empty() {
+            self.needed.store(false, Ordering::Relaxed);
+        }
+        waiters.is_empty()
+    }
+
+    /// Keeps the store subscribed, from the first call of [`need`](Self::need) on. `subscribe` runs
+    /// one subscription until it fails. Never returns.
+    pub(crate) async fn keep<F: Future<Output = StoreError>>(&self, subscribe: impl Fn() -> F) {
+        loop {
+            while !self.needed.load(Ordering::Relaxed) {
+                self.begin.notified().await;
+            }
+
+            // Another lock manager that shares the store may wait there, too, and may outlive ours.
+            self.begin.notify_one();
+
+            let error = subscribe().await;
+            if !self.needed.load(Ordering::Relaxed) {
+                continue;
+            }
+
+            if self.failed.swap(true, Ordering::Relaxed) {
+                debug!(target: "distlock", %error, "still can't subscribe to notifications");
+            } else {
+                warn!(
+                    target: "distlock", %error,
+                    "can't subscribe to notifications, so waiting callers poll: slower, but still \
+                     safe"
+                );
+            }
+
+            tokio::time::sleep(if error.is_transient() {
+                PAUSE
+            } else {
+                LONG_PAUSE
+            })
+            .await;
+        }
+    }
+
+    /// Records that the server can't send notifications.
+    pub(crate) fn never_come(&self) {
+        self.never_come.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns `true` unless notifications are known not to work at the moment.
+    pub(crate) fn may_come(&self) -> bool {
+        !self.never_come.load(Ordering::Relaxed) && !self.failed.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of waiters.
+    pub(crate) fn len(&self) -> usize {
+        self.by_token.lock().len()
+    }
+
+    /// Records that a subscription has begun, and wakes waiters, which may have missed a
+    /// notification before. Beyond [`BATCH_THRESHOLD`] waiters, the next heartbeat catches up
+    /// instead.
+    pub(crate) fn subscribed(&self) {
+        self.failed.store(false, Ordering::Relaxed);
+        self.wake_up_to(BATCH_THRESHOLD);
+    }
+
+    /// Wakes up to `count` waiters, in no particular order.
+    pub(crate) fn wake_up_to(&self, count: usize) {
+        for notify in self.by_token.lock().values().take(count) {
+            notify.notify_one();
+        }
+    }
+
+    /// Wakes the waiter with this token, if there is one.
+    pub(crate) fn wake(&self, token: &str) {
+        if let Some(notify) = self.by_token.lock().get(token) {
+            notify.notify_one();
+        }
+    }
+}
+
+/// The registration of one waiter.
+pub(crate) struct Wakeup<'a> {
+    wakeups: &'a Wakeups,
+    token: String,
+    notify: Arc<Notify>,
+}
+
+impl Wakeup<'_> {
+    /// Waits for a notification. Returns at once if one has arrived since the last call.
+    pub(crate) async fn woken(&self) {
+        self.notify.notified().await;
+    }
+}
+
+impl Drop for Wakeup<'_> {
+    fn drop(&mut self) {
+        let mut by_token = self.wakeups.by_token.lock();
+        // Remove only our own entry. The next caller of this process may have taken over the token,
+        // and have registered already.
+        if by_token
+            .get(&self.token)
+            .is_some_and(|notify| Arc::ptr_eq(notify, &self.notify))
+        {
+            by_token.remove(&self.token);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::pending;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn each_lock_manager_of_a_shared_store_subscribes() {
+        let wakeups = Wakeups::default();
+        let subscriptions = Cell::new(0);
+        let subscribe = || {
+            subscriptions.set(subscriptions.get() + 1);
+            pending()
+        };
+        let mut tasks = [(); 2].map(|()| Box::pin(wakeups.keep(subscribe)));
+        for _ in 0..2 {
+            for task in &mut tasks {
+                assert!(task.now_or_never().is_none());
+            }
+            wakeups.need();
+        }
+        assert_eq!(subscriptions.get(), 2);
+    }
+}

@@ -1,0 +1,170 @@
+//! The ZooKeeper store: a client that implements `Service` for the algorithm in `coordination`.
+//!
+//! A node is an ephemeral sequential znode below `<root>/<key>`, as for Curator's
+//! `InterProcessMutex`. All nodes of a store belong to one session, and end with it. `connect`
+//! moves the session between servers, `liveness` tells how long it is certain to last, and `nodes`
+//! and `results` make the requests.
+
+mod service;
+mod operator;
+mod nodes;
+mod results;
+mod batches;
+mod session;
+mod connect;
+mod liveness;
+mod layout;
+mod errors;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::connect::Ensemble;
+use self::layout::Layout;
+use self::service::ZooKeeper;
+use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Tls};
+use super::config::StoreConfig;
+use super::coordination::CoordinatedStore;
+use super::net::target::{Parsed, Target};
+use super::net::url::{Host, decoded};
+use crate::store::Store;
+use crate::types::error::{LockError, invalid};
+
+const PORT: u16 = 2181;
+
+/// The default session timeout in seconds. A server with default settings grants no more.
+const SESSION_TIMEOUT: u64 = 40;
+
+/// Creates the store. Nothing is sent before the store is used.
+pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    config.check(
+        "ZooKeeper",
+        &[ConnectTimeout, Tls, Credentials],
+        &[PoolSize],
+    )?;
+
+    let ensemble = read(config)?;
+    Ok(Arc::new(CoordinatedStore::new(
+        ensemble.target.to_string(),
+        ZooKeeper::new(ensemble),
+        config.command_timeout(),
+    )))
+}
+
+/// Parses the URL and the settings.
+fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
+    let url = config.url();
+    let parsed = Parsed::new(url, &["session_timeout", "auth"])?;
+
+    let is_tls = url.to_ascii_lowercase().starts_with("zookeepers:");
+    if is_tls && !cfg!(feature = "zookeeper-tls") {
+        return Err(invalid(
+            "url",
+            "`zookeepers://` needs the feature `zookeeper-tls` of distlock",
+        ));
+    }
+
+    let (hosts, root) = parsed
+        .location
+        .split_once('/')
+        .unwrap_or((&parsed.location, ""));
+    if root.contains(',') {
+        return Err(invalid(
+            "url",
+            "write the path once, behind the last server: `h1,h2,h3/path`",
+        ));
+    }
+
+    super::paste::check_path(root)?;
+    let layout = match config.url_prefix.as_deref() {
+        None => Layout::new(&decoded(root)?)?,
+        Some(prefix) if root.is_empty() => Layout::new(prefix.trim_start_matches('/'))?,
+        Some(_) => {
+            return Err(invalid(
+                "url",
+                "on ZooKeeper, `prefix` is the path; remove one of them",
+            ));
+        }
+    };
+
+    // An unreadable value becomes 0, and is refused below.
+    let seconds = parsed
+        .parameters
+        .get("session_timeout")
+        .map_or(SESSION_TIMEOUT, |text| {
+            text.trim_end_matches('s').parse().unwrap_or(0)
+        });
+    // A session must outlast each ttl by `liveness::MARGIN`, so 5 s would fit no lock.
+    if !(6..=100_000).contains(&seconds) {
+        return Err(invalid(
+            "url",
+            "`session_timeout` must be from 6 to 100000 seconds",
+        ));
+    }
+
+    let uses_sasl = match parsed.parameters.get("auth").map(String::as_str) {
+        None | Some("digest") => false,
+        Some("sasl") if parsed.login.is_some() || config.credentials.0.is_some() => true,
+        Some("sasl") => {
+            return Err(invalid(
+                "url",
+                "`auth=sasl` needs `user:password@`, or the `credentials` callback",
+            ));
+        }
+        Some(_) => return Err(invalid("url", "`auth` must be `digest` or `sasl`")),
+    };
+
+    let target = Target::new(
+        "ZooKeeper",
+        Host::list(hosts, PORT)?,
+        is_tls.then_some(&[]),
+        &parsed,
+        config,
+    )?;
+    if is_tls && config.certificates.roots.is_none() {
+        return Err(invalid(
+            "url",
+            "`zookeepers://` needs the server's authority; write `?cacert=`, or call \
+             `root_certificates`",
+        ));
+    }
+
+    Ok(Ensemble::new(
+        target,
+        layout,
+        Duration::from_secs(seconds),
+        uses_sasl,
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_are_connect_strings() {
+        for (url, expected) in [
+            ("zookeeper://a", "ZooKeeper at a:2181 /distlock 40s"),
+            (
+                "ZooKeeper://a:1,b/shop/locks/?session_timeout=90s",
+                "ZooKeeper at a:1,b:2181 /shop/locks 90s",
+            ),
+            ("zookeeper://a?prefix=shop:", "a:2181 /shop: "),
+            ("zookeeper://a/x?prefix=y", "remove one"),
+            ("zookeeper://a/x//y", "the path"),
+            ("zookeeper://a/..", "the path"),
+            ("zookeeper://a/x,b/x", "behind the last server"),
+            ("zookeeper://a?auth=sasl", "`user:password@`"),
+            ("zookeeper://a?session_timeout=5", "from 6"),
+            ("zookeeper://a?session_timeout=1m", "from 6"),
+            ("zookeeper://a?auth=kerberos", "`digest` or `sasl`"),
+            ("zookeeper://a?cacert=Cargo.toml", "`zookeepers://`"),
+        ] {
+            let read = StoreConfig::of(url).and_then(|config| read(&config));
+            let text =
+                read.map(|it| format!("{} {} {:?}", it.target, it.layout.root, it.session_timeout));
+            let text = text.unwrap_or_else(|error| error.to_string());
+            assert!(text.contains(expected), "{url}: {text}");
+        }
+    }
+}

@@ -1,0 +1,383 @@
+//! Group commit: concurrent writes share one multi, and so one round of the quorum. Lookups of
+//! results share a read-only multi in the same way.
+//!
+//! Callers add their requests to the next [`Batch`]. The caller that finds the batch empty spawns a
+//! `send` task on the connection's thread:
+//!
+//! 1. Wait until the previous batch has finished, but at most [`MAX_DELAY`]. Meanwhile, more
+//!    callers join. On an idle connection there is no wait.
+//! 2. Take the batch, and send its lookups.
+//! 3. Send the writes, without those whose callers are gone, in multis of up to [`MAX_BATCH_LEN`]
+//!    members.
+//! 4. A multi is atomic. If one operation fails, its member gets the error, and the other members
+//!    are rolled back. Send those again: once more together, and then each alone.
+//!
+//! The usual failure is a creation for a key that is held. So for [`PRECHECK_TIME`] after such a
+//! failure, step 3 first looks up the znodes to create, and fails the members whose znode exists.
+//!
+//! # Invariants
+//!
+//! - While the next batch isn't empty, a `send` task is pending.
+//! - Once a caller has dropped its future, its write has been handed to the client, or never will
+//!   be. The check in step 3 and the hand-over happen under the mutex that [`ReplyGuard`] takes on
+//!   drop. A session's requests run in order, so a write can't follow the release that undoes it.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use zookeeper_client::{
+    Client, CreateOptions, Error, MultiReadResult, MultiWriteError, MultiWriteResult, MultiWriter,
+    Stat,
+};
+
+use crate::base::clock::Time;
+use crate::base::erased::{boxed, join_all};
+use crate::base::gauge::Gauge;
+use crate::base::sync::Mutex;
+
+/// The limit on the members or lookups of one multi. With results of up to `SHORT_RESULT`, a multi
+/// stays far below the server's limit of one megabyte.
+const MAX_BATCH_LEN: usize = 32;
+
+/// The number of concurrent lookups that are sent without batching. A batched lookup that finds its
+/// znode needs a second request.
+const MAX_LONE_LOOKUPS: usize = 8;
+
+/// The longest time that a batch waits for the previous one. On a slow server, it would otherwise
+/// wait for a whole round trip.
+const MAX_DELAY: Duration = Duration::from_millis(10);
+
+/// How long batches look up their znodes before creating them, after a creation has found its znode
+/// to exist.
+const PRECHECK_TIME: Duration = Duration::from_secs(1);
+
+/// The replies to one caller's operations. The index in an error counts within those operations.
+pub(super) type WriteResult = Result<Vec<MultiWriteResult>, MultiWriteError>;
+
+/// One operation of a multi: the path, the data if any, and the options or the expected version.
+pub(super) enum Operation {
+    Create(String, Vec<u8>, CreateOptions<'static>),
+    SetData(String, Vec<u8>, Option<i32>),
+    Delete(String, Option<i32>),
+}
+
+/// The batcher of one connection.
+pub(super) struct Batches {
+    client: Client,
+    /// The runtime that drives the connection.
+    runtime: Handle,
+    /// The next batch.
+    unsent: Mutex<Batch>,
+    /// Held by the `send` task that the next batch waits for.
+    turn: tokio::sync::Mutex<()>,
+    /// Counts the lookups in progress, batched or not.
+    lookups: Gauge,
+    /// The end of the current [`PRECHECK_TIME`].
+    precheck_until: Mutex<Time>,
+}
+
+/// The requests that one `send` task takes.
+#[derive(Default)]
+struct Batch {
+    writes: Vec<PendingWrite>,
+    lookups: Vec<Lookup>,
+}
+
+/// A batched check of whether a znode is missing.
+struct Lookup {
+    path: String,
+    /// Gets a message if the znode is missing. Otherwise, or after an error, it is dropped.
+    is_missing: oneshot::Sender<()>,
+}
+
+/// One caller's write that waits for its reply. It is sent as one member of a multi.
+struct PendingWrite {
+    operations: Vec<Operation>,
+    caller: oneshot::Sender<WriteResult>,
+}
+
+/// The receiver of a member's reply. Dropping it withdraws the write, unless that has been sent.
+struct ReplyGuard<'a> {
+    answer: oneshot::Receiver<WriteResult>,
+    batches: &'a Batches,
+}
+
+impl Drop for ReplyGuard<'_> {
+    fn drop(&mut self) {
+        // Wait for a `send` task that has seen this channel open, and is handing the write to the
+        // client.
+        let _unsent = self.batches.unsent.lock();
+        self.answer.close();
+    }
+}
+
+impl Batches {
+    pub(super) fn new(client: Client, runtime: Handle) -> Arc<Batches> {
+        Arc::new(Batches {
+            client,
+            runtime,
+            unsent: Mutex::default(),
+            turn: ().into(),
+            lookups: Gauge::default(),
+            precheck_until: Mutex::default(),
+        })
+    }
+
+    /// Sends operations as a multi of their own.
+    pub(super) async fn write_alone(&self, operations: &[Operation]) -> WriteResult {
+        multi(&self.client, operations.iter())?.commit().await
+    }
+
+    /// Sends operations as a member of the next batch.
+    ///
+    /// All members of a multi get the same zxid. So don't use this for a write whose zxid becomes a
+    /// fencing token: two holders of one key could get the same token.
+    ///
+    /// If the connection ends, this may never return. The caller has to watch for that.
+    pub(super) async fn write_in_batch(
+        self: &Arc<Self>,
+        operations: Vec<Operation>,
+    ) -> WriteResult {
+        let (sender, answer) = oneshot::channel();
+        let mut caller = ReplyGuard {
+            answer,
+            batches: self,
+        };
+        self.enqueue(|unsent| {
+            unsent.writes.push(PendingWrite {
+                operations,
+                caller: sender,
+            });
+        });
+
+        let Ok(written) = (&mut caller.answer).await else {
+            // The `send` task has ended with the connection's runtime.
+            return pending().await;
+        };
+        written
+    }
+
+    /// Returns the stat of a znode that is usually missing. Under load, the lookup is batched.
+    pub(super) async fn look_up(self: &Arc<Self>, path: &str) -> Result<Option<Stat>, Error> {
+        let _counted = self.lookups.count();
+        if self.lookups.get() > MAX_LONE_LOOKUPS {
+            let (is_missing, answer) = oneshot::channel();
+            self.enqueue(|unsent| {
+                unsent.lookups.push(Lookup {
+                    path: path.to_owned(),
+                    is_missing,
+                });
+            });
+            if answer.await.is_ok() {
+                return Ok(None);
+            }
+        }
+
+        self.client.check_stat(path).await
+    }
+
+    /// Adds a request to the next batch, and spawns the `send` task if the batch was empty.
+    fn enqueue(self: &Arc<Self>, add: impl FnOnce(&mut Batch)) {
+        let mut unsent = self.unsent.lock();
+        let is_first = unsent.writes.is_empty() && unsent.lookups.is_empty();
+        add(&mut unsent);
+        drop(unsent);
+
+        if is_first {
+            self.runtime.spawn(self.clone().send());
+        }
+    }
+
+    /// Sends the next batch, and retries the members that were rolled back. The retries run in this
+    /// task, so a release completes even if its caller's runtime is blocked.
+    async fn send(self: Arc<Self>) {
+        let _turn = timeout(MAX_DELAY, self.turn.lock()).await;
+        let Batch {
+            mut writes,
+            lookups,
+        } = std::mem::take(&mut *self.unsent.lock());
+
+        // Send the lookups first, because a server answers a read only after the session's earlier
+        // writes.
+        let lookups = self.send_lookups(lookups);
+        let writing = async {
+            // Most failures concern one member. But a missing folder fails every member, so the
+            // last round sends each alone, and gives each its own reply.
+            for size in [MAX_BATCH_LEN, MAX_BATCH_LEN, 1] {
+                if writes.len() > 1 && Time::now() < *self.precheck_until.lock() {
+                    writes = self.refuse_existing(writes).await;
+                }
+
+                let sent = {
+                    // Keep callers from cancelling between the check and the send. See
+                    // `ReplyGuard`.
+                    let _unsent = self.unsent.lock();
+                    self.send_writes(writes, size)
+                };
+                writes = sent.await.into_iter().flatten().collect();
+            }
+        };
+
+        join(lookups, writing).await;
+    }
+
+    /// Fails each member whose first operation would create a znode that exists. Returns the other
+    /// members.
+    async fn refuse_existing(&self, members: Vec<PendingWrite>) -> Vec<PendingWrite> {
+        let mut creators = Vec::new();
+        let mut others = Vec::new();
+        for member in members {
+            match member.operations.first() {
+                Some(Operation::Create(path, ..)) => creators.push((path.clone(), member)),
+                _ => others.push(member),
+            }
+        }
+
+        let exists = self.exists(creators.iter().map(|(path, _)| path)).await;
+        for ((_, member), exists) in creators.into_iter().zip(exists) {
+            if exists == Some(true) {
+                self.fail(member, 0, Error::NodeExists);
+            } else {
+                others.push(member);
+            }
+        }
+        others
+    }
+
+    /// Tells a member that its operation at `index` has failed. A znode that exists turns the
+    /// precheck on.
+    fn fail(&self, member: PendingWrite, index: usize, source: Error) {
+        if index == 0 && source == Error::NodeExists {
+            *self.precheck_until.lock() = Time::after(PRECHECK_TIME);
+        }
+
+        // The caller may have gone.
+        let _ = member
+            .caller
+            .send(Err(MultiWriteError::OperationFailed { index, source }));
+    }
+
+    /// Sends the lookups before it returns. The future delivers their replies.
+    fn send_lookups(&self, lookups: Vec<Lookup>) -> impl Future<Output = ()> {
+        self.exists(lookups.iter().map(|lookup| &lookup.path))
+            .map(|exists| {
+                for (lookup, exists) in lookups.into_iter().zip(exists) {
+                    if exists == Some(false) {
+                        let _ = lookup.is_missing.send(());
+                    }
+                }
+            })
+    }
+
+    /// Sends read-only multis before it returns. The future tells whether each znode exists, with
+    /// `None` after an error.
+    ///
+    /// A multi can't ask for a stat alone, and the data may be long. So this asks for the children.
+    fn exists<'a>(
+        &self,
+        paths: impl Iterator<Item = &'a String>,
+    ) -> BoxFuture<'_, Vec<Option<bool>>> {
+        let ask = |paths: Vec<&String>| {
+            let mut reader = self.client.new_multi_reader();
+            let count = paths.len();
+            let sent = paths
+                .iter()
+                .try_for_each(|path| reader.add_get_children(path))
+                .map(|()| reader.commit());
+
+            async move {
+                let answers = async { sent?.await }.await.unwrap_or_default();
+                let exists = |index| match answers.get(index)? {
+                    MultiReadResult::Error { err } => (*err == Error::NoNode).then_some(false),
+                    _ => Some(true),
+                };
+                (0..count).map(exists).collect::<Vec<_>>()
+            }
+        };
+
+        boxed(join_all(chunks(paths, MAX_BATCH_LEN).map(ask)).map(|answers| answers.concat()))
+    }
+
+    /// Sends multis of up to `size` members before it returns. The future delivers the replies, and
+    /// returns the members that have to be sent again.
+    fn send_writes(
+        &self,
+        members: Vec<PendingWrite>,
+        size: usize,
+    ) -> impl Future<Output = Vec<Vec<PendingWrite>>> {
+        let wanted = members
+            .into_iter()
+            .filter(|member| !member.caller.is_closed());
+
+        join_all(chunks(wanted, size).map(|batch| {
+            let operations = batch.iter().flat_map(|member| &member.operations);
+            // The client queues a request when `commit` is called, not when its future is polled.
+            let sent = multi(&self.client, operations).map(|mut writer| writer.commit());
+            async move {
+                // The client has rejected one member's operation. Retry, so that in the end only
+                // that member fails.
+                if sent.is_err() && batch.len() > 1 {
+                    return batch;
+                }
+                self.deliver(batch, async { sent?.await }.await)
+            }
+        }))
+    }
+
+    /// Delivers the outcome of a multi to its members. Returns those that were rolled back because
+    /// of another member's failure.
+    fn deliver(&self, mut batch: Vec<PendingWrite>, written: WriteResult) -> Vec<PendingWrite> {
+        if let Err(MultiWriteError::OperationFailed { index, source }) = &written
+            && batch.len() > 1
+        {
+            // Map the index within the multi to a member, and to an index within that member.
+            let operations = |(position, member): (usize, &PendingWrite)| {
+                (0..member.operations.len()).map(move |own| (position, own))
+            };
+            let failed = batch.iter().enumerate().flat_map(operations).nth(*index);
+            if let Some((position, own)) = failed {
+                self.fail(batch.remove(position), own, source.clone());
+            }
+            return batch;
+        }
+
+        let mut written = written.map(Vec::into_iter);
+        for PendingWrite { operations, caller } in batch {
+            let own = written
+                .as_mut()
+                .map(|answers| answers.take(operations.len()).collect());
+            // The caller may have gone.
+            let _ = caller.send(own.map_err(|error| error.clone()));
+        }
+        Vec::new()
+    }
+}
+
+/// Splits an iterator into vectors of up to `size` items.
+fn chunks<T>(mut members: impl Iterator<Item = T>, size: usize) -> impl Iterator<Item = Vec<T>> {
+    std::iter::from_fn(move || {
+        Some(members.by_ref().take(size).collect::<Vec<_>>()).filter(|batch| !batch.is_empty())
+    })
+}
+
+/// Builds a multi. Fails if the client rejects an operation.
+fn multi<'a, 'b>(
+    client: &'a Client,
+    operations: impl Iterator<Item = &'b Operation>,
+) -> Result<MultiWriter<'a>, Error> {
+    let mut writer = client.new_multi_writer();
+    for operation in operations {
+        match operation {
+            Operation::Create(path, data, options) => writer.add_create(path, data, options),
+            Operation::SetData(path, data, version) => writer.add_set_data(path, data, *version),
+            Operation::Delete(path, version) => writer.add_delete(path, *version),
+        }?;
+    }
+    Ok(writer)
+}

@@ -1,0 +1,408 @@
+//! Connects to a server, and resumes the session there.
+//!
+//! The client crate would reconnect by itself, with exponential backoff, and would then send every
+//! request that was made meanwhile. To prevent that, each connection has its own thread and
+//! runtime. They end with the connection, which also drops the crate's task. [`Ensemble`] keeps the
+//! session's id and password for the next connection.
+
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use tokio::net::TcpStream;
+use tokio::runtime::Builder;
+use tokio::time::timeout;
+use tracing::warn;
+use zookeeper_client::{Client, Connector, Error, SaslOptions, SessionInfo, SessionState};
+
+use super::errors::explain;
+use super::layout::Layout;
+use super::session::Session;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::base::sync::Mutex;
+use crate::base::task;
+use crate::builtin::Result;
+use crate::builtin::net::dial::handshake;
+use crate::builtin::net::link::{ConnectAttempt, Connection};
+use crate::builtin::net::names::{NameWatch, Trial};
+use crate::builtin::net::target::Target;
+use crate::builtin::net::url::Host;
+use crate::store::StoreError;
+
+/// The interval at which a connection whose name has moved checks for requests in flight. New
+/// requests wait meanwhile.
+const DRAIN_CHECK: Duration = Duration::from_millis(20);
+
+/// The servers, the settings and the session: the state that outlives a connection.
+pub(super) struct Ensemble {
+    pub(super) target: Target,
+    pub(super) layout: Layout,
+    /// The session timeout to ask for. A server may grant less.
+    pub(super) session_timeout: Duration,
+    uses_sasl: bool,
+    /// The session to resume, and when it last had a connection.
+    session: Mutex<Option<(SessionInfo, Time)>>,
+    /// Locked while a connection finishes its requests, before the next one takes the session.
+    handover: tokio::sync::Mutex<()>,
+}
+
+impl Ensemble {
+    pub(super) fn new(
+        target: Target,
+        layout: Layout,
+        session_timeout: Duration,
+        uses_sasl: bool,
+    ) -> Ensemble {
+        Ensemble {
+            target,
+            layout,
+            session_timeout,
+            uses_sasl,
+            session: Mutex::default(),
+            handover: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Returns the id of the current session, or 0 if there is none.
+    pub(super) fn session_id(&self) -> i64 {
+        self.session
+            .lock()
+            .as_ref()
+            .map_or(0, |(session, _)| session.id().0)
+    }
+
+    /// Takes the session out of use, unless `is_idle` says no.
+    ///
+    /// That is asked afterwards. So a concurrent acquisition either counts there, or finds that its
+    /// session is no longer the current one.
+    pub(super) fn give_up_session(&self, is_idle: impl Fn() -> bool) -> Option<SessionInfo> {
+        let taken = self.session.lock().take()?;
+        if is_idle() {
+            return Some(taken.0);
+        }
+
+        self.session.lock().get_or_insert(taken);
+        None
+    }
+
+    /// Sends `closeSession`, without which the server would log a warning. The client crate sends
+    /// that only when it drops a client that isn't detached, so this resumes the session with one.
+    pub(super) async fn end_session(&self, session: SessionInfo) -> Option<()> {
+        let login = self.target.login().await.ok()?;
+
+        // The last connection went to this host. Another one would leave that connection open.
+        let hosts = &self.target.hosts;
+        let last = self
+            .target
+            .next_host
+            .load(Ordering::Relaxed)
+            .wrapping_sub(1);
+        let address = self.url_of(hosts.get(last % hosts.len())?);
+        let connector = self.connector(login.as_ref()).ok()?.with_session(session);
+
+        let mut state = connector.connect(&address).await.ok()?.state_watcher();
+        while !state.state().is_terminated() {
+            state.changed().await;
+        }
+        Some(())
+    }
+
+    /// Starts the thread of a new connection.
+    pub(super) fn start(self: Arc<Self>, attempt: ConnectAttempt<Session>) {
+        // The crate's task opens a new socket in the very poll that finds its connection broken. In
+        // its next poll it would resume the session, and so take it from our next connection. With
+        // this interval, Tokio polls `serve` between the two, and that ends the runtime.
+        let mut builder = Builder::new_current_thread();
+        builder.event_interval(1);
+
+        // If no thread can be started, the attempt is dropped, and its callers get an error.
+        let _ = task::start_with(
+            &mut builder,
+            "distlock-zookeeper",
+            boxed(self.serve(attempt)),
+        );
+    }
+
+    /// Connects, and serves the connection until it ends.
+    async fn serve(self: Arc<Self>, attempt: ConnectAttempt<Session>) {
+        let (connection, peer) = match self.connect().await {
+            Ok(connected) => connected,
+            Err(error) => return attempt.fail(self.target.explain_refusal(error)),
+        };
+
+        let mut state = connection.client.state_watcher();
+        let disconnected = pin!(async {
+            while state.state() == SessionState::SyncConnected {
+                state.changed().await;
+            }
+        });
+        let heartbeats = pin!(Session::send_heartbeats(
+            &connection,
+            self.target.connect_timeout
+        ));
+        let replaced = pin!(self.until_replaced(&connection, &peer));
+
+        attempt
+            .serve(
+                connection.clone(),
+                select(disconnected, select(heartbeats, replaced)),
+            )
+            .await;
+
+        if let Some((_, connected)) = &mut *self.session.lock() {
+            *connected = Time::now();
+        }
+    }
+
+    /// Returns when a connection has to make way for the next one. That takes the session over, so
+    /// requests on this one can't finish afterwards.
+    async fn until_replaced(&self, connection: &Connection<Session>, peer: &NameWatch) {
+        // A connection that was retired has failed, so its requests aren't waited for.
+        if let Either::Right(_) = select(pin!(connection.retired()), pin!(peer.moved())).await {
+            let _handover = self.handover.lock().await;
+            connection.retire();
+
+            // New requests wait until this connection ends, so the drain has a short limit.
+            let drained = connection.drained(DRAIN_CHECK);
+            let _ = timeout(self.target.connect_timeout / 3, drained).await;
+        }
+    }
+
+    /// Tries the servers one after the other. Two concurrent connections would take the session
+    /// from each other.
+    async fn connect(self: &Arc<Self>) -> Result<(Arc<Connection<Session>>, NameWatch)> {
+        // Resuming the session would abort the requests that the old connection is finishing.
+        drop(self.handover.lock().await);
+        self.forget_old_session();
+
+        let login = self.target.login().await?;
+        let time = self.target.connect_timeout;
+        // A detached client keeps its session open when it is dropped.
+        let connector = self.connector(login.as_ref())?.with_detached();
+
+        let hosts = &self.target.hosts;
+        let mut errors = Vec::new();
+        for _ in hosts {
+            let turn = self.target.next_host.fetch_add(1, Ordering::Relaxed);
+            let Some(host) = hosts.get(turn % hosts.len()) else {
+                break;
+            };
+
+            let name = format!("ZooKeeper at {host}");
+            let late = || {
+                StoreError::transient(format!("{name} could not be connected to within {time:?}"))
+            };
+
+            for address in self.addresses(host, turn / hosts.len()).await {
+                let sent = Time::now();
+                match handshake(
+                    time,
+                    boxed(self.connect_to(&address, &name, connector.clone())),
+                )
+                .await
+                .ok_or_else(late)
+                {
+                    // The client crate now runs a task that ends only with this thread. So don't
+                    // try another server here, even if opening the session fails.
+                    Ok(Ok(client)) => {
+                        let opened = handshake(
+                            time,
+                            boxed(Session::open(
+                                client,
+                                sent,
+                                login.is_some(),
+                                self.layout.clone(),
+                            )),
+                        )
+                        .await;
+                        let session = opened
+                            .ok_or_else(late)?
+                            .map_err(|error| explain(error, &name))?;
+                        let peer = self.watch(host, &address).await;
+                        let tolerance = self.target.tolerance(sent);
+                        return Ok((Connection::new(session, name, tolerance), peer));
+                    }
+                    Ok(Err(error)) if !error.is_transient() => return Err(error),
+                    Ok(Err(error)) | Err(error) => errors.push(error),
+                }
+            }
+        }
+
+        Err(self.target.unreachable(errors))
+    }
+
+    /// Watches the name of a connection to `address`, which is one of
+    /// [`addresses`](Self::addresses).
+    async fn watch(self: &Arc<Self>, host: &Host, address: &Host) -> NameWatch {
+        let names = &self.target.names;
+        let (ensemble, own_host) = (self.clone(), host.clone());
+        let trial: Trial =
+            Arc::new(move |address| boxed(ensemble.clone().try_address(own_host.clone(), address)));
+
+        match address.name.parse::<IpAddr>() {
+            Ok(ip) => names.watch(&host.name, (ip, host.port).into(), trial),
+            Err(_) => names.watch_all(&host.name, host.port, trial).await,
+        }
+    }
+
+    /// Opens a further session at one address of a host, and writes with it. The session ends when
+    /// its client is dropped.
+    async fn try_address(self: Arc<Self>, mut host: Host, address: SocketAddr) -> Result<()> {
+        let name = format!("ZooKeeper at {host}");
+        // With TLS, the client crate needs the name, and chooses an address.
+        if self.target.tls.is_none() {
+            host.name = address.ip().to_string();
+        }
+
+        let login = self.target.login().await?;
+        let connector = self.connector(login.as_ref())?;
+
+        let opened = async {
+            let sent = Time::now();
+            let client = connector.connect(&self.url_of(&host)).await?;
+            Session::open(client, sent, login.is_some(), self.layout.clone()).await
+        };
+        opened
+            .await
+            .map(drop)
+            .map_err(|error| explain(error, &name))
+    }
+
+    /// Resolves a host. Each `round` begins with another address. With TLS, this returns the host
+    /// itself, because the client crate needs the name, and chooses an address.
+    async fn addresses(&self, host: &Host, round: usize) -> Vec<Host> {
+        let (names, time) = (&self.target.names, self.target.connect_timeout);
+        if self.target.tls.is_none()
+            && let Ok(Ok(mut found)) =
+                timeout(time, names.addresses(&host.name, host.port, time)).await
+        {
+            let first = round % found.len();
+            found.rotate_left(first);
+            return found
+                .iter()
+                .map(|address| Host {
+                    name: address.ip().to_string(),
+                    ..*host
+                })
+                .collect();
+        }
+
+        vec![host.clone()]
+    }
+
+    /// Connects to one address. Resumes the session, or starts a new one if it has expired.
+    async fn connect_to(&self, host: &Host, name: &str, connector: Connector) -> Result<Client> {
+        let address = self.url_of(host);
+        let mut resuming = connector.clone();
+        if let Some((session, _)) = &*self.session.lock() {
+            resuming = resuming.with_session(session.clone());
+        }
+
+        let mut connected = resuming.connect(&address).await;
+        if matches!(connected, Err(Error::SessionExpired)) {
+            *self.session.lock() = None;
+            connected = connector.connect(&address).await;
+        }
+
+        match connected {
+            Err(Error::NoHosts) => Err(diagnose(host, name).await),
+            Err(error) => Err(explain(error, name)),
+            Ok(client) => {
+                self.set_session(&client);
+                Ok(client)
+            }
+        }
+    }
+
+    /// Returns a host's address as the client crate writes it.
+    fn url_of(&self, host: &Host) -> String {
+        match self.target.tls {
+            Some(_) => format!("tcp+tls://{host}"),
+            None => format!("tcp://{host}"),
+        }
+    }
+
+    /// Returns the client's settings.
+    #[cfg_attr(not(feature = "zookeeper-tls"), allow(clippy::unnecessary_wraps))]
+    fn connector(&self, login: Option<&(String, String)>) -> Result<Connector> {
+        let connector = Client::connector()
+            .with_fail_eagerly()
+            .with_session_timeout(self.session_timeout);
+        let connector = match login {
+            Some((user, password)) if self.uses_sasl => {
+                connector.with_sasl(SaslOptions::digest_md5(user.clone(), password.clone()))
+            }
+            Some((user, password)) => {
+                connector.with_auth("digest", format!("{user}:{password}").as_bytes())
+            }
+            None => connector,
+        };
+
+        #[cfg(feature = "zookeeper-tls")]
+        if let Some(tls) = &self.target.tls {
+            crate::builtin::net::tls::install_provider()
+                .map_err(|error| StoreError::permanent(error.to_string()))?;
+            let unusable =
+                |error| StoreError::permanent(format!("the certificates can't be used: {error}"));
+            return Ok(connector.with_tls(tls_options(&tls.certificates()).map_err(unusable)?));
+        }
+
+        Ok(connector)
+    }
+
+    /// Gives up a session that has had no connection for twice its timeout. A server with an older
+    /// state would refuse to resume it for ever.
+    fn forget_old_session(&self) {
+        let mut session = self.session.lock();
+        if let Some((_, connected)) = *session
+            && connected.age() > 2 * self.session_timeout
+        {
+            *session = None;
+        }
+    }
+
+    /// Remembers the client's session, and warns if a new one is shorter than was asked for.
+    fn set_session(&self, client: &Client) {
+        let asked = self.session_timeout;
+        let granted = client.session_timeout();
+        if granted < asked && client.session_id().0 != self.session_id() {
+            warn!(
+                target: "distlock", ?asked, ?granted,
+                "ZooKeeper grants a shorter session, which limits `ttl`; raise its \
+                 `maxSessionTimeout`, or lower `?session_timeout=`"
+            );
+        }
+
+        *self.session.lock() = Some((client.session().clone(), Time::now()));
+    }
+}
+
+#[cfg(feature = "zookeeper-tls")]
+fn tls_options(
+    certificates: &crate::builtin::Certificates,
+) -> Result<zookeeper_client::TlsOptions, Error> {
+    let text = |pem: &crate::builtin::Pem| String::from_utf8_lossy(&pem.text).into_owned();
+    let tls = zookeeper_client::TlsOptions::new()
+        .with_pem_ca(&certificates.roots.as_ref().map(text).unwrap_or_default())?;
+    match &certificates.client {
+        Some((certificate, key)) => tls.with_pem_identity(&text(certificate), &text(key)),
+        None => Ok(tls),
+    }
+}
+
+/// Finds out why a connect has failed, with a plain TCP connect. The client crate gives no reason.
+async fn diagnose(host: &Host, name: &str) -> StoreError {
+    StoreError::transient(
+        match TcpStream::connect((host.name.as_str(), host.port)).await {
+            Err(why) => format!("{name} could not be connected to ({why})"),
+            Ok(_) => format!(
+                "{name} closed the connection; it has no quorum, is at `maxClientCnxns`, or TLS or \
+                 a certificate doesn't match"
+            ),
+        },
+    )
+}

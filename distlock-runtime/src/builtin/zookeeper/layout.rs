@@ -1,0 +1,160 @@
+//! The paths of distlock's znodes.
+//!
+//! Below the root, distlock's own znodes begin with `%` and a lower-case letter. No escaped key
+//! does.
+
+use std::fmt::Write;
+
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use sha2::{Digest, Sha256};
+
+use crate::store::is_listed;
+use crate::types::error::{LockError, invalid};
+
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/');
+
+/// The limit on an escaped key, because all paths of a session must fit into one packet. A longer
+/// name is truncated, and ends with a hash.
+const MAX_NAME_BYTES: usize = 200;
+/// The separator between a truncated name and its hash. No escaped key contains it.
+const CUT: &str = "%~";
+
+/// Builds the paths of znodes below one root.
+#[derive(Clone)]
+pub(super) struct Layout {
+    pub(super) root: String,
+}
+
+impl Layout {
+    /// Validates the path of the root, which has no leading slash. An empty path means `distlock`.
+    pub(super) fn new(path: &str) -> Result<Layout, LockError> {
+        let path = match path.trim_end_matches('/') {
+            "" => "distlock",
+            path => path,
+        };
+
+        let is_name = |name: &str| {
+            !["", ".", ".."].contains(&name) && name.bytes().all(|byte| byte.is_ascii_graphic())
+        };
+        if !path.split('/').all(is_name) || path.len() > MAX_NAME_BYTES {
+            return Err(invalid(
+                "url",
+                "the path must be names of printable ASCII between single slashes, in at most 200 \
+                 bytes",
+            ));
+        }
+
+        Ok(Layout {
+            root: format!("/{path}"),
+        })
+    }
+
+    /// Returns the path of the znode whose children are a key's nodes.
+    pub(super) fn parent(&self, key: &str) -> String {
+        format!("{}/{}", self.root, name(key))
+    }
+
+    /// Returns the path for a new node, to which the server appends a sequence number. Curator
+    /// sorts by what follows `lock-`. The UUID keeps a name from being reused after its parent was
+    /// deleted.
+    pub(super) fn new_node(&self, key: &str) -> String {
+        format!(
+            "{}/_c_{}-lock-",
+            self.parent(key),
+            crate::base::task::uuid()
+        )
+    }
+
+    pub(super) fn results(&self) -> String {
+        format!("{}/%results", self.root)
+    }
+
+    /// Returns the path of one of the 256 folders of results. Results are spread over them so that
+    /// each folder is small enough to list.
+    pub(super) fn folder(&self, number: u8) -> String {
+        format!("{}/{number:02x}", self.results())
+    }
+
+    /// Returns the folder of a key's result.
+    pub(super) fn folder_of(&self, key: &str) -> String {
+        self.folder(Sha256::digest(key).first().copied().unwrap_or_default())
+    }
+
+    /// Returns the path of a key's result.
+    ///
+    /// The name of a key that must be listable isn't truncated, because the list recovers the key
+    /// from the name. A result belongs to no session, so its name may be long.
+    pub(super) fn result(&self, key: &str) -> String {
+        format!(
+            "{}/{}",
+            self.folder_of(key),
+            if is_listed(key) {
+                escaped(key)
+            } else {
+                name(key)
+            }
+        )
+    }
+
+    /// Returns the path of the base of the fencing tokens.
+    pub(super) fn base(&self) -> String {
+        format!("{}/%tokens", self.root)
+    }
+}
+
+/// Returns the data of a parent znode that distlock creates: the key if the name is truncated, and
+/// otherwise a fixed mark. A client has no other way to tell our container from somebody's
+/// persistent znode.
+pub(super) fn parent_data(key: &str) -> &[u8] {
+    // Escaping at most triples the length, so a short key needs no look at its name.
+    if 3 * key.len() > MAX_NAME_BYTES && name(key).contains(CUT) {
+        key.as_bytes()
+    } else {
+        b"distlock"
+    }
+}
+
+/// Returns the key of a znode's name, or `None` if the name is truncated.
+pub(super) fn key_of(name: &str) -> Option<String> {
+    (!name.contains(CUT)).then(|| percent_decode_str(name).decode_utf8_lossy().into_owned())
+}
+
+/// Percent-encodes a key. A leading dot is encoded, too, because `.` and `..` are no valid names.
+fn escaped(key: &str) -> String {
+    let (dot, rest) = key
+        .strip_prefix('.')
+        .map_or(("", key), |rest| ("%2E", rest));
+    format!("{dot}{}", utf8_percent_encode(rest, ESCAPED))
+}
+
+/// Returns the znode name of a key: escaped, and truncated if it is too long.
+fn name(key: &str) -> String {
+    let mut name = escaped(key);
+    if name.len() > MAX_NAME_BYTES {
+        name.truncate(100);
+        name.push_str(CUT);
+        for byte in Sha256::digest(key) {
+            let _ = write!(name, "{byte:02x}");
+        }
+    }
+    name
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_become_single_names() {
+        for (key, expected) in [
+            ("order:42", "order:42"),
+            ("a/b%", "a%2Fb%25"),
+            ("..", "%2E."),
+            ("ä\0\x7f", "%C3%A4%00%7F"),
+        ] {
+            assert_eq!(name(key), expected);
+        }
+        let [one, other] = ["a", "b"].map(|end| name(&format!("{:-<1023}{end}", "")));
+        assert!(one != other && one.len() == 166);
+    }
+}

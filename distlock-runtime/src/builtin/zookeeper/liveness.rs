@@ -1,0 +1,96 @@
+//! Computes until when a session, and so its ephemeral nodes, is certain to last.
+//!
+//! Only the leader expires sessions. A follower reports its active clients to the leader twice per
+//! tick, and confirms their writes in between. So a confirmed write doesn't prove that the leader
+//! has extended the session: the session may expire right afterwards.
+//!
+//! A heartbeat therefore counts only later. It is *pending* from its reply on. Once the leader has
+//! answered another heartbeat that was sent at least [`PROPAGATION`] after that reply, the
+//! follower's report has reached the leader. The session then lasts at least until the first
+//! heartbeat's send time plus the session timeout.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::base::clock::Time;
+
+/// The interval between heartbeats.
+pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
+
+/// The time within which a follower reports a request to the leader. Enough for a `tickTime` of up
+/// to 4 s.
+const PROPAGATION: Duration = Duration::from_secs(2);
+
+/// The time by which the session timeout must exceed a ttl. The latest heartbeat that counts is up
+/// to four intervals old.
+pub(super) const MARGIN: Duration = Duration::from_secs(5);
+
+/// The evidence that a session is alive, from the heartbeats of one connection.
+pub(super) struct Liveness {
+    /// The session timeout that the server has granted.
+    timeout: Duration,
+    /// The latest time at which the leader is known to have seen the session alive.
+    known: Time,
+    /// The send and reply times of the heartbeats that don't count yet, oldest first.
+    pending: VecDeque<(Time, Time)>,
+}
+
+impl Liveness {
+    /// Starts counting at the connect, which reaches the leader directly.
+    pub(super) fn new(connect_sent: Time, timeout: Duration) -> Liveness {
+        Liveness {
+            timeout,
+            known: connect_sent,
+            pending: VecDeque::new(),
+        }
+    }
+
+    /// Records the reply to a heartbeat, which may confirm earlier heartbeats.
+    pub(super) fn answered(&mut self, sent: Time, now: Time) {
+        while let Some(&(earlier, answered)) = self.pending.front()
+            && sent.saturating_since(answered) >= PROPAGATION
+        {
+            self.known = earlier;
+            self.pending.pop_front();
+        }
+
+        self.pending.push_back((sent, now));
+    }
+
+    /// Returns the time until which the session is certain to last.
+    pub(super) fn until(&self) -> Time {
+        self.known.saturating_add(self.timeout)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(millis: u64) -> Time {
+        Time::from_nanos(millis * 1_000_000)
+    }
+
+    #[test]
+    fn heartbeats_keep_the_margin() {
+        let mut liveness = Liveness::new(at(0), Duration::from_secs(40));
+        for sent in (1..30).map(|beat| beat * 1_010) {
+            assert!(liveness.until() >= at(sent + 10 + 35_000), "at {sent}");
+            liveness.answered(at(sent), at(sent + 10));
+        }
+    }
+
+    #[test]
+    fn an_answer_after_a_pause_proves_nothing_yet() {
+        let mut liveness = Liveness::new(at(0), Duration::from_secs(40));
+        for (sent, until) in [
+            (1_000, 40_000),
+            (39_000, 41_000),
+            (40_000, 41_000),
+            (41_100, 79_000),
+        ] {
+            liveness.answered(at(sent), at(sent + 10));
+            assert_eq!(liveness.until(), at(until));
+        }
+    }
+}

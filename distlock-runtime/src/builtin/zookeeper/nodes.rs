@@ -1,0 +1,378 @@
+//! Reads and writes the znodes of a key.
+//!
+//! A key has a parent znode, a container, whose children are the key's nodes. The parent is created
+//! with the first node, and removed with the last. Its data shows whether distlock has created it,
+//! and distlock deletes no other parent.
+//!
+//! A multi has no branches. So a write guesses whether the parent or an earlier result exists. If
+//! the server's error shows that the guess was wrong, the write is sent again in the other form.
+
+use zookeeper_client::MultiWriteError::OperationFailed;
+use zookeeper_client::{CreateMode, Error, MultiReadResult, MultiWriteResult, Stat};
+
+use super::batches::Operation::{Create, Delete, SetData};
+use super::batches::WriteResult;
+use super::layout::parent_data;
+use super::results;
+use super::session::Session;
+use crate::base::erased::sort_by_key;
+use crate::builtin::coordination::{Container, Entry, Node, View};
+use crate::store::{Lock, SHORT_RESULT};
+
+/// The limit on attempts at one write, which differ in whether they expect a parent, a folder or an
+/// earlier result.
+const MAX_ATTEMPTS: usize = 8;
+
+/// The limit on the znodes that one request reads.
+const MAX_READ_LEN: usize = 500;
+
+/// What a read knows about the server of its session, which may be a follower.
+#[derive(Clone, Copy)]
+pub(super) enum Follower {
+    /// The server may lag behind the leader.
+    MayLag,
+    /// The session has just written, which has brought the server up to date.
+    UpToDate,
+}
+
+impl Session {
+    /// Reads the nodes of a key. For an idempotent lock, also returns the length of its result.
+    ///
+    /// If the follower may lag behind the leader, this sends a `sync` first.
+    pub(super) async fn read(
+        &self,
+        lock: &Lock<'_>,
+        follower: Follower,
+    ) -> Result<(View, Option<usize>), Error> {
+        let parent = self.layout.parent(lock.key);
+
+        // The client sends a request when it is made, so these two are pipelined.
+        let synced = match follower {
+            Follower::MayLag => Some(self.client.sync("/")),
+            Follower::UpToDate => None,
+        };
+        let listed = self.client.get_children(&parent);
+        if let Some(synced) = synced {
+            synced.await?;
+        }
+        let (children, stat) = match listed.await {
+            Err(Error::NoNode) => (Vec::new(), None),
+            listed => listed.map(|(children, stat)| (children, Some(stat)))?,
+        };
+
+        let mut paths: Vec<_> = children
+            .iter()
+            .map(|child| format!("{parent}/{child}"))
+            .collect();
+        // Read the parent's data only if it has the length of our mark. Somebody else's znode may
+        // have a megabyte of data.
+        let mark = parent_data(lock.key);
+        let may_be_ours = !paths.is_empty()
+            && stat.is_some_and(|stat| usize::try_from(stat.data_length) == Ok(mark.len()));
+        if may_be_ours {
+            paths.push(parent);
+        }
+
+        let mut found = self.get_all(&paths).await?;
+        let owns_container =
+            may_be_ours && found.pop().flatten().is_some_and(|(data, _)| data == mark);
+
+        // Read the result after the nodes. A holder whose node was gone has then already saved it.
+        let result = if lock.idempotent {
+            self.result_length(lock.key).await?
+        } else {
+            None
+        };
+
+        let decode = |(path, found): (String, Option<(Vec<u8>, Stat)>)| {
+            let (data, stat) = found?;
+            let foreign = || {
+                Entry::foreign(&format!(
+                    "another client (session {:#x})",
+                    stat.ephemeral_owner
+                ))
+            };
+            Some(Node {
+                owns_container,
+                is_alone: children.len() == 1,
+                ..node(path, Entry::decode(&data).unwrap_or_else(foreign), &stat)
+            })
+        };
+
+        let mut nodes: Vec<_> = paths.into_iter().zip(found).filter_map(decode).collect();
+        // Sort by `czxid`. That is the order of the sequence numbers, too, until these overflow.
+        sort_by_key(&mut nodes, |node| node.created);
+
+        Ok((
+            View {
+                nodes,
+                result: None,
+                container: stat.map(|_| Container::default()),
+            },
+            result,
+        ))
+    }
+
+    /// Reads the data and stat of each path, with `None` for a znode that is gone.
+    async fn get_all(&self, paths: &[String]) -> Result<Vec<Option<(Vec<u8>, Stat)>>, Error> {
+        let mut found = Vec::with_capacity(paths.len());
+        for chunk in paths.chunks(MAX_READ_LEN) {
+            let mut reader = self.client.new_multi_reader();
+            for path in chunk {
+                reader.add_get_data(path)?;
+            }
+
+            for answer in reader.commit().await? {
+                found.push(match answer {
+                    MultiReadResult::Data { data, stat } => Some((data, stat)),
+                    MultiReadResult::Error { err: Error::NoNode } => None,
+                    MultiReadResult::Error { err } => return Err(err),
+                    _ => return Err(unexpected()),
+                });
+            }
+        }
+
+        if found.len() == paths.len() {
+            Ok(found)
+        } else {
+            Err(unexpected())
+        }
+    }
+
+    /// Creates the parent and its first child in one multi. Returns `None` if the parent exists.
+    pub(super) async fn create_first(
+        &self,
+        key: &str,
+        entry: &Entry,
+    ) -> Result<Option<Node>, Error> {
+        let operations = vec![
+            Create(
+                self.layout.parent(key),
+                parent_data(key).to_vec(),
+                self.options(CreateMode::Container),
+            ),
+            Create(
+                self.layout.new_node(key),
+                entry.encode().into(),
+                self.options(CreateMode::EphemeralSequential),
+            ),
+        ];
+
+        match self.batches.write_in_batch(operations).await.as_deref() {
+            // ZooKeeper 3.8.0 returns a stat only for the parent, which has the same zxid.
+            Ok(
+                [
+                    MultiWriteResult::Create { stat, .. },
+                    MultiWriteResult::Create { path, .. },
+                ],
+            ) => {
+                self.wrote(stat);
+                Ok(Some(Node {
+                    version: "0".to_owned(),
+                    session: self.client.session_id().0,
+                    owns_container: true,
+                    is_alone: true,
+                    ..node(path.clone(), entry.clone(), stat)
+                }))
+            }
+            Ok(_) => Err(unexpected()),
+            Err(OperationFailed {
+                index: 0,
+                source: Error::NodeExists,
+            }) => Ok(None),
+            Err(error) => Err(error.clone().into()),
+        }
+    }
+
+    /// Creates a node at the end of a key's queue. `has_parent` is the first guess: other callers
+    /// may create or delete the parent at any time.
+    pub(super) async fn append(
+        &self,
+        key: &str,
+        entry: &Entry,
+        mut has_parent: bool,
+    ) -> Result<(), Error> {
+        let data = entry.encode();
+        let options = self.options(CreateMode::EphemeralSequential);
+
+        for _ in 0..MAX_ATTEMPTS {
+            if has_parent {
+                match self
+                    .client
+                    .create(&self.layout.new_node(key), data.as_bytes(), &options)
+                    .await
+                {
+                    Err(Error::NoNode) => {}
+                    created => {
+                        self.wrote(&created?.0);
+                        return Ok(());
+                    }
+                }
+            } else if self.create_first(key, entry).await?.is_some() {
+                return Ok(());
+            }
+
+            has_parent = !has_parent;
+        }
+
+        Err(Error::NodeExists)
+    }
+
+    /// Writes `entry` into a node, or deletes the node if `entry` is `None`. Saves the lock's
+    /// result in the same multi. Returns `None` if the node has changed or is gone.
+    ///
+    /// The server deletes only 10,000 empty containers a minute. So a deletion also tries to delete
+    /// the parent: in the same multi if the node seemed to be the only child, and otherwise in a
+    /// later request.
+    pub(super) async fn change(
+        &self,
+        lock: &Lock<'_>,
+        node: &Node,
+        entry: Option<&Entry>,
+    ) -> Result<Option<Node>, Error> {
+        let leaves_container = node.owns_container && entry.is_none();
+        let mut has_result = false;
+        let mut deletes_parent = leaves_container && node.is_alone;
+
+        for _ in 0..MAX_ATTEMPTS {
+            let (index, error) = match self
+                .commit_change(lock, node, entry, has_result, deletes_parent)
+                .await
+            {
+                Ok(answers) => {
+                    if leaves_container && !deletes_parent {
+                        self.delete_parent_if_empty(lock.key);
+                    }
+                    return Ok(Some(self.changed(node, entry, answers.first())));
+                }
+                Err(OperationFailed { index, source }) => (index, source),
+                Err(error) => return Err(error.into()),
+            };
+
+            match error {
+                // The first operation is the compare-and-swap on the node.
+                Error::NoNode | Error::BadVersion if index == 0 => return Ok(None),
+                // The result's znode exists, so overwrite it.
+                Error::NodeExists => has_result = true,
+                // That znode has been deleted since the last attempt.
+                Error::NoNode if has_result => has_result = false,
+                // The result's folder is missing. Folders are created on first use.
+                Error::NoNode => {
+                    let folder = self.layout.folder_of(lock.key);
+                    self.client
+                        .mkdir(&folder, &self.options(CreateMode::Persistent))
+                        .await?;
+                }
+                // The parent has another child by now, or isn't ours to delete.
+                Error::NotEmpty | Error::NoAuth | Error::BadVersion if deletes_parent => {
+                    deletes_parent = false;
+                }
+                _ => return Err(error),
+            }
+        }
+
+        Err(Error::BadVersion)
+    }
+
+    /// Deletes a key's parent in the background, if it is empty and has our mark. The mark is read
+    /// again, because another znode may have replaced the parent.
+    fn delete_parent_if_empty(&self, key: &str) {
+        let client = self.client.clone();
+        let parent = self.layout.parent(key);
+        let mark = parent_data(key).to_vec();
+
+        self.runtime.spawn(async move {
+            let (data, stat) = client.get_data(&parent).await?;
+            if data == mark && stat.num_children == 0 {
+                client.delete(&parent, Some(0)).await
+            } else {
+                Ok(())
+            }
+        });
+    }
+
+    /// Sends one attempt of [`change`](Self::change).
+    async fn commit_change(
+        &self,
+        lock: &Lock<'_>,
+        node: &Node,
+        entry: Option<&Entry>,
+        has_result: bool,
+        deletes_parent: bool,
+    ) -> WriteResult {
+        let key = lock.key;
+        let version = Some(node.version.parse().map_err(|_| unexpected())?);
+        let mut operations = vec![match entry {
+            Some(entry) => SetData(node.name.clone(), entry.encode().into(), version),
+            None => Delete(node.name.clone(), version),
+        }];
+
+        if let Some(save) = &lock.save {
+            let path = self.layout.result(key);
+            let data = results::encode(save);
+            let persistent = || self.options(CreateMode::Persistent);
+            operations.push(if has_result {
+                SetData(path, data, None)
+            } else {
+                Create(path, data, persistent())
+            });
+
+            if entry.is_some() {
+                // The node stays, but waiters wake only on a deletion. So create and delete a
+                // child, which nobody can see outside the multi.
+                let signal = self.layout.new_node(key);
+                operations.extend([
+                    Create(signal.clone(), Vec::new(), persistent()),
+                    Delete(signal, None),
+                ]);
+            }
+        }
+
+        if deletes_parent {
+            operations.push(Delete(self.layout.parent(key), Some(0)));
+        }
+
+        // Batch only deletions with at most a short result. The zxid of an update may become a
+        // fencing token, and a long result could exceed the size limit of a shared multi.
+        if entry.is_none()
+            && lock
+                .save
+                .is_none_or(|save| save.result.len() <= SHORT_RESULT)
+        {
+            self.batches.write_in_batch(operations).await
+        } else {
+            self.batches.write_alone(&operations).await
+        }
+    }
+
+    /// Returns the node after a successful change. For a deletion, that is the old node.
+    fn changed(
+        &self,
+        old: &Node,
+        entry: Option<&Entry>,
+        answer: Option<&MultiWriteResult>,
+    ) -> Node {
+        let (Some(entry), Some(MultiWriteResult::SetData { stat })) = (entry, answer) else {
+            return old.clone();
+        };
+
+        self.wrote(stat);
+        Node {
+            owns_container: old.owns_container,
+            is_alone: old.is_alone,
+            ..node(old.name.clone(), entry.clone(), stat)
+        }
+    }
+}
+
+fn node(path: String, entry: Entry, stat: &Stat) -> Node {
+    Node {
+        version: stat.version.to_string(),
+        session: stat.ephemeral_owner,
+        ..Node::new(path, entry, stat.czxid, stat.mzxid)
+    }
+}
+
+fn unexpected() -> Error {
+    Error::UnexpectedError("the answer doesn't fit the request".to_owned())
+}

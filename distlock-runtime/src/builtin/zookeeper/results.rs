@@ -1,0 +1,311 @@
+//! Saves results as persistent znodes, and deletes the expired ones.
+//!
+//! Servers have TTL nodes turned off by default. So the first line of a result says for how many
+//! milliseconds to keep it, counted from the znode's `mtime` by the leader's clock. Readers ignore
+//! an expired result, and a periodic [sweep](Session::sweep) deletes it.
+//!
+//! A sweep claims a folder by writing [`UNFINISHED`] to it, and empties that data when it is done.
+//! So a process that exits during its sweep keeps the others away only for [`CLAIM`].
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::sync::Mutex;
+use zookeeper_client::MultiWriteError::OperationFailed;
+use zookeeper_client::{CreateMode, Error, MultiWriteError, Stat};
+
+use super::batches::Operation::{Create, Delete, SetData};
+use super::session::Session;
+use crate::base::clock::Time;
+use crate::base::erased::join_all;
+use crate::builtin::coordination::Replaced;
+use crate::store::{Lock, Replacement, SHORT_RESULT, Save, SavedResult};
+
+/// The interval at which each folder is swept, by whichever process comes first.
+const SWEEP: Duration = Duration::from_secs(3_600);
+
+/// How long an unfinished sweep keeps other processes from its folder.
+const CLAIM: Duration = Duration::from_secs(10);
+
+/// The data of a folder whose last sweep hasn't finished.
+const UNFINISHED: &[u8] = b"sweeping";
+
+/// The number of results that a sweep works on at a time.
+const SWEEP_CONCURRENCY: usize = 16;
+
+/// Returns the data of a result's znode.
+pub(super) fn encode(save: &Save<'_>) -> Vec<u8> {
+    format!("{}\n{}", save.keep.as_millis(), save.result).into_bytes()
+}
+
+impl Session {
+    /// Returns a result and its remaining time, or `None` if it has expired. Malformed data counts
+    /// as a result that never expires, so that no function runs again because of it.
+    fn decode(&self, data: &[u8], stat: &Stat) -> Option<(String, SavedResult)> {
+        let text = String::from_utf8_lossy(data);
+        let Some((keep, result)) = split(&text) else {
+            return Some((text.into_owned(), SavedResult::lasting(None)));
+        };
+
+        let left = keep.checked_sub(self.age(stat))?;
+        Some((result.to_owned(), SavedResult::lasting(Some(left))))
+    }
+
+    /// Returns the size of a key's result in bytes, even if it has expired.
+    pub(super) async fn result_length(&self, key: &str) -> Result<Option<usize>, Error> {
+        Ok(self
+            .batches
+            .look_up(&self.layout.result(key))
+            .await?
+            .map(|stat| stat.data_length.unsigned_abs() as usize))
+    }
+
+    /// Reads a key's result and its remaining time. Returns `None` if it is missing or has expired.
+    pub(super) async fn result(&self, key: &str) -> Result<Option<(String, SavedResult)>, Error> {
+        match self.client.get_data(&self.layout.result(key)).await {
+            Ok((data, stat)) => Ok(self.decode(&data, &stat)),
+            Err(Error::NoNode) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Deletes the result that `lock` means. Returns whether there was one.
+    ///
+    /// An expired result is left to the sweep, which relies on nobody else deleting it: a recreated
+    /// znode could have the version that the sweep has read.
+    pub(super) async fn forget(&self, lock: &Lock<'_>) -> Result<bool, Error> {
+        let path = &self.layout.result(lock.key);
+
+        // A follower may lag behind the leader, so a `sync` is pipelined before the read.
+        let synced = self.client.sync("/");
+        let found = self.client.get_data(path);
+        synced.await?;
+
+        let deleted = match found.await {
+            Ok((data, stat)) => match self.decode(&data, &stat) {
+                Some((result, _)) if lock.may_forget(&result) => {
+                    self.client.delete(path, Some(stat.version)).await
+                }
+                _ => return Ok(false),
+            },
+            Err(error) => Err(error),
+        };
+
+        if matches!(deleted, Err(Error::NoNode | Error::BadVersion)) {
+            Ok(false)
+        } else {
+            deleted.map(|()| true)
+        }
+    }
+
+    /// Replaces or deletes a key's result, if it is the expected one and the key has no parent
+    /// znode. The first result of a key takes one request, and any other a read before it.
+    ///
+    /// A znode that is created again repeats its versions. So a version counts only until
+    /// `deadline`, which leaves no time for its result to be deleted, created and written.
+    pub(super) async fn replace_result(
+        &self,
+        key: &str,
+        replacement: Replacement<'_>,
+        deadline: Time,
+    ) -> Result<Replaced, Error> {
+        if self.lacks_delete_on_root.load(Ordering::Relaxed) {
+            return Ok(Replaced::Contended);
+        }
+
+        if replacement.old.is_none() && self.write_result(key, replacement, None).await? {
+            return Ok(Replaced::Done);
+        }
+
+        // A follower may lag behind the leader, so a `sync` is pipelined before the read.
+        let synced = self.client.sync("/");
+        let stored = self.client.get_data(&self.layout.result(key));
+        synced.await?;
+        let (found, version) = match stored.await {
+            Ok((data, stat)) => (self.decode(&data, &stat), Some(stat.version)),
+            Err(Error::NoNode) => (None, None),
+            Err(error) => return Err(error),
+        };
+
+        let found = found.map(|(text, _)| text);
+        if found.as_deref() != replacement.old {
+            return Ok(Replaced::Found(found));
+        }
+
+        if Time::now() < deadline && self.write_result(key, replacement, version).await? {
+            Ok(Replaced::Done)
+        } else {
+            Ok(Replaced::Contended)
+        }
+    }
+
+    /// Writes a result whose znode has this `version`, or doesn't exist. Returns `false` if that
+    /// isn't so, or if the key may have a parent znode.
+    async fn write_result(
+        &self,
+        key: &str,
+        replacement: Replacement<'_>,
+        version: Option<i32>,
+    ) -> Result<bool, Error> {
+        let persistent = || self.options(CreateMode::Persistent);
+        let send = async || {
+            let path = self.layout.result(key);
+            // A multi can't test that a znode is missing, but it can create and delete it.
+            let mut operations = vec![
+                Create(self.layout.parent(key), Vec::new(), persistent()),
+                Delete(self.layout.parent(key), None),
+            ];
+            operations.extend(match (replacement.save(), version) {
+                (Some(save), None) => Some(Create(path, encode(&save), persistent())),
+                (Some(save), Some(_)) => Some(SetData(path, encode(&save), version)),
+                // An expired result is left to the sweep.
+                (None, _) => replacement.old.map(|_| Delete(path, version)),
+            });
+
+            if replacement.new.len() <= SHORT_RESULT {
+                self.batches.write_in_batch(operations).await
+            } else {
+                self.batches.write_alone(&operations).await
+            }
+        };
+
+        let mut written = send().await;
+        // The folders of results are created on first use.
+        if version.is_none()
+            && matches!(
+                written,
+                Err(OperationFailed {
+                    source: Error::NoNode,
+                    ..
+                })
+            )
+        {
+            self.client
+                .mkdir(&self.layout.folder_of(key), &persistent())
+                .await?;
+            written = send().await;
+        }
+
+        match written {
+            Ok(_) => Ok(true),
+            Err(OperationFailed {
+                source: Error::NodeExists | Error::NoNode | Error::BadVersion,
+                ..
+            }) => Ok(false),
+            // Locks don't need this right, because the server deletes their parents.
+            Err(OperationFailed {
+                index: 1,
+                source: Error::NoAuth,
+            }) => {
+                self.lacks_delete_on_root.store(true, Ordering::Relaxed);
+                Ok(false)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Sweeps the first of these folders that is due.
+    pub(super) async fn sweep(&self, numbers: &[u8]) -> Result<(), Error> {
+        let folders: Vec<_> = numbers.iter().map(|&it| self.layout.folder(it)).collect();
+        let stats = join_all(folders.iter().map(|it| self.client.check_stat(it))).await;
+
+        for (folder, stat) in folders.iter().zip(stats) {
+            if let Some(stat) = stat?.filter(|stat| self.is_due(stat)) {
+                return self.sweep_folder(folder, stat.version).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn is_due(&self, folder: &Stat) -> bool {
+        let pause = if folder.data_length == 0 {
+            SWEEP
+        } else {
+            CLAIM
+        };
+        folder.num_children > 0 && (folder.version == 0 || self.age(folder) >= pause)
+    }
+
+    /// Deletes the expired results of a folder, if that still has this `version`.
+    async fn sweep_folder(&self, folder: &str, version: i32) -> Result<(), Error> {
+        let client = &self.client;
+        let swept = async {
+            // Claim the sweep by a compare-and-swap on the folder, which also records its time.
+            let claim = client.set_data(folder, UNFINISHED, Some(version)).await?;
+            self.wrote(&claim);
+
+            let mut names = client.list_children(folder).await?;
+            // In a fixed order, short-lived processes would all read the same live results.
+            fastrand::shuffle(&mut names);
+
+            let download = &Mutex::new(());
+            let sweep = |name: String| async move {
+                // A result that is gone or unreadable must not end the sweep of its folder.
+                match self
+                    .sweep_result(folder, &name, claim.version, download)
+                    .await
+                {
+                    Err(Error::NoNode | Error::NoAuth) => Ok(()),
+                    swept => swept,
+                }
+            };
+            let names = stream::iter(names).map(Ok);
+            names
+                .try_for_each_concurrent(SWEEP_CONCURRENCY, sweep)
+                .await?;
+
+            client.set_data(folder, &[], Some(claim.version)).await
+        };
+
+        match swept.await {
+            // After `BadVersion`, another process has the claim.
+            Ok(_) | Err(Error::BadVersion) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Deletes a result if it has expired. Fails with `BadVersion` if the folder no longer has the
+    /// version `claim`.
+    async fn sweep_result(
+        &self,
+        folder: &str,
+        name: &str,
+        claim: i32,
+        download: &Mutex<()>,
+    ) -> Result<(), Error> {
+        let path = format!("{folder}/{name}");
+        let stat = self.client.check_stat(&path).await?.ok_or(Error::NoNode)?;
+
+        // Long results are read one at a time, because renewals wait behind them.
+        let _turn = if stat.data_length.unsigned_abs() as usize > SHORT_RESULT {
+            Some(download.lock().await)
+        } else {
+            None
+        };
+
+        let (data, stat) = self.client.get_data(&path).await?;
+        if self.decode(&data, &stat).is_some() {
+            return Ok(());
+        }
+
+        // Delete only while our claim is the latest. If this process stalls, a later sweep may
+        // delete the result, and a new result may then have the same version.
+        let mut writer = self.client.new_multi_writer();
+        writer.add_check_version(folder, claim)?;
+        writer.add_delete(&path, Some(stat.version))?;
+        // If only the deletion fails, that concerns this result alone, and the sweep goes on.
+        match writer.commit().await {
+            Err(
+                MultiWriteError::RequestFailed { source } | OperationFailed { index: 0, source },
+            ) => Err(source),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Splits a result's data into the time to keep it, and the result.
+fn split(text: &str) -> Option<(Duration, &str)> {
+    let (keep, result) = text.split_once('\n')?;
+    Some((Duration::from_millis(keep.parse().ok()?), result))
+}

@@ -1,0 +1,194 @@
+//! A session on one connection: its first writes, its heartbeats, and an estimate of the leader's
+//! clock.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use futures_util::future::join;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::runtime::Handle;
+use tokio::time::sleep;
+use zookeeper_client::{Acls, Client, CreateMode, CreateOptions, Error, Stat};
+
+use super::batches::Batches;
+use super::errors::EPHEMERAL_ON_LOCAL_SESSION;
+use super::layout::Layout;
+use super::liveness::{HEARTBEAT, Liveness, MARGIN};
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::builtin::net::link::Connection;
+use crate::store::StoreError;
+
+/// The limit on heartbeats in flight.
+const MAX_HEARTBEATS: usize = 8;
+
+/// The state of one connection. A session that moves to another server gets a new `Session`.
+pub(super) struct Session {
+    pub(super) client: Client,
+    /// The runtime that drives the connection.
+    pub(super) runtime: Handle,
+    pub(super) batches: Arc<Batches>,
+    pub(super) layout: Layout,
+    has_login: bool,
+    /// Whether the root's ACL has turned out to lack `DELETE`. Results are then replaced under their
+    /// key's lock.
+    pub(super) lacks_delete_on_root: AtomicBool,
+    liveness: Mutex<Liveness>,
+    /// A sample of the leader's clock: the `mtime` of our last write in milliseconds, and when its
+    /// reply arrived.
+    clock: Mutex<(i64, Time)>,
+}
+
+impl Session {
+    /// Prepares a new connection with a first write, and creates the root if it is missing.
+    ///
+    /// The write checks the login, and samples the leader's clock. It is also ordered after all
+    /// requests of an earlier connection.
+    pub(super) async fn open(
+        client: Client,
+        connect_sent: Time,
+        has_login: bool,
+        layout: Layout,
+    ) -> Result<Session, Error> {
+        let liveness = Mutex::new(Liveness::new(connect_sent, client.session_timeout()));
+        let batches = Batches::new(client.clone(), Handle::current());
+        let session = Session {
+            client,
+            runtime: Handle::current(),
+            batches,
+            layout,
+            has_login,
+            lacks_delete_on_root: false.into(),
+            liveness,
+            clock: Mutex::default(),
+        };
+
+        let client = &session.client;
+        let results = session.layout.results();
+        let write = || {
+            join(
+                client.set_data(&results, &[], None),
+                session.try_ephemeral(&results),
+            )
+        };
+        let (written, tried) = match write().await {
+            (Err(Error::NoNode), _) => {
+                session.create_root().await?;
+                write().await
+            }
+            answers => answers,
+        };
+        session.wrote(&written?);
+
+        match tried {
+            // A follower reports this for a local session that can't be upgraded. Our session is
+            // too young to have really expired.
+            Err(Error::SessionExpired) if connect_sent.age() < client.session_timeout() / 2 => {
+                Err(Error::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION))
+            }
+            tried => tried.map(|()| session),
+        }
+    }
+
+    /// Creates an ephemeral znode, and deletes it in the same multi. This upgrades a local session
+    /// to a global one, or fails if the server doesn't allow that.
+    async fn try_ephemeral(&self, parent: &str) -> Result<(), Error> {
+        let path = format!("{parent}/{}", self.client.session_id());
+        let mut writer = self.client.new_multi_writer();
+        writer.add_create(&path, &[], &self.options(CreateMode::Ephemeral))?;
+        writer.add_delete(&path, None)?;
+
+        writer.commit().await?;
+        Ok(())
+    }
+
+    /// Creates the root and its folder of results.
+    ///
+    /// The server checks the right to create a znode before it checks whether the znode exists. So
+    /// this starts at the bottom, and goes up only while parents are missing.
+    async fn create_root(&self) -> Result<(), Error> {
+        let layout = &self.layout;
+        let options = self.options(CreateMode::Persistent);
+        let create = async |path: &str| match self.client.create(path, &[], &options).await {
+            Ok(_) | Err(Error::NodeExists) => Ok(()),
+            Err(error) => Err(error),
+        };
+
+        match create(&layout.results()).await {
+            Err(Error::NoNode) => {}
+            created => return created,
+        }
+
+        if create(&layout.root).await == Err(Error::NoNode)
+            && let Some((above, _)) = layout.root.rsplit_once('/')
+        {
+            // Use an open ACL, because other applications may need the folders above the root.
+            self.client
+                .mkdir(above, &CreateMode::Persistent.with_acls(Acls::anyone_all()))
+                .await?;
+        }
+
+        self.client.mkdir(&layout.results(), &options).await
+    }
+
+    /// Returns the options for a new znode. With a login, the ACL admits only that identity.
+    pub(super) fn options(&self, mode: CreateMode) -> CreateOptions<'static> {
+        mode.with_acls(if self.has_login {
+            Acls::creator_all()
+        } else {
+            Acls::anyone_all()
+        })
+    }
+
+    /// Sends a `sync` to the leader at each [`HEARTBEAT`], until one fails. Heartbeats are
+    /// pipelined, so on a slow server the known liveness lags only by the latency.
+    pub(super) async fn send_heartbeats(connection: &Connection<Session>, time: Duration) {
+        let heartbeat = async |()| {
+            let sent = Time::now();
+            // Ignore a timeout. `within` retires a silent connection, and a busy one stays open.
+            if let Ok(answer) = connection.within(time, connection.client.sync("/")).await {
+                answer?;
+                connection.liveness.lock().answered(sent, Time::now());
+            }
+            Ok(())
+        };
+
+        let beats = stream::repeat(HEARTBEAT).then(sleep).map(Ok);
+        let _: Result<(), Error> = beats
+            .try_for_each_concurrent(MAX_HEARTBEATS, heartbeat)
+            .await;
+    }
+
+    /// Fails if `ttl` is too long for the session timeout that the server has granted.
+    pub(super) fn check(&self, ttl: Duration) -> Result<()> {
+        let granted = self.client.session_timeout();
+        if ttl + MARGIN <= granted {
+            return Ok(());
+        }
+
+        Err(StoreError::permanent(format!(
+            "ZooKeeper grants sessions of {granted:?}, and a ttl of {ttl:?} needs {MARGIN:?} more; \
+             raise its `maxSessionTimeout`, or lower the ttl"
+        )))
+    }
+
+    /// Returns `true` if the session is certain to outlast a lease of `ttl` that has begun at
+    /// `sent`.
+    pub(super) fn outlasts(&self, sent: Time, ttl: Duration) -> bool {
+        self.liveness.lock().until() >= sent.saturating_add(ttl)
+    }
+
+    /// Samples the leader's clock from the stat of a write that has just been confirmed.
+    pub(super) fn wrote(&self, stat: &Stat) {
+        *self.clock.lock() = (stat.mtime, Time::now());
+    }
+
+    /// Returns how long ago a znode was written, by the leader's clock.
+    pub(super) fn age(&self, stat: &Stat) -> Duration {
+        let (then, answered) = *self.clock.lock();
+        let since = i64::try_from(answered.age().as_millis()).unwrap_or_default();
+        Duration::from_millis((then + since - stat.mtime).try_into().unwrap_or_default())
+    }
+}

@@ -1,0 +1,345 @@
+//! The JSON record in which a store keeps a result. `docs/reference/formats.md` describes both of
+//! its formats.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::value::{RawValue, to_raw_value};
+
+use super::dropped;
+use super::function::{describe_other_function, is_same_function, is_same_path, is_same_source};
+use super::parameters::{ByName, StoredParameters};
+use super::round_trip::parse;
+use crate::base::text::OneLine;
+use crate::lease::{Lease, TOMBSTONE};
+use crate::request::{Fingerprint, Request};
+use crate::store::token::Token;
+use crate::types::key::Key;
+use crate::{LockError, events};
+
+/// The format that this version writes, and the newest one that it reads.
+const FORMAT: u32 = 2;
+
+/// Returns the record to save. If the value can't be replayed, the record says why, and is still
+/// saved, because the work is done and must not be repeated.
+pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
+    let request = lease.request();
+    let token = lease.token();
+    let identity = &request.identity;
+
+    let (error, result) = match to_json(value, request.max_result_bytes) {
+        // A result that fails the check stays in the record, for the operator.
+        Ok(json) => (
+            identity
+                .result_type
+                .and_then(|known| known.check(value, json.get()).err()),
+            Some(json),
+        ),
+        Err(why) => (Some(why), None),
+    };
+
+    let error = error.map(|why| OneLine(&why).to_string());
+    if let Some(why) = &error {
+        lease.reporter().result_unusable(why);
+    }
+
+    let mut record = Vec::with_capacity(384 + result.as_ref().map_or(0, |json| json.get().len()));
+    member(&mut record, "error", error);
+    identity_members(&mut record, request, token);
+    member(&mut record, "result", result);
+    // The token makes the text unique, so a retried release recognizes its own record. It comes
+    // last, because a deletion names a record by its end.
+    member(&mut record, "token", Some(token));
+
+    record.push(b'}');
+    into_text(record)
+}
+
+/// Returns the record that stands in for a result that the store has refused.
+pub(crate) fn tombstone(lease: &Lease) -> String {
+    let mut record = Vec::new();
+    member(&mut record, "error", Some("the store refused to save it"));
+    identity_members(&mut record, lease.request(), lease.token());
+    member(&mut record, "token", Some(lease.token()));
+    record.push(b'}');
+    into_text(record)
+}
+
+/// Converts a finished record to its text.
+fn into_text(record: Vec<u8>) -> String {
+    let text = String::from_utf8(record);
+    debug_assert!(text.is_ok(), "a record consists of UTF-8 texts and JSON");
+    text.unwrap_or_default()
+}
+
+/// Adds the members that tell a call from others with the same key. `token` salts the fingerprint.
+pub(crate) fn identity_members(record: &mut Vec<u8>, request: &Request, token: &str) {
+    let identity = &request.identity;
+    member(
+        record,
+        "fingerprint",
+        identity
+            .fingerprint
+            .as_ref()
+            .map(|fingerprint| fingerprint.salted(token)),
+    );
+    member(record, "format", Some(FORMAT));
+    member(record, "function", identity.function);
+    member(
+        record,
+        "keys",
+        Some(keys(request)).filter(|keys| !keys.is_empty()),
+    );
+    member(record, "name", identity.name.as_deref());
+    if let Some(parameters) = &identity.parameters {
+        parameters.write(record, token, identity.fingerprint.is_some());
+    }
+}
+
+/// Serializes a result. Fails if it is longer than `max_bytes`, or if its `Serialize` fails or
+/// panics.
+pub(crate) fn to_json<T: Serialize>(value: &T, max_bytes: usize) -> Result<Box<RawValue>, String> {
+    match catch_unwind(AssertUnwindSafe(|| to_raw_value(value))) {
+        Ok(Ok(json)) if json.get().len() > max_bytes => Err(format!(
+            "it has {} bytes as JSON, and at most {max_bytes} can be saved",
+            json.get().len()
+        )),
+        Ok(Ok(json)) => Ok(json),
+        Ok(Err(error)) => Err(format!("it can't be written as JSON: {error}")),
+        Err(_) => Err("it can't be written as JSON: its `Serialize` panicked".to_owned()),
+    }
+}
+
+/// Appends a member to a JSON object, unless `value` is `None`. The first member also opens the
+/// object.
+#[inline]
+pub(crate) fn member(object: &mut Vec<u8>, name: &str, value: Option<impl Serialize>) {
+    let Some(value) = value else { return };
+
+    object.extend_from_slice(if object.is_empty() { b"{\"" } else { b",\"" });
+    object.extend_from_slice(name.as_bytes());
+    object.extend_from_slice(b"\":");
+    // Texts, numbers and JSON can always be written to memory.
+    let _ = serde_json::to_writer(object, &value);
+}
+
+/// Returns the keys of a call that has several, in the given order: a transfer from A to B isn't
+/// the same request as one from B to A.
+fn keys(request: &Request) -> Vec<&str> {
+    request.keys.given().iter().map(Key::as_str).collect()
+}
+
+/// Returns the value that an earlier call has saved. Fails if the record belongs to a different
+/// request, or can't be read.
+pub(super) fn read<T: Serialize + DeserializeOwned>(
+    saved: &str,
+    request: &Request,
+) -> Result<T, LockError> {
+    let key = || request.keys.given_first().to_string();
+    let unreadable = |reason: String| LockError::UnreadableResult { key: key(), reason };
+
+    let record = Record::parse(saved).map_err(unreadable)?;
+    // This tombstone has no identity to compare.
+    if saved != TOMBSTONE
+        && let Some(reason) = record.difference(request).map_err(unreadable)?
+    {
+        return Err(LockError::DifferentRequest {
+            key: key(),
+            reason,
+            in_doubt: false,
+        });
+    }
+
+    let value = record.result().map_err(unreadable)?;
+    record.warn_of_other_function(request);
+    if let Some(replayed) = json_of(&value) {
+        record.warn_of_dropped_member(request, &replayed, |json| json_of(&parse::<T>(json).ok()?));
+    }
+    Ok(value)
+}
+
+/// Returns why the result of this very request can't be replayed, if that is so.
+pub(crate) fn why_unreadable(saved: &str, request: &Request) -> Option<String> {
+    let record = Record::parse(saved).ok()?;
+    if saved == TOMBSTONE || record.difference(request) != Ok(None) {
+        return None;
+    }
+
+    let read_back = request.identity.result_type?.read_back;
+    let json = record.result::<Box<RawValue>>();
+    json.and_then(|json| read_back(json.get())).err()
+}
+
+fn json_of<T: Serialize>(value: &T) -> Option<String> {
+    let json: Box<str> = to_json(value, usize::MAX).ok()?.into();
+    Some(json.into())
+}
+
+/// The members of a record or a mark, each still as raw JSON.
+pub(crate) struct Record<'a>(BTreeMap<&'a str, &'a RawValue>);
+
+impl Record<'_> {
+    pub(crate) fn parse(text: &str) -> Result<Record<'_>, String> {
+        serde_json::from_str(text)
+            .map(Record)
+            .map_err(|error| error.to_string())
+    }
+
+    /// Returns the record that this mark's call would have saved for `result`, flagged as resolved
+    /// by an operator. A correction needs to know for how long it is kept.
+    pub(crate) fn resolved(&self, result: &RawValue, keep: Duration) -> String {
+        let mut record = self.identity();
+        member(&mut record, "keep", Some(keep.as_millis()));
+        member(&mut record, "resolved", Some(true));
+        member(&mut record, "result", Some(result));
+        // A deletion names a record by its end, and an operator may save the same result twice.
+        member(&mut record, "revision", Some(Token::new().as_str()));
+        record.push(b'}');
+        into_text(record)
+    }
+
+    /// Begins a JSON object with the members that identify this record's call.
+    pub(crate) fn identity(&self) -> Vec<u8> {
+        let mut object = Vec::new();
+        for name in [
+            "fingerprint",
+            "format",
+            "function",
+            "keys",
+            "name",
+            "parameters",
+            "token",
+        ] {
+            member(&mut object, name, self.0.get(name));
+        }
+        object
+    }
+
+    /// Returns how `request` differs from the call that has saved this record, if it does.
+    pub(crate) fn difference(&self, request: &Request) -> Result<Option<String>, String> {
+        let format = self.get("format")?.unwrap_or(1);
+        if format > FORMAT {
+            return Err(format!(
+                "it has format {format}, which needs a newer version of distlock"
+            ));
+        }
+
+        let name = self.get::<String>("name")?;
+        let function = self.get::<String>("function")?;
+        Ok(
+            if !is_same_function(&request.identity, name.as_deref(), function.as_deref()) {
+                Some(match (name, function) {
+                    (Some(name), _) => format!("its name is {name:?}"),
+                    (_, Some(path)) => describe_other_function(&request.identity, &path),
+                    _ => "its function is unknown".into(),
+                })
+            } else if self.get::<Vec<String>>("keys")?.unwrap_or_default() != keys(request) {
+                Some("it has other further keys".into())
+            } else {
+                self.other_fingerprint(request, format)?
+            },
+        )
+    }
+
+    /// Returns how the fingerprint of `request` differs from this record's, if it does.
+    fn other_fingerprint(&self, request: &Request, format: u32) -> Result<Option<String>, String> {
+        let identity = &request.identity;
+        let parameters = identity.parameters.as_deref();
+
+        let mut unmatched = None;
+        if let Some(parameters) = parameters
+            && let Some(stored) = self.get::<StoredParameters>("parameters")?
+        {
+            let token = self.get::<String>("token")?.unwrap_or_default();
+            match parameters.compare(&stored, &token) {
+                ByName::Same => return Ok(None),
+                ByName::Differs(name) => return Ok(Some(other_parameter(&name))),
+                ByName::Unmatched(name) => unmatched = Some(name),
+            }
+        }
+
+        let earlier = parameters.into_iter().flat_map(|all| &all.earlier);
+        let ours = [identity.fingerprint.as_deref()];
+        for ours in ours.into_iter().chain(earlier.map(Option::as_ref)) {
+            if self.has_fingerprint(ours, format)? {
+                return Ok(None);
+            }
+        }
+
+        Ok(Some(match (unmatched, request.site) {
+            (Some(name), _) => other_parameter(&name),
+            (None, None) => "it has another fingerprint".to_owned(),
+            (None, Some(_)) => {
+                "it has another fingerprint; leave out only values that say nothing about the work, \
+                 such as a request id"
+                    .to_owned()
+            }
+        }))
+    }
+
+    /// Warns if the record matches the call only by its `name`. A name that is the other function's
+    /// path says that it was moved.
+    fn warn_of_other_function(&self, request: &Request) {
+        let identity = &request.identity;
+        if let (Some(name), Some(ours)) = (identity.name.as_deref(), identity.function)
+            && let Ok(Some(theirs)) = self.get::<String>("function")
+            && !is_same_source(&theirs, ours)
+            && !is_same_path(&theirs, name)
+        {
+            events::shared_name(name, [ours, &theirs]);
+        }
+    }
+
+    /// See [`dropped::member`].
+    fn warn_of_dropped_member(
+        &self,
+        request: &Request,
+        replayed: &str,
+        replay: fn(&str) -> Option<String>,
+    ) {
+        let saved = self.0.get("result").map_or("", |json| json.get());
+        if let Some(member) = dropped::member(saved, replayed, replay) {
+            let result_type = request.identity.result_type.map(|result| (result.name)());
+            events::dropped_member(request.identity.function, result_type, &member);
+        }
+    }
+
+    fn has_fingerprint(&self, ours: Option<&Fingerprint>, format: u32) -> Result<bool, String> {
+        Ok(match (self.0.get("fingerprint"), ours) {
+            (Some(theirs), Some(ours)) if format == 1 => ours.matches_format_1(theirs),
+            (Some(_), Some(ours)) => {
+                self.get::<String>("fingerprint")?
+                    == self
+                        .get::<String>("token")?
+                        .map(|token| ours.salted(&token))
+            }
+            (theirs, ours) => theirs.is_none() && ours.is_none(),
+        })
+    }
+
+    fn result<T: DeserializeOwned>(&self) -> Result<T, String> {
+        match self.get("error")? {
+            Some(why) => Err(why),
+            None => self
+                .get("result")?
+                .ok_or_else(|| "it is missing".to_owned()),
+        }
+    }
+
+    /// Parses one member. Returns `None` if it is absent.
+    pub(crate) fn get<T: DeserializeOwned>(&self, member: &str) -> Result<Option<T>, String> {
+        self.0.get(member).map(|json| parse(json.get())).transpose()
+    }
+}
+
+/// Describes a difference in a parameter, or in one of the secrets that `names` joins with `+`.
+fn other_parameter(names: &str) -> String {
+    format!(
+        "it has another `{}`; a retry must repeat the first call's value; `skip` a parameter only if \
+         it says nothing about the work, such as a request id",
+        names.replace('+', "` or `")
+    )
+}

@@ -1,0 +1,435 @@
+//! The rules that every store must keep, as tests: call [`check`] in a test of your store.
+//!
+//! A store is asked only for what it has: see [`Store::check`] and [`Store::wait`]. Each rule has
+//! keys of its own and leaves none behind, so others may use the store meanwhile. All rules
+//! together take about 15 seconds, because some wait for leases to end.
+
+// A broken rule panics, as in any test.
+#![allow(
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::missing_panics_doc,
+    clippy::panic
+)]
+
+mod exclusive;
+mod fencing;
+mod shared;
+mod waiting;
+mod results;
+mod operator;
+mod managed;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::Display;
+use std::ops::Deref;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::task::{JoinError, JoinHandle};
+use tokio::time::{sleep, timeout};
+
+use crate::base::sync::Mutex;
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::conformance::check_backend;
+use crate::events::panic_text;
+use crate::store::{
+    Acquired, Grant, Lock, LockMode, Refusal, Released, Renewed, Store, StoreError,
+};
+
+/// The ttl of leases that end during a rule. It leaves room for a slow machine, and isn't a whole
+/// number of seconds, to catch a store that rounds down.
+const SHORT: Duration = Duration::from_millis(4_500);
+
+/// The ttl of leases that must not end.
+const LONG: Duration = Duration::from_secs(60);
+
+/// The timeout for something that must happen.
+const MAX_WAIT: Duration = Duration::from_secs(30);
+
+/// Checks all rules on the running Tokio runtime.
+///
+/// # Panics
+///
+/// If the store breaks a rule. The text names it, and says what the store must do. Locks of a
+/// failed run may be held for another minute.
+///
+/// # Examples
+///
+/// The module [`store`](crate::store) has a store that passes.
+pub async fn check(store: Arc<dyn Store>) {
+    store
+        .connect()
+        .await
+        .unwrap_or_else(|error| panic!("`connect` returned an error: {error}"));
+
+    let runner = store.clone();
+    let background = tokio::spawn(async move { runner.run_in_background(Arc::new(|_| ())).await });
+
+    let store = Tested {
+        store,
+        key: "conformance",
+    };
+    let rules = [
+        exclusive::rules(&store),
+        fencing::rules(&store),
+        shared::rules(&store),
+        results::rules(&store),
+        operator::rules(&store),
+    ];
+    check_all(rules.into_iter().flatten()).await;
+
+    // These shut a lock manager down, which may remove the reservations that other rules expect.
+    check_all(managed::rules(&store)).await;
+
+    // A waiter whose heartbeat queues behind the requests of other rules may lose its position.
+    check_all(waiting::rules(&store)).await;
+
+    background.abort();
+}
+
+/// Waits for the rules, which run concurrently. Panics with the name of the first one that fails.
+async fn check_all(rules: impl IntoIterator<Item = Rule>) {
+    for Rule { name, task } in rules {
+        if let Err(error) = task.await {
+            panic!(
+                "the store breaks the rule `{}`: {}",
+                name.replace('_', " "),
+                panic_text(&*error.into_panic()).unwrap_or("a panic")
+            );
+        }
+    }
+}
+
+/// Waits for a task, and propagates its panic.
+async fn joined<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
+    task.await
+        .unwrap_or_else(|error| resume_unwind(error.into_panic()))
+}
+
+/// Waits for something that must happen. If it doesn't, this panics with `rule`.
+async fn in_time<T>(future: impl Future<Output = T>, rule: &str) -> T {
+    timeout(MAX_WAIT, future).await.expect(rule)
+}
+
+/// Returns `lock` with the ttl `SHORT`.
+fn short(lock: Lock<'_>) -> Lock<'_> {
+    Lock { ttl: SHORT, ..lock }
+}
+
+/// A rule that is being checked.
+struct Rule {
+    name: &'static str,
+    task: JoinHandle<()>,
+}
+
+/// Spawns a task for each rule, which is an async function. Each rule gets the store with a key
+/// that is named after the rule.
+macro_rules! rules {
+    ($store:expr, $($rule:ident),+ $(,)?) => {
+        vec![$(Rule {
+            name: stringify!($rule),
+            task: tokio::spawn($rule($store.on(stringify!($rule)))),
+        }),+]
+    };
+}
+use rules;
+
+/// The store under test, and the key of a rule. Each async method below sends a request, and panics
+/// unless the reply matches the method's name.
+#[derive(Clone)]
+struct Tested {
+    store: Arc<dyn Store>,
+    key: &'static str,
+}
+
+impl Deref for Tested {
+    type Target = dyn Store;
+
+    fn deref(&self) -> &dyn Store {
+        &*self.store
+    }
+}
+
+impl Tested {
+    /// Returns the same store, with `name` appended to the key. The key is leaked, which is fine
+    /// for the few keys of a test.
+    fn on(&self, name: impl Display) -> Tested {
+        Tested {
+            key: format!("{}:{name}", self.key).leak(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the locks of one acquisition, on the keys with the numbers 1 to `N`.
+    fn several<const N: usize>(&self, lock: Lock<'static>) -> [Lock<'static>; N] {
+        std::array::from_fn(|index| Lock {
+            key: self.on(index + 1).key,
+            ..lock
+        })
+    }
+
+    /// Returns an exclusive lock for a new acquisition by `owner`.
+    fn lock(&self, owner: &'static str) -> Lock<'static> {
+        // A random UUID, leaked like the keys.
+        let token = format!(
+            "{:08x}-0000-4000-8000-{:012x}",
+            fastrand::u32(..),
+            fastrand::u64(..1 << 48)
+        )
+        .leak();
+        Lock {
+            owner,
+            ..Lock::new(self.key, token, LONG)
+        }
+    }
+
+    fn shared(&self, mode: LockMode, owner: &'static str) -> Lock<'static> {
+        Lock {
+            mode,
+            ..self.lock(owner)
+        }
+    }
+
+    /// Returns whether the store supports `mode`.
+    fn has(&self, mode: LockMode) -> bool {
+        self.check(&self.shared(mode, "anna")).is_ok()
+    }
+
+    fn has_queue(&self) -> bool {
+        self.wait(self.lock("anna"), &|_| ()).is_some()
+    }
+
+    /// Sends `acquire`, and panics after an error or a timeout.
+    async fn ask(&self, locks: &[Lock<'_>]) -> Acquired {
+        let answer = in_time(
+            self.acquire(locks),
+            "`acquire` must answer at once, also if a lock is held",
+        )
+        .await;
+        answer.unwrap_or_else(|error| {
+            panic!(
+                "`acquire` returned an error for `{}`: {error}",
+                locks[error.index()].key
+            )
+        })
+    }
+
+    /// Asks for locks whose keys must have no result.
+    async fn attempt(&self, locks: &[Lock<'_>]) -> Result<Grant, Refusal> {
+        match self.ask(locks).await {
+            Acquired::Granted(grant) => Ok(grant),
+            Acquired::Refused(refusal) => Err(refusal),
+            Acquired::Done(result) => panic!(
+                "`acquire` answered `{}` with the result `{result}`; only an idempotent lock has \
+                 one, until its time is over",
+                locks[0].key
+            ),
+        }
+    }
+
+    async fn is_granted(&self, lock: Lock<'_>) -> bool {
+        self.attempt(&[lock]).await.is_ok()
+    }
+
+    async fn granted(&self, lock: Lock<'_>) -> Grant {
+        let Lock {
+            key, owner, mode, ..
+        } = lock;
+        let option = if mode.is_shared() || lock.fenced {
+            ", or refuse this option in `check`"
+        } else {
+            ""
+        };
+
+        self.attempt(&[lock])
+            .await
+            .unwrap_or_else(|Refusal { holder, .. }| {
+                panic!(
+                    "`acquire` must grant `{key}` to {owner} ({mode:?}){option}. It answered that \
+                     {holder} holds the lock"
+                )
+            })
+    }
+
+    async fn refused(&self, lock: Lock<'_>) -> Refusal {
+        let Lock {
+            key, owner, mode, ..
+        } = lock;
+        let text =
+            format!("`acquire` granted `{key}` to {owner} ({mode:?}), but another caller holds it");
+        self.attempt(&[lock]).await.expect_err(&text)
+    }
+
+    /// Retries until all locks are granted. An unsettled attempt is released first, as distlock
+    /// does.
+    async fn eventually_granted(&self, locks: &[Lock<'_>]) -> Grant {
+        let begun = Instant::now();
+        loop {
+            let Refusal {
+                index,
+                holder,
+                unsettled,
+                ..
+            } = match self.attempt(locks).await {
+                Ok(grant) => return grant,
+                Err(refusal) => refusal,
+            };
+
+            let key = locks[index].key;
+            assert!(
+                begun.elapsed() < MAX_WAIT,
+                "`{key}` must be free by now, but `acquire` answers that {holder} holds it"
+            );
+
+            if unsettled {
+                self.release(locks, &|_, _| ()).await;
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// Checks that a newcomer is refused the lock on the key.
+    async fn held(&self) {
+        self.refused(self.lock("newcomer")).await;
+    }
+
+    /// Checks that nobody holds the lock on the key, by acquiring it alone.
+    async fn free(&self) {
+        let last = self.lock("last");
+        self.eventually_granted(&[last]).await;
+        self.released(last).await;
+    }
+
+    /// Renews a lock that is held.
+    async fn renewed(&self, lock: Lock<'_>) {
+        self.renew_all(&[lock], &[true]).await;
+    }
+
+    /// Renews a lock that isn't held.
+    async fn not_renewed(&self, lock: Lock<'_>) {
+        self.renew_all(&[lock], &[false]).await;
+    }
+
+    /// Releases a lock that is held.
+    async fn released(&self, lock: Lock<'_>) {
+        self.release_all(&[lock], &[true]).await;
+    }
+
+    /// Releases a lock that isn't held.
+    async fn not_released(&self, lock: Lock<'_>) {
+        self.release_all(&[lock], &[false]).await;
+    }
+
+    /// Renews locks, and checks for each whether it was held.
+    async fn renew_all(&self, locks: &[Lock<'_>], held: &[bool]) {
+        let answers = self.renew_answers(locks).await;
+        check_answers(
+            "renew",
+            ["Lost", "Extended"],
+            locks,
+            held,
+            &answers,
+            |renewed| *renewed == Renewed::Extended,
+        );
+    }
+
+    /// Releases locks, and checks for each whether it was held.
+    async fn release_all(&self, locks: &[Lock<'_>], held: &[bool]) {
+        let answers = self.release_answers(locks).await;
+        check_answers(
+            "release",
+            ["held: false", "held: true"],
+            locks,
+            held,
+            &answers,
+            |released| released.held,
+        );
+
+        if answers.iter().flatten().any(|answer| {
+            matches!(
+                answer,
+                Ok(Released {
+                    held: true,
+                    settled: false
+                })
+            )
+        }) {
+            self.settle(
+                &locks
+                    .iter()
+                    .map(|lock| Lock {
+                        save: None,
+                        ..*lock
+                    })
+                    .collect::<Vec<_>>(),
+            )
+            .await;
+        }
+    }
+
+    /// Repeats a release until it is settled, as distlock does. The retries are bounded, because a
+    /// store that can't tell never reports `settled`.
+    async fn settle(&self, locks: &[Lock<'_>]) {
+        for pause in [1, 5, 20, 50, 100, 200, 300, 400, 0] {
+            let answers = self.release_answers(locks).await;
+            if answers
+                .iter()
+                .flatten()
+                .all(|answer| matches!(answer, Ok(Released { settled: true, .. })))
+            {
+                return;
+            }
+
+            sleep(Duration::from_millis(pause)).await;
+        }
+    }
+
+    async fn renew_answers(&self, locks: &[Lock<'_>]) -> Vec<Answers<Renewed>> {
+        let answers = Mutex::new(vec![Vec::new(); locks.len()]);
+        self.renew(locks, &|index, answer| answers.lock()[index].push(answer))
+            .await;
+        answers.into_inner()
+    }
+
+    async fn release_answers(&self, locks: &[Lock<'_>]) -> Vec<Answers<Released>> {
+        let answers = Mutex::new(vec![Vec::new(); locks.len()]);
+        self.release(locks, &|index, answer| answers.lock()[index].push(answer))
+            .await;
+        answers.into_inner()
+    }
+}
+
+/// All replies of a store for one lock. There should be exactly one.
+type Answers<T> = Vec<Result<T, StoreError>>;
+
+/// Checks that each lock has one answer, and the right one. `names` has the text of the expected
+/// answer for a lock that isn't held, and for a lock that is.
+fn check_answers<T>(
+    method: &str,
+    names: [&str; 2],
+    locks: &[Lock<'_>],
+    held: &[bool],
+    by_lock: &[Answers<T>],
+    is_held: fn(&T) -> bool,
+) {
+    for (index, (answers, held)) in by_lock.iter().zip(held).enumerate() {
+        let answer = match &answers[..] {
+            [Ok(answer)] if is_held(answer) == *held => continue,
+            [Ok(_)] => format!("`{}`", names[usize::from(!held)]),
+            [Err(error)] => format!("the error `{error}`"),
+            answers => format!("{} answers", answers.len()),
+        };
+
+        let Lock { key, owner, .. } = locks[index];
+        let expected = names[usize::from(*held)];
+        let holds = if *held { "holds" } else { "doesn't hold" };
+        panic!(
+            "`{method}` must answer `{expected}` for `locks[{index}]`, and not {answer}: {owner} \
+             {holds} `{key}`"
+        );
+    }
+}

@@ -1,0 +1,583 @@
+//! Observability: log events, metrics, and events for the application's listener.
+//!
+//! `Reporter` has a method for each thing that can happen to a lock. So log fields have the same
+//! names everywhere: `function`, `key`, `token`, `ttl`, `attempt`, `result`, and for a shared lock
+//! `kind` and `permits`.
+//!
+//! Levels: debug for normal operation and its spans, info for slow calls, duplicate calls and recoveries, warn
+//! for refusals and delays, error for a lost lock or result.
+
+mod budget;
+mod context;
+mod failures;
+#[cfg(feature = "idempotent")]
+mod jobs;
+mod listener;
+mod mistakes;
+#[cfg(feature = "idempotent")]
+mod replays;
+mod revocation;
+pub(crate) mod meters;
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use tracing::{debug, error, field, info, warn};
+
+pub(crate) use self::context::{CallContext, CallSpans, ShownKeys};
+use self::failures::MAX_WARNINGS;
+pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
+#[cfg(feature = "idempotent")]
+pub(crate) use self::jobs::{JobLog, LoggedRun, job_not_scheduled, triggers_not_read};
+pub(crate) use self::listener::{Callback, Listener};
+pub use self::listener::{LockEvent, LockEventKind};
+pub(crate) use self::meters::recorders::HAS_METRICS;
+#[cfg(feature = "idempotent")]
+pub(crate) use self::mistakes::nothing_would_finish;
+pub(crate) use self::mistakes::{
+    key_is_escaped, lock_order, not_run, polled_after_its_end, prefix_cleaned, prefix_ignored,
+    runtime_ended, unknown_variable,
+};
+#[cfg(feature = "idempotent")]
+pub(crate) use self::replays::{dropped_member, ignored_marks, shared_name};
+pub(crate) use self::revocation::revoked;
+use crate::base::text::OneLine;
+use crate::store::token::Token;
+use crate::store::{LockMode, Refusal, Released, StoreError};
+use crate::types::key::{Key, Keys, encode_hash_tag};
+use crate::{FencingToken, LockError, LostReason, Mode};
+
+/// Reports events about the locks of one acquisition to the log, the metrics and the listener.
+#[derive(Clone, Copy)]
+pub(crate) struct Reporter<'a> {
+    pub(crate) context: &'a CallContext,
+    pub(crate) keys: &'a Keys,
+    pub(crate) token: &'a Token,
+    pub(crate) mode: LockMode,
+    pub(crate) ttl: Duration,
+    /// The key under which an idempotent call saves its result.
+    pub(crate) result_key: Option<&'a Key>,
+    pub(crate) at_most_once: bool,
+}
+
+/// Logs one event for each key, with the common fields.
+macro_rules! event {
+    ($level:ident, $reporter:expr, $result:expr, { $($fields:tt)* }, $($text:tt)+) => {
+        for key in $reporter.keys.iter() {
+            $level!(
+                target: "distlock",
+                parent: &$reporter.context.caller(),
+                function = $reporter.context.logged_function(),
+                key = &*$reporter.context.shown.in_event(key.as_str()),
+                token = $reporter.token.as_str(),
+                ttl = ?$reporter.ttl,
+                kind = $reporter.kind(),
+                permits = $reporter.permits(),
+                attempt = $reporter.context.attempts(),
+                result = $result,
+                $($fields)*
+                $($text)+
+            );
+        }
+    };
+}
+
+// Declared after the macro, which it uses.
+mod slow;
+
+impl Reporter<'_> {
+    pub(crate) fn acquired(self, fencing_token: Option<FencingToken>) {
+        self.context.answered();
+        event!(
+            debug,
+            self,
+            "acquired",
+            { fencing_token = fencing_token.map(u64::from), },
+            "lock acquired"
+        );
+        self.emit(|| LockEventKind::Acquired {
+            waited: self.context.waited(),
+            fencing_token,
+        });
+    }
+
+    /// Reports that the lock was handed to the next waiter of this process.
+    pub(crate) fn passed_on(self) {
+        event!(
+            debug,
+            self,
+            "passed on",
+            {},
+            "lock passed on within the process"
+        );
+    }
+
+    /// Reports that a call reuses a lock that its task already holds.
+    pub(crate) fn nested(self) {
+        event!(
+            debug,
+            self,
+            "nested",
+            {},
+            "the calling task already holds the lock"
+        );
+        self.emit(|| LockEventKind::Nested);
+    }
+
+    /// Reports that the call has found a saved result. `error` is set if the result can't be used.
+    pub(crate) fn replayed(self, error: Option<&LockError>) {
+        let waited = self.context.waited();
+        if let Some(error) = error {
+            match error {
+                LockError::DifferentRequest { reason, .. } => self.not_replayed(
+                    Some(reason),
+                    "the saved result belongs to another request; the function didn't run",
+                ),
+                _ => self.not_replayed(
+                    None,
+                    "the work was done before, but its saved result can't be read; the function \
+                     didn't run",
+                ),
+            }
+            return self.gave_up(error, waited);
+        }
+
+        event!(
+            debug,
+            self,
+            "replayed",
+            {},
+            "the work was done before; its saved result is returned"
+        );
+        self.emit(|| LockEventKind::Replayed { waited });
+    }
+
+    /// Reports that `recover` is asked in place of a saved result.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn recovering_unreadable(self) {
+        let text =
+            "the work was done before, but its saved result can't be read; `recover` is asked";
+        self.not_replayed(None, text);
+    }
+
+    /// Reports that the key is in doubt after an attempt that differs from this call for `reason`.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn other_request_in_doubt(self, reason: &str) {
+        self.emit(|| LockEventKind::InDoubt { outcome: "refused" });
+        let text = "the key is in doubt, and belongs to another request; the function didn't run";
+        self.not_replayed(Some(reason), text);
+    }
+
+    /// Warns of a record that the call can't use. Clients can cause that at will, so beyond a budget
+    /// this logs at debug level.
+    fn not_replayed(self, reason: Option<&str>, text: &str) {
+        let reason = reason.map(|reason| field::display(OneLine(reason)));
+
+        let budget = &self.context.failures.refused_replays;
+        if budget.take(MAX_WARNINGS) {
+            let suppressed = Some(budget.take_suppressed()).filter(|lines| *lines > 0);
+            event!(warn, self, "not replayed", { reason, suppressed, }, "{text}");
+        } else {
+            budget.suppress();
+            event!(debug, self, "not replayed", { reason, }, "{text}");
+        }
+    }
+
+    fn gave_up(self, error: &LockError, waited: Duration) {
+        // All replicas of a job but one find its run held. That must raise no alert.
+        if self.context.is_quiet && error.is_busy() {
+            return;
+        }
+
+        self.emit(|| LockEventKind::GaveUp {
+            error: error.to_string(),
+            reason: error.label(),
+            waited,
+        });
+    }
+
+    /// Reports that an idempotent call was dropped while its function ran.
+    pub(crate) fn dropped(self) {
+        self.emit(|| LockEventKind::Dropped {});
+
+        // The only idempotent call that is quiet is the one around a job's run.
+        let text = if self.context.is_quiet {
+            "a job's future was dropped during a run, so the run is cut off, and may be repeated; \
+             end a job with `stop_job` or `shutdown`, which let the run finish"
+        } else {
+            "an idempotent call was dropped while its function ran, so the next call may repeat \
+             the work; set `on_drop = finish`, and call `shutdown` before the runtime ends"
+        };
+        event!(warn, self, "dropped", {}, "{text}");
+    }
+
+    /// Reports that an at-most-once function was dropped by code inside the future that was to
+    /// finish it.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn dropped_inside_finisher(self) {
+        event!(
+            warn,
+            self,
+            "dropped",
+            {},
+            "the function was cut off midway, so its key is in doubt: a timeout, a `select!`, a \
+             `try_join!` or a lost outer lock has dropped it inside `FinishLayer`, `finish_on_drop` \
+             or a job; add a timeout after `FinishLayer` with `Router::layer`, and before \
+             `FinishLayer` in a `ServiceBuilder` or a tuple; or wrap the call itself in \
+             `distlock::finish_on_drop(async move {{ .. }})`"
+        );
+    }
+
+    /// Reports what a call with `at_most_once` has done about a doubt.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn doubt(self, outcome: &'static str, text: &str) {
+        self.emit(|| LockEventKind::InDoubt { outcome });
+        event!(warn, self, "in doubt", { outcome, }, "{text}");
+    }
+
+    /// Reports that the store has kept refusing a result. `has_tombstone` says whether a tombstone
+    /// was saved in its place.
+    pub(crate) fn saving_refused(self, error: &StoreError, has_tombstone: bool) {
+        if has_tombstone {
+            self.result_unusable(&self.redact(error));
+        } else {
+            self.result_lost(&self.redact(error));
+        }
+    }
+
+    /// Reports that the work is recorded as done, but has no result to replay.
+    pub(crate) fn result_unusable(self, why: &str) {
+        self.not_saved(&format!(
+            "{why}; further calls get an error, or ask `recover`"
+        ));
+    }
+
+    /// Reports that the store has no record that the work is done.
+    pub(crate) fn result_lost(self, why: &str) {
+        let consequence = if self.at_most_once {
+            "the key is in doubt"
+        } else {
+            "the next call runs the function again"
+        };
+        self.not_saved(&format!("{why}; {consequence}"));
+    }
+
+    /// Reports a failed attempt to save a result, which will be retried.
+    pub(crate) fn saving_failed(self, error: &StoreError) {
+        let text = "the result of the call couldn't be saved, trying again";
+        self.log_failure("not saved yet", error, None, text, text);
+    }
+
+    /// Reports that later calls won't get the result.
+    fn not_saved(self, why: &str) {
+        self.emit(|| LockEventKind::NotSaved {
+            reason: why.to_owned(),
+        });
+        event!(
+            error,
+            self,
+            "not saved",
+            {},
+            "the result of the call can't be saved: {why}"
+        );
+    }
+
+    /// Reports that the lock is held by somebody else.
+    pub(crate) fn refused(self, refusal: &Refusal, finality: Finality) {
+        let Refusal {
+            holder, remaining, ..
+        } = refusal;
+
+        // A caller that has only waited in the local queue has made no attempt to report.
+        if self.context.attempts() > 0 {
+            self.emit(|| LockEventKind::Refused {
+                holder: holder.clone(),
+                remaining: *remaining,
+            });
+        }
+
+        // All replicas of a job but one are refused at each due time. And a refusal on the result's
+        // key is a duplicate of a running call. Neither is a warning.
+        let is_last = finality == Finality::Last;
+        if is_last && self.context.is_quiet {
+            event!(debug, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
+        } else if is_last
+            && self.result_key.is_some()
+            && self.result_key == self.keys.iter().nth(refusal.index)
+        {
+            event!(
+                info,
+                self,
+                "refused",
+                { holder, ?remaining, },
+                "lock refused: the same work is in progress"
+            );
+        } else if is_last {
+            event!(warn, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
+        } else {
+            event!(debug, self, "refused", { holder, ?remaining, }, "lock refused, trying again");
+        }
+    }
+
+    /// Reports that a request to acquire the lock has failed.
+    pub(crate) fn failed(self, error: &StoreError) {
+        self.emit(|| LockEventKind::Failed {
+            error: error.to_string(),
+        });
+        let text = "request for the lock failed";
+        self.log_failure("failed", error, None, text, text);
+    }
+
+    /// Reports a grant whose reply arrived after its lease had ended.
+    pub(crate) fn late_grant(self) {
+        self.emit(|| LockEventKind::Failed {
+            error: "it was granted after its lease had ended".to_owned(),
+        });
+        self.warn_within_budget("late", "lock granted after its lease had ended; not used");
+    }
+
+    /// Reports a renewal. `late` is its delay after the scheduled time.
+    pub(crate) fn renewed(self, late: Duration, remaining: Duration) {
+        self.context.answered();
+        self.emit(|| LockEventKind::Renewed { late });
+        event!(debug, self, "renewed", { ?remaining, }, "lease extended");
+    }
+
+    pub(crate) fn renewal_failed(self, error: &StoreError, remaining: Duration) {
+        self.emit(|| LockEventKind::RenewalFailed {
+            error: error.to_string(),
+            remaining,
+        });
+        let warning = "renewal failed, trying again until the lease ends";
+        self.log_failure("unknown", error, Some(remaining), warning, "renewal failed");
+    }
+
+    pub(crate) fn lost(self, reason: LostReason, held_for: Duration) {
+        self.emit(|| LockEventKind::Lost { reason, held_for });
+        event!(error, self, "lost", { ?reason, ?held_for, }, "lock lost: {reason}");
+    }
+
+    /// Reports that a shutdown has stopped a leader. This is a warning and not an error, because
+    /// every deployment stops a leader.
+    pub(crate) fn leader_stopped(self, held_for: Duration) {
+        self.emit(|| LockEventKind::Lost {
+            reason: LostReason::Shutdown,
+            held_for,
+        });
+        event!(
+            warn,
+            self,
+            "lost",
+            { reason = ?LostReason::Shutdown, ?held_for, },
+            "the leader didn't return before the deadline of the shutdown; have it await \
+             `lease.stopping()`"
+        );
+    }
+
+    /// Reports that the call no longer holds the lock, whether it was released or lost.
+    pub(crate) fn ended(self, held_for: Duration) {
+        self.hold_ended(held_for);
+        self.emit(|| LockEventKind::Ended { held_for });
+    }
+
+    pub(crate) fn released(self, released: Released) {
+        let result = if released.held {
+            "released"
+        } else {
+            "not held"
+        };
+        event!(debug, self, result, {}, "lock released");
+    }
+
+    pub(crate) fn release_failed(self, error: &StoreError) {
+        self.emit(|| LockEventKind::ReleaseFailed {
+            error: error.to_string(),
+        });
+        let warning = "release failed, trying again until the key has expired";
+        self.log_failure("unknown", error, None, warning, "release failed");
+    }
+
+    /// Reports that the watchdog has released a lock that a call had, or may have, left behind.
+    pub(crate) fn cleaned_up(self, released: Released) {
+        self.released(released);
+        self.emit(|| LockEventKind::Reclaimed {
+            freed: released.held,
+        });
+    }
+
+    /// Reports that distlock has given up releasing the lock.
+    pub(crate) fn left_to_expire(self, why: &str) {
+        self.emit(|| LockEventKind::LeftToExpire);
+        self.warn_within_budget(
+            "left",
+            &format!("lock could not be freed and is left to expire: {why}"),
+        );
+    }
+
+    /// Logs `warning` for the call's first failure in a row, if the rate limit allows it. Otherwise
+    /// logs `text` at debug level.
+    fn log_failure(
+        self,
+        result: &str,
+        error: &StoreError,
+        remaining: Option<Duration>,
+        warning: &str,
+        text: &str,
+    ) {
+        let remaining = remaining.map(field::debug);
+        if self.context.warns_of_failure(error) {
+            event!(warn, self, result, { error = self.redact(error), remaining, }, "{warning}");
+        } else {
+            event!(debug, self, result, { error = self.redact(error), remaining, }, "{text}");
+        }
+    }
+
+    /// Logs `text` as a warning if the rate limit allows it, and otherwise at debug level.
+    fn warn_within_budget(self, result: &str, text: &str) {
+        if self.context.failures.allows_transient_warning() {
+            event!(warn, self, result, {}, "{text}");
+        } else {
+            event!(debug, self, result, {}, "{text}");
+        }
+    }
+
+    /// Returns the log field `kind`, which only shared locks have.
+    fn kind(self) -> Option<&'static str> {
+        match self.mode {
+            LockMode::Exclusive => None,
+            LockMode::Read => Some("read"),
+            LockMode::Permits(_) => Some("permit"),
+        }
+    }
+
+    fn permits(self) -> Option<u32> {
+        if let LockMode::Permits(permits) = self.mode {
+            Some(permits)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the error's text for the log. A server may quote a key in it, so keys are replaced
+    /// by their hashes if the log must not show them.
+    fn redact(self, error: &StoreError) -> String {
+        let shown = self.context.shown;
+        let mut text = error.to_string();
+        if !shown.in_events {
+            for key in self.keys.iter().map(Key::as_str) {
+                // Redis has the key as a hash tag, and the other stores have it unchanged.
+                let hash = shown.in_event(key);
+                let hash_tag = encode_hash_tag(key);
+                let parts = text.split(&*hash_tag);
+                let parts: Vec<_> = parts.map(|part| part.replace(key, &hash)).collect();
+                text = parts.join(&*hash);
+            }
+        }
+        text
+    }
+
+    /// Sends an event to the metrics and the listener. If there is neither, `make` isn't called.
+    fn emit(self, make: impl FnOnce() -> LockEventKind) {
+        if !self.context.listens() {
+            return;
+        }
+
+        let kind = make();
+        if HAS_METRICS {
+            meters::count(self, &kind);
+        }
+
+        if let Some(listener) = &self.context.listener {
+            for key in self.keys.iter() {
+                listener.send(self.event(key, kind.clone()));
+            }
+        }
+    }
+
+    fn event(self, key: &Key, kind: LockEventKind) -> LockEvent {
+        let mode = match self.mode {
+            LockMode::Exclusive => Some(Mode::Exclusive),
+            LockMode::Read => Some(Mode::Read),
+            LockMode::Permits(_) => None,
+        };
+
+        LockEvent {
+            key: key.to_string(),
+            function: self.context.function,
+            mode,
+            permits: self.permits(),
+            token: self.token.as_str().to_owned(),
+            attempt: u64::from(self.context.attempts()),
+            kind,
+            missed: 0,
+        }
+    }
+}
+
+/// Whether a refusal is the one with which the call gives up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Finality {
+    Interim,
+    Last,
+}
+
+/// Tracks the phase in which a call tries to get its locks, and reports its end exactly once.
+/// Dropping this reports a cancellation. It holds `None` if there are no metrics and no listener.
+pub(crate) struct Search<'a>(Option<Reporter<'a>>);
+
+impl<'a> Search<'a> {
+    pub(crate) fn begin(reporter: Reporter<'a>) -> Search<'a> {
+        Search(reporter.context.listens().then_some(reporter))
+    }
+
+    /// Reports that the call has its locks. `nested` says that its task already held them.
+    pub(crate) fn found(mut self, nested: bool) {
+        // A listener gets an event for each lock instead.
+        if let Some(reporter) = self.0.take()
+            && HAS_METRICS
+        {
+            meters::found(reporter, nested);
+        }
+    }
+
+    /// Ends the phase without a report. `Reporter::replayed` follows once the result is parsed.
+    pub(crate) fn found_result(mut self) {
+        self.0 = None;
+    }
+
+    pub(crate) fn gave_up(mut self, error: &LockError) {
+        if let Some(reporter) = self.0.take() {
+            reporter.gave_up(error, reporter.context.waited());
+        }
+    }
+}
+
+impl Drop for Search<'_> {
+    fn drop(&mut self) {
+        if let Some(reporter) = self.0.take() {
+            reporter.emit(|| LockEventKind::Cancelled {
+                waited: reporter.context.waited(),
+            });
+        }
+    }
+}
+
+/// Runs application code, and catches a panic. The `Err` is the panic's message.
+pub(crate) fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
+        let text = panic_text(&*panic).unwrap_or("not with a text").to_owned();
+        // Dropping the payload may panic, too. Leak the second payload, whose drop could panic
+        // again.
+        if let Err(again) = catch_unwind(AssertUnwindSafe(|| drop(panic))) {
+            std::mem::forget(again);
+        }
+        text
+    })
+}
+
+/// Returns the message of a panic, if its payload is a string.
+pub(crate) fn panic_text(panic: &dyn Any) -> Option<&str> {
+    let text = panic.downcast_ref().map(String::as_str);
+    text.or(panic.downcast_ref().copied())
+}

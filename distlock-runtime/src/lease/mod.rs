@@ -1,0 +1,504 @@
+//! Leases: how long a held lock can be relied on, how it is renewed, and how it is released if its
+//! call can't do that.
+//!
+//! # Data
+//!
+//! A [`Lease`] is shared by a call and the [`Watchdog`]. Its state is one atomic [`Phase`]:
+//!
+//! ```text
+//!               ┌─ the call ends ─▶ Ended ─ the release finds the lock gone ─┐
+//! Until(time) ──┤                                                            ▼
+//!   ▲   │       └─ the time passes, the store reports a loss, shutdown ─▶ Lost(reason)
+//!   └───┘ a renewal succeeds in time
+//! ```
+//!
+//! The watchdog is a thread with a schedule (`schedule.rs`) of leases to renew and of *cleanups*. A
+//! cleanup (`cleanup.rs`) is a release that is retried in the background.
+//!
+//! # Steps
+//!
+//! 1. After a grant, [`Watchdog::watch`] creates the lease and schedules its first renewal.
+//! 2. The watchdog renews it about every third of its ttl (`timing.rs`, `renewals.rs`).
+//! 3. The call takes the lease out of the schedule, ends it, and releases the lock (`release.rs`).
+//!    With a result to save, the lease is renewed until the store has the result.
+//! 4. If the call is dropped or its release fails, the lock becomes a cleanup (`cleanup_task.rs`).
+//!
+//! # Invariants
+//!
+//! - The deadline counts from before the request was sent, minus a margin for clock drift. So the
+//!   lease ends here before the lock expires in the store.
+//! - Expiry doesn't depend on the watchdog: every check compares the deadline with the clock.
+//! - Each change of phase is a compare-and-swap, and none leads from `Ended` or `Lost` back to
+//!   `Until`. So a late renewal can't revive a lease, and a loss is announced exactly once.
+//!
+//! A nested call's lease has no deadline of its own (`nesting.rs`). Work that outlives its call can
+//! delay the release (`retention.rs`).
+
+mod phase;
+mod nesting;
+mod mark;
+mod retention;
+mod stopping;
+mod timing;
+mod watchdog;
+mod preflight;
+mod thread;
+mod renewals;
+mod cleanup_task;
+mod release;
+mod save;
+mod shared;
+mod schedule;
+mod cleanup;
+mod pending;
+mod unsaved;
+mod transaction;
+
+use std::fmt;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::task::Waker;
+use std::time::Duration;
+
+use futures_util::future::select_all;
+use futures_util::task::AtomicWaker;
+use tokio::sync::{Notify, Semaphore};
+
+use self::phase::{AtomicPhase, Phase};
+pub(crate) use self::release::{ReleaseOutcome, release};
+pub(crate) use self::retention::Retention;
+#[cfg(feature = "idempotent")]
+pub(crate) use self::save::{TOMBSTONE, save};
+pub(crate) use self::timing::{Progress, deadline};
+pub(crate) use self::watchdog::{Parked, Watchdog};
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::base::sync::{Mutex, MutexGuard, when};
+use crate::events::Reporter;
+use crate::request::{Acquisition, Request};
+use crate::types::key::Key;
+use crate::types::options::Settings;
+use crate::{FencingToken, LockError, LostReason, events};
+
+/// Tells whether a lock is still held. A lease is cheap to clone. It can't release the lock, and
+/// only [`spawn_blocking`](Self::spawn_blocking) keeps it alive.
+///
+/// In an annotated function, `lease = lease` creates a variable of this type.
+///
+/// # Examples
+///
+/// ```
+/// use distlock::LockManager;
+/// use std::time::Duration;
+///
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), distlock::LockError> {
+/// let locks = LockManager::in_memory();
+/// let guard = locks.lock("order:42").acquire().await?;
+/// let lease = guard.lease().clone();
+/// assert!(lease.is_held() && lease.remaining() > Duration::from_secs(29));
+///
+/// guard.release().await?;
+/// assert!(lease.ensure_held().is_err());
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct Lease(Arc<Inner>);
+
+/// The shared state of a lease. The fields that a renewal needs come first, to fit in few cache
+/// lines: with thousands of leases, renewals mostly wait for memory.
+#[repr(C)]
+struct Inner {
+    /// The renewal state, while the lease is in the watchdog's schedule. Changes only under the
+    /// schedule's mutex.
+    progress: Mutex<Option<Progress>>,
+    /// A unique number. It orders the leases that are due at the same time.
+    number: u64,
+    state: AtomicPhase,
+    acquisition: Acquisition,
+    /// The time, in nanoseconds, before which no renewal has to check the horizons of marks.
+    next_horizon_check: AtomicU64,
+    /// The state of at-most-once calls.
+    attempts: OnceLock<Box<Mutex<mark::Attempts>>>,
+    /// The leases that hold the locks of a nested call. Empty for any other call.
+    outer: Box<[Lease]>,
+    /// The fencing token. A nested call may set or raise it.
+    fencing_token: Mutex<Option<FencingToken>>,
+    /// The time from which `max_hold` counts.
+    acquired: Time,
+    /// When the lock was lost, if it was.
+    lost_at: OnceLock<Time>,
+    /// The index of the key that was lost first.
+    lost_key: AtomicUsize,
+    /// Notified of the loss, of the start of a shutdown and, for [`Lease::stopping`], of the
+    /// release.
+    lost: Notify,
+    stop: stopping::Stop,
+    /// The task that polls the function. Woken if the lock is lost.
+    body: AtomicWaker,
+    /// The leases of nested calls. Their tasks are woken when this lease ends, because a nested
+    /// call may have moved to another task.
+    nested: Mutex<Vec<Weak<Inner>>>,
+    transaction: transaction::Transaction,
+    /// The state that all [`Retention`]s share. `None` once the lease is *sealed*: its release has
+    /// begun, and it can't be retained any more.
+    retention: Mutex<Option<Weak<retention::Retained>>>,
+    /// For each key, the read-write lock with which concurrent nested calls exclude each other.
+    nested_locks: OnceLock<Box<[Arc<Semaphore>]>>,
+}
+
+impl Lease {
+    /// Returns an ended lease, for a function body that runs outside of its call.
+    pub(crate) fn none() -> Lease {
+        let acquisition = Acquisition::new(Arc::new(Request::nothing()));
+        Lease::new(
+            acquisition,
+            None,
+            Box::default(),
+            Time::default(),
+            Phase::Ended,
+        )
+    }
+
+    /// Creates a lease, without adding it to the schedule.
+    fn new(
+        acquisition: Acquisition,
+        fencing_token: Option<FencingToken>,
+        outer: Box<[Lease]>,
+        acquired: Time,
+        phase: Phase,
+    ) -> Lease {
+        static NUMBER: AtomicU64 = AtomicU64::new(0);
+        Lease(Arc::new(Inner {
+            acquisition,
+            next_horizon_check: Time::FAR_FUTURE.as_nanos().into(),
+            attempts: OnceLock::new(),
+            outer,
+            fencing_token: Mutex::new(fencing_token),
+            acquired,
+            state: AtomicPhase::new(phase),
+            lost_at: OnceLock::new(),
+            lost_key: AtomicUsize::new(0),
+            lost: Notify::new(),
+            stop: stopping::Stop::default(),
+            number: NUMBER.fetch_add(1, Ordering::Relaxed),
+            progress: Mutex::default(),
+            body: AtomicWaker::new(),
+            nested: Mutex::default(),
+            transaction: transaction::Transaction::default(),
+            retention: Mutex::new(Some(Weak::new())),
+            nested_locks: OnceLock::new(),
+        }))
+    }
+
+    /// Returns the key of the lock. If there are several, this is the one that was given first. So
+    /// in an idempotent call, it names the work.
+    pub fn key(&self) -> &str {
+        self.request().keys.given_first().as_str()
+    }
+
+    /// Returns the keys of all locks that were taken together, in the order in which they were
+    /// taken.
+    pub fn keys(&self) -> impl Iterator<Item = &str> {
+        self.request().keys.iter().map(Key::as_str)
+    }
+
+    /// Returns the token of this acquisition: a UUID, which the log shows, too.
+    ///
+    /// The store shows it, too. Calls of one process that pass the lock on to each other share the
+    /// token.
+    pub fn token(&self) -> &str {
+        self.0.acquisition.token()
+    }
+
+    /// Returns the fencing token, if the request asked for one.
+    ///
+    /// A call inside a locked function reuses the lock of the outer call, and also its token. All
+    /// keys of one call have the same token. A nested call that adds keys gets a higher one, and
+    /// from then on this method returns that for the outer call, too.
+    pub fn fencing_token(&self) -> Option<FencingToken> {
+        if !self.settings().fencing_token {
+            return None;
+        }
+        self.any_fencing_token()
+    }
+
+    /// Returns the time until the lease ends, if no renewal succeeds. It is zero if the lock was
+    /// lost or released.
+    ///
+    /// The lease ends a little earlier than the lock in the store, so that your function stops in
+    /// time.
+    pub fn remaining(&self) -> Duration {
+        match (
+            self.0.state.phase(),
+            self.0.outer.iter().map(Lease::remaining).min(),
+        ) {
+            (Phase::Until(_), Some(of_outer)) => of_outer,
+            (Phase::Until(deadline), None) => deadline.remaining(),
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Returns `true` if the lock is held at this moment.
+    pub fn is_held(&self) -> bool {
+        !self.remaining().is_zero()
+    }
+
+    /// Returns an error if the lock is no longer held. Call it right before a step that can't be
+    /// undone.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::Lost`] if the lock was lost. After a release, its reason is
+    /// [`LostReason::Released`].
+    pub fn ensure_held(&self) -> Result<(), LockError> {
+        self.check().map_err(|reason| self.lost_error(reason))
+    }
+
+    /// Waits until the lock is lost, and returns the reason. If the lock is released, this waits
+    /// for ever.
+    ///
+    /// # Cancel safety
+    ///
+    /// You can drop the future and call this again. It reports a loss that happened meanwhile.
+    pub async fn lost(&self) -> LostReason {
+        select_all(self.roots().into_iter().map(|root| boxed(root.own_loss())))
+            .await
+            .0
+    }
+
+    /// Waits until this root lease is lost.
+    async fn own_loss(&self) -> LostReason {
+        when(&self.0.lost, || {
+            self.check()
+                .err()
+                .filter(|reason| *reason != LostReason::Released)
+        })
+        .await
+    }
+
+    /// Returns whether an ended lease is still being renewed for its unsaved result, so that the
+    /// store still has its locks.
+    pub(crate) fn is_kept_for_result(&self) -> bool {
+        self.progress()
+            .is_some_and(|progress| Time::now() < progress.end())
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Option<Progress>> {
+        self.0.progress.lock()
+    }
+
+    pub(crate) fn request(&self) -> &Arc<Request> {
+        &self.0.acquisition.request
+    }
+
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.request().settings
+    }
+
+    pub(crate) fn reporter(&self) -> Reporter<'_> {
+        self.0.acquisition.reporter()
+    }
+
+    pub(crate) fn acquisition(&self) -> &Acquisition {
+        &self.0.acquisition
+    }
+
+    /// Returns the fencing token that came with the lock, even if this call didn't ask for one.
+    pub(crate) fn any_fencing_token(&self) -> Option<FencingToken> {
+        *self.0.fencing_token.lock()
+    }
+
+    /// Checks that the lock is held, and marks the lease as lost if its deadline has passed. After
+    /// a release, the error is [`LostReason::Released`].
+    pub(crate) fn check(&self) -> Result<(), LostReason> {
+        match (self.0.state.phase(), &*self.0.outer) {
+            (Phase::Ended, _) => Err(LostReason::Released),
+            (Phase::Lost(reason), _) => Err(reason),
+            (Phase::Until(deadline), []) => self.check_at(deadline, Time::now()),
+            (Phase::Until(_), outer) => outer.iter().try_for_each(Lease::check),
+        }
+    }
+
+    /// Marks the lease as lost if `deadline` has passed at `now`.
+    fn check_at(&self, deadline: Time, now: Time) -> Result<(), LostReason> {
+        if now < deadline {
+            return Ok(());
+        }
+
+        let reason = match self.settings().max_hold {
+            Some(max_hold) if self.hold_age() >= max_hold => LostReason::HeldTooLong,
+            _ => LostReason::Expired,
+        };
+
+        // The watchdog may have extended the lease since `deadline` was read, so the
+        // compare-and-swap tests the current deadline again.
+        let is_over = |phase| matches!(phase, Phase::Until(deadline) if deadline <= now);
+        match self.0.state.change_if(is_over, Phase::Lost(reason)) {
+            Ok(_) => {
+                self.announce(reason);
+                Err(reason)
+            }
+            Err(Phase::Until(_)) => Ok(()),
+            Err(Phase::Lost(reason)) => Err(reason),
+            Err(Phase::Ended) => Err(LostReason::Released),
+        }
+    }
+
+    /// Moves the deadline to `until`. Returns `false` if the lease is over at `now`: the function
+    /// may already have seen the loss, so the lease must stay lost.
+    fn extend(&self, until: Time, now: Time) -> bool {
+        let lasts = |phase| matches!(phase, Phase::Until(deadline) if now < deadline);
+        self.0.state.change_if(lasts, Phase::Until(until)).is_ok()
+    }
+
+    /// Marks the lease as lost, unless it is already lost or ended. `key` is the index of the lost
+    /// key.
+    pub(crate) fn lose(&self, reason: LostReason, key: usize) {
+        self.lose_if(|phase| matches!(phase, Phase::Until(_)), reason, key);
+    }
+
+    fn lose_if(&self, test: impl Fn(Phase) -> bool, reason: LostReason, key: usize) {
+        // Store the key first, because the call may see the new phase before it is woken. If two
+        // losses race, either key is a lost one.
+        if test(self.0.state.phase()) {
+            self.0.lost_key.store(key, Ordering::Relaxed);
+        }
+
+        if self.0.state.change_if(test, Phase::Lost(reason)).is_ok() {
+            self.announce(reason);
+        }
+    }
+
+    /// Ends the lease because its call ends. Returns the time that it had left.
+    ///
+    /// # Errors
+    ///
+    /// The reason, if the lock was lost before.
+    pub(crate) fn end(&self) -> Result<Duration, LostReason> {
+        // A lease whose deadline has passed is lost, even if nobody has noticed that yet.
+        let now = Time::now();
+        if let Phase::Until(deadline) = self.0.state.phase() {
+            self.check_at(deadline, now)?;
+        }
+
+        match self
+            .0
+            .state
+            .change_if(|phase| matches!(phase, Phase::Until(_)), Phase::Ended)
+        {
+            Ok(Phase::Until(deadline)) => {
+                self.wake_nested();
+                self.wake_stopping();
+                Ok(deadline.saturating_since(now))
+            }
+            Err(Phase::Lost(reason)) => Err(reason),
+            _ => Ok(Duration::ZERO),
+        }
+    }
+
+    /// Marks an ended lease as lost, because its release has found the lock gone.
+    pub(crate) fn was_gone(&self, key: usize) {
+        self.lose_if(|phase| phase == Phase::Ended, LostReason::Gone, key);
+    }
+
+    /// Returns whether the call has ended the lease, and no loss is known.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.0.state.phase() == Phase::Ended
+    }
+
+    /// Reports a loss, and wakes everything that depends on the lease. Only the thread that has
+    /// changed the phase calls this.
+    fn announce(&self, reason: LostReason) {
+        self.0.lost_at.get_or_init(Time::now);
+
+        // Log first: the caller may exit the process as soon as it wakes. If the log panics, the
+        // caller must still wake.
+        let reporter = self.reporter();
+        let _ = events::contained(|| match reason {
+            LostReason::Shutdown if self.settings().leads => {
+                reporter.leader_stopped(self.held_for());
+            }
+            _ => reporter.lost(reason, self.held_for()),
+        });
+
+        self.0.body.wake();
+        self.wake_nested();
+        self.0.lost.notify_waiters();
+
+        // The body may run on without its lock, and its marks have to show that to successors.
+        for mark in self.marks() {
+            mark.outlive_lease();
+        }
+    }
+
+    #[cfg(feature = "postgres")]
+    pub(crate) fn acquired(&self) -> Time {
+        self.0.acquired
+    }
+
+    /// Returns how long the lock has been held, or was held until its loss.
+    pub(crate) fn held_for(&self) -> Duration {
+        self.0
+            .lost_at
+            .get()
+            .copied()
+            .unwrap_or_else(Time::now)
+            .saturating_since(self.0.acquired)
+    }
+
+    /// Returns the time since the loss was noticed, or zero if there was none.
+    pub(crate) fn lost_for(&self) -> Duration {
+        self.0
+            .lost_at
+            .get()
+            .map_or(Duration::ZERO, |lost_at| lost_at.age())
+    }
+
+    /// Returns the error for a loss. In a nested call, it names the key of the outer lease that was
+    /// lost.
+    pub(crate) fn lost_error(&self, reason: LostReason) -> LockError {
+        let lease = self
+            .roots()
+            .into_iter()
+            .find(|root| root.0.state.phase() == Phase::Lost(reason))
+            .unwrap_or(self);
+        let key = lease
+            .request()
+            .keys
+            .at(lease.0.lost_key.load(Ordering::Relaxed));
+
+        LockError::Lost {
+            key: key.to_string(),
+            reason,
+            held_for: lease.held_for(),
+        }
+    }
+
+    /// Registers the task that polls the function, to be woken if the lock is lost.
+    pub(crate) fn watch_body(&self, waker: &Waker) {
+        self.0.body.register(waker);
+    }
+
+    pub(crate) fn downgrade(&self) -> WeakLease {
+        WeakLease(Arc::downgrade(&self.0))
+    }
+}
+
+/// A weak reference to a [`Lease`].
+pub(crate) struct WeakLease(Weak<Inner>);
+
+impl WeakLease {
+    pub(crate) fn upgrade(&self) -> Option<Lease> {
+        self.0.upgrade().map(Lease)
+    }
+}
+
+impl fmt::Debug for Lease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lease")
+            .field("keys", &self.keys().collect::<Vec<_>>())
+            .field("token", &self.token())
+            .field("remaining", &self.remaining())
+            .finish()
+    }
+}

@@ -1,0 +1,286 @@
+//! `hold` and `save` as SQL, for any driver.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fmt;
+use std::iter::successors;
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use crate::base::erased::sort_by_key;
+use crate::base::sync::Mutex;
+use crate::base::text::OneLine;
+#[cfg(feature = "idempotent")]
+use crate::call::saved_text;
+use crate::lease::Lease;
+use crate::manager::expand_sql;
+use crate::store::StoreError;
+use crate::types::error::invalid;
+use crate::{LockError, LostReason};
+
+/// The SQL of [`hold`](super::hold) or `save`, for libraries such as Diesel. It has one parameter
+/// of type `text`.
+///
+/// Send it within your transaction. On a pool or a bare connection it succeeds, and protects
+/// nothing.
+#[must_use = "nothing is held or saved until the statement is sent"]
+pub struct Statement {
+    sql: &'static str,
+    parameter: String,
+    lease: Lease,
+}
+
+/// Returns the statement that does what [`hold`](super::hold) does.
+///
+/// # Errors
+///
+/// [`LockError::Lost`] if the lease has ended, and [`LockError::InvalidOption`] if it is from
+/// another store than PostgreSQL.
+pub fn hold_statement(lease: &Lease) -> Result<Statement, LockError> {
+    Ok(Statement {
+        sql: sql(Function::Hold, lease)?,
+        parameter: hold_parameter(lease),
+        lease: lease.clone(),
+    })
+}
+
+/// Returns the statement that does what [`save`](super::save) does. From now on, the call saves its
+/// result in no other way.
+///
+/// # Errors
+///
+/// Those of [`hold_statement`], and [`LockError::InvalidOption`] if the call isn't
+/// [idempotent](crate::LockRequest::idempotent).
+#[cfg(feature = "idempotent")]
+pub fn save_statement<T: serde::Serialize>(
+    lease: &Lease,
+    result: &T,
+) -> Result<Statement, LockError> {
+    let mark = lease
+        .request()
+        .result_key()
+        .and_then(|key| lease.mark_deletion(key));
+    let function = match mark {
+        Some(_) => Function::SaveAndUnmark,
+        None => Function::Save,
+    };
+    let sql = sql(function, lease)?;
+
+    let mut call = saving_call(lease, result)?;
+    if let (Some(mark), Some(call)) = (mark, call.as_object_mut()) {
+        call.insert("mark".to_owned(), json!([mark.key, mark.text]));
+    }
+
+    Ok(Statement {
+        sql,
+        parameter: call.to_string(),
+        lease: lease.clone(),
+    })
+}
+
+impl Statement {
+    /// Returns the SQL, which names the lock manager's schema.
+    pub fn sql(&self) -> &'static str {
+        self.sql
+    }
+
+    /// Returns the value for `$1`.
+    pub fn parameter(&self) -> &str {
+        &self.parameter
+    }
+
+    /// Converts your library's error for this statement. If the lock isn't held any more, this ends
+    /// the lease, and returns [`LockError::Lost`]. Any other error becomes the source of a
+    /// [`LockError::Store`], also if the transaction's snapshot is older than the lock.
+    pub fn explain(&self, error: impl Into<Box<dyn Error + Send + Sync>>) -> LockError {
+        let error = error.into();
+
+        // Match on the message, because Diesel drops an SQLSTATE that it doesn't know. No server
+        // translates the messages of distlock's own SQL functions.
+        let causes = successors(Some(&*error as &(dyn Error + 'static)), |error| {
+            (*error).source()
+        });
+        let texts: Vec<String> = causes.map(ToString::to_string).collect();
+        let says = |message: &str| texts.iter().any(|text| text.contains(message));
+
+        let mut keys = self.lease.roots().into_iter().flat_map(Lease::keys);
+        if keys.any(|key| says(&format!("the lock `{key}` is not held any more"))) {
+            return self.lost();
+        }
+
+        let is_hidden = |level: &&str| says(&format!("the lock `invisible under {level}`"));
+        if let Some(level) = ["REPEATABLE READ", "SERIALIZABLE"]
+            .into_iter()
+            .find(is_hidden)
+        {
+            let text = format!(
+                "this {level} transaction can't see the lock: unless that was lost just now, the \
+                 transaction took its snapshot before the lock was acquired; take the lock before \
+                 the transaction's first query, or use READ COMMITTED"
+            );
+            return self.failed(StoreError::permanent(text));
+        }
+
+        let text = format!(
+            "the database of this transaction failed: {}",
+            OneLine(&error.to_string())
+        );
+        // The last two are PostgreSQL's own messages. On a server with another locale they don't
+        // match, and the error counts as transient.
+        let needs_fix = [
+            "already has a result",
+            "does not exist",
+            "permission denied",
+        ]
+        .into_iter()
+        .any(says);
+        let source = if needs_fix {
+            StoreError::permanent(text)
+        } else {
+            StoreError::transient(text)
+        };
+        self.failed(source.with_source(error))
+    }
+
+    /// Marks the lease and the leases that it depends on as lost, and returns the error.
+    fn lost(&self) -> LockError {
+        for root in self.lease.roots() {
+            root.lose(LostReason::Gone, 0);
+        }
+        self.lease.lost_error(LostReason::Gone)
+    }
+
+    pub(super) fn failed(&self, source: StoreError) -> LockError {
+        let operation = format!("hold on to lock `{}` in a transaction", self.lease.key());
+        LockError::store(operation, source)
+    }
+}
+
+/// Leaves out the parameter, because it contains the result, which may have secrets.
+impl fmt::Debug for Statement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Statement")
+            .field("sql", &self.sql)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The kind of a statement, which selects its SQL.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+enum Function {
+    Hold,
+    Save,
+    /// Saves the result of an at-most-once call, and deletes its mark.
+    SaveAndUnmark,
+}
+
+/// Returns the SQL for `function` in the lock manager's schema. sqlx 0.9 accepts only
+/// `&'static str`, so the text is interned: up to six strings are leaked for each schema.
+fn sql(function: Function, lease: &Lease) -> Result<&'static str, LockError> {
+    type Texts = BTreeMap<(Function, &'static str, Arc<str>), &'static str>;
+    static TEXTS: Mutex<Texts> = Mutex::new(BTreeMap::new());
+
+    lease.ensure_held()?;
+    let schema = lease.request().schema.clone().ok_or_else(|| {
+        invalid(
+            "url",
+            "the locks aren't in PostgreSQL, so no transaction can hold on to them; use a \
+             `postgres://` URL",
+        )
+    })?;
+
+    // A snapshot that shows the newest lock also shows the others, so the SQL looks up only that.
+    let newest = newest_first(lease).into_iter().next().unwrap_or(lease);
+    let table = if newest.settings().mode.is_shared() {
+        "callers"
+    } else {
+        "locks"
+    };
+
+    let mut texts = TEXTS.lock();
+    let text =
+        texts
+            .entry((function, table, schema))
+            .or_insert_with_key(|(function, table, schema)| {
+                let (before, function, path) = match function {
+                    Function::Hold => ("", "hold", "0"),
+                    Function::Save => ("", "save", "locks,0"),
+                    Function::SaveAndUnmark => (include_str!("unmark.sql"), "save", "locks,0"),
+                };
+                let sql = [before, include_str!("in_snapshot.sql")]
+                    .concat()
+                    .replace("<function>", function)
+                    .replace("<table>", table)
+                    .replace("<newest>", path);
+                expand_sql(&sql, schema).leak()
+            });
+    Ok(text)
+}
+
+/// Returns the parameter for `SELECT distlock_hold($1)`. Prefer [`hold_statement`], which knows the
+/// schema and the errors.
+pub fn hold_parameter(lease: &Lease) -> String {
+    locks(lease).to_string()
+}
+
+/// Returns the parameter for `SELECT distlock_save($1)`. Prefer [`save_statement`], which knows the
+/// schema and the errors, and deletes the call's mark in the same transaction.
+///
+/// # Errors
+///
+/// [`LockError::InvalidOption`] if the call isn't [idempotent](crate::LockRequest::idempotent).
+#[cfg(feature = "idempotent")]
+pub fn save_parameter<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<String, LockError> {
+    Ok(saving_call(lease, result)?.to_string())
+}
+
+/// Returns the argument of `distlock_save`, and leaves the saving to the transaction.
+#[cfg(feature = "idempotent")]
+fn saving_call<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<Value, LockError> {
+    let request = lease.request();
+    let (Some(key), Some(keep)) = (request.result_key(), request.settings.idempotent) else {
+        return Err(invalid(
+            "idempotent",
+            "this call saves no result, because it doesn't have this option",
+        ));
+    };
+
+    let result = saved_text(result, lease);
+    // The transaction saves the result, so the release must not.
+    lease.set_saved_in_transaction(true);
+
+    let keep = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
+    Ok(json!({ "locks": locks(lease), "key": key.as_str(), "result": result, "keep": keep }))
+}
+
+/// Marks the locks of `lease` as held by a transaction, and returns them as JSON pairs of key and
+/// token.
+fn locks(lease: &Lease) -> Value {
+    let mut locks = Vec::new();
+    for root in newest_first(lease) {
+        root.hold_in_transaction();
+        locks.extend_from_slice(
+            &root
+                .acquisition()
+                .locks(root.request().settings.command_timeout),
+        );
+    }
+
+    // If the lease has ended, the lock may have been passed to another call of this process, with
+    // the same token. An empty token makes the statement fail.
+    let is_held = lease.check().is_ok();
+    locks
+        .iter()
+        .map(|lock| json!([lock.key, if is_held { lock.token } else { "" }]))
+        .collect()
+}
+
+/// Returns the leases that hold the locks of `lease`, with the one that was acquired last in front.
+fn newest_first(lease: &Lease) -> Vec<&Lease> {
+    let mut roots = lease.roots();
+    sort_by_key(&mut roots, |root| Reverse(root.acquired()));
+    roots
+}

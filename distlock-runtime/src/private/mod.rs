@@ -1,0 +1,376 @@
+//! The functions and types that the attributes' generated code uses. They aren't a stable API.
+
+#[cfg(feature = "idempotent")]
+mod error_text;
+mod no_future;
+#[cfg(feature = "idempotent")]
+mod parameter;
+#[cfg(feature = "idempotent")]
+mod scheduled;
+mod warnings;
+
+pub use std::boxed::Box;
+#[cfg(feature = "idempotent")]
+use std::panic::AssertUnwindSafe;
+
+pub use core::format_args;
+pub use core::option::Option;
+pub use core::result::Result;
+pub use core::time::Duration;
+
+#[cfg(feature = "idempotent")]
+use futures_util::FutureExt;
+
+pub use crate::types::key::{Key, KeyBuilder, KeyPart, Keys};
+pub use crate::types::options::{Mode, OnLost, Options, Release};
+pub use crate::{Backoff, FencingToken, Lease, LockError, LockManager};
+
+#[cfg(feature = "idempotent")]
+pub use self::error_text::{ByDebug, ByDisplay, ByNothing, Output};
+pub use self::no_future::{AnyValue, NoFuture, Probe, ReturnedFuture, no_future};
+#[cfg(feature = "idempotent")]
+pub use self::parameter::{InFingerprint, Parameter, Unserializable};
+#[cfg(feature = "idempotent")]
+pub use self::scheduled::{
+    JobArgument, JobError, JobFunctions, JobOutput, JobResult, Owned, every, job_functions,
+    job_or_else, schedule,
+};
+pub use self::warnings::*;
+#[cfg(feature = "idempotent")]
+pub use crate::Schedule;
+use crate::call::{self, LeaseCell, Lifecycle, Prepared};
+#[cfg(feature = "idempotent")]
+pub use crate::call::{Argument, Plain, Returned, Savable, at_most_once::Gate};
+pub use crate::call::{
+    BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, SharedOrElse, Started, by_outcome,
+    or_else,
+};
+use crate::events;
+pub use crate::manager::finish::finish_on_drop;
+use crate::manager::scope;
+#[cfg(feature = "idempotent")]
+pub use crate::request::Role;
+pub use crate::request::Site;
+use crate::request::{Acquisition, Identity, ResultType};
+
+/// The [`Site`] of a function, from its name and the classes of its keys.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __site {
+    ($name:literal $(, $class:expr)*) => {
+        &$crate::private::Site {
+            function: ::core::concat!(::core::module_path!(), "::", $name),
+            classes: &[$($class),*],
+        }
+    };
+}
+
+pub use __site as site;
+
+/// Returns the key for `key = expression`.
+///
+/// # Errors
+///
+/// [`LockError::InvalidKey`] if it is empty or too long, or fails to render.
+pub fn key_of<T: KeyPart + ?Sized>(key: &T) -> Result<Key, LockError> {
+    Key::render(&key)
+}
+
+/// Returns the keys for `keys = [..]`.
+///
+/// # Errors
+///
+/// The error of the first invalid key, and [`LockError::InvalidKey`] if there is none.
+pub fn keys<const N: usize>(keys: [Result<Key, LockError>; N]) -> Result<Keys, LockError> {
+    Keys::new(keys.into_iter().collect::<Result<_, _>>()?)
+}
+
+/// Returns the keys for `keys = expression`.
+///
+/// # Errors
+///
+/// As for [`keys`].
+pub fn keys_of<T: KeyPart>(keys: impl IntoIterator<Item = T>) -> Result<Keys, LockError> {
+    Keys::new(
+        keys.into_iter()
+            .map(|key| key_of(&key))
+            .collect::<Result<_, _>>()?,
+    )
+}
+
+/// Returns the lock manager for `manager = expression`.
+pub fn use_manager(manager: &LockManager) -> Option<LockManager> {
+    Some(manager.clone())
+}
+
+/// A call of an annotated function. It's prepared when the function's future is first polled, since
+/// only then is it known which lock manager is in scope.
+pub struct Call {
+    manager: Option<LockManager>,
+    keys: Result<Keys, LockError>,
+    options: Options,
+    site: &'static Site,
+    identity: Result<Identity, LockError>,
+    lease: Option<LeaseCell>,
+}
+
+impl Call {
+    /// Collects the attribute's arguments. Errors are reported when the call runs. Without a
+    /// `manager`, the call uses the lock manager in scope, the installed one, or its caller's.
+    #[inline(never)]
+    pub fn new(
+        manager: Option<LockManager>,
+        keys: Result<impl Into<Keys>, LockError>,
+        options: Options,
+        site: &'static Site,
+    ) -> Call {
+        Call {
+            manager,
+            keys: keys.map(Into::into),
+            options,
+            site,
+            identity: Ok(Identity::default()),
+            lease: None,
+        }
+    }
+
+    /// Sets the name that identifies the function's results, in place of its path.
+    #[must_use]
+    pub fn name(self, name: &'static str) -> Call {
+        Call {
+            identity: self
+                .identity
+                .and_then(|identity| identity.named(name.into())),
+            ..self
+        }
+    }
+
+    /// Says that the function has further attributes.
+    #[must_use]
+    pub fn stacked(self) -> Call {
+        Call {
+            options: self.options.stacked(),
+            ..self
+        }
+    }
+
+    /// Says that the function borrows `transaction` from its caller.
+    #[must_use]
+    pub fn in_transaction<T: ?Sized>(self, transaction: &T) -> Call {
+        let address = std::ptr::from_ref(transaction).cast::<()>().addr();
+        Call {
+            options: self.options.in_transaction(address),
+            ..self
+        }
+    }
+
+    /// Returns the handle from which the body gets its lease once it runs.
+    pub fn lease(&mut self) -> LeaseSource {
+        LeaseSource(self.lease.get_or_insert_default().clone())
+    }
+
+    #[inline(never)]
+    fn lifecycle(self, result_type: Option<ResultType>) -> Lifecycle<impl Send> {
+        call::lifecycle(move || self.prepare(result_type))
+    }
+
+    fn prepare_blocking(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
+        // The process may exit as soon as the call returns, so don't release in the background.
+        Call {
+            options: self.options.release(Release::Confirmed),
+            ..self
+        }
+        .prepare(result_type)
+    }
+
+    /// Finds the lock manager, and validates the keys and options. Logs an error, too.
+    fn prepare(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
+        let prepare = || {
+            let engine = scope::engine_for(self.manager)?;
+            let keys = self.keys?;
+            engine.warn_of_escaping(&keys, self.site);
+
+            let request = engine.request(
+                keys,
+                &self.options,
+                Some(self.site),
+                Identity {
+                    result_type,
+                    ..self.identity?
+                },
+            )?;
+
+            Ok(Prepared {
+                engine,
+                acquisition: Acquisition::new(request),
+                lease: self.lease,
+            })
+        };
+
+        prepare().inspect_err(|error| events::not_run(Some(self.site.function), error))
+    }
+}
+
+#[cfg(feature = "idempotent")]
+impl Call {
+    /// Takes the name of an idempotent function from the type of a closure inside it. Unlike
+    /// `module_path!`, that name includes the function's generic arguments.
+    #[must_use]
+    pub fn in_function<T>(self, _: T) -> Call {
+        self.in_closure(std::any::type_name::<T>())
+    }
+
+    fn in_closure(self, closure: &'static str) -> Call {
+        // `trim_end_matches` would build a searcher in every call.
+        let function =
+            std::iter::successors(Some(closure), |path| path.strip_suffix("::{{closure}}")).last();
+        Call {
+            identity: self.identity.map(|identity| Identity {
+                function,
+                ..identity
+            }),
+            ..self
+        }
+    }
+
+    /// Sets the value that makes two calls with the same key the same request.
+    #[must_use]
+    #[inline(never)]
+    pub fn fingerprint<T: serde::Serialize + ?Sized>(self, of: &T) -> Call {
+        Call {
+            identity: self
+                .identity
+                .and_then(|identity| identity.with_fingerprint(of)),
+            ..self
+        }
+    }
+
+    /// Sets the default fingerprint of `#[once]`. Without `is_tuple`, a lone compared parameter
+    /// equals `fingerprint = parameter`.
+    #[must_use]
+    #[inline(never)]
+    pub fn parameters(self, arguments: &mut [Argument], is_tuple: bool) -> Call {
+        Call {
+            identity: self
+                .identity
+                .and_then(|identity| identity.with_parameters(arguments, is_tuple)),
+            ..self
+        }
+    }
+}
+
+/// A handle that gives the body its lease once the lock is held.
+pub struct LeaseSource(LeaseCell);
+
+impl LeaseSource {
+    /// Clones the handle for another future.
+    #[must_use]
+    pub fn again(&self) -> LeaseSource {
+        LeaseSource(self.0.clone())
+    }
+
+    /// Returns the lease. Only a running body may call this. It takes `self`, so that a block
+    /// without `move` owns the handle, too.
+    pub fn get(self) -> Lease {
+        self.0
+            .get()
+            .map_or_else(Lease::none, |held| held.lease.clone())
+    }
+
+    /// Makes the call save what `body` returns. A lower attribute may still turn that into the loss
+    /// of its own lock.
+    #[cfg(feature = "idempotent")]
+    pub fn saving<F: Future>(
+        self,
+        body: F,
+        saving: Saving<F::Output>,
+    ) -> impl Future<Output = F::Output> {
+        // A panic leaves the lease in a valid state.
+        let source = AssertUnwindSafe(self);
+        body.inspect(move |returned| {
+            // The closure must capture the whole `AssertUnwindSafe`, and not only its field.
+            let source = source;
+            if let Some(held) = source.0.0.get() {
+                held.lease
+                    .set_outcome(saving.serialize(returned, &held.lease));
+            }
+        })
+    }
+
+    /// Keeps the call from saving a result, because the gate of another attribute has refused the
+    /// function.
+    #[cfg(feature = "idempotent")]
+    pub fn set_refused(&self) {
+        if let Some(held) = self.0.get() {
+            held.lease.set_outcome(None);
+            Gate::new(Some(held)).had_no_effect();
+        }
+    }
+
+    /// Returns the gate of a call with `at_most_once`. Only a running body may call this.
+    #[cfg(feature = "idempotent")]
+    pub fn gate(self, is_blocking: bool) -> Gate {
+        let gate = Gate::new(self.0.get());
+        if is_blocking { gate.blocking() } else { gate }
+    }
+}
+
+/// Returns the fencing token of a running body's lease, for `fencing_token = token`.
+#[allow(clippy::needless_pass_by_value)] // What it is bound from is not used again.
+pub fn fencing_token(lease: Lease) -> FencingToken {
+    // The fallback is below every real token, so a fenced write with it is refused.
+    lease.fencing_token().unwrap_or(FencingToken::MIN)
+}
+
+/// Creates the body's future. The body is in a closure, so that a `return` in the user's code can't
+/// bypass the lock.
+pub fn begin<F: Future>(body: impl FnOnce() -> F) -> F {
+    body()
+}
+
+/// Runs the body under the call's lock.
+///
+/// The bounds on the return type and on `or_else` are only on [`by_outcome`] and [`or_else`]. A
+/// bound here would also apply to the future's type, and the compiler would report it twice.
+pub fn run<F: Future, G>(
+    call: Call,
+    body: F,
+    settling: Fallback<F::Output, G>,
+) -> impl Future<Output = F::Output> {
+    call::run(call.lifecycle(settling.result_type()), body, settling)
+}
+
+/// Does the same as [`run`] for a body that [`or_else`] has paired with its fallback.
+pub fn run_or_else<F: Future, G>(
+    call: Call,
+    BodyOrElse(body, settling): BodyOrElse<F, G>,
+) -> impl Future<Output = F::Output> {
+    run(call, body, settling)
+}
+
+/// Makes a future of a synchronous body. It ends in its first poll.
+#[allow(clippy::unused_async)]
+pub async fn synchronous<R>(body: impl FnOnce() -> R) -> R {
+    body()
+}
+
+/// Runs a [`synchronous`] body under the call's lock, on this thread.
+pub fn run_blocking<F: Future, G>(
+    call: Call,
+    body: F,
+    settling: Fallback<F::Output, G>,
+) -> F::Output {
+    call::run_blocking(
+        call.prepare_blocking(settling.result_type()),
+        body,
+        settling,
+    )
+}
+
+/// Does the same as [`run_blocking`] for a body that [`or_else`] has paired with its fallback.
+pub fn run_blocking_or_else<F: Future, G>(
+    call: Call,
+    BodyOrElse(body, settling): BodyOrElse<F, G>,
+) -> F::Output {
+    run_blocking(call, body, settling)
+}

@@ -1,0 +1,426 @@
+//! What a call asks for ([`Request`]), and the tokens under which the store knows its locks
+//! ([`Acquisition`]).
+
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+mod identity;
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+mod mark;
+
+use std::any::Any;
+use std::fmt;
+use std::ops::{Deref, DerefMut};
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+#[cfg(feature = "idempotent")]
+pub use self::identity::Role;
+#[cfg(feature = "idempotent")]
+pub(crate) use self::identity::{Fingerprint, Parameter, Parameters};
+pub(crate) use self::identity::{Identity, ResultType};
+pub(crate) use self::mark::{Mark, ResultMark, SaveOutcome};
+use crate::base::clock::Time;
+use crate::base::clock::unix_millis;
+use crate::events::{CallContext, CallSpans, Reporter};
+use crate::store::token::Token;
+use crate::store::{Lock, Save};
+use crate::types::key::{Key, Keys};
+use crate::types::options::Settings;
+
+/// The keys and resolved options of one call. Immutable, except for `context`, which counts the
+/// attempts.
+pub(crate) struct Request {
+    /// The number of the lock manager's engine. Only calls of the same engine are reentrant.
+    pub(crate) engine: u64,
+    /// That engine itself, for nested calls. Its type belongs to a higher layer.
+    pub(crate) origin: AssertUnwindSafe<Weak<dyn Any + Send + Sync>>,
+    /// The annotated function. `None` for a call without the attribute.
+    pub(crate) site: Option<&'static Site>,
+    pub(crate) keys: Keys,
+    pub(crate) settings: Settings,
+    /// The holder's display name.
+    pub(crate) owner: Arc<str>,
+    /// The schema of the SQL functions that a transaction can call, if the store is PostgreSQL.
+    pub(crate) schema: Option<Arc<str>>,
+    pub(crate) max_result_bytes: usize,
+    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+    pub(crate) identity: Identity,
+    pub(crate) context: CallContext,
+    /// The end of `min_hold`, if a shutdown has begun before it. The locks then expire at this time,
+    /// and aren't released.
+    pub(crate) left_until: OnceLock<Time>,
+}
+
+impl Request {
+    /// Returns a placeholder for a call that is never made.
+    pub(crate) fn nothing() -> Request {
+        Request {
+            engine: u64::MAX,
+            origin: AssertUnwindSafe(Weak::<()>::new()),
+            site: None,
+            keys: Key::nothing().into(),
+            settings: Settings::nothing(),
+            owner: "".into(),
+            schema: None,
+            max_result_bytes: 0,
+            identity: Identity::default(),
+            context: CallContext::nobody(),
+            left_until: OnceLock::new(),
+        }
+    }
+
+    /// Returns the key under which the result is saved, or `None` if the call isn't idempotent.
+    pub(crate) fn result_key(&self) -> Option<&Key> {
+        self.settings.idempotent.map(|_| self.keys.given_first())
+    }
+
+    /// Returns a request for one of the keys, to hold until the call has all of them. No function
+    /// runs under that lock alone, so it is always renewed and has no `max_hold`.
+    pub(crate) fn for_key(&self, key: &Key) -> Request {
+        self.part(
+            key.clone().into(),
+            &Settings {
+                watchdog: true,
+                max_hold: None,
+                ..self.settings
+            },
+        )
+    }
+
+    /// Returns a request for other `keys` on behalf of the same call. It is idempotent only if it
+    /// has the call's result key.
+    pub(crate) fn part(&self, keys: Keys, settings: &Settings) -> Request {
+        let has_result_key = self.result_key() == Some(keys.given_first());
+        let idempotent = if has_result_key {
+            settings.idempotent
+        } else {
+            None
+        };
+
+        Request {
+            engine: self.engine,
+            origin: AssertUnwindSafe(self.origin.0.clone()),
+            site: self.site,
+            keys,
+            settings: Settings {
+                idempotent,
+                // The part lacks the identity that a mark needs.
+                marks_with_lock: false,
+                ..*settings
+            },
+            owner: self.owner.clone(),
+            schema: self.schema.clone(),
+            max_result_bytes: self.max_result_bytes,
+            identity: Identity::default(),
+            context: self.context.for_another_lock(),
+            left_until: OnceLock::new(),
+        }
+    }
+
+    /// Opens the spans of the call.
+    pub(crate) fn spans(&self) -> CallSpans {
+        self.context.spans(self.keys.given_first().as_str())
+    }
+
+    /// Describes one of the locks to the store.
+    pub(crate) fn lock<'a>(&'a self, key: &'a Key, token: &'a str, timeout: Duration) -> Lock<'a> {
+        Lock {
+            mode: self.settings.mode,
+            owner: &self.owner,
+            timeout,
+            fenced: self.settings.fencing_token,
+            idempotent: self.result_key() == Some(key),
+            ..Lock::new(key.as_str(), token, self.settings.ttl)
+        }
+    }
+
+    /// Returns the longest backoff that follows if the next attempt is refused, or `None` if that
+    /// attempt is the last one.
+    pub(crate) fn next_try(&self) -> Option<Duration> {
+        let Settings { retry, backoff, .. } = self.settings;
+        let attempt = self.context.attempts() + 1;
+        (attempt <= retry).then(|| backoff.max_pause_after(attempt))
+    }
+}
+
+impl fmt::Debug for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Request")
+            .field("keys", &self.keys.iter().collect::<Vec<_>>())
+            .field("owner", &self.owner)
+            .field("settings", &self.settings)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The compile-time description of an annotated function.
+#[derive(Debug)]
+pub struct Site {
+    /// The function's path.
+    pub function: &'static str,
+    /// The template of each key in the given order, with `*` for the placeholders. A computed key
+    /// has its expression and its line instead.
+    pub classes: &'static [&'static str],
+}
+
+impl Site {
+    /// Returns the class of a key, for deadlock detection. All keys of one expression have the same
+    /// class.
+    pub(crate) fn class(&self, keys: &Keys, key: &Key) -> &'static str {
+        let index = keys
+            .given()
+            .iter()
+            .position(|given| given == key)
+            .unwrap_or(0);
+        self.classes
+            .get(index)
+            .or(self.classes.first())
+            .unwrap_or(&self.function)
+    }
+}
+
+/// The serialized result of an idempotent call, with the key under which it is saved.
+pub(crate) struct CallResult {
+    pub(crate) key: Key,
+    pub(crate) text: Arc<str>,
+    /// How long the store keeps the result.
+    pub(crate) keep: Duration,
+    /// Set for a call with `at_most_once`.
+    pub(crate) mark: Option<ResultMark>,
+    /// Whether the watchdog has finished with the result: the store has saved or refused it.
+    pub(crate) is_final: AtomicBool,
+    /// Whether the caller may keep the result: the watchdog has saved it, or has given it up while
+    /// the lock was still ours.
+    pub(crate) is_saved: AtomicBool,
+}
+
+impl CallResult {
+    /// Creates an unsaved result. The call and the watchdog share it.
+    pub(crate) fn new(
+        key: Key,
+        text: String,
+        keep: Duration,
+        mark: Option<ResultMark>,
+    ) -> Arc<CallResult> {
+        Arc::new(CallResult {
+            key,
+            text: text.into(),
+            keep,
+            mark,
+            is_final: false.into(),
+            is_saved: false.into(),
+        })
+    }
+
+    /// Tells the call's mark, if it has one, that the store has saved the result or won't.
+    pub(crate) fn close_mark(&self, outcome: SaveOutcome) {
+        if let Some(mark) = &self.mark {
+            mark.attempt.clone().close_after_save(outcome);
+        }
+    }
+
+    /// Waits for the last write of the call's mark, if the result is saved. The process may exit as
+    /// soon as a caller has the result, and the mark would then outlast it.
+    pub(crate) async fn mark_closed(&self) {
+        if let Some(closing) = self.mark.as_ref().and_then(|mark| mark.attempt.closing()) {
+            closing.await;
+        }
+    }
+}
+
+/// Leaves out the text, which may have secrets.
+impl fmt::Debug for CallResult {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CallResult")
+            .field("key", &self.key)
+            .field("is_final", &self.is_final)
+            .field("is_saved", &self.is_saved)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The locks of a request as the store knows them: each key with a token. The locks may be held, or
+/// only asked for.
+#[derive(Clone)]
+pub(crate) struct Acquisition {
+    pub(crate) request: Arc<Request>,
+    /// The token of the first key, and of all keys if `others` is empty.
+    token: Token,
+    /// The tokens of the other keys, if the locks were acquired one after the other.
+    others: Vec<Token>,
+    /// The result to save when the locks are released.
+    result: Option<Arc<CallResult>>,
+}
+
+impl Acquisition {
+    /// Creates an acquisition with a new random token.
+    pub(crate) fn new(request: Arc<Request>) -> Acquisition {
+        Acquisition {
+            request,
+            token: Token::new(),
+            others: Vec::new(),
+            result: None,
+        }
+    }
+
+    /// Creates an acquisition that waits in the store's queue.
+    pub(crate) fn waiting(request: Arc<Request>) -> Acquisition {
+        let mut acquisition = Acquisition::new(request);
+        acquisition.token.waits = true;
+        acquisition.note_time();
+        acquisition
+    }
+
+    /// Sets `Lock::asked_at` to now. Call this only while no request can have set the lock. Does
+    /// nothing for locks that were acquired one after the other, which are already held.
+    pub(crate) fn note_time(&mut self) {
+        if self.others.is_empty() {
+            self.token.asked_at = unix_millis();
+        }
+    }
+
+    /// Returns a copy that saves `result` with its release.
+    pub(crate) fn saving(&self, result: Option<Arc<CallResult>>) -> Acquisition {
+        Acquisition {
+            result,
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn result(&self) -> Option<&Arc<CallResult>> {
+        self.result.as_ref()
+    }
+
+    /// Returns the same tokens on behalf of another call of this process.
+    pub(crate) fn taken_over(self, request: Arc<Request>) -> Acquisition {
+        Acquisition { request, ..self }
+    }
+
+    /// Joins locks that were acquired one after the other. `parts` are in the order of the
+    /// request's keys.
+    pub(crate) fn of_parts<'a>(
+        request: Arc<Request>,
+        parts: impl IntoIterator<Item = &'a Acquisition>,
+    ) -> Acquisition {
+        let mut tokens = parts.into_iter().map(|part| part.token);
+        let token = tokens.next().unwrap_or_else(Token::waiting);
+        Acquisition {
+            request,
+            token,
+            others: tokens.collect(),
+            result: None,
+        }
+    }
+
+    pub(crate) fn token(&self) -> &str {
+        self.token.as_str()
+    }
+
+    /// Returns whether the store knows one of these locks by `token`.
+    pub(crate) fn has_token(&self, token: &str) -> bool {
+        self.token() == token || self.others.iter().any(|other| other.as_str() == token)
+    }
+
+    /// Describes the locks to the store, for a request with this `timeout`.
+    pub(crate) fn locks<'a>(&'a self, timeout: Duration) -> Locks<'a> {
+        let keys = &self.request.keys;
+        let asked_before = self.request.context.attempts() > 1 || !self.others.is_empty();
+
+        let lock = |key: &'a Key, token: &'a Token| {
+            let result = self.result().filter(|result| result.key == *key);
+            Lock {
+                waits: token.waits,
+                asked_at: token.asked_at,
+                asked_before,
+                save: result.map(|result| Save {
+                    result: &result.text,
+                    keep: result.keep,
+                    late: false,
+                }),
+                mark: result.and_then(|result| result.mark.as_ref()?.deletion.as_ref()),
+                ..self.request.lock(key, token.as_str(), timeout)
+            }
+        };
+
+        if keys.len() == 1 {
+            return Locks::One([lock(keys.first(), &self.token)]);
+        }
+
+        // Each key has its own token if there are `others`. Otherwise all keys share the first
+        // token.
+        let tokens = [&self.token]
+            .into_iter()
+            .chain(&self.others)
+            .chain(std::iter::repeat(&self.token));
+        Locks::Several(
+            keys.iter()
+                .zip(tokens)
+                .map(|(key, token)| lock(key, token))
+                .collect(),
+        )
+    }
+
+    /// Returns the reporter for logs, metrics and events about these locks.
+    pub(crate) fn reporter(&self) -> Reporter<'_> {
+        let Request {
+            keys,
+            settings,
+            context,
+            ..
+        } = &*self.request;
+        Reporter {
+            context,
+            keys,
+            token: &self.token,
+            mode: settings.mode,
+            ttl: settings.ttl,
+            result_key: self.request.result_key(),
+            at_most_once: settings.at_most_once,
+        }
+    }
+}
+
+impl fmt::Debug for Acquisition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Acquisition")
+            .field("request", &self.request)
+            .field("token", &self.token())
+            .field("result", &self.result)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Describes a key to the store, for a request that needs no token, such as a ping or a read.
+pub(crate) fn key_only(key: &str, timeout: Duration) -> Lock<'_> {
+    Lock {
+        timeout,
+        ..Lock::new(key, "", Duration::ZERO)
+    }
+}
+
+/// A slice of locks that doesn't allocate in the usual case of one lock.
+pub(crate) enum Locks<'a> {
+    One([Lock<'a>; 1]),
+    Several(Vec<Lock<'a>>),
+}
+
+impl DerefMut for Locks<'_> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        match self {
+            Locks::One(one) => one,
+            Locks::Several(several) => several,
+        }
+    }
+}
+
+impl<'a> Deref for Locks<'a> {
+    type Target = [Lock<'a>];
+
+    fn deref(&self) -> &[Lock<'a>] {
+        match self {
+            Locks::One(one) => one,
+            Locks::Several(several) => several,
+        }
+    }
+}

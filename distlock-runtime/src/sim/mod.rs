@@ -1,0 +1,255 @@
+//! Whole lock managers on virtual time: several processes on one thread, in an order that a seed
+//! decides. The same seed repeats the same run.
+//!
+//! Tokio's paused clock is the time of the world. Each process has a clock of its own, which starts
+//! anywhere and runs a little too fast or too slow. A process can be frozen or crash, and its
+//! application can block its runtime while the watchdog goes on.
+
+#[cfg(feature = "idempotent")]
+mod jobs;
+#[cfg(feature = "idempotent")]
+mod at_most_once;
+#[cfg(feature = "idempotent")]
+mod each_request;
+mod judge;
+mod link;
+mod schedules;
+mod scenarios;
+
+use std::cell::RefCell;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use crate::base::clock::Time;
+
+/// A process, with its two threads: that of the application, and that of the watchdog.
+pub(crate) struct Process {
+    pub(crate) name: usize,
+    /// How fast its clock runs.
+    rate: f64,
+    /// What its clock showed when the world began, in nanoseconds.
+    start: u64,
+    /// By how many microseconds its wall clock is ahead of that clock.
+    wall_offset: Mutex<i64>,
+    thaws: [Mutex<Option<Instant>>; 2],
+    /// How many more polls of its tasks it survives.
+    steps_left: Mutex<u64>,
+}
+
+const APPLICATION: usize = 0;
+const WATCHDOG: usize = 1;
+
+thread_local! {
+    /// The process whose code runs now, and on which of its threads.
+    static HERE: RefCell<Option<(Arc<Process>, usize)>> = const { RefCell::new(None) };
+    static WORLD: RefCell<Option<Instant>> = const { RefCell::new(None) };
+}
+
+/// Runs `world`, with all that is left to chance decided by `seed`.
+pub(crate) fn run<F: Future>(seed: u64, world: impl FnOnce() -> F) -> F::Output {
+    fastrand::seed(seed);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
+    let ended = runtime.block_on(async {
+        WORLD.set(Some(Instant::now()));
+        world().await
+    });
+    drop(runtime);
+    WORLD.set(None);
+    ended
+}
+
+/// How long the world has existed.
+pub(crate) fn age() -> Duration {
+    WORLD
+        .with_borrow(|start| start.map(|start| Instant::now().saturating_duration_since(start)))
+        .unwrap()
+}
+
+/// What the clock of the running process shows. Nothing outside of a simulation.
+pub(crate) fn now() -> Option<Time> {
+    WORLD.with_borrow(|start| *start)?;
+    let here = here();
+    #[allow(
+        clippy::cast_possible_truncation,
+        clippy::cast_precision_loss,
+        clippy::cast_sign_loss
+    )]
+    let since_start = (age().as_nanos() as f64 * here.rate) as u64;
+    Some(Time::from_nanos(here.start + since_start))
+}
+
+/// The process whose code runs now.
+pub(crate) fn here() -> Arc<Process> {
+    HERE.with_borrow(Clone::clone)
+        .expect("this code runs outside of any process: start tasks by `task.rs`")
+        .0
+}
+
+/// The thread of the running process that runs now.
+fn thread() -> usize {
+    HERE.with_borrow(|here| here.as_ref().unwrap().1)
+}
+
+/// Runs `task` on the thread that runs now.
+pub(crate) fn beside<F: Future>(task: F) -> Inside<F> {
+    Inside::new(HERE.with_borrow(Clone::clone), task)
+}
+
+/// Runs `task` on the watchdog's thread of the running process.
+pub(crate) fn on_watchdog<F: Future>(task: F) -> Inside<F> {
+    Inside::new(
+        HERE.with_borrow(Clone::clone)
+            .map(|(process, _)| (process, WATCHDOG)),
+        task,
+    )
+}
+
+impl Process {
+    /// A process whose clock is wrong by up to `skew`, as a part of the time.
+    pub(crate) fn new(name: usize, skew: f64) -> Arc<Process> {
+        let rate = 1.0 + skew * (2.0 * fastrand::f64() - 1.0);
+        let start = 1_000_000_000 * fastrand::u64(1..1_000_000);
+        Arc::new(Process {
+            name,
+            rate,
+            start,
+            wall_offset: Mutex::new(0),
+            thaws: Default::default(),
+            steps_left: Mutex::new(u64::MAX),
+        })
+    }
+
+    pub(crate) fn wall_offset(&self) -> i64 {
+        *self.wall_offset.lock().unwrap()
+    }
+
+    /// Sets its wall clock, to a time since 1970.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn set_clock(self: &Arc<Self>, time: Duration) {
+        let monotonic = self.enter(APPLICATION, Time::now).as_nanos() / 1_000;
+        *self.wall_offset.lock().unwrap() =
+            i64::try_from(time.as_micros()).unwrap() - monotonic.cast_signed();
+    }
+
+    /// Stops the whole process for some time, as `SIGSTOP` or a paused virtual machine does.
+    pub(crate) fn freeze(&self, time: Duration) {
+        self.block(time);
+        *self.thaws[WATCHDOG].lock().unwrap() = Some(Instant::now() + time);
+    }
+
+    /// The application blocks its runtime for some time.
+    pub(crate) fn block(&self, time: Duration) {
+        *self.thaws[APPLICATION].lock().unwrap() = Some(Instant::now() + time);
+    }
+
+    /// Ends the process. Nothing of it is dropped before the world ends.
+    pub(crate) fn crash(&self) {
+        self.freeze(Duration::from_secs(1 << 30));
+    }
+
+    /// Ends the process after this many polls of its tasks. Each poll is one atomic step of the
+    /// simulation.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn crash_after(&self, steps: u64) {
+        *self.steps_left.lock().unwrap() = steps;
+    }
+
+    /// Returns whether the steps of [`crash_after`](Self::crash_after) are used up.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn has_crashed(&self) -> bool {
+        *self.steps_left.lock().unwrap() == 0
+    }
+
+    fn take_step(&self) {
+        let mut steps_left = self.steps_left.lock().unwrap();
+        *steps_left = steps_left.saturating_sub(1);
+        if *steps_left == 0 {
+            self.crash();
+        }
+    }
+
+    pub(crate) fn spawn<T: Send + 'static>(
+        self: &Arc<Self>,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        tokio::spawn(self.enter(APPLICATION, || beside(task)))
+    }
+
+    /// Runs `work` as code of this process.
+    pub(crate) fn enter<T>(self: &Arc<Self>, thread: usize, work: impl FnOnce() -> T) -> T {
+        let before = HERE.replace(Some((self.clone(), thread)));
+        let done = work();
+        HERE.set(before);
+        done
+    }
+}
+
+/// A task of a process. Outside of a simulation, it's nothing but its future.
+pub(crate) struct Inside<F> {
+    process: Option<(Arc<Process>, usize)>,
+    thaw: Option<Pin<Box<Sleep>>>,
+    was_put_off: bool,
+    task: Option<Pin<Box<F>>>,
+}
+
+impl<F> Inside<F> {
+    fn new(process: Option<(Arc<Process>, usize)>, task: F) -> Inside<F> {
+        Inside {
+            process,
+            thaw: None,
+            was_put_off: false,
+            task: Some(Box::pin(task)),
+        }
+    }
+}
+
+impl<F: Future> Future for Inside<F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let this = &mut *self;
+        let task = this.task.as_mut().unwrap();
+        let Some((process, thread)) = &this.process else {
+            return task.as_mut().poll(cx);
+        };
+        let thaw = *process.thaws[*thread].lock().unwrap();
+        if let Some(thaw) = thaw.filter(|thaw| *thaw > Instant::now())
+            && this
+                .thaw
+                .insert(Box::pin(sleep_until(thaw)))
+                .as_mut()
+                .poll(cx)
+                .is_pending()
+        {
+            return Poll::Pending;
+        }
+        // Tasks that are ready at the same time run in the order that the seed decides, and not in
+        // that of Tokio.
+        if !std::mem::replace(&mut this.was_put_off, true) && fastrand::u8(..) < 64 {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        this.was_put_off = false;
+        process.take_step();
+        process.enter(*thread, || task.as_mut().poll(cx))
+    }
+}
+
+impl<F> Drop for Inside<F> {
+    fn drop(&mut self) {
+        let task = self.task.take();
+        match &self.process {
+            Some((process, thread)) => process.enter(*thread, || drop(task)),
+            None => drop(task),
+        }
+    }
+}

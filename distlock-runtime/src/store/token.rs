@@ -1,0 +1,60 @@
+//! The token that identifies the holder of a lock in the store.
+
+use std::fmt;
+
+use crate::base::task;
+
+/// The random UUID of one acquisition, as text. The store compares it on each renewal and release.
+///
+/// A counter would be cheaper. But if a running virtual machine is cloned, both copies would
+/// produce the same tokens, and hold the same lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Token {
+    text: [u8; 36],
+    /// Whether this acquisition waits in the store's queue, or has waited there.
+    pub(crate) waits: bool,
+    /// See `Lock::asked_at`.
+    pub(crate) asked_at: u64,
+}
+
+impl Token {
+    pub(crate) fn new() -> Token {
+        let mut text = [0; 36];
+        task::uuid().hyphenated().encode_lower(&mut text);
+        Token {
+            text,
+            waits: false,
+            asked_at: 0,
+        }
+    }
+
+    /// Returns a new token of an acquisition that waits in the store's queue.
+    pub(crate) fn waiting() -> Token {
+        Token {
+            waits: true,
+            ..Token::new()
+        }
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        debug_assert!(self.text.is_ascii(), "a UUID is ASCII");
+        std::str::from_utf8(&self.text).unwrap_or_default()
+    }
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Token;
+
+    #[test]
+    fn tokens_are_not_counted() {
+        let [one, next] = [Token::new(), Token::new()];
+        assert_ne!(one.as_str().get(..13), next.as_str().get(..13));
+    }
+}

@@ -1,0 +1,441 @@
+//! Lock keys: validation, rendering of the attribute's templates, and the sorted keys of one call.
+
+use std::borrow::Cow;
+use std::cmp::Ordering;
+use std::fmt::{self, Write as _};
+use std::hash::{Hash, Hasher};
+
+use crate::LockError;
+use crate::base::erased::sort_by;
+
+/// Names what is locked. A key is a text of 1 to 1,024 bytes.
+///
+/// The attribute makes the key from your function's arguments. Without the attribute, pass a text
+/// to [`LockManager::lock`](crate::LockManager::lock). `distlock::key!` makes one from a template.
+/// If end users choose a part of your keys, look at [`LockError::is_invalid_key`].
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Key(String, Escaped);
+
+/// Whether a template has percent-encoded a part of a key. Keys with the same text are equal
+/// whatever this says.
+#[derive(Clone, Copy, Debug, Default, Eq)]
+struct Escaped(bool);
+
+impl PartialEq for Escaped {
+    fn eq(&self, _: &Escaped) -> bool {
+        true
+    }
+}
+
+impl PartialOrd for Escaped {
+    fn partial_cmp(&self, other: &Escaped) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Escaped {
+    fn cmp(&self, _: &Escaped) -> Ordering {
+        Ordering::Equal
+    }
+}
+
+impl Hash for Escaped {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
+}
+
+impl Key {
+    /// The length of the longest possible key, in bytes.
+    pub const MAX_LEN: usize = 1_024;
+
+    /// Formats `value` as a key.
+    pub(crate) fn render(value: &dyn fmt::Display) -> Result<Key, LockError> {
+        let mut text = String::new();
+        match write!(text, "{value}") {
+            Ok(()) => Key::new(text),
+            Err(fmt::Error) => Err(invalid(text, "its expression failed to render")),
+        }
+    }
+
+    /// Checks the length of `text`, and makes it a key.
+    pub(crate) fn new(text: String) -> Result<Key, LockError> {
+        if text.is_empty() {
+            return Err(invalid(text, "it is empty"));
+        }
+        if text.len() > Key::MAX_LEN {
+            let reason = format!(
+                "it has {} bytes, at most {} are allowed",
+                text.len(),
+                Key::MAX_LEN
+            );
+            return Err(invalid(text, reason));
+        }
+        Ok(Key(text, Escaped(false)))
+    }
+
+    /// Returns an empty placeholder, which is no valid key.
+    pub(crate) fn nothing() -> Key {
+        Key(String::new(), Escaped(false))
+    }
+
+    /// Returns whether the key comes from a template, and differs from what `format!` would make.
+    pub(crate) fn is_escaped(&self) -> bool {
+        self.1.0
+    }
+
+    /// Returns the key as a text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<Key> for String {
+    fn from(key: Key) -> String {
+        key.0
+    }
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Key").field(&self.0).finish()
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// A value that can be part of a key. This trait exists for its error message: the compiler's
+/// message for `Display` suggests `{:?}`, which gives every `None` the same key.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` can't be part of a key, because it doesn't implement `Display`",
+    label = "use a value that identifies the work, such as an id",
+    note = "for an `Option`, handle `None` in the caller and pass the inner value: with `{{:?}}`, \
+            all calls with `None` would share one lock and one result"
+)]
+pub trait KeyPart: fmt::Display {}
+
+#[diagnostic::do_not_recommend]
+impl<T: fmt::Display + ?Sized> KeyPart for T {}
+
+/// Renders a key template, so that different values always give different keys.
+///
+/// Without escaping, `<a>:<b>` would give the same key for `x:y` and `z` as for `x` and `y:z`. So
+/// these characters are percent-encoded within a value: the first character of the literal that
+/// follows it, `%` itself, and control characters, which would garble a log.
+#[derive(Debug, Default)]
+pub struct KeyBuilder {
+    text: String,
+    /// The name of the first placeholder whose value was blank or failed to render.
+    empty: Option<&'static str>,
+    /// Whether the last part was a value.
+    after_value: bool,
+    is_escaped: bool,
+}
+
+impl KeyBuilder {
+    /// Starts an empty key.
+    #[must_use]
+    pub fn new() -> KeyBuilder {
+        KeyBuilder {
+            text: String::with_capacity(32),
+            empty: None,
+            after_value: false,
+            is_escaped: false,
+        }
+    }
+
+    /// Appends a literal part of the template.
+    #[must_use]
+    pub fn literal(mut self, text: &str) -> KeyBuilder {
+        // Double a leading `%`, so that it can't be read as an escape in the preceding value.
+        if std::mem::take(&mut self.after_value) && text.starts_with('%') {
+            self.text.push('%');
+            self.is_escaped = true;
+        }
+        self.text.push_str(text);
+        self
+    }
+
+    /// Appends the value of the placeholder `name`. `next` is the template's character after it.
+    #[must_use]
+    pub fn value<T: KeyPart + ?Sized>(
+        self,
+        name: &'static str,
+        value: &T,
+        next: char,
+    ) -> KeyBuilder {
+        self.encode(name, format_args!("{value}"), Some(next))
+    }
+
+    /// Appends the value of the placeholder `name` at the end of the template.
+    #[must_use]
+    pub fn last_value<T: KeyPart + ?Sized>(self, name: &'static str, value: &T) -> KeyBuilder {
+        self.encode(name, format_args!("{value}"), None)
+    }
+
+    fn encode(
+        mut self,
+        name: &'static str,
+        value: fmt::Arguments<'_>,
+        next: Option<char>,
+    ) -> KeyBuilder {
+        let mut encoder = Encoder {
+            text: &mut self.text,
+            next,
+            blank: true,
+            is_escaped: &mut self.is_escaped,
+        };
+
+        // Writing to a String can't fail. A `Display` that fails by itself has rendered nothing
+        // that could be trusted.
+        if encoder.write_fmt(value).is_err() || encoder.blank {
+            self.empty.get_or_insert(name);
+        }
+        self.after_value = true;
+        self
+    }
+
+    /// Ends the key.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidKey`] if a placeholder rendered to nothing (or to blanks), or if the
+    /// whole is empty or too long.
+    pub fn finish(self) -> Result<Key, LockError> {
+        match self.empty {
+            Some(name) => Err(invalid(
+                self.text,
+                format!(
+                    "its placeholder `<{name}>` rendered to nothing, so all such calls would share \
+                     one lock"
+                ),
+            )),
+            None => Key::new(self.text).map(|key| Key(key.0, Escaped(self.is_escaped))),
+        }
+    }
+}
+
+/// Percent-encodes one value while it is formatted.
+struct Encoder<'a> {
+    text: &'a mut String,
+    /// The template's character after the value, which has to be encoded.
+    next: Option<char>,
+    /// Whether the value has had only white space so far.
+    blank: bool,
+    is_escaped: &'a mut bool,
+}
+
+impl fmt::Write for Encoder<'_> {
+    fn write_str(&mut self, part: &str) -> fmt::Result {
+        // Fast path: most values are a number or a word, and need no encoding.
+        if part.bytes().all(|byte| byte.is_ascii_alphanumeric())
+            && self.next.is_none_or(|next| !part.contains(next))
+        {
+            self.blank &= part.is_empty();
+            self.text.push_str(part);
+            return Ok(());
+        }
+
+        for character in part.chars() {
+            self.blank &= character.is_whitespace();
+            if character == '%' || character.is_control() || Some(character) == self.next {
+                *self.is_escaped = true;
+                for byte in character.encode_utf8(&mut [0; 4]).bytes() {
+                    write!(self.text, "%{byte:02X}")?;
+                }
+            } else {
+                self.text.push(character);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Percent-encodes `%` and `}`, so that a key can be used as a Redis hash tag. The tag then ends
+/// where the key ends. So no key collides with another key, or with another key's auxiliary keys.
+pub(crate) fn encode_hash_tag(key: &str) -> Cow<'_, str> {
+    // Bytes suffice, and are faster: neither occurs within a multi-byte character.
+    let find = |text: &str| text.bytes().position(|byte| matches!(byte, b'%' | b'}'));
+    let mut tag = String::new();
+    let mut rest = key;
+    while let Some(index) = find(rest) {
+        let (plain, special) = rest.split_at(index);
+        let (special, after) = special.split_at(1);
+        tag.reserve(rest.len() + 2);
+        tag.push_str(plain);
+        tag.push_str(if special == "%" { "%25" } else { "%7D" });
+        rest = after;
+    }
+
+    if tag.is_empty() {
+        return Cow::Borrowed(key);
+    }
+    Cow::Owned(tag + rest)
+}
+
+/// Undoes [`encode_hash_tag`].
+pub(crate) fn decode_hash_tag(tag: &str) -> String {
+    tag.replace("%7D", "}").replace("%25", "%")
+}
+
+/// Returns a [`LockError::InvalidKey`]. A long key is truncated, because it may come from user
+/// input of any size.
+fn invalid(mut key: String, reason: impl Into<String>) -> LockError {
+    if let Some((end, _)) = key.char_indices().nth(64) {
+        key.truncate(end);
+        key.push_str("..");
+    }
+    LockError::InvalidKey {
+        key,
+        reason: reason.into(),
+    }
+}
+
+/// The keys of one call: at least one, sorted and without duplicates.
+#[derive(Clone, Debug)]
+pub struct Keys {
+    /// The smallest key. It is kept apart, so that a single key needs no `Vec`.
+    first: Key,
+    others: Vec<Key>,
+    /// The keys in the caller's order. Empty if the caller gave only one.
+    given: Vec<Key>,
+}
+
+impl Keys {
+    /// The maximum number of keys in one call. They are sent in one request, which the server
+    /// handles before any other.
+    pub const MAX: usize = 256;
+
+    /// Sorts `keys`, and removes duplicates.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidKey`] if there are none, or too many.
+    pub(crate) fn new(mut keys: Vec<Key>) -> Result<Keys, LockError> {
+        let given = if keys.len() > 1 {
+            keys.clone()
+        } else {
+            Vec::new()
+        };
+
+        // All callers lock in the same order, which prevents deadlocks.
+        sort_by(&mut keys, Ord::cmp);
+        keys.dedup();
+        if keys.len() > Keys::MAX {
+            return Err(invalid(
+                keys.swap_remove(0).0,
+                format!("one call can lock at most {} keys", Keys::MAX),
+            ));
+        }
+
+        let mut keys = keys.into_iter();
+        Ok(Keys {
+            first: keys
+                .next()
+                .ok_or_else(|| invalid(String::new(), "there are no keys to lock"))?,
+            others: keys.collect(),
+            given,
+        })
+    }
+
+    pub(crate) fn first(&self) -> &Key {
+        &self.first
+    }
+
+    /// Returns the key at `index`. The index comes from a store, so one that is out of range gives
+    /// the first key.
+    pub(crate) fn at(&self, index: usize) -> &Key {
+        self.iter().nth(index).unwrap_or(&self.first)
+    }
+
+    /// Returns the key that the caller gave first. An idempotent call saves its result under it.
+    pub(crate) fn given_first(&self) -> &Key {
+        self.given.first().unwrap_or(&self.first)
+    }
+
+    /// Returns the keys in the caller's order, or an empty slice if the caller gave only one.
+    pub(crate) fn given(&self) -> &[Key] {
+        &self.given
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        1 + self.others.len()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Key> {
+        std::iter::once(&self.first).chain(&self.others)
+    }
+}
+
+impl From<Key> for Keys {
+    fn from(key: Key) -> Keys {
+        Keys {
+            first: key,
+            others: Vec::new(),
+            given: Vec::new(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pair(a: &str, b: &str) -> Result<Key, LockError> {
+        KeyBuilder::new()
+            .literal("p:")
+            .value("a", a, ':')
+            .literal(":")
+            .last_value("b", b)
+            .finish()
+    }
+
+    #[test]
+    fn values_that_contain_the_separator_do_not_run_together() {
+        assert_eq!(pair("x", "y").unwrap().as_str(), "p:x:y");
+        assert_eq!(pair("x:y", "z").unwrap().as_str(), "p:x%3Ay:z");
+        assert_ne!(pair("x:y", "z").unwrap(), pair("x", "y:z").unwrap());
+        assert_ne!(pair("x%3Ay", "z").unwrap(), pair("x:y", "z").unwrap());
+    }
+
+    #[test]
+    fn a_percent_sign_as_the_separator_is_none_of_a_value() {
+        let key = |a: &str, b: &str| {
+            let key = KeyBuilder::new().value("a", a, '%').literal("%");
+            key.last_value("b", b).finish().unwrap()
+        };
+        assert_eq!(key("x%y", "25z").as_str(), "x%25y%%25z");
+        assert_ne!(key("x%y", "25z"), key("x", "25y%z"));
+        assert_ne!(key("x%", "q"), key("x", "%q"));
+    }
+
+    #[test]
+    fn control_characters_never_reach_the_key() {
+        assert_eq!(pair("a\r\nb", "\u{7f}").unwrap().as_str(), "p:a%0D%0Ab:%7F");
+    }
+
+    #[test]
+    fn an_empty_or_blank_value_is_refused_by_its_placeholders_name() {
+        for value in ["", " ", "\u{a0}", "\t\n"] {
+            let error = pair("x", value).unwrap_err().to_string();
+            assert!(error.contains("`<b>` rendered to nothing"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_key_has_1_to_1024_bytes() {
+        assert!(Key::new(String::new()).is_err());
+        assert!(Key::new("x".repeat(1_024)).is_ok());
+        let error = Key::new("é".repeat(513)).unwrap_err().to_string();
+        assert!(error.contains("1026 bytes, at most 1024"), "{error}");
+    }
+
+    #[test]
+    fn a_hash_tag_keeps_different_keys_apart() {
+        assert_eq!(encode_hash_tag("order:42"), "order:42");
+        assert_eq!(encode_hash_tag("a}b"), "a%7Db");
+        assert_eq!(encode_hash_tag("a%7Db"), "a%257Db");
+    }
+}

@@ -1,0 +1,669 @@
+//! The options of a lock.
+//!
+//! `Options` has what the attribute or a `LockRequest` sets. `Options::resolve` validates it, and
+//! fills in the lock manager's `Defaults`. The result is `Settings`.
+
+mod release;
+mod settings;
+
+use std::fmt::Display;
+use std::num::NonZeroUsize;
+use std::ops::RangeBounds;
+use std::time::Duration;
+
+pub use self::release::Release;
+pub(crate) use self::settings::{COMMAND_TIMEOUT, Defaults, Settings};
+use crate::store::LockMode;
+use crate::types::error::invalid;
+use crate::{Backoff, LockError};
+
+/// The default interval at which a lock manager with jobs polls for triggers.
+pub(crate) const TRIGGER_POLL: Duration = Duration::from_secs(1);
+
+/// The `wait` of a leader: a century.
+const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
+/// The options of one lock as the caller has set them. Unset options come from the lock manager.
+#[derive(Clone, Copy, Debug, Default)]
+#[allow(
+    clippy::struct_excessive_bools,
+    reason = "each is an option of its own"
+)]
+#[must_use]
+pub struct Options {
+    ttl: Option<Duration>,
+    retry: Option<u32>,
+    backoff: Option<Backoff>,
+    wait: Option<Duration>,
+    no_watchdog: bool,
+    min_hold: Option<Duration>,
+    max_hold: Option<Duration>,
+    on_lost: OnLost,
+    release: Option<Release>,
+    fencing_token: bool,
+    not_reentrant: bool,
+    mode: Option<Mode>,
+    permits: Option<u32>,
+    idempotent: Option<Duration>,
+    at_most_once: bool,
+    keep_doubt: Option<Duration>,
+    settle: Option<Duration>,
+    /// Whether the default `wait` outlasts the recovery from a crash.
+    waits_out_a_crash: bool,
+    /// Whether the function has further attributes.
+    is_stacked: bool,
+    /// The address of the transaction that the function borrows from its caller.
+    transaction: Option<NonZeroUsize>,
+    /// Whether the call is a campaign of `LockRequest::lead`.
+    leads: bool,
+    /// Whether refusals, long waits and long holds are normal for the call, and aren't reported.
+    is_quiet: bool,
+    /// Whether a job makes the call for its own bookkeeping. Such a call is in no trace.
+    is_bookkeeping: bool,
+    /// The annotated function of that job, for the log.
+    job: Option<&'static str>,
+}
+
+/// Chooses the side of a read-write lock that a call asks for.
+///
+/// In the attribute, write `mode = read` or `mode = write`.
+///
+/// [`LockRequest::mode`](crate::LockRequest::mode) has an example.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Mode {
+    /// One holder.
+    #[default]
+    Exclusive,
+    /// Any number of readers. While a writer waits for the lock, new readers have to wait, too.
+    Read,
+    /// One writer and no readers. In the store, this is the same as [`Mode::Exclusive`].
+    Write,
+}
+
+/// Tells what happens to the function when its lock is lost. In the attribute, write
+/// `on_lost = finish`.
+///
+/// # Examples
+///
+/// ```
+/// use distlock::{LockError, LockManager, OnLost};
+///
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
+/// let locks = LockManager::in_memory();
+/// locks.lock("report").on_lost(OnLost::Finish).run(async { Ok(()) }).await
+/// # }
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnLost {
+    /// Stops the function at its next `.await`. The call returns [`LockError::Lost`].
+    #[default]
+    Cancel,
+    /// Lets the function finish, and returns its result. The log and the [`Lease`](crate::Lease)
+    /// report the loss.
+    Finish,
+}
+
+impl Options {
+    /// The shortest ttl. Below it, ordinary scheduling delays would end leases.
+    pub const MIN_TTL: Duration = Duration::from_millis(100);
+    /// The longest ttl. A crashed holder blocks everybody else for up to its ttl.
+    pub const MAX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+    /// The longest time to wait in the queue.
+    pub const MAX_WAIT: Duration = Duration::from_secs(24 * 60 * 60);
+    /// The maximum number of permits that one lock can have.
+    pub const MAX_PERMITS: u32 = 10_000;
+    /// The shortest time for which a result is kept.
+    pub const MIN_KEEP: Duration = Duration::from_secs(1);
+    /// The longest time for which a result is kept.
+    pub const MAX_KEEP: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
+    /// Returns options with nothing set.
+    pub const fn new() -> Options {
+        Options {
+            ttl: None,
+            retry: None,
+            backoff: None,
+            wait: None,
+            no_watchdog: false,
+            min_hold: None,
+            max_hold: None,
+            on_lost: OnLost::Cancel,
+            release: None,
+            fencing_token: false,
+            not_reentrant: false,
+            mode: None,
+            permits: None,
+            idempotent: None,
+            at_most_once: false,
+            keep_doubt: None,
+            settle: None,
+            waits_out_a_crash: false,
+            is_stacked: false,
+            transaction: None,
+            leads: false,
+            is_quiet: false,
+            is_bookkeeping: false,
+            job: None,
+        }
+    }
+
+    /// Sets the length of the lease.
+    pub const fn ttl(mut self, ttl: Duration) -> Options {
+        self.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets how often the lock is tried again after the first attempt.
+    pub const fn retry(mut self, retry: u32) -> Options {
+        self.retry = Some(retry);
+        self
+    }
+
+    /// Sets the pauses between the tries.
+    pub const fn backoff(mut self, backoff: Backoff) -> Options {
+        self.backoff = Some(backoff);
+        self
+    }
+
+    /// Sets how long to wait for the lock.
+    pub const fn wait(mut self, wait: Duration) -> Options {
+        self.wait = Some(wait);
+        self
+    }
+
+    /// Sets whether the lock brings a fencing token.
+    pub const fn fencing_token(mut self, fencing_token: bool) -> Options {
+        self.fencing_token = fencing_token;
+        self
+    }
+
+    /// Sets whether a call may use the lock that the calling function holds.
+    pub const fn reentrant(mut self, reentrant: bool) -> Options {
+        self.not_reentrant = !reentrant;
+        self
+    }
+
+    /// Sets whether the lease is renewed while the lock is held.
+    pub const fn watchdog(mut self, watchdog: bool) -> Options {
+        self.no_watchdog = !watchdog;
+        self
+    }
+
+    /// Sets the time before which the lock isn't released.
+    pub const fn min_hold(mut self, min_hold: Duration) -> Options {
+        self.min_hold = Some(min_hold);
+        self
+    }
+
+    /// Sets the time after which the lock is no longer renewed, and the body stopped.
+    pub const fn max_hold(mut self, max_hold: Duration) -> Options {
+        self.max_hold = Some(max_hold);
+        self
+    }
+
+    /// Sets what happens to the body when the lock is lost.
+    pub const fn on_lost(mut self, on_lost: OnLost) -> Options {
+        self.on_lost = on_lost;
+        self
+    }
+
+    /// Sets whether a call waits for the confirmation of its release.
+    pub const fn release(mut self, release: Release) -> Options {
+        self.release = Some(release);
+        self
+    }
+
+    /// Sets whether others may hold the lock at the same time.
+    pub const fn mode(mut self, mode: Mode) -> Options {
+        self.mode = Some(mode);
+        self
+    }
+
+    /// Sets how many may hold the lock at the same time.
+    pub const fn permits(mut self, permits: u32) -> Options {
+        self.permits = Some(permits);
+        self
+    }
+
+    /// Sets for how long the result is kept.
+    pub const fn idempotent(mut self, keep: Duration) -> Options {
+        self.idempotent = Some(keep);
+        self
+    }
+
+    /// Asks for a mark before the body runs.
+    pub const fn at_most_once(mut self) -> Options {
+        self.at_most_once = true;
+        self
+    }
+
+    /// Sets how long a doubt lasts without a decision.
+    pub const fn keep_doubt(mut self, keep: Duration) -> Options {
+        self.keep_doubt = Some(keep);
+        self
+    }
+
+    /// Raises the default `wait`, so that a retry outlasts the crash of the call before it. That
+    /// depends on the `ttl`, which may be the lock manager's.
+    pub const fn wait_out_a_crash(mut self) -> Options {
+        self.waits_out_a_crash = true;
+        self
+    }
+
+    /// Says that the function has further attributes, so that its body doesn't follow the grant.
+    pub const fn stacked(mut self) -> Options {
+        self.is_stacked = true;
+        self
+    }
+
+    /// Says that the function borrows its caller's transaction, which is at this address.
+    pub(crate) const fn in_transaction(mut self, address: usize) -> Options {
+        self.transaction = NonZeroUsize::new(address);
+        self
+    }
+
+    /// Sets how long after an earlier attempt its effect may still appear. Only a call that can
+    /// recover has this.
+    pub const fn settle(mut self, settle: Duration) -> Options {
+        self.settle = Some(settle);
+        self
+    }
+
+    /// Returns the options for a call whose refusals, long waits and long holds aren't reported.
+    pub(crate) const fn quiet(self) -> Options {
+        Options {
+            is_quiet: true,
+            ..self
+        }
+    }
+
+    pub(crate) const fn is_quiet(&self) -> bool {
+        self.is_quiet
+    }
+
+    /// Returns the options for a call that a job makes for its own bookkeeping.
+    #[cfg(feature = "idempotent")]
+    pub(crate) const fn bookkeeping(self) -> Options {
+        Options {
+            is_bookkeeping: true,
+            ..self
+        }
+    }
+
+    pub(crate) const fn is_bookkeeping(&self) -> bool {
+        self.is_bookkeeping
+    }
+
+    /// Returns the options for the calls of the job that has this annotated function.
+    #[cfg(feature = "idempotent")]
+    pub(crate) const fn in_job(self, function: &'static str) -> Options {
+        Options {
+            job: Some(function),
+            ..self
+        }
+    }
+
+    pub(crate) const fn job(&self) -> Option<&'static str> {
+        self.job
+    }
+
+    /// Returns the options for a leader, which waits without a deadline. Rejects `wait` and
+    /// `retry`.
+    pub(crate) fn leading(self) -> Result<Options, LockError> {
+        let option = match (self.wait, self.retry) {
+            (Some(_), _) => "wait",
+            (_, Some(_)) => "retry",
+            _ => {
+                return Ok(Options {
+                    leads: true,
+                    ..self.quiet()
+                });
+            }
+        };
+        Err(invalid(
+            option,
+            "`lead` waits without a deadline; leave it out",
+        ))
+    }
+
+    /// Rejects the options that a scheduled job can't have. Returns the options for all of the
+    /// job's locks, and separately `max_hold`, which doesn't apply to its records.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn of_job(self) -> Result<(Options, Option<Duration>), LockError> {
+        let given = [
+            (
+                self.wait.is_some(),
+                "wait",
+                "a job waits until its next due time; limit that with `start_within`",
+            ),
+            (
+                self.retry.is_some(),
+                "retry",
+                "to repeat a failed run, give the schedule `attempts`",
+            ),
+            (
+                self.mode == Some(Mode::Read),
+                "mode",
+                "the runs of a job never overlap; leave it out",
+            ),
+            (
+                self.permits.is_some(),
+                "permits",
+                "the runs of a job never overlap; leave it out",
+            ),
+            (
+                self.no_watchdog,
+                "watchdog",
+                "a run that outlasts its `ttl` would be repeated; limit it with `max_hold`",
+            ),
+            (
+                self.max_hold == Some(Duration::ZERO),
+                "max_hold",
+                "it is zero; leave it out for no limit",
+            ),
+            (
+                self.min_hold.is_some(),
+                "min_hold",
+                "each due time runs once without it; leave it out",
+            ),
+        ];
+        for (is_given, option, reason) in given {
+            if is_given {
+                return Err(invalid(option, reason));
+            }
+        }
+
+        // A job may have a `max_hold` below its ttl, and a lock may not.
+        let max_hold = self.max_hold.map(|max_hold| max_hold.max(Options::MIN_TTL));
+        let ttl = self.ttl.map(|ttl| ttl.min(max_hold.unwrap_or(ttl)));
+        Ok((
+            Options {
+                ttl,
+                max_hold: None,
+                ..self
+            },
+            max_hold,
+        ))
+    }
+
+    fn check_min_hold(&self, ttl: Duration) -> Result<(), LockError> {
+        if self.min_hold.is_some() && self.idempotent.is_some() {
+            return Err(invalid(
+                "min_hold",
+                "an idempotent call already keeps others from repeating its work; leave it out",
+            ));
+        }
+
+        check_range(
+            "min_hold",
+            self.min_hold,
+            ..=Options::MAX_TTL / 2,
+            "it can be at most 12 h; for work once a day, use `idempotent` or `schedule`",
+        )?;
+        check_range(
+            "min_hold",
+            self.min_hold,
+            ..=ttl / 2,
+            format_args!(
+                "it can be at most half of the ttl, which is {ttl:?}, so that it also holds after \
+                 a crash"
+            ),
+        )
+    }
+
+    /// Combines `mode` and `permits`, and rejects the options that need an exclusive lock.
+    fn lock_mode(&self) -> Result<LockMode, LockError> {
+        let mode = match (self.mode, self.permits) {
+            (None, Some(permits)) if (1..=Options::MAX_PERMITS).contains(&permits) => {
+                LockMode::Permits(permits)
+            }
+            (None, Some(permits)) => {
+                return Err(invalid(
+                    "permits",
+                    format!(
+                        "{permits}; there must be from 1 to {}",
+                        Options::MAX_PERMITS
+                    ),
+                ));
+            }
+            (Some(mode), Some(_)) => {
+                return Err(invalid(
+                    "permits",
+                    format!("a lock has either permits or a mode, and here the mode is {mode:?}"),
+                ));
+            }
+            (Some(Mode::Read), None) => LockMode::Read,
+            (Some(Mode::Write | Mode::Exclusive) | None, None) => LockMode::Exclusive,
+        };
+
+        if self.fencing_token && mode.is_shared() {
+            return Err(invalid(
+                "fencing_token",
+                "asked for a lock that others may hold at the same time: a token tells later \
+                 holders from earlier ones",
+            ));
+        }
+        if self.idempotent.is_some() && mode.is_shared() {
+            return Err(invalid(
+                "idempotent",
+                "asked for a lock that others may hold at the same time, so they would all do the \
+                 work",
+            ));
+        }
+
+        Ok(mode)
+    }
+
+    /// Validates the options, and fills in `defaults`.
+    pub(crate) fn resolve(&self, defaults: &Defaults) -> Result<Settings, LockError> {
+        check_range(
+            "max_hold",
+            self.max_hold,
+            Options::MIN_TTL..,
+            "it must be at least 100 ms",
+        )?;
+
+        // Without a ttl of its own, a lock adapts the default: at least twice `min_hold`, and at
+        // most `max_hold`.
+        let min_ttl = self
+            .min_hold
+            .unwrap_or_default()
+            .saturating_mul(2)
+            .min(Options::MAX_TTL);
+        let ttl = self.ttl.unwrap_or(
+            defaults
+                .ttl
+                .max(min_ttl)
+                .min(self.max_hold.unwrap_or(Duration::MAX)),
+        );
+        check_ttl(Some(ttl))?;
+
+        self.check_min_hold(ttl)?;
+        check_range(
+            "max_hold",
+            self.max_hold,
+            ttl..,
+            format_args!("it must not be below the ttl, which is {ttl:?}"),
+        )?;
+
+        check_wait("wait", self.wait)?;
+        check_wait("settle", self.settle)?;
+
+        // After a crash, a retry waits for the lock, for the attempt's last lease, and for
+        // `settle`. The third ttl is a margin.
+        let recovery = self
+            .waits_out_a_crash
+            .then(|| Options::MAX_WAIT.min(3 * ttl + self.settle.unwrap_or_default()));
+
+        // The default `wait` doesn't apply to a call that sets its own `retry`.
+        let default_wait = if self.retry.is_some() {
+            None
+        } else {
+            defaults.wait.max(recovery)
+        };
+        let wait = self.wait.or(default_wait).filter(|wait| !wait.is_zero());
+
+        check_range(
+            "idempotent",
+            self.idempotent,
+            Options::MIN_KEEP..=Options::MAX_KEEP,
+            "a result is kept for 1 s to 365 days",
+        )?;
+        check_range(
+            "keep_doubt",
+            self.keep_doubt,
+            Options::MIN_KEEP..=Options::MAX_KEEP,
+            "a doubt is kept for 1 s to 365 days",
+        )?;
+
+        Ok(Settings {
+            mode: self.lock_mode()?,
+            ttl,
+            retry: self.retry.unwrap_or(defaults.retry),
+            backoff: self.backoff.unwrap_or(defaults.backoff),
+            wait: if self.leads { Some(NO_DEADLINE) } else { wait },
+            wait_retry: self.retry,
+            fencing_token: self.fencing_token,
+            reentrant: !self.not_reentrant,
+            watchdog: !self.no_watchdog,
+            min_hold: self.min_hold,
+            max_hold: self.max_hold,
+            on_lost: self.on_lost,
+            release: self.release.unwrap_or(defaults.release),
+            idempotent: self.idempotent,
+            at_most_once: self.at_most_once,
+            marks_with_lock: self.at_most_once && !self.is_stacked,
+            keep_doubt: self.keep_doubt,
+            settle: self.settle,
+            leads: self.leads,
+            transaction: self.transaction,
+            command_timeout: defaults.command_timeout.min(ttl / 3),
+        })
+    }
+}
+
+pub(crate) fn check_ttl(ttl: Option<Duration>) -> Result<(), LockError> {
+    check_range(
+        "ttl",
+        ttl,
+        Options::MIN_TTL..=Options::MAX_TTL,
+        "it must be from 100 ms to 24 h",
+    )
+}
+
+pub(crate) fn check_wait(option: &'static str, wait: Option<Duration>) -> Result<(), LockError> {
+    check_range(
+        option,
+        wait,
+        ..=Options::MAX_WAIT,
+        "it must be at most 24 h",
+    )
+}
+
+pub(crate) fn check_timeout(
+    option: &'static str,
+    timeout: Option<Duration>,
+) -> Result<(), LockError> {
+    check_range(
+        option,
+        timeout,
+        Duration::from_millis(1)..=Duration::from_secs(60 * 60),
+        "it must be from 1 ms to 1 h",
+    )
+}
+
+/// Refuses a duration that is set and out of range. `rule` tells the user what is allowed.
+fn check_range(
+    option: &'static str,
+    value: Option<Duration>,
+    range: impl RangeBounds<Duration>,
+    rule: impl Display,
+) -> Result<(), LockError> {
+    match value {
+        Some(value) if !range.contains(&value) => {
+            Err(invalid(option, format!("{value:?}; {rule}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ttl_of(ttl: Duration) -> Result<Settings, LockError> {
+        Options::new().ttl(ttl).resolve(&Defaults::default())
+    }
+
+    #[test]
+    fn a_ttl_has_from_100_ms_to_24_h() {
+        for bad in [
+            Duration::ZERO,
+            Duration::from_micros(500),
+            Duration::from_millis(99),
+            Duration::MAX,
+        ] {
+            let error = ttl_of(bad).unwrap_err().to_string();
+            assert!(
+                error.contains("`ttl`") && error.contains("from 100 ms to 24 h"),
+                "{error}"
+            );
+        }
+        assert!(ttl_of(Duration::from_millis(100)).is_ok());
+        assert!(ttl_of(Duration::from_secs(86_400)).is_ok());
+        assert!(ttl_of(Duration::from_millis(86_400_001)).is_err());
+    }
+
+    #[test]
+    fn a_command_may_take_a_third_of_the_ttl_at_most() {
+        assert_eq!(
+            ttl_of(Duration::from_millis(300)).unwrap().command_timeout,
+            Duration::from_millis(100)
+        );
+        assert_eq!(
+            ttl_of(Duration::from_secs(60)).unwrap().command_timeout,
+            COMMAND_TIMEOUT
+        );
+    }
+
+    #[test]
+    fn a_wait_of_zero_is_no_wait() {
+        let defaults = Defaults {
+            wait: Some(Duration::from_secs(1)),
+            ..Defaults::default()
+        };
+        assert_eq!(
+            Options::new()
+                .wait(Duration::ZERO)
+                .resolve(&defaults)
+                .unwrap()
+                .wait,
+            None
+        );
+    }
+
+    #[test]
+    fn max_hold_is_not_below_the_ttl() {
+        let options = Options::new()
+            .ttl(Duration::from_secs(2))
+            .max_hold(Duration::from_secs(1));
+        assert!(
+            options
+                .resolve(&Defaults::default())
+                .unwrap_err()
+                .to_string()
+                .contains("`max_hold`")
+        );
+        let settings = Options::new()
+            .max_hold(Duration::from_secs(1))
+            .resolve(&Defaults::default())
+            .unwrap();
+        assert_eq!(
+            settings.ttl,
+            Duration::from_secs(1),
+            "the manager's ttl gives way"
+        );
+    }
+}

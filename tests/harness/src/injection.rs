@@ -1,0 +1,8 @@
+//! Fault injection outside of a server: in the network, DNS, the clock, the disk or a wrapped store.
+
+pub mod proxy;
+pub mod dns;
+pub mod faketime;
+pub mod tmpfs;
+pub(crate) mod preload;
+mod forward;

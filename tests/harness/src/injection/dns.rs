@@ -1,0 +1,70 @@
+//! A host name that moves from one server to another, for child processes. `dns.c` resolves it.
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+
+use tempfile::TempDir;
+
+use crate::injection::preload;
+use crate::injection::proxy::Proxy;
+use crate::servers::redis::server::free_port;
+
+const NAME: &str = "store.locks.test";
+
+/// A name has no port, so both servers get the same port on two loopback addresses.
+const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3)];
+
+pub struct MovingName {
+    port: u16,
+    library: PathBuf,
+    folder: TempDir,
+    _proxies: [Proxy; 2],
+}
+
+impl MovingName {
+    /// Takes the addresses of two servers. The name leads to the first one.
+    pub async fn new(first: String, second: String) -> MovingName {
+        let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
+        let name = MovingName {
+            port,
+            library: preload::compile(folder.path(), include_str!("dns.c")),
+            folder,
+            _proxies: [
+                Proxy::start_at((ADDRESSES[0], port).into(), first).await,
+                Proxy::start_at((ADDRESSES[1], port).into(), second).await,
+            ],
+        };
+        name.answer(ADDRESSES[0]);
+        name
+    }
+
+    /// `name:port`, for a URL.
+    pub fn address(&self) -> String {
+        format!("{NAME}:{}", self.port)
+    }
+
+    /// What a child needs in its environment to resolve the name.
+    pub fn environment(&self) -> [(&'static str, String); 3] {
+        [
+            ("LD_PRELOAD", self.library.display().to_string()),
+            ("FAKE_DNS_NAME", NAME.to_owned()),
+            ("FAKE_DNS_FILE", self.file().display().to_string()),
+        ]
+    }
+
+    /// Lets the name lead to the second server. Open connections stay where they are.
+    pub fn move_to_second(&self) {
+        self.answer(ADDRESSES[1]);
+    }
+
+    fn answer(&self, address: Ipv4Addr) {
+        // Renamed into place, so that the child never reads half of it.
+        let draft = self.folder.path().join("draft");
+        std::fs::write(&draft, address.to_string()).unwrap();
+        std::fs::rename(draft, self.file()).unwrap();
+    }
+
+    fn file(&self) -> PathBuf {
+        self.folder.path().join("address")
+    }
+}

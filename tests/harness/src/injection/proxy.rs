@@ -1,0 +1,251 @@
+//! A TCP proxy that injects faults, at once or at a chosen command.
+//!
+//! The proxy of `redis-server-wrapper` (0.5.0) doesn't fit. After one `reset_peer` it also resets
+//! every new connection, it can't drop buffered data, and it can't tie a fault to a command, such
+//! as the second renewal.
+//!
+//! This proxy knows no protocol: it searches each read from a client for a text. A command is one
+//! write and smaller than a packet, so no read splits it.
+
+mod link;
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+
+use self::link::{Link, State, Trigger, listen};
+use crate::servers::redis::server::{Server, free_port};
+use crate::waiting::eventually::soon;
+
+/// What can be held back or slowed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Way {
+    Requests,
+    Replies,
+}
+
+/// What happens to the command that triggers a fault, and to its connection.
+#[derive(Clone, Copy, Debug)]
+pub enum Trip {
+    /// The server gets the command; its reply is lost, and the connection is closed after this time
+    /// of silence. TCP loses no part of a stream, so a lost reply is always a lost connection too.
+    LoseReply(Duration),
+    /// The server never gets the command; the connection is reset at once.
+    Reset,
+    /// The connection is reset at once, and the server gets the command after this time all the
+    /// same.
+    ResetThenLate(Duration),
+    /// The server never gets the command, and nobody is told: the connection stays open and silent.
+    Silence,
+    /// The server gets the command this much later, and what is sent behind it, as where packets
+    /// are lost.
+    Late(Duration),
+    /// The server gets the command, and its reply comes this much later, and what is answered
+    /// behind it.
+    LateReply(Duration),
+    /// The server never gets the command. The proxy answers with what this function makes of it,
+    /// and falls silent.
+    Answer(fn(&[u8]) -> Vec<u8>),
+}
+
+/// A proxy before a server, which passes everything on until told otherwise.
+pub struct Proxy {
+    address: SocketAddr,
+    url: String,
+    link: Arc<Link>,
+    acceptor: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl Proxy {
+    pub async fn start(server: &Server) -> Self {
+        Self::start_on(free_port(), server).await
+    }
+
+    /// The same before a Postgres.
+    #[cfg(feature = "postgres")]
+    pub async fn before_postgres(server: &crate::servers::postgres::Postgres) -> Self {
+        let mut proxy = Self::start_before(server.address(), free_port()).await;
+        proxy.url = server.url_at(&proxy.address());
+        proxy
+    }
+
+    /// The same on a port that was chosen before.
+    pub(crate) async fn start_on(port: u16, server: &Server) -> Self {
+        let mut proxy = Self::start_before(server.address(), port).await;
+        proxy.url = server.url_at(&proxy.address());
+        proxy
+    }
+
+    /// The same before any other address.
+    pub async fn start_before(server: String, port: u16) -> Self {
+        Self::start_at(([127, 0, 0, 1], port).into(), server).await
+    }
+
+    /// The same at any loopback address.
+    pub async fn start_at(address: SocketAddr, server: String) -> Self {
+        let link = Arc::new(Link::new(server));
+        let (address, acceptor) = listen(address, link.clone()).await;
+        Self {
+            address,
+            url: format!("redis://{address}"),
+            link,
+            acceptor: Mutex::new(Some(acceptor)),
+        }
+    }
+
+    /// Makes a link of its own, at the same address, of the connections to come that have `text` in
+    /// what they send first, e.g. the name of a user. It fails for itself, but for
+    /// [`Self::refuse`], which is up to this one.
+    pub fn split(&self, text: &str) -> Self {
+        let link = Arc::new(Link::new(self.link.server.lock().unwrap().clone()));
+        self.link
+            .branches
+            .lock()
+            .unwrap()
+            .push((text.to_owned(), link.clone()));
+        Self {
+            address: self.address,
+            url: self.url.clone(),
+            link,
+            acceptor: Mutex::default(),
+        }
+    }
+
+    /// Where it listens: `127.0.0.1:port`.
+    pub fn address(&self) -> String {
+        self.address.to_string()
+    }
+
+    /// The server's URL over this link.
+    pub fn url(&self) -> String {
+        self.url.clone()
+    }
+
+    /// Leads new connections to another server, as a name does after a failover. Those there are
+    /// stay where they are.
+    pub fn lead_to(&self, server: &Server) {
+        *self.link.server.lock().unwrap() = server.address();
+    }
+
+    /// Black hole: nothing passes any more in either direction, on the connections there are and on
+    /// new ones, and nobody is told. What was sent meanwhile arrives after [`Self::pass`].
+    pub fn blackhole(&self) {
+        self.hold(Way::Requests);
+        self.hold(Way::Replies);
+    }
+
+    /// Holds back what goes one way.
+    pub fn hold(&self, way: Way) {
+        self.link
+            .state
+            .send_modify(|state| state.flow_mut(way).held = true);
+    }
+
+    /// What goes one way takes this much longer.
+    pub fn delay(&self, way: Way, time: Duration) {
+        self.link
+            .state
+            .send_modify(|state| state.flow_mut(way).delay = time);
+    }
+
+    /// What goes one way shares this bandwidth, over all connections.
+    pub fn throttle(&self, way: Way, bytes_per_second: u32) {
+        self.link
+            .state
+            .send_modify(|state| state.flow_mut(way).bytes_per_second = Some(bytes_per_second));
+    }
+
+    /// Lets everything pass again at once, what was held back included.
+    pub fn pass(&self) {
+        self.link.state.send_modify(|state| {
+            *state = State {
+                resets: state.resets,
+                ..State::default()
+            }
+        });
+    }
+
+    /// Closes the connections there are with a reset, and drops what is held back on them. After
+    /// `hold(Way::Replies)`, the server did what it was asked and the client never hears of it. New
+    /// connections are not touched.
+    pub fn reset(&self) {
+        self.link.state.send_modify(|state| state.resets += 1);
+    }
+
+    /// The open connections fall silent for good, as when a NAT forgets them. New ones work.
+    pub fn forget(&self) {
+        self.link
+            .state
+            .send_modify(|state| (state.resets, state.is_silent) = (state.resets + 1, true));
+    }
+
+    /// Refuses connections and resets those there are, until [`Self::accept`].
+    pub async fn refuse(&self) {
+        let acceptor = self.acceptor.lock().unwrap().take();
+        if let Some(acceptor) = acceptor {
+            acceptor.abort();
+            // The listener is closed when its task has ended.
+            let _ = acceptor.await;
+        }
+        self.reset();
+    }
+
+    pub async fn accept(&self) {
+        let (_, acceptor) = listen(self.address, self.link.clone()).await;
+        *self.acceptor.lock().unwrap() = Some(acceptor);
+    }
+
+    /// Lets `to_pass` commands that contain `text` (in any case of letters) pass, and trips at the
+    /// next one, once.
+    pub fn arm(&self, text: &str, to_pass: u32, trip: Trip) {
+        *self.link.trigger.lock().unwrap() = Some(Trigger {
+            text: text.to_lowercase(),
+            to_pass,
+            trip,
+        });
+    }
+
+    /// Waits until a fault has been triggered `times` since the start; with [`Trip::LoseReply`],
+    /// until the server has answered.
+    pub async fn tripped(&self, times: u32) {
+        let mut tripped = self.link.tripped.subscribe();
+        soon(
+            "the command that triggers the fault",
+            tripped.wait_for(|n| *n >= times),
+        )
+        .await
+        .unwrap();
+    }
+
+    /// Waits until the command of [`Trip::Late`] has reached the server.
+    pub async fn delivered(&self) {
+        soon(
+            "the late command",
+            self.link.delivered.subscribe().wait_for(|has| *has),
+        )
+        .await
+        .unwrap();
+    }
+
+    /// Connections that are open now.
+    pub fn open_connections(&self) -> usize {
+        Arc::strong_count(&self.link.open) - 1
+    }
+
+    /// Connections that were made over this link so far.
+    pub fn connections(&self) -> u64 {
+        self.link.connections.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        if let Some(acceptor) = self.acceptor.lock().unwrap().take() {
+            acceptor.abort();
+        }
+        self.reset();
+    }
+}

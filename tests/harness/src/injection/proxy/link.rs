@@ -1,0 +1,336 @@
+//! Forwards the connections of a proxy, and applies its faults to them.
+
+use std::collections::VecDeque;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use rustix::net::sockopt::set_socket_linger;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::{Trip, Way};
+use crate::runtime::on_runtime;
+use crate::waiting::eventually::soon;
+
+/// The state that a proxy shares with its connections.
+pub(super) struct Link {
+    pub(super) server: Mutex<String>,
+    pub(super) state: watch::Sender<State>,
+    pub(super) trigger: Mutex<Option<Trigger>>,
+    pub(super) tripped: watch::Sender<u32>,
+    /// Whether a command was passed on after [`Trip::Late`].
+    pub(super) delivered: watch::Sender<bool>,
+    pub(super) connections: AtomicU64,
+    /// Each open connection has a clone.
+    pub(super) open: Arc<()>,
+    /// Until when the bandwidth of each way is used up.
+    busy: Mutex<[Instant; 2]>,
+    /// Separate links for the connections whose first bytes contain a text.
+    pub(super) branches: Mutex<Vec<(String, Arc<Link>)>>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct State {
+    pub(super) requests: Flow,
+    pub(super) replies: Flow,
+    /// Connections made before the last reset are reset.
+    pub(super) resets: u64,
+    /// Whether they fall silent instead.
+    pub(super) is_silent: bool,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Flow {
+    pub(super) held: bool,
+    pub(super) delay: Duration,
+    pub(super) bytes_per_second: Option<u32>,
+}
+
+pub(super) struct Trigger {
+    pub(super) text: String,
+    pub(super) to_pass: u32,
+    pub(super) trip: Trip,
+}
+
+/// Accepts connections until the returned task is aborted.
+pub(super) async fn listen(address: SocketAddr, link: Arc<Link>) -> (SocketAddr, JoinHandle<()>) {
+    on_runtime(async move {
+        let bound = async {
+            loop {
+                match TcpListener::bind(address).await {
+                    // A child process has the previous listener until it calls `exec`.
+                    Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                        // The pause before the next try.
+                        tokio::time::sleep(Duration::from_millis(10)).await;
+                    }
+                    bound => return bound.unwrap(),
+                }
+            }
+        };
+        let listener = soon("the port of a proxy", bound).await;
+        let address = listener.local_addr().unwrap();
+        let acceptor = tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                let resets = link.resets();
+                let link = link.clone();
+                tokio::spawn(async move {
+                    // An error is the end of this connection, for both sides.
+                    match link.branch(&client).await {
+                        Some(branch) => branch.serve(client, branch.resets()).await,
+                        None => link.serve(client, resets).await,
+                    }
+                });
+            }
+        });
+        (address, acceptor)
+    })
+    .await
+}
+
+/// Why a connection ends.
+enum End {
+    Closed,
+    Reset,
+    Tripped(Trip, Vec<u8>),
+}
+
+impl Link {
+    pub(super) fn new(server: String) -> Link {
+        Link {
+            server: Mutex::new(server),
+            state: watch::Sender::default(),
+            trigger: Mutex::default(),
+            tripped: watch::Sender::default(),
+            delivered: watch::Sender::default(),
+            connections: AtomicU64::default(),
+            open: Arc::default(),
+            busy: Mutex::new([Instant::now(); 2]),
+            branches: Mutex::default(),
+        }
+    }
+
+    fn resets(&self) -> u64 {
+        self.state.borrow().resets
+    }
+
+    /// The separate link of this connection, if it has one. A Redis client sends first.
+    async fn branch(&self, client: &TcpStream) -> Option<Arc<Link>> {
+        if self.branches.lock().unwrap().is_empty() {
+            return None;
+        }
+        let mut first = [0; 256];
+        let length = client.peek(&mut first).await.unwrap_or(0);
+        let greeting = String::from_utf8_lossy(&first[..length]);
+        let branches = self.branches.lock().unwrap();
+        branches
+            .iter()
+            .find(|(text, _)| greeting.contains(text))
+            .map(|(_, link)| link.clone())
+    }
+
+    async fn serve(&self, mut client: TcpStream, resets: u64) -> std::io::Result<()> {
+        self.connections.fetch_add(1, Ordering::Relaxed);
+        let _open = self.open.clone();
+        let address = self.server.lock().unwrap().clone();
+        let mut server = TcpStream::connect(address).await?;
+        client.set_nodelay(true)?;
+        server.set_nodelay(true)?;
+        let end = self.forward(&mut client, &mut server, resets).await?;
+        match end {
+            End::Closed => Ok(()),
+            End::Reset if self.state.borrow().is_silent => {
+                tokio::io::copy(&mut client, &mut tokio::io::sink())
+                    .await
+                    .map(drop)
+            }
+            End::Reset => reset_on_close(&client),
+            End::Tripped(trip, command) => self.fail(trip, &command, client, server).await,
+        }
+    }
+
+    /// Forwards both directions until one side closes, the link is reset, or a fault is triggered.
+    async fn forward(
+        &self,
+        client: &mut TcpStream,
+        server: &mut TcpStream,
+        resets: u64,
+    ) -> std::io::Result<End> {
+        let (mut state, late) = (self.state.subscribe(), Mutex::default());
+        let (from_client, to_client) = client.split();
+        let (from_server, to_server) = server.split();
+        tokio::select! {
+            _ = state.wait_for(|state| state.resets > resets) => Ok(End::Reset),
+            end = self.pump(Way::Requests, from_client, to_server, resets, &late) => end,
+            end = self.pump(Way::Replies, from_server, to_client, resets, &late) => end,
+        }
+    }
+
+    /// `late` is how much later the next reply is to come.
+    async fn pump<R, W>(
+        &self,
+        way: Way,
+        mut from: R,
+        mut to: W,
+        resets: u64,
+        late: &Mutex<Duration>,
+    ) -> std::io::Result<End>
+    where
+        R: AsyncRead + Unpin,
+        W: AsyncWrite + Unpin,
+    {
+        let mut buffer = vec![0; 16 * 1024];
+        // What has arrived during a delay. An answer in two packets must not take twice as long.
+        let mut early = VecDeque::<(Instant, Vec<u8>)>::new();
+        loop {
+            let (arrived, data) = if let Some(early) = early.pop_front() {
+                early
+            } else {
+                let length = from.read(&mut buffer).await?;
+                (Instant::now(), buffer[..length].to_vec())
+            };
+            let (data, length) = (&data[..], data.len());
+            if data.is_empty() {
+                return Ok(End::Closed);
+            }
+            let (mut delay, mut is_late) = (self.time_to_pass(way, length), false);
+            if way == Way::Replies {
+                delay += std::mem::take(&mut *late.lock().unwrap());
+            } else if let Some(trip) = self.trips(data) {
+                match trip {
+                    Trip::Late(time) => (delay, is_late) = (delay + time, true),
+                    Trip::LateReply(time) => *late.lock().unwrap() = time,
+                    trip => return Ok(End::Tripped(trip, data.to_vec())),
+                }
+                self.tripped.send_modify(|times| *times += 1);
+            }
+            if !delay.is_zero() {
+                // The delay is the fault that the test asked for.
+                let end = tokio::time::Instant::now() + delay.saturating_sub(arrived.elapsed());
+                while early.len() < 16
+                    && !self.state.borrow().flow(way).delay.is_zero()
+                    && let Ok(Ok(length @ 1..)) =
+                        tokio::time::timeout_at(end, from.read(&mut buffer)).await
+                {
+                    early.push_back((Instant::now(), buffer[..length].to_vec()));
+                }
+                tokio::time::sleep_until(end).await;
+            }
+            if self.is_reset_before_it_passes(way, resets).await {
+                return Ok(End::Reset);
+            }
+            to.write_all(data).await?;
+            if is_late {
+                self.delivered.send_replace(true);
+            }
+        }
+    }
+
+    fn time_to_pass(&self, way: Way, bytes: usize) -> Duration {
+        let Flow {
+            delay,
+            bytes_per_second,
+            ..
+        } = *self.state.borrow().flow(way);
+        let Some(rate) = bytes_per_second else {
+            return delay;
+        };
+        let now = Instant::now();
+        let busy = &mut self.busy.lock().unwrap()[way as usize];
+        *busy = now.max(*busy) + Duration::from_secs(bytes as u64) / rate;
+        delay + (*busy - now)
+    }
+
+    /// Waits as long as this way is held; says whether what was held is to be dropped. Both are
+    /// read at once, so that nothing slips through when a reset is followed by the end of the hold.
+    async fn is_reset_before_it_passes(&self, way: Way, resets: u64) -> bool {
+        let mut state = self.state.subscribe();
+        let passes = state
+            .wait_for(|state| state.resets > resets || !state.flow(way).held)
+            .await;
+        // An error says that the link is gone.
+        passes.map_or(true, |state| state.resets > resets)
+    }
+
+    fn trips(&self, data: &[u8]) -> Option<Trip> {
+        let mut armed = self.trigger.lock().unwrap();
+        let trigger = armed.as_mut()?;
+        if !String::from_utf8_lossy(data)
+            .to_lowercase()
+            .contains(&trigger.text)
+        {
+            return None;
+        }
+        if trigger.to_pass > 0 {
+            trigger.to_pass -= 1;
+            return None;
+        }
+        armed.take().map(|trigger| trigger.trip)
+    }
+
+    async fn fail(
+        &self,
+        trip: Trip,
+        command: &[u8],
+        mut client: TcpStream,
+        mut server: TcpStream,
+    ) -> std::io::Result<()> {
+        match trip {
+            Trip::LoseReply(silence) => {
+                server.write_all(command).await?;
+                let _lost = server.read(&mut [0; 1024]).await?;
+                self.tripped.send_modify(|times| *times += 1);
+                // The silence is the fault that the test asked for.
+                tokio::time::sleep(silence).await;
+            }
+            Trip::Reset => {
+                self.tripped.send_modify(|times| *times += 1);
+                reset_on_close(&client)?;
+            }
+            Trip::ResetThenLate(time) => {
+                reset_on_close(&client)?;
+                drop(client);
+                // The delay is the fault that the test asked for.
+                tokio::time::sleep(time).await;
+                server.write_all(command).await?;
+                let _lost = server.read(&mut [0; 1024]).await?;
+                self.tripped.send_modify(|times| *times += 1);
+            }
+            // Not the end of the connection.
+            Trip::Late(_) | Trip::LateReply(_) => {}
+            Trip::Silence | Trip::Answer(_) => {
+                if let Trip::Answer(answer) = trip {
+                    client.write_all(&answer(command)).await?;
+                }
+                self.tripped.send_modify(|times| *times += 1);
+                while client.read(&mut [0; 1024]).await? > 0 {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl State {
+    fn flow(&self, way: Way) -> &Flow {
+        match way {
+            Way::Requests => &self.requests,
+            Way::Replies => &self.replies,
+        }
+    }
+
+    pub(super) fn flow_mut(&mut self, way: Way) -> &mut Flow {
+        match way {
+            Way::Requests => &mut self.requests,
+            Way::Replies => &mut self.replies,
+        }
+    }
+}
+
+/// Does the same as `TcpStream::set_zero_linger`, which the oldest supported Tokio lacks.
+fn reset_on_close(stream: &TcpStream) -> std::io::Result<()> {
+    Ok(set_socket_linger(stream, Some(Duration::ZERO))?)
+}

@@ -1,0 +1,81 @@
+//! A small file system that a test can fill. It is mounted in a namespace of its own, so it needs
+//! no root, and is gone with the test process.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use tempfile::TempDir;
+
+use crate::processes::daemon::words;
+use crate::processes::tied;
+
+const MOUNT: &str = r#"mount -t tmpfs -o size=1m,nr_inodes=1000 none "$0" && echo && exec cat"#;
+
+pub struct Tmpfs {
+    /// Keeps the namespace until its standard input is closed.
+    keeper: Child,
+    folder: TempDir,
+}
+
+impl Tmpfs {
+    pub fn mount() -> Tmpfs {
+        let folder = tempfile::tempdir().unwrap();
+        let mut keeper = Command::new("unshare")
+            .args(["-rm", "sh", "-c", MOUNT])
+            .arg(folder.path())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut lines = BufReader::new(keeper.stdout.take().unwrap()).lines();
+        assert!(lines.next().is_some(), "a tmpfs can't be mounted");
+        Tmpfs { keeper, folder }
+    }
+
+    /// The mount point, for a program that starts with [`Self::enter`].
+    pub fn path(&self) -> &Path {
+        self.folder.path()
+    }
+
+    /// The words before a command that is to see this file system.
+    pub fn enter(&self) -> Vec<String> {
+        let id = self.keeper.id();
+        words(&format!(
+            "nsenter --target {id} --user --mount --preserve-credentials"
+        ))
+    }
+
+    pub fn use_up_blocks(&self) {
+        let mut file = File::create(self.outside_path().join("filler")).unwrap();
+        let error = io::copy(&mut io::repeat(1), &mut file).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::StorageFull);
+    }
+
+    pub fn use_up_inodes(&self) {
+        let create = |number| fs::write(self.outside_path().join(format!("filler-{number}")), "");
+        let error = (0..u16::MAX).find_map(|number| create(number).err());
+        assert_eq!(error.unwrap().kind(), ErrorKind::StorageFull);
+    }
+
+    pub fn make_read_only(&self) {
+        let enter = self.enter();
+        let mut mount = Command::new(&enter[0]);
+        mount
+            .args(&enter[1..])
+            .args(["mount", "-o", "remount,bind,ro"]);
+        assert!(mount.arg(self.path()).status().unwrap().success());
+    }
+
+    /// The mount point, for this process.
+    fn outside_path(&self) -> PathBuf {
+        format!("/proc/{}/root{}", self.keeper.id(), self.path().display()).into()
+    }
+}
+
+impl Drop for Tmpfs {
+    fn drop(&mut self) {
+        tied::end(&mut self.keeper);
+    }
+}

@@ -1,0 +1,6 @@
+//! Child processes, which a test can pause and kill.
+
+pub mod process;
+pub mod daemon;
+pub mod tied;
+pub mod holders;

@@ -1,0 +1,244 @@
+//! A real MariaDB. With `DISTLOCK_MYSQLD`, it is the MySQL at that path. A relative path begins at
+//! the repository's root.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use mysql_async::prelude::Queryable;
+use mysql_async::{Conn, OptsBuilder, Row};
+use rustix::process::geteuid;
+use tempfile::TempDir;
+use tokio::sync::OnceCell;
+
+use crate::processes::daemon::{Daemon, words};
+use crate::processes::tied::{finish, on_path};
+use crate::servers::folder::{in_memory, kinds};
+use crate::servers::redis::server::free_port;
+use crate::waiting::admission::admit;
+use crate::waiting::eventually::soon;
+
+/// It has the database `shop`, and the user `app` with all rights there.
+pub struct Mysql {
+    daemon: Daemon,
+    port: u16,
+    folder: TempDir,
+}
+
+impl Mysql {
+    /// Its data are in memory where that is possible, so that no test waits for the disk.
+    pub async fn start(flags: &str) -> Mysql {
+        Mysql::start_in(in_memory(), flags).await
+    }
+
+    pub async fn on_disk() -> Mysql {
+        Mysql::start_in(
+            tempfile::tempdir().unwrap(),
+            "--innodb-buffer-pool-size=256M",
+        )
+        .await
+    }
+
+    async fn start_in(folder: TempDir, flags: &str) -> Mysql {
+        static TEMPLATE: OnceCell<PathBuf> = OnceCell::const_new();
+        admit();
+
+        let template = TEMPLATE.get_or_init(template).await;
+        let mut copy = Command::new("cp");
+        copy.arg("-r").arg(template).arg(folder.path().join("data"));
+        finish(copy).await;
+
+        let (program, port) = (Program::find(), free_port());
+        let line = format!(
+            "{} --bind-address=127.0.0.1 --port={port} --socket={}/socket --skip-name-resolve \
+             --performance-schema=0 --default-time-zone=+05:30 {flags}",
+            program.flags_in(folder.path()),
+            folder.path().display()
+        );
+        let daemon = Daemon::start(program.server, words(&line), folder.path().join("log")).await;
+        let server = Mysql {
+            daemon,
+            port,
+            folder,
+        };
+
+        server.ready().await;
+        server.run("CREATE DATABASE shop; CREATE USER app IDENTIFIED BY 'secret'; GRANT ALL ON shop.* TO app").await;
+        server
+    }
+
+    pub fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
+    }
+
+    pub fn socket(&self) -> String {
+        format!("{}/socket", self.folder.path().display())
+    }
+
+    pub fn url(&self) -> String {
+        self.url_at(&self.address())
+    }
+
+    pub fn url_at(&self, address: &str) -> String {
+        format!("mysql://app:secret@{address}/shop")
+    }
+
+    async fn ready(&self) {
+        self.daemon
+            .until(async || self.connect().await.is_ok())
+            .await;
+    }
+
+    /// Kills the server, and starts it with its data.
+    pub async fn restart(&self) {
+        self.daemon.relaunch().await;
+        self.ready().await;
+    }
+
+    async fn connect(&self) -> mysql_async::Result<Conn> {
+        Conn::new(
+            OptsBuilder::default()
+                .socket(Some(self.socket()))
+                .user(Some("root")),
+        )
+        .await
+    }
+
+    /// Runs statements as the superuser. Its locks last until the session is dropped.
+    pub async fn run(&self, sql: &str) -> Conn {
+        let mut session = self.connect().await.unwrap();
+        soon(sql, session.query_drop(sql)).await.unwrap();
+        session
+    }
+
+    pub async fn query(&self, sql: &str) -> Vec<Vec<String>> {
+        let rows: Vec<Row> = soon(sql, self.connect().await.unwrap().query(sql))
+            .await
+            .unwrap();
+        rows.into_iter()
+            .map(|row| {
+                row.unwrap()
+                    .into_iter()
+                    .map(mysql_async::from_value)
+                    .collect()
+            })
+            .collect()
+    }
+
+    pub async fn sessions(&self) -> Vec<String> {
+        self.query("SELECT id FROM information_schema.processlist WHERE user = 'app'")
+            .await
+            .concat()
+    }
+
+    pub async fn disconnect(&self) {
+        let mut session = self.connect().await.unwrap();
+        for id in self.sessions().await {
+            // The session may have ended meanwhile.
+            let _ = session.query_drop(format!("KILL {id}")).await;
+        }
+    }
+
+    /// The same as [`Folder::entries`](crate::servers::folder::Folder::entries).
+    pub async fn entries(&self, prefix: &str) -> Vec<(String, &'static str)> {
+        let rows = self
+            .query(&format!(
+                "SELECT name, record FROM shop.distlock_records WHERE prefix = '{prefix}'"
+            ))
+            .await;
+        rows.iter()
+            .flat_map(|row| {
+                kinds(&row[1])
+                    .into_iter()
+                    .map(|kind| (row[0].clone(), kind))
+            })
+            .collect()
+    }
+}
+
+impl Deref for Mysql {
+    type Target = Daemon;
+
+    fn deref(&self) -> &Daemon {
+        &self.daemon
+    }
+}
+
+/// The programs and flags in which MariaDB and MySQL differ.
+struct Program {
+    server: PathBuf,
+    flags: &'static str,
+    installer: PathBuf,
+    installer_flags: &'static str,
+}
+
+impl Program {
+    fn find() -> Program {
+        let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
+        match std::env::var_os("DISTLOCK_MYSQLD") {
+            Some(mysqld) => Program {
+                server: root.join(&mysqld),
+                flags: "--loose-mysqlx=0",
+                installer: root.join(&mysqld),
+                installer_flags: "--initialize-insecure",
+            },
+            None => Program {
+                server: on_path("mariadbd").unwrap_or_else(|| "/usr/sbin/mariadbd".into()),
+                flags: "--innodb-log-file-size=32M",
+                installer: "mariadb-install-db".into(),
+                installer_flags: "--auth-root-authentication-method=normal --skip-test-db --skip-name-resolve",
+            },
+        }
+    }
+
+    /// Returns the flags that both the installer and the server need.
+    fn flags_in(&self, folder: &Path) -> String {
+        let user = if geteuid().is_root() {
+            "--user=root"
+        } else {
+            ""
+        };
+        let (folder, flags) = (folder.display(), self.flags);
+        format!(
+            "--no-defaults --datadir={folder}/data --tmpdir={folder} {user} --innodb-use-native-aio=0 {flags}"
+        )
+    }
+}
+
+/// Returns a folder with the data of a new server. The first test on a machine makes it, because a
+/// copy is far quicker than an installation.
+async fn template() -> PathBuf {
+    let program = Program::find();
+    let mut version = Command::new(&program.server);
+    version.arg("--version");
+    let mut hasher = DefaultHasher::new();
+    (
+        finish(version).await,
+        program.flags,
+        program.installer_flags,
+    )
+        .hash(&mut hasher);
+
+    let name = format!(
+        "distlock-mysql-{:x}-{}",
+        hasher.finish(),
+        geteuid().as_raw()
+    );
+    let template = std::env::temp_dir().join(name);
+    if template.exists() {
+        return template;
+    }
+
+    let folder = tempfile::tempdir().unwrap();
+    let mut install = Command::new(&program.installer);
+    install.args(words(&program.flags_in(folder.path())));
+    install.args(words(program.installer_flags));
+    finish(install).await;
+
+    // MySQL keeps its UUID in this file, and each server needs its own.
+    let _ = std::fs::remove_file(folder.path().join("data/auto.cnf"));
+    // This fails if another process was faster.
+    let _ = std::fs::rename(folder.path().join("data"), &template);
+    template
+}

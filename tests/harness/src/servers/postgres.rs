@@ -1,0 +1,261 @@
+//! Real PostgreSQL servers on free ports of the loopback interface.
+//!
+//! Most tests take a [`Database`] of their own on a server that all share. A test that breaks the
+//! server starts a [`Postgres`].
+
+mod database;
+mod faults;
+mod folder;
+mod pooler;
+mod replication;
+mod sql;
+
+use std::process::{Child, Stdio};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+pub use database::Database;
+pub use pooler::Pooler;
+pub use sql::{Rows, Session, query_at};
+
+use crate::injection::faketime::FakeClock;
+use crate::processes::tied;
+use crate::servers::redis::server::free_port;
+use crate::waiting::admission::admit;
+use crate::waiting::eventually::SOON;
+use folder::{Folder, program};
+
+const SETTINGS: [[&str; 2]; 6] = [
+    ["listen_addresses", "127.0.0.1"],
+    // Only a crash of the machine would lose anything.
+    ["fsync", "off"],
+    ["max_connections", "500"],
+    ["shared_buffers", "32MB"],
+    // What is in shared memory otherwise would outlive a killed server.
+    ["dynamic_shared_memory_type", "mmap"],
+    ["max_wal_senders", "5"],
+];
+
+/// A running server; killed on drop, with all its processes, also when it is frozen.
+pub struct Postgres {
+    port: u16,
+    options: Options,
+    clock: Option<FakeClock>,
+    /// The one that starts the others. Nothing after [`Self::kill`].
+    process: Mutex<Option<Child>>,
+    folder: Folder,
+}
+
+/// How to start a server, where the plain one won't do.
+#[derive(Clone, Default)]
+pub struct Options {
+    settings: Vec<[String; 2]>,
+    password: Option<String>,
+    /// A certificate and its key.
+    tls: Option<[Vec<u8>; 2]>,
+    has_own_clock: bool,
+}
+
+impl Options {
+    /// Adds a line of postgresql.conf.
+    pub fn setting(mut self, name: &str, value: &str) -> Self {
+        self.settings.push([name.to_owned(), value.to_owned()]);
+        self
+    }
+
+    /// Sets a password for the user `postgres`, and asks for it.
+    pub fn password(mut self, password: &str) -> Self {
+        self.password = Some(password.to_owned());
+        self
+    }
+
+    /// Takes only encrypted connections. Certificate and key are PEM.
+    pub fn tls(mut self, certificate: &[u8], key: &[u8]) -> Self {
+        self.tls = Some([certificate.to_owned(), key.to_owned()]);
+        self.setting("ssl", "on")
+    }
+
+    /// Lets the test set the server's clock: [`Postgres::clock`].
+    pub fn own_clock(mut self) -> Self {
+        self.has_own_clock = true;
+        self
+    }
+
+    /// Starts a server with these options.
+    pub async fn start(self) -> Postgres {
+        admit();
+
+        let folder = Folder::create().await;
+        folder.fill_from_template().await;
+        let password = self.password.clone();
+        let server = self.start_in(folder).await;
+        if let Some(password) = password {
+            server
+                .run(&format!("ALTER ROLE postgres PASSWORD '{password}'"))
+                .await;
+        }
+        server
+    }
+
+    /// Starts a server with the data of a folder.
+    async fn start_in(self, folder: Folder) -> Postgres {
+        folder.write("pg_hba.conf", self.who_may_connect().as_bytes());
+        for (name, text) in ["server.crt", "server.key"]
+            .iter()
+            .zip(self.tls.iter().flatten())
+        {
+            folder.write(&format!("data/{name}"), text);
+        }
+        let clock = self.has_own_clock.then(FakeClock::signal_safe);
+        let mut server = Postgres {
+            port: 0,
+            options: self,
+            clock,
+            process: Mutex::default(),
+            folder,
+        };
+        // Another program may take the port between our look and the server's. Five times in a row
+        // is another fault.
+        for _ in 0..5 {
+            server.port = free_port();
+            if server.launch().await {
+                return server;
+            }
+            eprintln!(
+                "postgres ended at once on port {}: {}",
+                server.port,
+                server.log()
+            );
+        }
+        panic!("postgres ended at once, five times; its log is above");
+    }
+
+    /// The harness itself comes over the socket file, whatever the options say.
+    fn who_may_connect(&self) -> String {
+        let kind = if self.tls.is_some() {
+            "hostssl"
+        } else {
+            "host"
+        };
+        let method = if self.password.is_some() {
+            "scram-sha-256"
+        } else {
+            "trust"
+        };
+        format!("local all,replication all trust\n{kind} all all 127.0.0.1/32 {method}\n")
+    }
+}
+
+impl Postgres {
+    /// Starts a plain server: no password, and no wait for the disk.
+    pub async fn start() -> Self {
+        Self::options().start().await
+    }
+
+    /// The options of a plain server, to be changed.
+    pub fn options() -> Options {
+        Options::default()
+    }
+
+    /// `127.0.0.1:port`, for proxies.
+    pub fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
+    }
+
+    /// The URL of the database `postgres`, as the user `postgres`.
+    pub fn url(&self) -> String {
+        self.url_at(&self.address())
+    }
+
+    /// The same over another address: that of a proxy.
+    pub fn url_at(&self, address: &str) -> String {
+        let password = self
+            .options
+            .password
+            .as_ref()
+            .map(|password| format!(":{password}"))
+            .unwrap_or_default();
+        format!("postgres://postgres{password}@{address}/postgres")
+    }
+
+    /// Its wall clock, with [`Options::own_clock`].
+    pub fn clock(&self) -> Option<&FakeClock> {
+        self.clock.as_ref()
+    }
+
+    /// What the server wrote to its log, for messages.
+    pub fn log(&self) -> String {
+        self.folder.read("log")
+    }
+
+    /// Starts the server's processes, and waits until it answers. Returns `false` when it ended
+    /// instead.
+    async fn launch(&self) -> bool {
+        let folder = self.folder.path();
+        // The clock is for the server alone, and not for `setpriv`.
+        let mut command = tied::tied_as_postgres("/usr/bin/env");
+        let clock = self.clock.iter().flat_map(FakeClock::environment);
+        command.args(clock.map(|(name, value)| format!("{name}={value}")));
+        command
+            .arg(program("postgres"))
+            .arg("-D")
+            .arg(folder.join("data"));
+        command
+            .args(["-p", &self.port.to_string(), "-k"])
+            .arg(folder);
+        command
+            .arg("-c")
+            .arg(format!("hba_file={}", folder.join("pg_hba.conf").display()));
+        let settings = SETTINGS
+            .iter()
+            .map(|[name, value]| format!("{name}={value}"));
+        let settings = settings.chain(
+            self.options
+                .settings
+                .iter()
+                .map(|[name, value]| format!("{name}={value}")),
+        );
+        command.args(settings.flat_map(|setting| ["-c".to_owned(), setting]));
+        command
+            .current_dir(folder)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(self.folder.log("log"));
+        let process = tied::spawn(command).await;
+        *self.process.lock().unwrap() = Some(process);
+        self.comes_up().await
+    }
+
+    async fn comes_up(&self) -> bool {
+        let begin = Instant::now();
+        while !self.answers().await {
+            let has_ended = self
+                .process
+                .lock()
+                .unwrap()
+                .as_mut()
+                .is_none_or(|it| it.try_wait().unwrap().is_some());
+            if has_ended {
+                return false;
+            }
+            assert!(
+                begin.elapsed() < SOON,
+                "no answer from postgres on port {}: {}",
+                self.port,
+                self.log()
+            );
+            // The pause between two looks.
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        true
+    }
+}
+
+impl Drop for Postgres {
+    fn drop(&mut self) {
+        // The folder ends the other processes.
+        if let Some(process) = self.process.get_mut().unwrap() {
+            tied::end(process);
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Databases on a server that all tests of the process share, and the pgbouncer in front of it.
+
+use tokio::sync::OnceCell;
+use uuid::Uuid;
+
+use super::pooler::Pooler;
+use super::sql::Session;
+use super::{Postgres, Rows};
+use crate::waiting::admission::admit;
+
+/// A database of its own.
+pub struct Database {
+    shared: &'static Shared,
+    name: String,
+    session: Session,
+}
+
+/// They end with the process.
+struct Shared {
+    server: Postgres,
+    pooler: Pooler,
+}
+
+impl Database {
+    pub async fn create() -> Database {
+        static SHARED: OnceCell<Shared> = OnceCell::const_new();
+        admit();
+
+        let shared = SHARED.get_or_init(Shared::start).await;
+        let name = format!("test_{}", Uuid::new_v4().simple());
+        shared.server.run(&format!("CREATE DATABASE {name}")).await;
+        let session = Session::start(shared.server.socket(&name)).await;
+        Database {
+            shared,
+            name,
+            session,
+        }
+    }
+
+    pub fn url(&self) -> String {
+        format!(
+            "postgres://postgres@{}/{}",
+            self.shared.server.address(),
+            self.name
+        )
+    }
+
+    /// The same behind a pgbouncer in transaction mode.
+    pub fn pooled_url(&self) -> String {
+        format!(
+            "postgres://postgres@{}/{}",
+            self.shared.pooler.address(),
+            self.name
+        )
+    }
+
+    /// Runs a statement, and returns its rows.
+    pub async fn query(&self, sql: &str) -> Rows {
+        self.session.query(sql).await
+    }
+
+    /// Runs statements.
+    pub async fn run(&self, sql: &str) {
+        self.query(sql).await;
+    }
+}
+
+impl Shared {
+    async fn start() -> Shared {
+        let server = Postgres::start().await;
+        let pooler = Pooler::start(&server).await;
+        Shared { server, pooler }
+    }
+}
