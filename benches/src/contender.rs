@@ -1,22 +1,6 @@
-//! Who takes part, and in what.
+//! A lock that takes part in the comparison.
 
-use crate::party::serve;
-use crate::peers::async_redis_lock::AsyncRedisLock;
-use crate::peers::at_most_once_by_hand::{AtMostOnceByHand, Begin};
-use crate::peers::by_hand::ByHand;
-use crate::peers::distkit::Distkit;
-use crate::peers::distlock::MODES;
-use crate::peers::distributed_lock::DistributedLock;
-use crate::peers::idempotent_by_hand::IdempotentByHand;
-use crate::peers::majority::Majority;
-use crate::peers::postgres_by_hand::PostgresByHand;
-use crate::peers::rslock::Rslock;
-use crate::peers::sqlx::Sqlx;
-use crate::peers::two_keys_by_hand::TwoKeysByHand;
-use crate::workloads::Workload::{
-    self, Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
-    Redlock, Shared, Tls, TwoKeys,
-};
+use crate::workloads::kind::Workload;
 
 pub(crate) struct Contender {
     pub(crate) name: &'static str,
@@ -28,71 +12,6 @@ pub(crate) struct Contender {
     /// Whether the process has a log subscriber, as every service has.
     pub(crate) has_subscriber: bool,
 }
-
-/// In each workload, the others are compared with the first one that takes part.
-const BY_HAND: &[Contender] = &[
-    Contender::new("hand-written, `TCP_NODELAY`", &[Network], |urls| {
-        serve(ByHand::connect(&urls[0], true));
-    }),
-    Contender::new("hand-written, idempotent", &[Idempotent], |urls| {
-        serve(IdempotentByHand::connect(&urls[0]));
-    }),
-    Contender::new("hand-written, in steps", &[AtMostOnce], |urls| {
-        serve(AtMostOnceByHand::connect(&urls[0], Begin::InSteps));
-    }),
-    Contender::new("hand-written, by script", &[AtMostOnce], |urls| {
-        serve(AtMostOnceByHand::connect(&urls[0], Begin::ByScript));
-    }),
-    Contender::new("hand-written, two keys", &[TwoKeys], |urls| {
-        serve(TwoKeysByHand::connect(&urls[0]));
-    }),
-    Contender::new(
-        "hand-written",
-        &[
-            Shared,
-            Apart,
-            Network,
-            Tls,
-            Contended,
-            Held,
-            Redlock,
-            Frozen,
-            Postgres,
-            PostgresHeld,
-        ],
-        |urls| match urls {
-            [url] if url.starts_with("postgres") => serve(PostgresByHand::connect(url)),
-            [url] => serve(ByHand::connect(url, false)),
-            _ => serve(Majority::connect(urls)),
-        },
-    ),
-];
-
-pub(crate) const LIBRARIES: &[Contender] = &[
-    Contender::new(
-        "rslock",
-        &[Shared, Contended, Held, Redlock, Frozen],
-        |urls| serve(Rslock::connect(urls)),
-    ),
-    Contender::new("async-redis-lock", &[Shared, Contended, Held], |urls| {
-        serve(AsyncRedisLock::connect(&urls[0]));
-    }),
-    Contender::new("distkit", &[Shared, Contended, Held], |urls| {
-        serve(Distkit::connect(&urls[0]));
-    }),
-    // It doesn't wait: `acquire` fails at once if the lock is held.
-    Contender::new(
-        "distributed-lock",
-        &[Shared, Held, Redlock, Frozen],
-        |urls| serve(DistributedLock::connect(urls)),
-    ),
-    // Each lock takes a connection while it is held, so 1,000 locks are too many.
-    ADVISORY_LOCK,
-];
-
-/// The lock that most users of PostgreSQL would pick, so the summary has it as a second baseline.
-pub(crate) const ADVISORY_LOCK: Contender =
-    Contender::new("sqlx", &[Postgres], |urls| serve(Sqlx::connect(&urls[0])));
 
 impl Contender {
     pub(crate) const fn new(
@@ -107,14 +26,5 @@ impl Contender {
             choose_if: None,
             has_subscriber: true,
         }
-    }
-
-    pub(crate) fn all() -> impl Iterator<Item = &'static Contender> {
-        BY_HAND.iter().chain(MODES).chain(LIBRARIES)
-    }
-
-    /// The contenders that take part.
-    pub(crate) fn of(workload: Workload) -> impl Iterator<Item = &'static Contender> {
-        Contender::all().filter(move |contender| contender.workloads.contains(&workload))
     }
 }

@@ -6,6 +6,7 @@
 //! `--help` says how long it takes.
 
 mod options;
+mod lineup;
 mod contender;
 mod workloads;
 mod resilience;
@@ -62,7 +63,8 @@ fn main() -> ExitCode {
         resilience::play(scenario, case);
         return ExitCode::SUCCESS;
     }
-    let outcome = match Options::parse(&arguments) {
+    let scenarios: Vec<_> = resilience::scenarios().map(|it| it.name).collect();
+    let outcome = match Options::parse(&arguments, &scenarios) {
         Ok(Some(options)) => run(&options).and_then(|()| resilience::run(&options)),
         Ok(None) => {
             println!("{}", options::HELP);

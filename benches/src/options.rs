@@ -1,7 +1,6 @@
 //! What is asked for on the command line.
 
-use crate::resilience::{Scenario, scenarios};
-use crate::workloads::Workload;
+use crate::workloads::kind::Workload;
 
 pub(crate) const HELP: &str = "\
 Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
@@ -24,8 +23,11 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// `None` when the help is asked for.
-    pub(crate) fn parse(arguments: &[String]) -> Result<Option<Options>, String> {
+    /// Returns `None` if the help is asked for. `scenarios` are the further names for `--only`.
+    pub(crate) fn parse(
+        arguments: &[String],
+        scenarios: &[&str],
+    ) -> Result<Option<Options>, String> {
         let mut options = Options {
             quick: false,
             only: Vec::new(),
@@ -41,7 +43,7 @@ impl Options {
                     let is_workload = Workload::ALL
                         .iter()
                         .any(|workload| workload.name() == *name);
-                    if !is_workload && !scenarios().any(|scenario| scenario.name == name) {
+                    if !is_workload && !scenarios.contains(&name.as_str()) {
                         return Err(format!("there is no workload `{name}`\n\n{HELP}"));
                     }
                     options.only.push(name.clone());
@@ -61,8 +63,8 @@ impl Options {
     }
 
     /// Scenarios have no quick form.
-    pub(crate) fn has(&self, scenario: &Scenario) -> bool {
-        self.only.is_empty() && !self.quick || self.only.iter().any(|name| name == scenario.name)
+    pub(crate) fn has(&self, scenario: &str) -> bool {
+        self.only.is_empty() && !self.quick || self.only.iter().any(|name| name == scenario)
     }
 
     /// A partial run must not take the place of a full one unasked.
@@ -74,11 +76,11 @@ impl Options {
 #[cfg(test)]
 mod tests {
     use super::Options;
-    use crate::workloads::Workload;
+    use crate::workloads::kind::Workload;
 
     fn parse(line: &str) -> Result<Option<Options>, String> {
         let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        Options::parse(&arguments)
+        Options::parse(&arguments, &[])
     }
 
     #[test]

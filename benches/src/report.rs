@@ -1,9 +1,10 @@
 //! What a workload has shown, as a section of the page.
 
-use crate::contender::{Contender, LIBRARIES};
+use crate::contender::Contender;
+use crate::lineup::LIBRARIES;
 use crate::rounds::Measured;
 use crate::statistics::{Spread, quantile, sorted};
-use crate::workloads::Workload;
+use crate::workloads::kind::Workload;
 
 pub(crate) struct Section {
     pub(crate) workload: Workload,

@@ -108,7 +108,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     for (file, about, scenarios) in PAGES {
         let chosen: Vec<_> = scenarios
             .iter()
-            .filter(|scenario| options.has(scenario))
+            .filter(|scenario| options.has(scenario.name))
             .collect();
         if !chosen.is_empty() {
             failed.extend(run_page(options, file, about, &chosen)?);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use crate::Failure;
 use crate::child::{Child, Setting};
 use crate::contender::Contender;
-use crate::workloads::Workload;
+use crate::workloads::kind::Workload;
 
 /// What each contender cost in each round, or why there is nothing. The first figure of a round is
 /// the one that is compared.

@@ -1,9 +1,10 @@
 //! The first lines of the page, for readers in a hurry. All figures come from the run.
 
-use crate::contender::{ADVISORY_LOCK, Contender};
+use crate::contender::Contender;
+use crate::lineup::ADVISORY_LOCK;
 use crate::peers::distlock::MODES;
 use crate::report::{Case, Section, table};
-use crate::workloads::Workload::{
+use crate::workloads::kind::Workload::{
     self, Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock,
     Shared, TwoKeys,
 };

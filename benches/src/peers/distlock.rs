@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use super::{Calls, Peer, Stay};
 use crate::contender::Contender;
 use crate::party::serve;
-use crate::workloads::Workload::{
+use crate::workloads::kind::Workload::{
     Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
     Redlock, Shared, Tls, TwoKeys,
 };

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use super::Workload;
+use super::kind::Workload;
 use crate::Failure;
 use crate::child::{Child, Setting};
 use crate::report::{Case, MEDIAN, Section};

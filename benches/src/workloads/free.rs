@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::Workload::{
+use super::kind::Workload::{
     self, Apart, AtMostOnce, Frozen, Idempotent, Network, Postgres, Redlock, Shared, Tls, TwoKeys,
 };
 use crate::Failure;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use redis::cmd;
 
-use super::Workload::{self, PostgresHeld};
+use super::kind::Workload::{self, PostgresHeld};
 use crate::Failure;
 use crate::child::{Child, Setting};
 use crate::peers::TTL;

@@ -13,6 +13,7 @@ fn no_file_is_part_of_an_import_cycle() {
         "distlock-runtime/src",
         "distlock-macros/src",
         "distlock-cli/src",
+        "benches/src",
     ] {
         let files = files(&[folder], "rs");
         let sources = files.iter().map(|file| (module(file), file.code()));
