@@ -46,5 +46,5 @@ fn statements(input: ParseStream<'_>) -> syn::Result<TokenStream> {
     }
 
     let key = call::key(&krate, &Key::Template(pieces));
-    errors.or(quote_mixed!(#key __distlock_key))
+    errors.or(quote_mixed!(#key __distlock_key.map(#krate::__private::RenderedKey::into_key)))
 }

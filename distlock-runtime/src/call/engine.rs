@@ -209,7 +209,7 @@ impl Engine {
     /// Warns if other programs share the store's keys, and the template of `site` has changed a value
     /// in one of `keys`.
     pub(crate) fn warn_of_escaping(&self, keys: &Keys, site: &Site) {
-        if let Some(key) = keys.iter().find(|key| key.is_escaped())
+        if let Some(key) = &keys.escaped
             && self.store.has_bare_keys()
         {
             events::key_is_escaped(site.function, key.as_str(), self.shown_keys);

@@ -21,7 +21,7 @@ pub use core::time::Duration;
 #[cfg(feature = "idempotent")]
 use futures_util::FutureExt;
 
-pub use crate::types::key::{Key, KeyBuilder, KeyPart, Keys};
+pub use crate::types::key::{Key, KeyBuilder, KeyPart, Keys, RenderedKey};
 pub use crate::types::options::{Mode, OnLost, Options, Release};
 pub use crate::{Backoff, FencingToken, Lease, LockError, LockManager};
 
@@ -72,7 +72,7 @@ pub use __site as site;
 /// # Errors
 ///
 /// [`LockError::InvalidKey`] if it is empty or too long, or fails to render.
-pub fn key_of<T: KeyPart + ?Sized>(key: &T) -> Result<Key, LockError> {
+pub fn key_of<T: KeyPart + ?Sized>(key: &T) -> Result<RenderedKey, LockError> {
     Key::render(&key)
 }
 
@@ -81,8 +81,8 @@ pub fn key_of<T: KeyPart + ?Sized>(key: &T) -> Result<Key, LockError> {
 /// # Errors
 ///
 /// The error of the first invalid key, and [`LockError::InvalidKey`] if there is none.
-pub fn keys<const N: usize>(keys: [Result<Key, LockError>; N]) -> Result<Keys, LockError> {
-    Keys::new(keys.into_iter().collect::<Result<_, _>>()?)
+pub fn keys<const N: usize>(keys: [Result<RenderedKey, LockError>; N]) -> Result<Keys, LockError> {
+    Keys::of_rendered(keys.into_iter().collect::<Result<_, _>>()?)
 }
 
 /// Returns the keys for `keys = expression`.
@@ -91,7 +91,7 @@ pub fn keys<const N: usize>(keys: [Result<Key, LockError>; N]) -> Result<Keys, L
 ///
 /// As for [`keys`].
 pub fn keys_of<T: KeyPart>(keys: impl IntoIterator<Item = T>) -> Result<Keys, LockError> {
-    Keys::new(
+    Keys::of_rendered(
         keys.into_iter()
             .map(|key| key_of(&key))
             .collect::<Result<_, _>>()?,

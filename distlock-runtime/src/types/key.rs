@@ -1,9 +1,7 @@
 //! Lock keys: validation, rendering of the attribute's templates, and the sorted keys of one call.
 
 use std::borrow::Cow;
-use std::cmp::Ordering;
 use std::fmt::{self, Write as _};
-use std::hash::{Hash, Hasher};
 
 use crate::LockError;
 use crate::base::erased::sort_by;
@@ -13,34 +11,23 @@ use crate::base::erased::sort_by;
 /// The attribute makes the key from your function's arguments. Without the attribute, pass a text
 /// to [`LockManager::lock`](crate::LockManager::lock). `distlock::key!` makes one from a template.
 /// If end users choose a part of your keys, look at [`LockError::is_invalid_key`].
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Key(String, Escaped);
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Key(String);
 
-/// Whether a template has percent-encoded a part of a key. Keys with the same text are equal
-/// whatever this says.
-#[derive(Clone, Copy, Debug, Default, Eq)]
-struct Escaped(bool);
-
-impl PartialEq for Escaped {
-    fn eq(&self, _: &Escaped) -> bool {
-        true
-    }
+/// A key that an attribute has made of a template or an expression.
+#[derive(Debug)]
+pub struct RenderedKey {
+    key: Key,
+    /// Whether the template has percent-encoded a value.
+    is_escaped: bool,
 }
 
-impl PartialOrd for Escaped {
-    fn partial_cmp(&self, other: &Escaped) -> Option<Ordering> {
-        Some(self.cmp(other))
+impl RenderedKey {
+    /// Returns the key.
+    #[must_use]
+    pub fn into_key(self) -> Key {
+        self.key
     }
-}
-
-impl Ord for Escaped {
-    fn cmp(&self, _: &Escaped) -> Ordering {
-        Ordering::Equal
-    }
-}
-
-impl Hash for Escaped {
-    fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
 impl Key {
@@ -48,10 +35,13 @@ impl Key {
     pub const MAX_LEN: usize = 1_024;
 
     /// Formats `value` as a key.
-    pub(crate) fn render(value: &dyn fmt::Display) -> Result<Key, LockError> {
+    pub(crate) fn render(value: &dyn fmt::Display) -> Result<RenderedKey, LockError> {
         let mut text = String::new();
         match write!(text, "{value}") {
-            Ok(()) => Key::new(text),
+            Ok(()) => Ok(RenderedKey {
+                key: Key::new(text)?,
+                is_escaped: false,
+            }),
             Err(fmt::Error) => Err(invalid(text, "its expression failed to render")),
         }
     }
@@ -69,17 +59,12 @@ impl Key {
             );
             return Err(invalid(text, reason));
         }
-        Ok(Key(text, Escaped(false)))
+        Ok(Key(text))
     }
 
     /// Returns an empty placeholder, which is no valid key.
     pub(crate) fn nothing() -> Key {
-        Key(String::new(), Escaped(false))
-    }
-
-    /// Returns whether the key comes from a template, and differs from what `format!` would make.
-    pub(crate) fn is_escaped(&self) -> bool {
-        self.1.0
+        Key(String::new())
     }
 
     /// Returns the key as a text.
@@ -91,12 +76,6 @@ impl Key {
 impl From<Key> for String {
     fn from(key: Key) -> String {
         key.0
-    }
-}
-
-impl fmt::Debug for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Key").field(&self.0).finish()
     }
 }
 
@@ -203,7 +182,7 @@ impl KeyBuilder {
     ///
     /// [`LockError::InvalidKey`] if a placeholder rendered to nothing (or to blanks), or if the
     /// whole is empty or too long.
-    pub fn finish(self) -> Result<Key, LockError> {
+    pub fn finish(self) -> Result<RenderedKey, LockError> {
         match self.empty {
             Some(name) => Err(invalid(
                 self.text,
@@ -212,7 +191,10 @@ impl KeyBuilder {
                      one lock"
                 ),
             )),
-            None => Key::new(self.text).map(|key| Key(key.0, Escaped(self.is_escaped))),
+            None => Ok(RenderedKey {
+                key: Key::new(self.text)?,
+                is_escaped: self.is_escaped,
+            }),
         }
     }
 }
@@ -301,6 +283,8 @@ pub struct Keys {
     others: Vec<Key>,
     /// The keys in the caller's order. Empty if the caller gave only one.
     given: Vec<Key>,
+    /// The first key whose template has percent-encoded a value.
+    pub(crate) escaped: Option<Box<Key>>,
 }
 
 impl Keys {
@@ -337,6 +321,20 @@ impl Keys {
                 .ok_or_else(|| invalid(String::new(), "there are no keys to lock"))?,
             others: keys.collect(),
             given,
+            escaped: None,
+        })
+    }
+
+    /// Does what [`new`](Self::new) does, for the keys of an attribute.
+    pub(crate) fn of_rendered(keys: Vec<RenderedKey>) -> Result<Keys, LockError> {
+        let escaped = keys
+            .iter()
+            .filter(|it| it.is_escaped)
+            .map(|it| &it.key)
+            .min();
+        Ok(Keys {
+            escaped: escaped.cloned().map(Box::new),
+            ..Keys::new(keys.into_iter().map(RenderedKey::into_key).collect())?
         })
     }
 
@@ -375,6 +373,16 @@ impl From<Key> for Keys {
             first: key,
             others: Vec::new(),
             given: Vec::new(),
+            escaped: None,
+        }
+    }
+}
+
+impl From<RenderedKey> for Keys {
+    fn from(RenderedKey { key, is_escaped }: RenderedKey) -> Keys {
+        Keys {
+            escaped: is_escaped.then(|| Box::new(key.clone())),
+            ..Keys::from(key)
         }
     }
 }
@@ -390,6 +398,7 @@ mod tests {
             .literal(":")
             .last_value("b", b)
             .finish()
+            .map(RenderedKey::into_key)
     }
 
     #[test]
@@ -404,7 +413,7 @@ mod tests {
     fn a_percent_sign_as_the_separator_is_none_of_a_value() {
         let key = |a: &str, b: &str| {
             let key = KeyBuilder::new().value("a", a, '%').literal("%");
-            key.last_value("b", b).finish().unwrap()
+            key.last_value("b", b).finish().unwrap().key
         };
         assert_eq!(key("x%y", "25z").as_str(), "x%25y%%25z");
         assert_ne!(key("x%y", "25z"), key("x", "25y%z"));
