@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 
 use crate::Doubt;
 use crate::base::clock::{from_unix_millis, unix_millis, wall_time};
-use crate::call::saved::{Record, hex, identity_members, member};
+use crate::call::saved::{SavedCall, hex, identity_members, member};
 use crate::request::Request;
 use crate::store::{CLEARED_MARK, MARK_SUFFIX};
 use crate::types::options::Options;
@@ -76,7 +76,7 @@ impl Write {
 
     /// Returns a mark for the call whose result an operator has saved as `resolved`. It guards the
     /// key while that result is replaced.
-    pub(super) fn reopened(resolved: &Record<'_>, keep: Duration) -> Write {
+    pub(super) fn reopened(resolved: &SavedCall<'_>, keep: Duration) -> Write {
         let mut text = resolved.identity();
         member(&mut text, "mark", Some(1));
         member(&mut text, "since", Some(unix_millis()));
@@ -261,7 +261,7 @@ impl StoredMark {
             return None;
         }
 
-        let record = Record::parse(&text).ok();
+        let record = SavedCall::parse(&text).ok();
         let record = record.as_ref();
         let millis = |name| get(record, name).map(Duration::from_millis);
         let time = |name| get(record, name).and_then(from_unix_millis);
@@ -387,6 +387,6 @@ impl StoredMark {
     }
 }
 
-fn get<T: DeserializeOwned>(record: Option<&Record<'_>>, name: &str) -> Option<T> {
+fn get<T: DeserializeOwned>(record: Option<&SavedCall<'_>>, name: &str) -> Option<T> {
     record?.get(name).ok()?
 }

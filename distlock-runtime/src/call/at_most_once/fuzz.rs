@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::format::{OwnMark, StoredMark};
 use crate::LockError;
-use crate::call::saved::{Plain, Record, to_json};
+use crate::call::saved::{Plain, SavedCall, to_json};
 use crate::request::{Identity, Request};
 
 /// Reads `text` as a result record. If it replays, an operator's result in its place has to replay,
@@ -73,7 +73,7 @@ pub fn mark(text: &str) {
 
 fn assert_resolves(text: &str, request: &Request, value: &Value) {
     let resolved = to_json(value, usize::MAX)
-        .and_then(|json| Ok(Record::parse(text)?.resolved(&json, Duration::ZERO)));
+        .and_then(|json| Ok(SavedCall::parse(text)?.resolved(&json, Duration::ZERO)));
     let replayed =
         resolved.and_then(|record| replay(&record, request).map_err(|error| error.to_string()));
     assert_eq!(replayed.as_ref(), Ok(value));

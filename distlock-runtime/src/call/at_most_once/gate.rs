@@ -29,7 +29,7 @@ use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::nested::frames;
 use crate::call::run::lifecycle::Held;
-use crate::call::saved::Record;
+use crate::call::saved::SavedCall;
 use crate::call::{Engine, Purpose, Started, finishers};
 use crate::store::StoreError;
 use crate::types::error::{IN_DOUBT, invalid};
@@ -380,7 +380,7 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Quest
 fn settle_for(attempt: &MarkedAttempt, earlier: &DatedMark) -> Result<Duration, LockError> {
     let request = attempt.lease.request();
     let difference =
-        Record::parse(&earlier.mark.text).and_then(|record| record.difference(request));
+        SavedCall::parse(&earlier.mark.text).and_then(|record| record.difference(request));
     if let Ok(Some(reason)) = difference {
         attempt.lease.reporter().other_request_in_doubt(&reason);
         return Err(LockError::DifferentRequest {

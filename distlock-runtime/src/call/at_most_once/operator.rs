@@ -13,7 +13,7 @@ use super::slot::{DatedMark, MAX_SWAPS, MarkSlot, is_running};
 use crate::base::clock::Time;
 use crate::base::erased::sort_by;
 use crate::call::engine::Engine;
-use crate::call::saved::{Record, to_json};
+use crate::call::saved::{SavedCall, to_json};
 use crate::call::{Purpose, Retry, Swap};
 use crate::lease::{Lease, save};
 use crate::request::{CallResult, Identity, key_only};
@@ -259,7 +259,7 @@ pub(super) async fn save_resolved(
     result: &RawValue,
 ) -> Result<(), StoreError> {
     let key = lease.request().keys.given_first();
-    let record = Record::parse(&mark.text)
+    let record = SavedCall::parse(&mark.text)
         .map_err(|_| StoreError::permanent("the key's mark can't be read"))?;
     let keep = mark.idempotent.clamp(Options::MIN_KEEP, Options::MAX_KEEP);
     let saved = CallResult::new(key.clone(), record.resolved(result, keep), keep, None);
@@ -369,7 +369,7 @@ async fn mark_to_resolve(slot: &MarkSlot) -> Result<Option<StoredMark>, StoreErr
     let Some(result) = slot.result().await? else {
         return Ok(mark);
     };
-    let Some(saved) = Record::parse(&result)
+    let Some(saved) = SavedCall::parse(&result)
         .ok()
         .filter(|saved| saved.get("resolved") == Ok(Some(true)))
     else {

@@ -9,7 +9,7 @@ use std::time::UNIX_EPOCH;
 
 use crate::base::clock::wall_time;
 use crate::call::engine::Engine;
-use crate::call::saved::{Record, why_unreadable};
+use crate::call::saved::{SavedCall, why_unreadable};
 use crate::request::{Acquisition, Request, key_only};
 use crate::types::options::Settings;
 use crate::{Doubt, Lease};
@@ -32,7 +32,7 @@ impl UnreadableResult {
         let reason = why_unreadable(saved, request)?;
         acquisition.reporter().recovering_unreadable();
 
-        let token = Record::parse(saved).and_then(|record| record.get("token"));
+        let token = SavedCall::parse(saved).and_then(|record| record.get("token"));
         Some(UnreadableResult {
             engine: Engine::of(request)?,
             request: request.clone(),

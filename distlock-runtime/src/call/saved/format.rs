@@ -10,7 +10,9 @@ use serde::de::DeserializeOwned;
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::dropped;
-use super::function::{describe_other_function, is_same_function, is_same_path, is_same_source};
+use super::function::{
+    describe_other_function, is_same_function, is_same_path, is_same_source, stored_path,
+};
 use super::parameters::{ByName, StoredParameters};
 use super::round_trip::parse;
 use crate::base::text::OneLine;
@@ -87,7 +89,7 @@ pub(crate) fn identity_members(record: &mut Vec<u8>, request: &Request, token: &
             .map(|fingerprint| fingerprint.salted(token)),
     );
     member(record, "format", Some(FORMAT));
-    member(record, "function", identity.function);
+    member(record, "function", identity.function.map(stored_path));
     member(
         record,
         "keys",
@@ -141,7 +143,7 @@ pub(super) fn read<T: Serialize + DeserializeOwned>(
     let key = || request.keys.given_first().to_string();
     let unreadable = |reason: String| LockError::UnreadableResult { key: key(), reason };
 
-    let record = Record::parse(saved).map_err(unreadable)?;
+    let record = SavedCall::parse(saved).map_err(unreadable)?;
     // This tombstone has no identity to compare.
     if saved != TOMBSTONE
         && let Some(reason) = record.difference(request).map_err(unreadable)?
@@ -163,7 +165,7 @@ pub(super) fn read<T: Serialize + DeserializeOwned>(
 
 /// Returns why the result of this very request can't be replayed, if that is so.
 pub(crate) fn why_unreadable(saved: &str, request: &Request) -> Option<String> {
-    let record = Record::parse(saved).ok()?;
+    let record = SavedCall::parse(saved).ok()?;
     if saved == TOMBSTONE || record.difference(request) != Ok(None) {
         return None;
     }
@@ -179,12 +181,12 @@ fn json_of<T: Serialize>(value: &T) -> Option<String> {
 }
 
 /// The members of a record or a mark, each still as raw JSON.
-pub(crate) struct Record<'a>(BTreeMap<&'a str, &'a RawValue>);
+pub(crate) struct SavedCall<'a>(BTreeMap<&'a str, &'a RawValue>);
 
-impl Record<'_> {
-    pub(crate) fn parse(text: &str) -> Result<Record<'_>, String> {
+impl SavedCall<'_> {
+    pub(crate) fn parse(text: &str) -> Result<SavedCall<'_>, String> {
         serde_json::from_str(text)
-            .map(Record)
+            .map(SavedCall)
             .map_err(|error| error.to_string())
     }
 

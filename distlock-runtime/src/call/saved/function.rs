@@ -1,5 +1,7 @@
 //! Decides whether a record was saved by the function that is being called.
 
+use std::borrow::Cow;
+
 use crate::request::Identity;
 
 /// Compares a call with the `name` and the `function` of a record.
@@ -95,10 +97,26 @@ fn without_arguments(path: &str) -> String {
     kept
 }
 
+/// Returns a function's path as it is stored. A type argument such as `LockError` or `Key` has one of
+/// our private modules in its name. That name is part of the format, so it doesn't follow our layout.
+pub(super) fn stored_path(path: &str) -> Cow<'_, str> {
+    if !path.contains("distlock_runtime::") {
+        return Cow::Borrowed(path);
+    }
+
+    path.replace("distlock_runtime::types::", "distlock_runtime::")
+        .replace(
+            "distlock_runtime::store::fence::",
+            "distlock_runtime::fence::",
+        )
+        .replace("distlock_runtime::builtin::", "distlock_runtime::stores::")
+        .into()
+}
+
 /// Removes from a `type_name` what depends on the compiler's version: lifetimes, and the private
 /// modules of the standard library.
 fn normalize(path: &str) -> String {
-    let path = path
+    let path = stored_path(path)
         .replace("'_, ", "")
         .replace("&'_ ", "&")
         .replace(" + '_", "")
@@ -116,7 +134,18 @@ fn normalize(path: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{is_same_path, is_same_source, normalize};
+    use super::{is_same_path, is_same_source, normalize, stored_path};
+    use crate::{FencingToken, Key, LockError, MemoryStore};
+
+    #[test]
+    fn our_own_types_keep_their_stored_names() {
+        let today = std::any::type_name::<(LockError, Key, FencingToken, MemoryStore)>();
+        let stored = "(distlock_runtime::error::LockError, distlock_runtime::key::Key, \
+            distlock_runtime::fence::FencingToken, distlock_runtime::stores::memory::MemoryStore)";
+
+        assert_eq!(stored_path(today), stored);
+        assert!(is_same_path(today, stored));
+    }
 
     /// What Rust 1.88 and 1.95 print for the same source.
     #[test]
