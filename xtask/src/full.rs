@@ -106,6 +106,7 @@ fn packages(run: &Run) {
 
 /// Checks the fuzzers and the benchmarks.
 fn tools(run: &Run) {
+    run.command("Clippy: benches/weight", "cargo clippy --manifest-path benches/weight/Cargo.toml --target-dir target --all-features -- --deny warnings");
     run.command("Clippy: fuzz", "RUSTFLAGS=--cfg=fuzzing cargo clippy --manifest-path fuzz/Cargo.toml --no-default-features -- --deny warnings");
     if needs::provide(run, &["compare"]) {
         lint_and_test(run, "benches");

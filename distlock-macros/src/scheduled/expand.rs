@@ -203,8 +203,7 @@ fn own_self(function: &mut Function) -> Option<Ident> {
     let mut is_renamed = false;
     if is_shared(receiver) {
         let body = std::mem::take(&mut function.body);
-        let is_in_move = false;
-        function.body = rename_moved_self(body, is_in_move, &mut is_renamed);
+        function.body = rename_moved_self(body, /* is_in_move */ false, &mut is_renamed);
     }
 
     is_renamed.then_some(name)

@@ -297,26 +297,26 @@ impl Reporter<'_> {
             });
         }
 
-        // All replicas of a job but one are refused at each due time. And a refusal on the result's
-        // key is a duplicate of a running call. Neither is a warning.
-        let is_last = finality == Finality::Last;
-        if is_last && self.context.is_quiet {
-            event!(debug, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
-        } else if is_last
-            && self.result_key.is_some()
-            && self.result_key == self.keys.iter().nth(refusal.index)
-        {
-            event!(
+        let is_duplicate =
+            self.result_key.is_some() && self.result_key == self.keys.iter().nth(refusal.index);
+        match finality {
+            Finality::Interim => {
+                event!(debug, self, "refused", { holder, ?remaining, }, "lock refused, trying again");
+            }
+            // All replicas of a job but one are refused at each due time.
+            Finality::Last if self.context.is_quiet => {
+                event!(debug, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
+            }
+            Finality::Last if is_duplicate => event!(
                 info,
                 self,
                 "refused",
                 { holder, ?remaining, },
                 "lock refused: the same work is in progress"
-            );
-        } else if is_last {
-            event!(warn, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
-        } else {
-            event!(debug, self, "refused", { holder, ?remaining, }, "lock refused, trying again");
+            ),
+            Finality::Last => {
+                event!(warn, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
+            }
         }
     }
 

@@ -12,7 +12,7 @@ use super::triggers::Announcements;
 use crate::base::clock::Time;
 use crate::call::Purpose;
 use crate::events::JobLog;
-use crate::store::{Holder, StoreError};
+use crate::store::{Holder, HolderKind, StoreError};
 use crate::types::error::invalid;
 use crate::types::options::{Options, TRIGGER_POLL};
 use crate::{LockError, LockManager};
@@ -137,7 +137,7 @@ impl LockManager {
             let owner = owner.unwrap_or_default();
             return Err(LockError::Busy {
                 key,
-                holder: format!("a triggered run of {owner}, which waits for it"),
+                holder: format!("a triggered run of {owner}{}", HolderKind::Waiter.suffix()),
                 remaining: Duration::ZERO,
                 attempts: 1,
                 waited: Duration::ZERO,

@@ -105,8 +105,13 @@ async fn leave_for(
             Err(error) if error.is_revoked() => Ok(false),
             Err(error) => Err(error),
         };
-        let settled = true;
-        answer(index, held.map(|held| Released { held, settled }));
+        answer(
+            index,
+            held.map(|held| Released {
+                held,
+                settled: true,
+            }),
+        );
     };
     store.renew(&locks, &renewed).await;
 }

@@ -344,13 +344,6 @@ impl LockError {
     }
 }
 
-/// The end of the `holder` of a [`LockError::Busy`] whose `remaining` is only a stand-in.
-pub(crate) const WITHOUT_EXPIRY: &str = ", whose value has no expiry";
-
-/// The end of the `holder` of a [`LockError::Busy`] that a PostgreSQL transaction keeps.
-/// `distlock_refusal` in `schema.sql` writes it.
-pub(crate) const IN_TRANSACTION: &str = ", whose transaction is still open";
-
 /// The beginning of the reason of a [`LockError::DifferentRequest`] that is `in_doubt`.
 pub(crate) const IN_DOUBT: &str = "there is no result yet, but an attempt in doubt, and ";
 

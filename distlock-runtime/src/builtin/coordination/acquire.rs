@@ -94,7 +94,7 @@ impl<S: Service> CoordinatedStore<S> {
 
         // A call that gets a saved result sends no release. So release every key here, also those
         // that were refused or have failed.
-        let undone = if matches!(answer, Ok(Acquired::Done(_))) {
+        let to_release = if matches!(answer, Ok(Acquired::Done(_))) {
             locks.iter().collect()
         } else {
             granted
@@ -106,9 +106,9 @@ impl<S: Service> CoordinatedStore<S> {
             }))
             .await
         };
-        let undone = join_all(undone.into_iter().map(undo)).await;
+        let releases = join_all(to_release.into_iter().map(undo)).await;
 
-        match (answer, undone.into_iter().find_map(Result::err)) {
+        match (answer, releases.into_iter().find_map(Result::err)) {
             // A node may be left, and only an error makes the caller release it.
             (Ok(Acquired::Done(_)), Some(error)) => Err(error),
             (answer, _) => answer,

@@ -193,20 +193,7 @@ impl<S: Service> CoordinatedStore<S> {
             return self.read_again(lock).await;
         }
 
-        // A node's ttl counts from when we first see its version. With three reads per ttl, we see
-        // a holder's last renewal at most a third of its ttl late.
-        let recheck = |(entry, left): &(&Entry, Duration)| {
-            if entry.ttl.is_zero() {
-                *left
-            } else {
-                (entry.ttl / 3).min(*left)
-            }
-        };
-        let refused = (
-            Acquired::Refused(refusal),
-            entries.iter().map(recheck).min().unwrap_or_default(),
-        );
-
+        let refused = (Acquired::Refused(refusal), time_to_recheck(&entries));
         match on_refusal {
             OnRefusal::Wait(entry) => self.enqueue(lock, own, entry, &view, refused).await,
             OnRefusal::Reserve(entry) if rules::is_shared_by_others(&entries, lock.mode) => {
@@ -379,4 +366,19 @@ pub(super) fn lost_races() -> StoreError {
     StoreError::transient(format!(
         "other callers changed the lock {MAX_ROUNDS} times during one request"
     ))
+}
+
+/// Returns when a refused caller reads the queue again. `ahead` has the entries before its own, each
+/// with its remaining time.
+fn time_to_recheck(ahead: &[(&Entry, Duration)]) -> Duration {
+    // A node's ttl counts from when we first see its version. With three reads per ttl, we see
+    // a holder's last renewal at most a third of its ttl late.
+    let recheck = |(entry, left): &(&Entry, Duration)| {
+        if entry.ttl.is_zero() {
+            *left
+        } else {
+            (entry.ttl / 3).min(*left)
+        }
+    };
+    ahead.iter().map(recheck).min().unwrap_or_default()
 }

@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use super::{Entry, EntryState};
-use crate::store::{LockMode, Refusal};
+use crate::store::{HolderKind, LockMode, Refusal};
 
 /// Returns how many entries at the front of a queue may hold the lock together.
 pub(super) fn admitted(modes: impl IntoIterator<Item = LockMode>) -> usize {
@@ -61,7 +61,7 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
             &waiter.owner
         };
         return Some(Refusal::by(
-            format!("{owner}, which waits for it"),
+            format!("{owner}{}", HolderKind::Waiter.suffix()),
             *remaining,
         ));
     }

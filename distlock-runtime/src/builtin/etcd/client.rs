@@ -22,7 +22,7 @@ use super::messages::{
 use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
-use crate::builtin::net::http2::{AfterBody, Broken, Driver, Http2, Stream, broken, read_into};
+use crate::builtin::net::http2::{Broken, Driver, Http2, Stream, broken, read_into};
 use crate::builtin::net::link::{ConnectAttempt, Link};
 use crate::builtin::net::names::Trial;
 use crate::builtin::net::target::Target;
@@ -117,7 +117,7 @@ impl Client {
             .send(
                 member.request("/etcdserverpb.Watch/Watch"),
                 body,
-                AfterBody::KeepOpen,
+                /* ends_stream */ false,
             )
             .await
             .ok()?;

@@ -273,8 +273,7 @@ impl Folder {
         }
 
         if swap.new.is_some() && self.owes_test.load(Ordering::Relaxed) {
-            let syncs = true;
-            self.try_all_steps(syncs)?;
+            self.try_all_steps(/* syncs */ true)?;
             self.owes_test.store(false, Ordering::Relaxed);
         }
 

@@ -328,10 +328,14 @@ fn try_all_steps(path: &Path) -> io::Result<()> {
         ));
     }
 
-    let is_durable = false;
     for (old, new) in [(None, Some("1")), (Some("1"), Some("2")), (Some("2"), None)] {
         let step = || -> io::Result<()> {
-            match swap(path, old.map(str::as_bytes), new, is_durable)? {
+            match swap(
+                path,
+                old.map(str::as_bytes),
+                new,
+                /* is_durable */ false,
+            )? {
                 // No other writer knows this name, so another program has the file open.
                 // `patiently` repeats the step after this error.
                 Written::Conflict => Err(io::Error::from_raw_os_error(ERROR_SHARING_VIOLATION)),

@@ -16,8 +16,8 @@ use crate::base::gauge::Gauge;
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::builtin::net::http2::{
-    AfterBody, BAD_TOKEN, Broken, Driver, Http2, MAX_BODY_BYTES, Peer, Response, Stream,
-    USER_AGENT, broken, read_into, unprocessed,
+    BAD_TOKEN, Broken, Driver, Http2, MAX_BODY_BYTES, Peer, Response, Stream, USER_AGENT, broken,
+    read_into, unprocessed,
 };
 use crate::builtin::net::link::Task;
 use crate::builtin::net::target::Target;
@@ -115,7 +115,7 @@ impl Client {
             Client::Http2(http) => {
                 let _counted = http.admit_watch()?;
                 let (response, _open) = http
-                    .send(request, Bytes::new(), AfterBody::EndStream)
+                    .send(request, Bytes::new(), /* ends_stream */ true)
                     .await
                     .ok()?;
                 let (head, mut events) = response.await.ok()?.into_parts();

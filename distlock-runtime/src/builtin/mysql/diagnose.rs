@@ -76,29 +76,8 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     // Our user may lack the privilege for this list. `replicas` then reports that as unknown.
     let count = query(list).await.ok().map(|rows| rows.len());
 
-    let Address {
-        target,
-        socket,
-        is_tls_optional,
-        ..
-    } = &servers.dialer.address;
-    let is_verified = target
-        .tls
-        .as_ref()
-        .is_some_and(|tls| tls.trust != Trust::Anybody && !is_tls_optional);
-    let hosts = target
-        .hosts
-        .iter()
-        .map(|host| socket.as_ref().map_or(host.name.as_str(), |_| "localhost"));
-    let mut tls = Finding::of_transport(
-        is_verified,
-        hosts,
-        "write `ssl-mode=VERIFY_IDENTITY` in the URL",
-    );
-    if tls.severity != Severity::Ok && target.tls.is_some() {
-        "TLS is optional, or the server's certificate isn't verified".clone_into(&mut tls.found);
-    }
-
+    let target = &servers.dialer.address.target;
+    let tls = transport(&servers.dialer.address);
     let mut findings = settings(&variables);
     findings.extend([table, replicas(&variables, count, target.hosts.len()), tls]);
     for rival in servers.rivals.lock().values() {
@@ -121,6 +100,35 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     }
 
     findings
+}
+
+/// Checks that the connections are encrypted, and that the server is verified.
+fn transport(address: &Address) -> Finding {
+    let Address {
+        target,
+        socket,
+        is_tls_optional,
+        ..
+    } = address;
+    let is_verified = target
+        .tls
+        .as_ref()
+        .is_some_and(|tls| tls.trust != Trust::Anybody && !is_tls_optional);
+    let hosts = target
+        .hosts
+        .iter()
+        .map(|host| socket.as_ref().map_or(host.name.as_str(), |_| "localhost"));
+
+    let mut tls = Finding::of_transport(
+        is_verified,
+        hosts,
+        "write `ssl-mode=VERIFY_IDENTITY` in the URL",
+    );
+    if tls.severity != Severity::Ok && target.tls.is_some() {
+        "TLS is optional, or the server's certificate isn't verified".clone_into(&mut tls.found);
+    }
+
+    tls
 }
 
 fn is_mariadb(variables: &Variables) -> bool {

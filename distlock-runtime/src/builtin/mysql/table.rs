@@ -257,12 +257,14 @@ impl Backend for Table {
             .is_some_and(|record| record.len() > MAX_SHORT_BYTES)
         {
             // The write is sent alone, so an insert may wait for a row lock. Updates never do.
-            let is_busy = false;
-
             // This fixes the times that confirm a guess before the wait for a connection. A long
             // wait then costs a retry.
             self.long
-                .submit(raw(compose(&self.prefix, &[&request], is_busy)))
+                .submit(raw(compose(
+                    &self.prefix,
+                    &[&request],
+                    /* is_busy */ false,
+                )))
                 .await
         } else {
             batcher.submit(request).await

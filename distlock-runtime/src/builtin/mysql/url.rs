@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use crate::LockError;
 use crate::builtin::config::StoreConfig;
-use crate::builtin::net::certificates::Pem;
+use crate::builtin::net::certificates::{Certificates, Pem};
 use crate::builtin::net::target::{Parsed, Target};
 use crate::builtin::net::tls::{Tls, Trust};
 use crate::builtin::net::url::{Host, Url, decoded};
@@ -147,49 +147,17 @@ fn tls(
     parameters: &HashMap<String, String>,
     config: &StoreConfig,
 ) -> Result<(Option<Tls>, bool), LockError> {
-    let mut certificates = config.certificates.clone();
-    if let Some(path) = parameters.get("sslca") {
-        certificates.roots = Some(Pem::file("url", "ssl-ca", path));
-    }
-    match (parameters.get("sslcert"), parameters.get("sslkey")) {
-        (Some(certificate), Some(key)) => {
-            certificates.client = Some((
-                Pem::file("url", "ssl-cert", certificate),
-                Pem::file("url", "ssl-key", key),
-            ));
-        }
-        (None, None) => {}
-        _ => {
-            return Err(invalid(
-                "url",
-                "`ssl-cert` and `ssl-key` belong together, and one of them is missing",
-            ));
-        }
-    }
-
-    let flag = |name: &str| match parameters
-        .get(name)
-        .map(|value| value.to_ascii_lowercase())
-        .as_deref()
-    {
-        None => Ok(None),
-        Some("true" | "1") => Ok(Some(true)),
-        Some("false" | "0") => Ok(Some(false)),
-        Some(_) => Err(invalid(
-            "url",
-            "its parameters for TLS other than `ssl-mode` must be `true` or `false`",
-        )),
-    };
+    let certificates = certificates(parameters, config)?;
 
     // The first name wins, but it must not turn off a protection that its alias asks for.
-    let flag_or_alias = |name, alias| match (flag(name)?, flag(alias)?) {
+    let flag_or_alias = |name, alias| match (flag(parameters, name)?, flag(parameters, alias)?) {
         (Some(false), Some(true)) => Err(contradiction()),
         (one, other) => Ok(one.or(other)),
     };
     let uses = flag_or_alias("ssl", "usessl")?;
-    let requires = flag("requiressl")? == Some(true);
+    let requires = flag(parameters, "requiressl")? == Some(true);
     let verifies = flag_or_alias("verifyca", "verifyservercertificate")?;
-    let checks_name = flag("verifyidentity")?;
+    let checks_name = flag(parameters, "verifyidentity")?;
 
     // Without `ssl-mode`, the flags of the other dialects determine the mode.
     let default = match (verifies.or(checks_name), uses) {
@@ -236,6 +204,51 @@ fn tls(
     };
     let is_optional = mode == SslMode::Preferred && !requires && certificates.option().is_none();
     Ok((Some(Tls::new(trust, &certificates, &[])?), is_optional))
+}
+
+/// Returns the builder's certificates, with those that the URL names in their place.
+fn certificates(
+    parameters: &HashMap<String, String>,
+    config: &StoreConfig,
+) -> Result<Certificates, LockError> {
+    let mut certificates = config.certificates.clone();
+    if let Some(path) = parameters.get("sslca") {
+        certificates.roots = Some(Pem::file("url", "ssl-ca", path));
+    }
+    match (parameters.get("sslcert"), parameters.get("sslkey")) {
+        (Some(certificate), Some(key)) => {
+            certificates.client = Some((
+                Pem::file("url", "ssl-cert", certificate),
+                Pem::file("url", "ssl-key", key),
+            ));
+        }
+        (None, None) => {}
+        _ => {
+            return Err(invalid(
+                "url",
+                "`ssl-cert` and `ssl-key` belong together, and one of them is missing",
+            ));
+        }
+    }
+
+    Ok(certificates)
+}
+
+/// Reads a boolean parameter for TLS.
+fn flag(parameters: &HashMap<String, String>, name: &str) -> Result<Option<bool>, LockError> {
+    match parameters
+        .get(name)
+        .map(|value| value.to_ascii_lowercase())
+        .as_deref()
+    {
+        None => Ok(None),
+        Some("true" | "1") => Ok(Some(true)),
+        Some("false" | "0") => Ok(Some(false)),
+        Some(_) => Err(invalid(
+            "url",
+            "its parameters for TLS other than `ssl-mode` must be `true` or `false`",
+        )),
+    }
 }
 
 fn contradiction() -> LockError {

@@ -59,15 +59,6 @@ pub(crate) type Driver = JoinHandle<()>;
 /// A complete reply. Its headers include the trailers.
 pub(crate) type Response = http::Response<Vec<u8>>;
 
-/// What happens to a request's stream once its body is sent.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AfterBody {
-    /// The body ends the stream.
-    EndStream,
-    /// The stream stays open until both halves that [`Http2::send`] returns are dropped.
-    KeepOpen,
-}
-
 /// A transport failure that has left a request without a reply.
 pub(crate) struct Broken {
     pub(crate) why: String,
@@ -270,7 +261,7 @@ impl Http2 {
 
     /// Sends a request, and reads the whole reply.
     pub(crate) async fn call(&self, request: Builder, body: Bytes) -> Result<Response, Broken> {
-        let (response, _stream) = self.send(request, body, AfterBody::EndStream).await?;
+        let (response, _stream) = self.send(request, body, /* ends_stream */ true).await?;
         let (mut head, mut stream) = response.await.map_err(classify)?.into_parts();
 
         let mut body = Vec::new();
@@ -286,12 +277,11 @@ impl Http2 {
         &self,
         request: Builder,
         body: Bytes,
-        after_body: AfterBody,
+        ends_stream: bool,
     ) -> Result<(ResponseFuture, SendStream<Bytes>), Broken> {
         let request = request.body(()).map_err(|_| broken(BAD_TOKEN))?;
         let mut sender = self.sender.clone().ready().await.map_err(unprocessed)?;
 
-        let ends_stream = after_body != AfterBody::KeepOpen;
         let (response, mut stream) = sender
             .send_request(request, body.is_empty() && ends_stream)
             .map_err(classify)?;

@@ -249,6 +249,18 @@ impl PostgresStore {
             return Box::pin(self.ask(locks, waits)).await;
         }
 
+        self.grant_or_refusal(&row, lock, locks, polls)
+    }
+
+    /// Reads a reply to [`ask`](Self::ask) that has no result. `lock` is the first of `locks`, and `polls`
+    /// says whether the reply has the caller's position.
+    fn grant_or_refusal(
+        &self,
+        row: &MaybeRow<'_>,
+        lock: &Lock<'_>,
+        locks: &[Lock<'_>],
+        polls: bool,
+    ) -> Result<waiters::AcquireReply> {
         if let Some(fence) = row.get("fence")? {
             let contended = row.get("contended")?.unwrap_or_default();
             return Ok(waiters::AcquireReply::Granted(Grant {
@@ -498,8 +510,7 @@ impl Store for PostgresStore {
                 }
             }
 
-            let waits = false;
-            self.ask(locks, waits).await.map(Acquired::from)
+            self.ask(locks, /* waits */ false).await.map(Acquired::from)
         })
     }
 
@@ -507,8 +518,7 @@ impl Store for PostgresStore {
         Some(boxed(async move {
             let waiter = self.transaction_watch.waiter(&lock);
             let ask = || {
-                let waits = true;
-                boxed(self.ask(from_ref(&lock), waits)).inspect_ok(|reply| {
+                boxed(self.ask(from_ref(&lock), /* waits */ true)).inspect_ok(|reply| {
                     // A holder whose lease is over is still in the way only if a transaction keeps
                     // its lock.
                     if let waiters::AcquireReply::Refused { refusal, .. } = reply

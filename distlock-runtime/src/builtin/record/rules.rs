@@ -33,8 +33,8 @@ use crate::FencingToken;
 use crate::base::clock::{Time, from_unix_millis};
 use crate::builtin::wait::pace::waiter_timeout;
 use crate::store::{
-    Acquired, Grant, Holder, Lock, LockMode, LockStatus, Refusal, Renewed, Replacement, Save,
-    SavedResult, StoreError, Waiter, key_is_busy,
+    Acquired, Grant, Holder, HolderKind, Lock, LockMode, LockStatus, Refusal, Renewed, Replacement,
+    Save, SavedResult, StoreError, Waiter, key_is_busy,
 };
 
 /// How much later than announced a retry may arrive and still find its reservation.
@@ -516,7 +516,7 @@ impl Record {
             let first = self.reservation_against(lock.mode).or(self.next_waiter());
             let first = first.filter(|first| first.token != lock.token)?;
             return Some(Refusal::by(
-                format!("{}, which waits for it", first.owner),
+                format!("{}{}", first.owner, HolderKind::Waiter.suffix()),
                 first.until.saturating_since(now.time),
             ));
         }

@@ -130,6 +130,17 @@ impl<B: Backend> Steps<B> {
             guards.push(entry.mutex.lock().await);
         }
 
+        self.run_exclusively(locks, deadline, is_gone, rule).await
+    }
+
+    /// Does the work of [`run`](Self::run). The caller holds the mutexes of all keys.
+    async fn run_exclusively(
+        &self,
+        locks: &[Lock<'_>],
+        deadline: Instant,
+        is_gone: impl Fn() -> bool,
+        rule: &Rule,
+    ) -> Result<Output> {
         // Whether this step may have changed a record. A write without a reply counts, except for a
         // guessed one that is tracked in `lost_reply`.
         let mut has_written = false;

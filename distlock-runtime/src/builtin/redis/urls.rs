@@ -77,17 +77,7 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
     let (hosts, path) = url
         .location
         .split_at(url.location.find('/').unwrap_or(url.location.len()));
-    // Encode the characters that would end the login when the `redis` crate parses it.
-    let login = url
-        .credentials
-        .map(|login| {
-            login
-                .replace('/', "%2F")
-                .replace('?', "%3F")
-                .replace('#', "%23")
-                + "@"
-        })
-        .unwrap_or_default();
+    let login = url.credentials.map(encode_login).unwrap_or_default();
 
     // The `redis` crate validates the login, the host and the database.
     let server = |host: &dyn std::fmt::Display| {
@@ -106,25 +96,16 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
         return Ok(Deployment::One(server(&hosts)?));
     }
 
-    if login.matches('@').count() > 1 {
-        return bad_url(
-            "user and password stand in front of all hosts, once, and an `@` in them is written \
-             `%40`",
-        );
-    }
-
-    let hosts = Host::list(hosts, if has_sentinels { 26379 } else { 6379 })?;
-    if let Some(number) = repeated(&hosts) {
-        return bad_url(format!("its server no. {number} stands there twice"));
-    }
-
+    let hosts = several_hosts(hosts, &login, if has_sentinels { 26379 } else { 6379 })?;
     let first = || server(&hosts.first().map(Host::to_string).unwrap_or_default());
     match topology {
         SchemeTopology::Sentinel => {
-            let has_protocol = true;
             let sentinel = |host| {
-                Ok(info(&format!("{transport}://{host}"), has_protocol)?
-                    .set_redis_settings(query.sentinel_login.clone()))
+                Ok(info(
+                    &format!("{transport}://{host}"),
+                    /* has_protocol */ true,
+                )?
+                .set_redis_settings(query.sentinel_login.clone()))
             };
             let sentinels = hosts
                 .iter()
@@ -152,6 +133,32 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
                 .collect::<Result<_, _>>()?,
         ),
     }
+}
+
+/// Encodes the characters that would end a login when the `redis` crate parses it, and adds the `@`.
+fn encode_login(login: &str) -> String {
+    login
+        .replace('/', "%2F")
+        .replace('?', "%3F")
+        .replace('#', "%23")
+        + "@"
+}
+
+/// Parses the hosts of a URL that may have several. All of them share one `login`.
+fn several_hosts(hosts: &str, login: &str, default_port: u16) -> Result<Vec<Host>, LockError> {
+    if login.matches('@').count() > 1 {
+        return bad_url(
+            "user and password stand in front of all hosts, once, and an `@` in them is written \
+             `%40`",
+        );
+    }
+
+    let hosts = Host::list(hosts, default_port)?;
+    if let Some(number) = repeated(&hosts) {
+        return bad_url(format!("its server no. {number} stands there twice"));
+    }
+
+    Ok(hosts)
 }
 
 /// Parses the URLs of independent servers, one for each.

@@ -187,7 +187,7 @@ pin_project! {
 
 /// Advances the state machine as far as possible.
 fn poll_state<P, A, R, Acquire, Free>(
-    state: Pin<&mut CallState<P, A, R, (Acquire, Free)>>,
+    mut state: Pin<&mut CallState<P, A, R, (Acquire, Free)>>,
     mut body: Pin<&mut dyn Body>,
     cx: &mut Context<'_>,
 ) -> Poll<Ending>
@@ -198,35 +198,13 @@ where
     Acquire: Fn(Arc<Engine>, Acquisition) -> A,
     Free: Fn(LockGuard) -> R,
 {
-    let mut this = state.project();
-    let (acquire, free) = &*this.steps;
-
-    if let PhaseProjection::Preparing { prepare } = this.phase.as_mut().project() {
-        let Some(prepare) = prepare.take() else {
-            return Poll::Pending;
-        };
-
-        match prepare() {
-            Ok(Prepared {
-                engine,
-                acquisition,
-                lease,
-            }) => {
-                *this.spans = acquisition.request.spans();
-                *this.lease = lease;
-                let acquiring = acquire(engine, acquisition.clone());
-                this.phase.set(CallPhase::Acquiring {
-                    acquiring,
-                    acquisition,
-                });
-            }
-            Err(error) => {
-                body.stop();
-                this.phase.set(CallPhase::Done);
-                return Poll::Ready(Ending::Failed(error));
-            }
-        }
+    if let Err(error) = begin_to_acquire(state.as_mut()) {
+        body.stop();
+        return Poll::Ready(Ending::Failed(error));
     }
+
+    let mut this = state.project();
+    let (_, free) = &*this.steps;
 
     // Whether `begin_to_hold` has checked the lease in this poll, which saves a read of the clock.
     let mut checked = false;
@@ -255,16 +233,7 @@ where
                     Ok(mut guard) => {
                         this.spans.end_phase();
 
-                        let outcome = guard.lease().take_outcome();
-                        // A gate that refuses the call sets an outcome.
-                        let replaces_a_result =
-                            outcome.is_none() && guard.lease().has_unreadable_result();
-                        let result = match outcome {
-                            Some(outcome) => outcome.result,
-                            None => body.as_mut().result_to_save(guard.lease()),
-                        };
-                        guard.save(result);
-
+                        let replaces_a_result = record_result(&mut guard, body.as_mut());
                         this.phase.set(CallPhase::Releasing {
                             releasing: free(guard),
                             replaces_a_result,
@@ -297,6 +266,48 @@ where
     this.phase.set(CallPhase::Done);
     *this.spans = CallSpans::default();
     Poll::Ready(how)
+}
+
+/// At the first poll, prepares the call, and moves it on to `Acquiring`, or to `Done` after an error.
+#[inline]
+fn begin_to_acquire<P, A, R, Acquire, Free>(
+    state: Pin<&mut CallState<P, A, R, (Acquire, Free)>>,
+) -> Result<(), LockError>
+where
+    P: FnOnce() -> Result<Prepared, LockError>,
+    Acquire: Fn(Arc<Engine>, Acquisition) -> A,
+{
+    let mut this = state.project();
+    let (acquire, _) = &*this.steps;
+
+    if let PhaseProjection::Preparing { prepare } = this.phase.as_mut().project()
+        && let Some(prepare) = prepare.take()
+    {
+        let call = prepare().inspect_err(|_| this.phase.set(CallPhase::Done))?;
+
+        *this.spans = call.acquisition.request.spans();
+        *this.lease = call.lease;
+        this.phase.set(CallPhase::Acquiring {
+            acquiring: acquire(call.engine, call.acquisition.clone()),
+            acquisition: call.acquisition,
+        });
+    }
+    Ok(())
+}
+
+/// Gives the guard the result of a body that has ended. Returns whether that result is the answer of
+/// `recover` in place of an unreadable one.
+fn record_result(guard: &mut LockGuard, body: Pin<&mut dyn Body>) -> bool {
+    let outcome = guard.lease().take_outcome();
+    // A gate that refuses the call sets an outcome.
+    let replaces_a_result = outcome.is_none() && guard.lease().has_unreadable_result();
+    let result = match outcome {
+        Some(outcome) => outcome.result,
+        None => body.result_to_save(guard.lease()),
+    };
+    guard.save(result);
+
+    replaces_a_result
 }
 
 /// The guard of a function that has started. It is taken out when the function ends, is stopped or

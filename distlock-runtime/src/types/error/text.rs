@@ -4,9 +4,10 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use super::{IN_DOUBT, IN_TRANSACTION, LockError, LostReason, WITHOUT_EXPIRY};
+use super::{IN_DOUBT, LockError, LostReason};
 use crate::base::clock::wall_time;
 use crate::base::text::OneLine;
+use crate::store::HolderKind;
 
 impl LockError {
     /// Returns the kind of error in `snake_case`, for logs and metrics.
@@ -52,29 +53,13 @@ impl fmt::Display for LockError {
                 waited,
                 held,
             } => {
+                let (key, holder) = (OneLine(key), held_by(holder, *remaining));
+                let (attempts, waited) = (times(*attempts), brief(*waited));
                 write!(
                     f,
-                    "lock `{}` is {}",
-                    OneLine(key),
-                    held_by(holder, *remaining)
+                    "lock `{key}` is {holder}; gave up after {attempts} in {waited}"
                 )?;
-                write!(
-                    f,
-                    "; gave up after {} in {}",
-                    times(*attempts),
-                    brief(*waited)
-                )?;
-                if let Some((first, others)) = held.split_first() {
-                    write!(f, ", while this task holds `{}`", OneLine(first))?;
-                    for key in others.iter().take(7) {
-                        write!(f, ", `{}`", OneLine(key))?;
-                    }
-                    if others.len() > 7 {
-                        f.write_str(" and more")?;
-                    }
-                    f.write_str("; if the holder waits for that, this is a deadlock")?;
-                }
-                Ok(())
+                warn_of_deadlock(f, held)
             }
             LockError::Lost {
                 key,
@@ -206,6 +191,22 @@ impl fmt::Display for LockError {
     }
 }
 
+/// Writes the keys that the caller of a busy lock holds, if there are any.
+fn warn_of_deadlock(f: &mut fmt::Formatter<'_>, held: &[String]) -> fmt::Result {
+    let Some((first, others)) = held.split_first() else {
+        return Ok(());
+    };
+
+    write!(f, ", while this task holds `{}`", OneLine(first))?;
+    for key in others.iter().take(7) {
+        write!(f, ", `{}`", OneLine(key))?;
+    }
+    if others.len() > 7 {
+        f.write_str(" and more")?;
+    }
+    f.write_str("; if the holder waits for that, this is a deadlock")
+}
+
 /// Writes what to do about a key in doubt.
 fn advise(
     f: &mut fmt::Formatter<'_>,
@@ -257,19 +258,15 @@ impl fmt::Display for LostReason {
 /// Describes the holder of a busy lock and the rest of its lease, or the waiter for which the lock
 /// is reserved.
 fn held_by(holder: &str, remaining: Duration) -> String {
-    match holder {
-        _ if holder.ends_with(", which waits for it") => {
-            format!("kept for {}", OneLine(holder))
+    let name = OneLine(holder);
+    match HolderKind::parse(holder) {
+        HolderKind::Unknown => "busy, and its holder is no longer known".to_owned(),
+        HolderKind::Waiter => format!("kept for {name}"),
+        HolderKind::Transaction | HolderKind::WithoutExpiry => format!("held by {name}"),
+        HolderKind::Lease => {
+            let remaining = brief(remaining);
+            format!("held by {name}, and expires in {remaining} if its holder has crashed")
         }
-        "" => "busy, and its holder is no longer known".to_owned(),
-        _ if holder.ends_with(IN_TRANSACTION) || holder.ends_with(WITHOUT_EXPIRY) => {
-            format!("held by {}", OneLine(holder))
-        }
-        _ => format!(
-            "held by {}, and expires in {} if its holder has crashed",
-            OneLine(holder),
-            brief(remaining)
-        ),
     }
 }
 

@@ -23,40 +23,7 @@ pub(crate) fn tls(
         }
     };
 
-    // Environment variables never override the builder, and count only if TLS is enforced.
-    let file = |name, may_default| {
-        if may_default {
-            parameters.get(name)
-        } else {
-            parameters.in_url(name)
-        }
-    };
-    let root = file(
-        "sslrootcert",
-        mode == SslMode::Require && certificates.roots.is_none(),
-    );
-
-    let client_files = match ["sslcert", "sslkey"].map(|name| {
-        file(
-            name,
-            mode == SslMode::Require && certificates.client.is_none(),
-        )
-    }) {
-        [Some(certificate), Some(key)] => Some((certificate, key)),
-        _ if parameters
-            .in_url("sslcert")
-            .or(parameters.in_url("sslkey"))
-            .is_none() =>
-        {
-            None
-        }
-        _ => {
-            return Err(invalid(
-                "url",
-                "`sslcert` and `sslkey` belong together, and one of them is missing",
-            ));
-        }
-    };
+    let Files { root, client } = Files::named_by(parameters, certificates, mode)?;
 
     let is_system = root == Some("system");
     if is_system && mode != SslMode::Require {
@@ -81,7 +48,7 @@ pub(crate) fn tls(
     if let Some(path) = root {
         certificates.roots = (!is_system).then(|| Pem::file("url", "sslrootcert", path));
     }
-    if let Some((certificate, key)) = client_files {
+    if let Some((certificate, key)) = client {
         certificates.client = Some((
             Pem::file("url", "sslcert", certificate),
             Pem::file("url", "sslkey", key),
@@ -107,6 +74,58 @@ pub(crate) fn tls(
     }
 
     Ok((mode, tls))
+}
+
+/// The paths of the certificates that the URL or the environment names.
+struct Files<'a> {
+    root: Option<&'a str>,
+    /// The client's certificate and its key.
+    client: Option<(&'a str, &'a str)>,
+}
+
+impl<'a> Files<'a> {
+    fn named_by(
+        parameters: &'a Parameters,
+        certificates: &Certificates,
+        mode: SslMode,
+    ) -> Result<Files<'a>, LockError> {
+        // Environment variables never override the builder, and count only if TLS is enforced.
+        let file = |name, may_default| {
+            if may_default {
+                parameters.get(name)
+            } else {
+                parameters.in_url(name)
+            }
+        };
+        let root = file(
+            "sslrootcert",
+            mode == SslMode::Require && certificates.roots.is_none(),
+        );
+
+        let client = match ["sslcert", "sslkey"].map(|name| {
+            file(
+                name,
+                mode == SslMode::Require && certificates.client.is_none(),
+            )
+        }) {
+            [Some(certificate), Some(key)] => Some((certificate, key)),
+            _ if parameters
+                .in_url("sslcert")
+                .or(parameters.in_url("sslkey"))
+                .is_none() =>
+            {
+                None
+            }
+            _ => {
+                return Err(invalid(
+                    "url",
+                    "`sslcert` and `sslkey` belong together, and one of them is missing",
+                ));
+            }
+        };
+
+        Ok(Files { root, client })
+    }
 }
 
 /// An `sslmode` of libpq. The driver's [`SslMode`] lacks the two that verify the server.

@@ -24,8 +24,7 @@ use crate::builtin::redis::protocol::scripts::{
 use crate::builtin::redis::protocol::value::{OTHER_PROGRAM, is_bare_lock, is_value_of, owner};
 use crate::builtin::redis::transport::connection::{Connection, since, timeout_of};
 use crate::builtin::wait::waiters::AcquireReply;
-use crate::store::{Boxed, Grant, Lock, Refusal, StoreError, WILL_QUEUE};
-use crate::types::error::WITHOUT_EXPIRY;
+use crate::store::{Boxed, Grant, HolderKind, Lock, Refusal, StoreError, WILL_QUEUE};
 use crate::types::options::Options;
 
 /// The status of an acquiring script that has refused the lock.
@@ -323,7 +322,7 @@ impl Connection {
             // Many locks have no expiry, such as redis-py's by default, or get it by a second
             // command. Their holder deletes them.
             Value::Int(NO_EXPIRY) if is_foreign => {
-                name.push_str(WITHOUT_EXPIRY);
+                name.push_str(HolderKind::WithoutExpiry.suffix());
                 Options::MAX_TTL
             }
             Value::Int(NO_EXPIRY) => {

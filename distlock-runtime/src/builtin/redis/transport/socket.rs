@@ -172,10 +172,9 @@ impl Socket {
         let replies: Vec<_> = {
             let mut state = self.shared.state.lock();
             let is_alone = state.queue.is_idle();
-            let may_batch = true;
             let replies = commands
                 .iter()
-                .map(|command| state.add(command, may_batch))
+                .map(|command| state.add(command, /* may_batch */ true))
                 .collect();
             self.shared.send(state, is_alone);
             replies
@@ -392,8 +391,7 @@ impl Reader {
                     // queue was last locked.
                     if !state.has_ended {
                         state.queue.resend(failed);
-                        let is_alone = false;
-                        self.shared.send(state, is_alone);
+                        self.shared.send(state, /* is_alone */ false);
                     }
                 }
             }

@@ -30,13 +30,6 @@ pub(super) struct Round<A, T: Send + 'static> {
     pub(super) deferred: Vec<Arc<Node>>,
 }
 
-/// Whether a server is known to be connected.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Readiness {
-    Ready,
-    Unknown,
-}
-
 impl<A, F, T: Send + 'static> Round<A, T>
 where
     A: Fn(Arc<Node>, bool) -> F,
@@ -56,7 +49,7 @@ where
         };
         for node in nodes.iter().filter(|node| wanted(node)).cloned() {
             if node.is_ready() {
-                round.ask_node(node, Readiness::Ready);
+                round.ask_node(node, /* is_ready */ true);
             } else {
                 round.deferred.push(node);
             }
@@ -86,14 +79,13 @@ where
     /// Starts the requests to the deferred servers.
     fn ask_deferred(&mut self) {
         for node in std::mem::take(&mut self.deferred) {
-            self.ask_node(node, Readiness::Unknown);
+            self.ask_node(node, /* is_ready */ false);
         }
     }
 
-    fn ask_node(&mut self, node: Arc<Node>, readiness: Readiness) {
-        let ready = readiness == Readiness::Ready;
+    fn ask_node(&mut self, node: Arc<Node>, is_ready: bool) {
         let index = node.index;
-        let request = (self.ask)(node, ready);
+        let request = (self.ask)(node, is_ready);
         self.pending
             .push(boxed(async move { (index, request.await) }));
     }

@@ -120,8 +120,7 @@ impl Cluster {
             if of_one_cluster(all.clone(), &ids).is_empty() {
                 let views = of_one_cluster(all, &BTreeSet::new());
                 if has_claims(&views) {
-                    let is_new = true;
-                    self.merge(&views, is_new, begin);
+                    self.merge(&views, /* is_new */ true, begin);
                 }
             }
         }

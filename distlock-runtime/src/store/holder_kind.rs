@@ -1,0 +1,67 @@
+//! The format of `Refusal::holder`: a name, and a suffix that says why it is in the way.
+//!
+//! The kind can't be a field of its own. Other crates build a `Refusal` with all its fields, and
+//! PostgreSQL's stored functions, which several versions share, return the text.
+
+/// What keeps a caller from a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HolderKind {
+    /// An ordinary holder, whose lease has a remaining time.
+    Lease,
+    /// The lock is free, and reserved for this caller.
+    Waiter,
+    /// A PostgreSQL transaction keeps the lock.
+    Transaction,
+    /// Another program's lock, which never expires.
+    WithoutExpiry,
+    Unknown,
+}
+
+impl HolderKind {
+    /// Returns the text that follows the holder's name. `schema.sql` and Redis' scripts write the
+    /// same texts.
+    pub(crate) const fn suffix(self) -> &'static str {
+        match self {
+            HolderKind::Waiter => ", which waits for it",
+            HolderKind::Transaction => ", whose transaction is still open",
+            HolderKind::WithoutExpiry => ", whose value has no expiry",
+            HolderKind::Lease | HolderKind::Unknown => "",
+        }
+    }
+
+    pub(crate) fn parse(holder: &str) -> HolderKind {
+        if holder.is_empty() {
+            return HolderKind::Unknown;
+        }
+
+        [
+            HolderKind::Waiter,
+            HolderKind::Transaction,
+            HolderKind::WithoutExpiry,
+        ]
+        .into_iter()
+        .find(|kind| holder.ends_with(kind.suffix()))
+        .unwrap_or(HolderKind::Lease)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::HolderKind::{Transaction, Waiter};
+
+    #[test]
+    fn the_servers_write_the_same_suffixes() {
+        let schema = include_str!("../builtin/postgres/schema.sql");
+        let queue = include_str!("../builtin/redis/protocol/scripts/parts/queue.lua");
+        let shares = include_str!("../builtin/redis/protocol/scripts/parts/shares.lua");
+
+        for (source, kind) in [
+            (schema, Waiter),
+            (schema, Transaction),
+            (queue, Waiter),
+            (shares, Waiter),
+        ] {
+            assert!(source.contains(&format!("{}'", kind.suffix())), "{kind:?}");
+        }
+    }
+}
