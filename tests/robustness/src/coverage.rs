@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use harness::holders::{Hold, Kind};
+use harness::holders::Kind;
 
 use crate::client::calls::{
     CHARGING, Call, EXCLUSIVE, PAYING, PERMITS, PERMITTED, POSTING, READERS_AND_WRITERS,
 };
 use crate::client::job::JOB;
-use crate::history::{Event, What, leased};
+use crate::history::{Event, Hold, What, leased};
 use crate::settings::Topology;
+use crate::timestamp::Timestamp;
 
 /// How often each thing happened that has to happen.
 #[derive(Debug)]
@@ -192,7 +193,7 @@ impl Coverage {
         }
     }
 
-    fn end(&mut self, call: &Current<'_>, how: &str, holds: &[Hold], at: u64) {
+    fn end(&mut self, call: &Current<'_>, how: &str, holds: &[Hold], at: Timestamp) {
         let permits = PERMITS as usize;
         match how {
             "lost HeldTooLong" => self.count("stopped after `max_hold`"),
@@ -282,7 +283,7 @@ fn needed(call: &str) -> usize {
 }
 
 /// How many of a kind had a key then.
-fn held(holds: &[Hold], key: &str, kind: Kind, at: u64) -> usize {
+fn held(holds: &[Hold], key: &str, kind: Kind, at: Timestamp) -> usize {
     holds
         .iter()
         .filter(|hold| hold.kind == kind && hold.key == key && (hold.from..=hold.to).contains(&at))
@@ -299,10 +300,8 @@ fn client(hold: &Hold) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use harness::holders::holds;
-
     use super::*;
-    use crate::history::read;
+    use crate::history::{holds, read};
 
     fn seen(what: &str, journal: &str, log: &str) -> usize {
         Coverage::of(&read(journal), &holds(log), Topology::Single).0[what]

@@ -18,14 +18,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use harness::holders::{self, Kind};
+
 use crate::client::ttl;
 use crate::loss::{Ahead, Broken, Loss, Stall};
+use crate::timestamp::Timestamp;
 
 /// One line of the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Event {
     /// The line's stamp.
-    pub(crate) at: u64,
+    pub(crate) at: Timestamp,
     /// The writer: a worker (`7.1`), a client's store wrapper (`7`), or the main process (`-`).
     pub(crate) who: String,
     pub(crate) what: What,
@@ -49,21 +52,21 @@ pub(crate) enum What {
     /// writes this line when it starts, and whenever it sees that a renewal has moved the deadline.
     Believes {
         token: String,
-        until: u64,
+        until: Timestamp,
     },
     /// `looked <sent>`: the watcher has a snapshot of the store, taken between `sent` and the
     /// stamp. The snapshot's `stands` lines follow, with the same stamp.
-    Looked(u64),
+    Looked(Timestamp),
     /// `listed <sent>`: like `looked`, but from `LockManager::list`. A list is not a snapshot, and
     /// its expiry times may come from a client's wall clock.
-    Listed(u64),
+    Listed(Timestamp),
     /// `stands <key> <token> <owner> <until>`: the watcher has seen a lock, or one share of a
     /// shared lock. After a `looked` line, `until` is an upper bound of the lock's expiry.
     Stands {
         key: String,
         token: String,
         owner: String,
-        until: u64,
+        until: Timestamp,
     },
     /// `endless <name> (<ttl> ms)`: a snapshot has an entry that never expires, or that expires
     /// later than any entry of distlock should.
@@ -102,20 +105,20 @@ pub(crate) enum What {
     /// than 100 ms. It may have failed.
     SlowRelease {
         token: String,
-        began: u64,
+        began: Timestamp,
     },
     /// `unsettled <key> <token> <began>`: a release has found that a delayed request may still set
     /// the lock. Only timelines read this line, and the next one.
     Unsettled {
         key: String,
         token: String,
-        began: u64,
+        began: Timestamp,
     },
     /// `unreleased <key> <token> <began>`: a release has failed.
     Unreleased {
         key: String,
         token: String,
-        began: u64,
+        began: Timestamp,
     },
     /// `got <key> <token>`: an idempotent call has returned the result that was computed under this
     /// token.
@@ -127,14 +130,14 @@ pub(crate) enum What {
     /// The call began at `since`, and the body at `marked`.
     Effect {
         key: String,
-        since: u64,
-        marked: u64,
+        since: Timestamp,
+        marked: Timestamp,
     },
     /// `paused <effect> <settled>`: a client was delayed while it wrote the `effect` line with this
     /// stamp. The write returned after `settled`, which is the lease's deadline plus `settle`.
     Paused {
-        effect: u64,
-        settled: u64,
+        effect: Timestamp,
+        settled: Timestamp,
     },
     /// `asked <1 or 0>`: `recover` has searched for an earlier effect, and has found one or not.
     Asked(bool),
@@ -149,7 +152,7 @@ pub(crate) enum What {
     /// `history <sent> <time>`: the watcher has read the job's history. It sent the request at
     /// `sent`, in the second `time` of the true wall clock.
     History {
-        sent: u64,
+        sent: Timestamp,
         time: u64,
     },
     /// `entry <outcome> <due> <count>`: that history has a new entry for a due time. A skip stands
@@ -324,19 +327,47 @@ fn of_main_process(word: &str, rest: &str) -> Option<What> {
     })
 }
 
+/// The time from a holder's start to its last step: a [`holders::Hold`] with typed times.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Hold {
+    /// The holder's name.
+    pub(crate) token: String,
+    pub(crate) kind: Kind,
+    pub(crate) key: String,
+    pub(crate) from: Timestamp,
+    pub(crate) to: Timestamp,
+    pub(crate) steps: usize,
+    /// How many steps a pause has interrupted.
+    pub(crate) interrupted: usize,
+}
+
+/// Parses the log of holders, and sorts the holds by their start.
+pub(crate) fn holds(log: &str) -> Vec<Hold> {
+    let convert = |hold: holders::Hold| Hold {
+        token: hold.token,
+        kind: hold.kind,
+        key: hold.key,
+        from: Timestamp::from_nanos(hold.from),
+        to: Timestamp::from_nanos(hold.to),
+        steps: hold.steps,
+        interrupted: hold.interrupted,
+    };
+    holders::holds(log).into_iter().map(convert).collect()
+}
+
 /// A holder's lease, as its body saw it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leased {
     /// When the client sent the request from which the body's first deadline counts. The store may
     /// have granted the lock at any time after that. For a lock that was handed over or re-entered,
     /// the request may be a renewal.
-    pub(crate) since: u64,
+    pub(crate) since: Timestamp,
     /// The token of the acquisition.
     pub(crate) token: String,
     /// Whether the watchdog renews the lease. It doesn't for `Unwatched` calls.
     pub(crate) is_renewed: bool,
     /// The body's `believes` lines, as pairs of stamp and deadline.
-    pub(crate) beliefs: Vec<(u64, u64)>,
+    pub(crate) beliefs: Vec<(Timestamp, Timestamp)>,
 }
 
 /// Returns the lease of each holder, by the holder's name. A holder has no entry if it wrote no
@@ -382,15 +413,10 @@ pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
 }
 
 /// Returns when the request was sent that gave a lease the deadline `until`.
-pub(crate) fn since(until: u64) -> u64 {
+pub(crate) fn since(until: Timestamp) -> Timestamp {
     // The library subtracts 1 % of the ttl and 2 ms from each lease, for clock drift.
     let drift = ttl() / 100 + Duration::from_millis(2);
-    until.saturating_sub(nanos(ttl().saturating_sub(drift)))
-}
-
-/// Converts a duration to nanoseconds, and saturates at `u64::MAX`.
-pub(crate) fn nanos(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+    until.saturating_sub(ttl().saturating_sub(drift))
 }
 
 #[cfg(test)]
@@ -423,11 +449,15 @@ mod tests {
         let events = read(
             "900000000 0.1 grant a 1\n900000000 0.1 grant b 1\n900000001 0.1 believes t 1600000000\n900000002 0.1 believes t 1900000000\n",
         );
+        let at = Timestamp::from_nanos;
         let lease = Leased {
-            since: 810_000_000,
+            since: at(810_000_000),
             token: "t".to_owned(),
             is_renewed: true,
-            beliefs: vec![(900_000_001, 1_600_000_000), (900_000_002, 1_900_000_000)],
+            beliefs: vec![
+                (at(900_000_001), at(1_600_000_000)),
+                (at(900_000_002), at(1_900_000_000)),
+            ],
         };
         assert_eq!(
             leased(&events),
@@ -444,7 +474,7 @@ mod tests {
             leased(&events)[holder]
                 .beliefs
                 .iter()
-                .map(|(at, _)| *at)
+                .map(|(at, _)| at.as_nanos())
                 .collect::<Vec<_>>()
         };
         assert_eq!((begins("a"), begins("b")), (vec![2], vec![4]));

@@ -4,7 +4,6 @@
 use std::time::{Duration, Instant};
 
 use harness::faketime::FakeClock;
-use harness::holders::now;
 use harness::proxy::{Proxy, Trip, Way};
 use harness::server::Server;
 use redis::cmd;
@@ -12,12 +11,12 @@ use tokio::time::sleep;
 
 use crate::client::ttl;
 use crate::clients::Clients;
-use crate::history::nanos;
 use crate::loss::{Ahead, Broken, CLIENTS, Loss, POSTGRES, SAVED, SERVER, STEP, STEP_OF_ONE};
 use crate::plan::{Fault, FaultKind};
 use crate::rights;
 use crate::scale::scaled_millis;
 use crate::settings::Topology;
+use crate::timestamp::Timestamp;
 use crate::world::World;
 
 /// The faults of clients and of their ways to the servers.
@@ -48,13 +47,13 @@ async fn one_by_one(
             break;
         }
         world.note(&format!("fault {fault}"));
-        let from = now();
+        let from = Timestamp::now();
         let who = strike(fault).await;
         // Who was killed does not come back.
         let to = if fault.kind == FaultKind::Kill {
-            u64::MAX
+            Timestamp::MAX
         } else {
-            now()
+            Timestamp::now()
         };
         world.note(&Broken { who, from, to }.line());
         world.note(&format!(
@@ -167,13 +166,19 @@ async fn of_server(world: &World, fault: &Fault) {
     let Some(server) = primaries.get(fault.victim % primaries.len().max(1)) else {
         return;
     };
-    let (keys, from) = (world.locks_of(server).await, now());
+    let (keys, from) = (world.locks_of(server).await, Timestamp::now());
     strike(world, server, fault).await;
     world.answers(server).await;
     world.settles().await;
     // What only pauses a primary may take so long that it counts as dead.
     if !fault.kind.may_replace() && world.has_replicas() && !server.is_primary().await {
-        replaced(world, server, keys, [from, now(), now()]).await;
+        replaced(
+            world,
+            server,
+            keys,
+            [from, Timestamp::now(), Timestamp::now()],
+        )
+        .await;
     }
 }
 
@@ -186,9 +191,14 @@ async fn strike(world: &World, server: &Server, fault: &Fault) {
             restart(world, server, fault).await;
         }
         FaultKind::Flush => {
-            let (keys, from) = (world.locks_of(server).await, now());
+            let (keys, from) = (world.locks_of(server).await, Timestamp::now());
             let _ = server.query::<()>(&cmd("FLUSHALL")).await;
-            lost(world, "flush", keys, [from, now(), now()]);
+            lost(
+                world,
+                "flush",
+                keys,
+                [from, Timestamp::now(), Timestamp::now()],
+            );
         }
         FaultKind::StepServer(seconds) => {
             let keys = world.locks_of(server).await;
@@ -232,7 +242,7 @@ async fn strike(world: &World, server: &Server, fault: &Fault) {
 
 /// Writes down that a server has forgotten, at some moment between the first two times, and answers
 /// since the third.
-fn lost(world: &World, why: &str, keys: Vec<String>, [from, to, back]: [u64; 3]) {
+fn lost(world: &World, why: &str, keys: Vec<String>, [from, to, back]: [Timestamp; 3]) {
     world.journal.note_at(
         from,
         "-",
@@ -249,7 +259,12 @@ fn lost(world: &World, why: &str, keys: Vec<String>, [from, to, back]: [u64; 3])
 
 /// Journals the loss of a failover, in a fault that began at the first time. The others are those
 /// of [`lost`].
-async fn replaced(world: &World, old: &Server, keys: Vec<String>, [began, to, back]: [u64; 3]) {
+async fn replaced(
+    world: &World,
+    old: &Server,
+    keys: Vec<String>,
+    [began, to, back]: [Timestamp; 3],
+) {
     let (why, from) = world.failover(old, began).await;
     let from = from.min(to);
     let to = world.offsets.idle_since(old, to).max(from);
@@ -266,7 +281,7 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
     } else {
         fault.lasts
     };
-    let (keys, from) = (world.locks_of(server).await, now());
+    let (keys, from) = (world.locks_of(server).await, Timestamp::now());
     match fault.kind {
         FaultKind::Freeze => {
             server.freeze();
@@ -277,9 +292,9 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
             server.kill();
             // What is asked for from now on is granted by the successor, and stays: nobody goes
             // back to the one that has forgotten.
-            let to = now();
+            let to = Timestamp::now();
             world.is_replaced(server).await;
-            replaced(world, server, keys, [from, to, now()]).await;
+            replaced(world, server, keys, [from, to, Timestamp::now()]).await;
             return server.restart().await;
         }
         FaultKind::Isolate => {
@@ -301,7 +316,7 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
         // The old one goes on to take writes for some ten seconds, and none of them are ours.
         () = world.is_left(server), if world.topology == Topology::Sentinel => {}
     }
-    let to = now();
+    let to = Timestamp::now();
     // Where it is still the primary, nothing was lost. That is known only when all agree.
     world.settles().await;
     if !server.is_primary().await {
@@ -321,12 +336,12 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
         sleep(fault.lasts.max(ttl() + scaled_millis(300))).await;
         return server.restart().await;
     }
-    let (keys, from) = (world.locks_of(server).await, now());
+    let (keys, from) = (world.locks_of(server).await, Timestamp::now());
     let is_saved =
         fault.kind == FaultKind::RestartWithData && server.query::<()>(&cmd("SAVE")).await.is_ok();
     server.kill();
     // Nothing is granted before it is back.
-    let to = now();
+    let to = Timestamp::now();
     if is_saved {
         server.relaunch().await;
     } else {
@@ -340,7 +355,7 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
             .query::<()>(cmd("REPLICAOF").arg("NO").arg("ONE"))
             .await;
     }
-    let back = now();
+    let back = Timestamp::now();
     world.settles().await;
     if server.is_primary().await {
         lost(
@@ -351,7 +366,12 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
         );
     } else {
         // One has forgotten, and then another one took its place.
-        lost(world, "restart and failover", keys, [from, now(), now()]);
+        lost(
+            world,
+            "restart and failover",
+            keys,
+            [from, Timestamp::now(), Timestamp::now()],
+        );
     }
 }
 
@@ -369,15 +389,20 @@ pub(crate) async fn step(
     } else {
         STEP
     };
-    let begin = now();
+    let begin = Timestamp::now();
     for (to, is_forward) in [(seconds, seconds > 0), (0, seconds < 0)] {
-        let from = now();
+        let from = Timestamp::now();
         clock.jump_to(to);
         // A server looks at its clock when it begins with a batch of requests.
         sleep(Duration::from_millis(5)).await;
         // Redis also drops a shared lock that a script renews while the clock goes back.
         if is_forward || !matches!(world.topology, Topology::Postgres | Topology::Redlock) {
-            lost(world, why, keys.clone(), [from, now(), now()]);
+            lost(
+                world,
+                why,
+                keys.clone(),
+                [from, Timestamp::now(), Timestamp::now()],
+            );
         }
         if to != 0 {
             sleep(fault.lasts).await;
@@ -386,9 +411,9 @@ pub(crate) async fn step(
     // To a clock that was set back, the tokens from before that are ahead.
     let by = Duration::from_secs(seconds.unsigned_abs());
     let [from, to] = if seconds > 0 {
-        [begin, now()]
+        [begin, Timestamp::now()]
     } else {
-        [begin.saturating_sub(nanos(by)), begin]
+        [begin.saturating_sub(by), begin]
     };
     world.note(&Ahead { from, to, by }.line());
     if world.topology == Topology::Redlock {

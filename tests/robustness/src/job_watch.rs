@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use distlock::{JobOutcome, JobRunStatus, LockManager};
-use harness::holders::now;
 use tokio::time::{sleep, timeout};
 
 use crate::client::job::JOB;
 use crate::client::ttl;
 use crate::scale::scaled;
+use crate::timestamp::Timestamp;
 use crate::world::World;
 
 /// The pause between two reads. The history has room for at least ten seconds.
@@ -76,7 +76,7 @@ impl JobWatcher<'_> {
     /// Reads the history without the triggered runs, and journals its new entries. It is empty if
     /// the store can't be reached, or has no job.
     async fn read(&mut self) -> Vec<JobRunStatus> {
-        let (sent, time) = (now(), seconds(SystemTime::now()));
+        let (sent, time) = (Timestamp::now(), seconds(SystemTime::now()));
         let Some(mut history) = self.history().await else {
             return Vec::new();
         };
@@ -86,7 +86,7 @@ impl JobWatcher<'_> {
             format!("entry {outcome} {} {}", seconds(run.due), run.count)
         };
         let lines: BTreeSet<_> = history.iter().map(line).collect();
-        let (journal, at) = (&self.world.journal, now());
+        let (journal, at) = (&self.world.journal, Timestamp::now());
         journal.note_at(at, "-", &format!("history {sent} {time}"));
         for line in lines.difference(&self.known) {
             journal.note_at(at, "-", line);

@@ -12,7 +12,7 @@ use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::path::Path;
 
-use harness::holders::now;
+use crate::timestamp::Timestamp;
 
 #[derive(Debug)]
 pub(crate) struct Journal(File);
@@ -29,10 +29,10 @@ impl Journal {
     }
 
     pub(crate) fn note(&self, who: &str, what: &str) {
-        self.note_at(now(), who, what);
+        self.note_at(Timestamp::now(), who, what);
     }
 
-    pub(crate) fn note_at(&self, stamp: u64, who: &str, what: &str) {
+    pub(crate) fn note_at(&self, stamp: Timestamp, who: &str, what: &str) {
         let line = format!("{stamp} {who} {what}\n");
         (&self.0)
             .write_all(line.as_bytes())

@@ -24,8 +24,8 @@ use std::time::Duration;
 pub(crate) use self::failed::Failed;
 pub(crate) use self::stall::Stall;
 use crate::client::{MARK, ttl};
-use crate::history::nanos;
 use crate::scale::scaled;
+use crate::timestamp::Timestamp;
 
 /// The [`Loss::why`] of a step of a server's clock. Locks may expire early, but no data is lost. A
 /// forward step always counts. A backward step counts on Redis, where it can drop a shared lock.
@@ -64,10 +64,10 @@ pub(crate) struct Loss {
     /// The cause. Any text other than the five constants above means that all data may be lost.
     pub(crate) why: String,
     /// The loss happened between `from` and `to`. It affects nothing that was granted after `to`.
-    pub(crate) from: u64,
-    pub(crate) to: u64,
+    pub(crate) from: Timestamp,
+    pub(crate) to: Timestamp,
     /// When the server, or its successor, answered again.
-    pub(crate) back: u64,
+    pub(crate) back: Timestamp,
     /// What the affected cluster node serves: the keys of the test's fixed locks, and its hash
     /// slots as `<first>-<last>` or `<slot>`. Empty if the loss affects all keys.
     pub(crate) keys: Vec<String>,
@@ -90,8 +90,8 @@ impl Loss {
     /// Parses the fields of a `lost` line.
     pub(crate) fn read(text: &str) -> Option<Loss> {
         let mut words = text.splitn(5, ' ');
-        let mut number = || words.next()?.parse().ok();
-        let (from, to, back) = (number()?, number()?, number()?);
+        let mut stamp = || words.next()?.parse().ok();
+        let (from, to, back) = (stamp()?, stamp()?, stamp()?);
         let keys = words
             .next()?
             .split(',')
@@ -134,7 +134,7 @@ impl Loss {
     /// Three causes can't. A clock step is seconds long, and results are kept for an hour. With
     /// `replica_acks`, replicas confirm a result as they do a grant. And a snapshot or a promoted
     /// replica has all that was saved before [`Loss::from`].
-    pub(crate) fn forgets_result(&self, at: u64) -> bool {
+    pub(crate) fn forgets_result(&self, at: Timestamp) -> bool {
         !(self.is_step() || self.keeps_grants() || self.keeps_earlier_writes() && at <= self.from)
     }
 
@@ -167,10 +167,10 @@ impl Loss {
     /// isn't renewed, or another fault may delay that renewal, the holder stops when its lease
     /// ends, one ttl after the loss. Both bounds include [`SLACK`]. A stall delays the renewal by
     /// its own length.
-    pub(crate) fn ends(&self, client: &str, is_renewed: bool, failed: &Failed) -> u64 {
+    pub(crate) fn ends(&self, client: &str, is_renewed: bool, failed: &Failed) -> Timestamp {
         // The last successful renewal was sent before `self.to`, so its lease ends within a ttl.
-        let lease = self.to.saturating_add(nanos(ttl() + scaled(SLACK)));
-        let noticed = failed.deadline(self.back.max(self.to), nanos(scaled(NOTICED + SLACK)));
+        let lease = self.to.saturating_add(ttl() + scaled(SLACK));
+        let noticed = failed.deadline(self.back.max(self.to), scaled(NOTICED + SLACK));
         // A fault can delay the renewal if it overlaps the time from the loss to `noticed`.
         let hinders = |other: &&Broken| {
             other.hits(client) && other.from < noticed && self.from <= other.mended()
@@ -217,9 +217,9 @@ pub(crate) struct Broken {
     /// The number of the client whose process, clock or links failed, or one of the constants
     /// above.
     pub(crate) who: String,
-    pub(crate) from: u64,
-    /// The end of the fault. `u64::MAX` for a killed client, which never comes back.
-    pub(crate) to: u64,
+    pub(crate) from: Timestamp,
+    /// The end of the fault. `Timestamp::MAX` for a killed client, which never comes back.
+    pub(crate) to: Timestamp,
 }
 
 impl Broken {
@@ -249,12 +249,12 @@ impl Broken {
     }
 
     /// Returns when the fault can no longer delay a client: its end, plus the time to recover.
-    pub(crate) fn mended(&self) -> u64 {
-        self.to.saturating_add(nanos(scaled(if self.who == SERVER {
+    pub(crate) fn mended(&self) -> Timestamp {
+        self.to.saturating_add(scaled(if self.who == SERVER {
             AFTERMATH_OF_SERVER
         } else {
             AFTERMATH
-        })))
+        }))
     }
 }
 
@@ -265,8 +265,8 @@ impl Broken {
 /// are higher than those that the server would derive from its clock right after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ahead {
-    pub(crate) from: u64,
-    pub(crate) to: u64,
+    pub(crate) from: Timestamp,
+    pub(crate) to: Timestamp,
     pub(crate) by: Duration,
 }
 
@@ -278,18 +278,17 @@ impl Ahead {
 
     /// Parses the fields of an `ahead` line.
     pub(crate) fn read(text: &str) -> Option<Ahead> {
-        let mut numbers = text.split(' ').map(|word| word.parse().ok());
-        let mut number = || numbers.next()?;
+        let mut words = text.split(' ');
         Some(Ahead {
-            from: number()?,
-            to: number()?,
-            by: Duration::from_nanos(number()?),
+            from: words.next()?.parse().ok()?,
+            to: words.next()?.parse().ok()?,
+            by: Duration::from_nanos(words.next()?.parse().ok()?),
         })
     }
 
     /// Returns when the clock has passed the fencing tokens from this interval: `by` after it was
     /// set back, plus [`AFTERMATH`].
-    pub(crate) fn caught_up(&self) -> u64 {
-        self.to.saturating_add(nanos(self.by + scaled(AFTERMATH)))
+    pub(crate) fn caught_up(&self) -> Timestamp {
+        self.to.saturating_add(self.by + scaled(AFTERMATH))
     }
 }

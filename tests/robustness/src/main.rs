@@ -20,6 +20,7 @@ mod watch;
 mod job_watch;
 mod clients;
 mod client;
+mod timestamp;
 mod journal;
 mod loss;
 mod history;

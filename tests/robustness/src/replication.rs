@@ -12,12 +12,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use harness::holders::now;
 use harness::server::Server;
 use redis::{AsyncConnectionConfig, RedisResult};
 use tokio::time::sleep;
 
 use crate::scale::scaled;
+use crate::timestamp::Timestamp;
 
 /// The pause between two samples of a server. The measured lag is too long by up to this much.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -29,8 +29,8 @@ pub(crate) struct Offsets(Mutex<Vec<Sample>>);
 struct Sample {
     server: String,
     /// When the sample was requested, and when it was answered.
-    sent: u64,
-    answered: u64,
+    sent: Timestamp,
+    answered: Timestamp,
     /// The sections `replication` and `persistence` of `INFO`.
     info: String,
 }
@@ -57,12 +57,12 @@ impl Offsets {
         request.cmd("INFO").arg("replication");
         request.cmd("INFO").arg("persistence");
         loop {
-            let (server, sent) = (server.address(), now());
+            let (server, sent) = (server.address(), Timestamp::now());
             let sections: Vec<String> = request.query_async(&mut connection).await?;
             let sample = Sample {
                 server,
                 sent,
-                answered: now(),
+                answered: Timestamp::now(),
                 info: sections.concat(),
             };
             self.0.lock().expect("no sampler panics").push(sample);
@@ -75,14 +75,14 @@ impl Offsets {
     pub(crate) async fn replicated_until(
         &self,
         old: &Server,
-        before: u64,
+        before: Timestamp,
         primaries: &[&Server],
-    ) -> Option<u64> {
+    ) -> Option<Timestamp> {
         for server in primaries {
             let successor = Sample {
                 server: server.address(),
-                sent: now(),
-                answered: now(),
+                sent: Timestamp::now(),
+                answered: Timestamp::now(),
                 info: server.info("replication").await.unwrap_or_default(),
             };
             let samples = self.0.lock().expect("no sampler panics");
@@ -94,7 +94,7 @@ impl Offsets {
     }
 
     /// Returns the earliest time from which `old` is known to have accepted no write until `until`.
-    pub(crate) fn idle_since(&self, old: &Server, until: u64) -> u64 {
+    pub(crate) fn idle_since(&self, old: &Server, until: Timestamp) -> Timestamp {
         idle_since(
             &self.0.lock().expect("no sampler panics"),
             &old.address(),
@@ -103,7 +103,7 @@ impl Offsets {
     }
 }
 
-fn idle_since(samples: &[Sample], old: &str, until: u64) -> u64 {
+fn idle_since(samples: &[Sample], old: &str, until: Timestamp) -> Timestamp {
     let mut samples = samples.iter().rev().filter(|sample| sample.server == old);
     // A primary may have accepted writes since its last sample.
     let is_conclusive = |sample: &&Sample| sample.sent >= until || sample.is_replica();
@@ -122,10 +122,15 @@ fn idle_since(samples: &[Sample], old: &str, until: u64) -> u64 {
     later.answered.min(until)
 }
 
-fn replicated_until(samples: &[Sample], old: &str, before: u64, successor: &Sample) -> Option<u64> {
+fn replicated_until(
+    samples: &[Sample],
+    old: &str,
+    before: Timestamp,
+    successor: &Sample,
+) -> Option<Timestamp> {
     let stream = successor.field("master_replid2")?;
     let first_missing = successor.number("second_repl_offset")?;
-    let latest = |server: &str, role: &str, until: u64| {
+    let latest = |server: &str, role: &str, until: Timestamp| {
         let (server, role) = (server.to_owned(), role.to_owned());
         samples.iter().rev().filter(move |sample| {
             sample.server == server && sample.sent <= until && sample.field("role") == Some(&role)
@@ -135,7 +140,7 @@ fn replicated_until(samples: &[Sample], old: &str, before: u64, successor: &Samp
     latest(old, "master", before).next().filter(is_of_stream)?;
     // After the promotion, the offset of an idle old primary proves nothing: that server lacks what
     // clients write to its successor.
-    let followed = latest(&successor.server, "slave", u64::MAX).find(is_of_stream)?;
+    let followed = latest(&successor.server, "slave", Timestamp::MAX).find(is_of_stream)?;
     let is_replicated = |sample: &&Sample| {
         let offset = sample.number("master_repl_offset");
         offset.is_some_and(|offset| offset < first_missing)
@@ -166,8 +171,8 @@ mod tests {
     fn sample(server: &str, sent: u64, info: &str) -> Sample {
         Sample {
             server: server.to_owned(),
-            sent,
-            answered: sent + 1,
+            sent: Timestamp::from_nanos(sent),
+            answered: Timestamp::from_nanos(sent + 1),
             info: info.replace(' ', "\r\n"),
         }
     }
@@ -182,7 +187,13 @@ mod tests {
         let mut samples = Vec::from([10, 20, 30, 40, 50].map(of_old));
         samples.push(sample("new", 45, "role:slave master_replid:a"));
         let info = format!("master_replid2:{stream} second_repl_offset:{}", offset + 1);
-        replicated_until(&samples, "old", 25, &sample("new", 60, &info))
+        replicated_until(
+            &samples,
+            "old",
+            Timestamp::from_nanos(25),
+            &sample("new", 60, &info),
+        )
+        .map(Timestamp::as_nanos)
     }
 
     #[test]
@@ -210,7 +221,7 @@ mod tests {
                 sample("old", 10 * sent, &info)
             };
             let samples: Vec<_> = (1..).zip(counts).map(of_old).collect();
-            idle_since(&samples, "old", 35)
+            idle_since(&samples, "old", Timestamp::from_nanos(35)).as_nanos()
         };
         assert_eq!(since(&[Some(1), Some(2), Some(2), Some(2), None]), 21);
         assert_eq!(since(&[Some(1), None, None]), 21);

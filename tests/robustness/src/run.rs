@@ -8,7 +8,6 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 
 use distlock::LockManager;
-use harness::holders::now;
 use tokio::task::JoinSet;
 
 use crate::backend::Backend;
@@ -25,6 +24,7 @@ use crate::plan::Plan;
 use crate::report::{Report, Verdict};
 use crate::scale::{self, MAX_SCALE, StallProbe, scaled, scaled_millis};
 use crate::settings::{Settings, Topology};
+use crate::timestamp::Timestamp;
 use crate::world::World;
 use crate::{inject, timeline, watch};
 
@@ -170,7 +170,7 @@ async fn one(
         acks: world.acks,
         has_clock_faults: world.has_clock_faults,
         faults: ended.faults,
-        stalled: Duration::from_nanos(stalled),
+        stalled,
         stalls_explain_failures: explain_violations && ended.is_in_time(&stalls),
         checked,
         requests: ended.requests,
@@ -203,7 +203,7 @@ struct Ended {
     leftovers: Vec<String>,
     timeouts: Vec<String>,
     /// When the waits at the end began and ended.
-    waits: Range<u64>,
+    waits: Range<Timestamp>,
 }
 
 impl Ended {
@@ -211,7 +211,7 @@ impl Ended {
     /// long, so only stalls for a third of the time do.
     fn is_in_time(&self, stalls: &[Stall]) -> bool {
         let Range { start, end } = self.waits;
-        let stalled: u64 = stalls.iter().map(|stall| stall.within(start, end)).sum();
+        let stalled: Duration = stalls.iter().map(|stall| stall.within(start, end)).sum();
         self.timeouts.is_empty() || stalled > (end - start) / 3
     }
 }
@@ -243,7 +243,7 @@ async fn exercise(
         () = watch::watch(world) => unreachable!("nobody tells it to end"),
         () = job.watch() => unreachable!("nobody tells it to end"),
     };
-    let start = now();
+    let start = Timestamp::now();
     let standstill = job.stands_still(calm_since).await;
     // The job goes on while the clients stop, which can take longer than its history reaches back.
     let (leftovers, mut timeouts) = tokio::select! {
@@ -254,7 +254,7 @@ async fn exercise(
     timeouts.extend(standstill);
     timeouts.extend(not_free(world).await);
     timeouts.extend(unfinished(world, folder).await);
-    let waits = start..now();
+    let waits = start..Timestamp::now();
 
     let requests = match world.backend() {
         Some(backend) => backend.requests().await,

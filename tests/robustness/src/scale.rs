@@ -10,11 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use harness::holders::now;
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::history::nanos;
 use crate::loss::Stall;
+use crate::timestamp::Timestamp;
 
 /// With a larger scale, a call could outlast the minute for which the harness waits for a client to
 /// end.
@@ -36,10 +35,6 @@ pub(crate) fn scaled(time: Duration) -> Duration {
 
 pub(crate) fn scaled_millis(millis: u64) -> Duration {
     scaled(Duration::from_millis(millis))
-}
-
-pub(crate) fn scaled_nanos(nanos: u64) -> u64 {
-    nanos * u64::from(get())
 }
 
 /// A thread that measures when the machine is too slow for the scale. It uses neither distlock nor
@@ -85,7 +80,7 @@ fn measure(stop: &AtomicBool) -> Vec<Stall> {
         let overload = last_work
             .zip(next_work)
             .map(|(last, next)| between(last, next));
-        let measured: u64 = pauses.iter().map(|pause| pause.length()).sum();
+        let measured: Duration = pauses.iter().map(|pause| pause.length()).sum();
         match overload.filter(|overload| overload.length() > measured) {
             Some(overload) => stalls.push(overload),
             None => stalls.extend(pauses),
@@ -100,20 +95,21 @@ fn measure(stop: &AtomicBool) -> Vec<Stall> {
 /// share as in the faster round. Measuring it would take the processor from the run.
 fn between(last: Stall, next: Stall) -> Stall {
     let delay = last.length().min(next.length());
-    let time = u128::from(next.from - last.to);
-    let length = time * u128::from(delay) / u128::from(delay + nanos(WORK));
+    let time = (next.from - last.to).as_nanos();
+    let length = time * delay.as_nanos() / (delay + WORK).as_nanos();
+    let length = u64::try_from(length).expect("it is less than the time");
     Stall {
         from: last.to,
-        to: last.to + u64::try_from(length).expect("it is less than the time"),
+        to: last.to + Duration::from_nanos(length),
     }
 }
 
 /// Runs an action that should take `time`. Returns the time beyond that, if it is a stall.
 fn delay_of(time: Duration, action: fn(Duration)) -> Option<Stall> {
-    let from = now() + nanos(time);
+    let from = Timestamp::now() + time;
     action(time);
-    let to = now();
-    (to > from + nanos(scaled(MAX_DELAY))).then_some(Stall { from, to })
+    let to = Timestamp::now();
+    (to > from + scaled(MAX_DELAY)).then_some(Stall { from, to })
 }
 
 fn work(time: Duration) {
@@ -135,8 +131,8 @@ mod tests {
     #[test]
     fn an_overload_loses_the_share_of_its_faster_round() {
         let stall = |from: u64, to: u64| Stall {
-            from: from * 1_000_000,
-            to: to * 1_000_000,
+            from: Timestamp::from_millis(from),
+            to: Timestamp::from_millis(to),
         };
         assert_eq!(between(stall(40, 100), stall(500, 900)), stall(100, 400));
     }

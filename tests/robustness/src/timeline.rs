@@ -3,20 +3,19 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use harness::holders::Hold;
-
 use crate::check::{Checked, Violation};
-use crate::history::{Event, What};
+use crate::history::{Event, Hold, What};
 use crate::loss::Loss;
-use crate::scale::scaled_nanos;
+use crate::scale::scaled;
+use crate::timestamp::Timestamp;
 
 /// So much before and after is shown.
-const AROUND: u64 = 800_000_000;
+const AROUND: Duration = Duration::from_millis(800);
 
 /// What there is to be seen around a violation.
 struct Scene<'a> {
-    from: u64,
-    to: u64,
+    from: Timestamp,
+    to: Timestamp,
     holds: Vec<&'a Hold>,
     events: Vec<&'a Event>,
 }
@@ -24,8 +23,8 @@ struct Scene<'a> {
 impl<'a> Scene<'a> {
     fn of(violation: &Violation, checked: &'a Checked) -> Scene<'a> {
         let (from, to) = (
-            violation.at.saturating_sub(scaled_nanos(AROUND)),
-            violation.at.saturating_add(scaled_nanos(AROUND)),
+            violation.at.saturating_sub(scaled(AROUND)),
+            violation.at.saturating_add(scaled(AROUND)),
         );
         let holds = checked
             .holds
@@ -58,10 +57,8 @@ impl<'a> Scene<'a> {
         }
     }
 
-    fn seconds(&self, at: u64) -> f64 {
-        #[allow(clippy::cast_precision_loss, reason = "a few seconds in nanoseconds")]
-        let nanos = at.clamp(self.from, self.to).saturating_sub(self.from) as f64;
-        nanos / 1e9
+    fn seconds(&self, at: Timestamp) -> f64 {
+        (at.clamp(self.from, self.to) - self.from).as_secs_f64()
     }
 }
 
@@ -69,7 +66,7 @@ impl<'a> Scene<'a> {
 /// failed.
 pub(crate) fn told(violation: &Violation, checked: &Checked) -> String {
     let scene = Scene::of(violation, checked);
-    let mut lines: Vec<(u64, String)> = Vec::new();
+    let mut lines: Vec<(Timestamp, String)> = Vec::new();
     for hold in &scene.holds {
         lines.push((
             hold.from,
@@ -97,7 +94,7 @@ fn line(event: &Event) -> Option<String> {
     Some(match &event.what {
         What::Fault(what) => format!("fault: {what}"),
         What::Lost(Loss { why, from, to, .. }) => {
-            let within = Duration::from_nanos(to - from);
+            let within = *to - *from;
             format!("a server has forgotten what it granted, now or within {within:?}: {why}")
         }
         What::Grant {
@@ -111,12 +108,12 @@ fn line(event: &Event) -> Option<String> {
         What::Unsettled { token, began, .. } => format!(
             "client {} has released {token} in {:?}, but a delayed request may set it",
             event.who,
-            Duration::from_nanos(event.at - began)
+            event.at - *began
         ),
         What::Unreleased { token, began, .. } => format!(
             "client {} has failed to release {token} after {:?}",
             event.who,
-            Duration::from_nanos(event.at - began)
+            event.at - *began
         ),
         What::Settled { token } => {
             format!("client {} has no result of {token} left to save", event.who)

@@ -4,14 +4,13 @@
 use std::time::Duration;
 
 use distlock::{LockError, LockManager};
-use harness::holders::now;
 use redis::cmd;
 use tokio::time::sleep;
 
 use crate::client::{MARK, ttl};
-use crate::history::nanos;
 use crate::scale::scaled;
 use crate::settings::Topology;
+use crate::timestamp::Timestamp;
 use crate::world::World;
 
 /// Between two looks: many within one lease.
@@ -75,15 +74,15 @@ pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
         .build()
         .await?;
     loop {
-        let sent = now();
+        let sent = Timestamp::now();
         // A list fails during some faults. The manager reconnects by itself.
         if let Ok(locks) = manager.list("").into_vec().await {
-            let now = now();
+            let now = Timestamp::now();
             world.journal.note_at(now, "-", &format!("listed {sent}"));
             for lock in &locks {
                 for holder in &lock.holders {
                     let token = holder.token.as_deref().unwrap_or_default();
-                    let until = now + nanos(holder.remaining.unwrap_or_default());
+                    let until = now + holder.remaining.unwrap_or_default();
                     world.journal.note_at(
                         now,
                         "-",
@@ -98,7 +97,7 @@ pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
 
 /// The journal's line for a holder. An unknown owner may have any name, and must not break the
 /// line.
-fn stands(key: &str, token: &str, owner: &str, until: u64) -> String {
+fn stands(key: &str, token: &str, owner: &str, until: Timestamp) -> String {
     format!(
         "stands {key} {token} {} {until}",
         owner.replace(char::is_whitespace, "_")
@@ -110,7 +109,7 @@ async fn look_into_redis(world: &World, url: &str) -> redis::RedisResult<()> {
         .get_multiplexed_async_connection()
         .await?;
     loop {
-        let sent = now();
+        let sent = Timestamp::now();
         let (time, mut entries): (i64, Vec<Entry>) = cmd("EVAL")
             .arg(LOOK)
             .arg(0)
@@ -137,9 +136,9 @@ fn tagged(name: &str) -> String {
 }
 
 /// Journals a snapshot of the store, which was requested at `sent`.
-pub(crate) fn note(world: &World, sent: u64, time: i64, entries: &[Entry]) {
+pub(crate) fn note(world: &World, sent: Timestamp, time: i64, entries: &[Entry]) {
     // The server has looked before this, so a lock ends no later than is counted from now.
-    let now = now();
+    let now = Timestamp::now();
     let lines = entries.iter().flat_map(|entry| lines(entry, time, now));
     for line in std::iter::once(format!("looked {sent}")).chain(lines) {
         world.journal.note_at(now, "-", &line);
@@ -147,7 +146,7 @@ pub(crate) fn note(world: &World, sent: u64, time: i64, entries: &[Entry]) {
 }
 
 /// What there is to say of one name, where the server's clock and that of all processes say so.
-fn lines((name, millis, has): &Entry, time: i64, now: u64) -> Vec<String> {
+fn lines((name, millis, has): &Entry, time: i64, now: Timestamp) -> Vec<String> {
     let mut lines = Vec::new();
     let horizon = if name.contains(MARK) {
         LONGEST_HORIZON
@@ -164,12 +163,18 @@ fn lines((name, millis, has): &Entry, time: i64, now: u64) -> Vec<String> {
         return lines;
     };
     let until = |millis: i64| {
-        now.saturating_add(nanos(Duration::from_millis(
+        now.saturating_add(Duration::from_millis(
             u64::try_from(millis + 1).unwrap_or(0),
-        )))
+        ))
     };
-    let forever = |millis: i64| if millis < 0 { u64::MAX } else { until(millis) };
-    let mut add = |value: &str, until: u64| {
+    let forever = |millis: i64| {
+        if millis < 0 {
+            Timestamp::MAX
+        } else {
+            until(millis)
+        }
+    };
+    let mut add = |value: &str, until: Timestamp| {
         // What follows the second slash says whether others wait.
         let mut parts = value.split('/');
         let (head, owner) = (
@@ -208,7 +213,7 @@ mod tests {
                 has.iter().map(|part| (*part).to_owned()).collect(),
             ),
             1_000,
-            5_000_000,
+            Timestamp::from_millis(5),
         )
     }
 

@@ -19,6 +19,7 @@ use crate::replication::Offsets;
 use crate::rights;
 use crate::scale::scaled;
 use crate::settings::Topology;
+use crate::timestamp::Timestamp;
 
 /// After a fault, servers that agree again on who does what: sentinels look at a server that is not
 /// what they take it for for up to half a minute.
@@ -118,7 +119,11 @@ impl World {
 
     /// Returns the cause and the start of the loss by which `old` was replaced, in a fault that
     /// began at `began`. If the replica's lag is known, the loss starts with that lag.
-    pub(crate) async fn failover(&self, old: &Server, began: u64) -> (&'static str, u64) {
+    pub(crate) async fn failover(
+        &self,
+        old: &Server,
+        began: Timestamp,
+    ) -> (&'static str, Timestamp) {
         let replicas = match &self.servers {
             Servers::Plain(_) | Servers::Other(_) => 0,
             Servers::Guarded(guarded) => guarded.servers.len() - 1,

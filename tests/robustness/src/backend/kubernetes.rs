@@ -9,16 +9,15 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use harness::holders::now;
 use harness::kubernetes::Kubernetes as Cluster;
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::{Backend, consensus};
-use crate::history::nanos;
 use crate::loss::Stall;
 use crate::plan::{Fault, FaultKind};
 use crate::scale::scaled;
+use crate::timestamp::Timestamp;
 use crate::world::World;
 
 const NAMESPACE: &str = "locks";
@@ -82,14 +81,14 @@ impl Backend for Kubernetes {
         let path = format!("{CONFIG_MAPS}/probe");
         loop {
             // Either request fails during some faults.
-            let from = now();
+            let from = Timestamp::now();
             if let Some(mut probe) = self.cluster.request("GET", &path, None).await {
                 probe["data"] = json!({ "time": from.to_string() });
                 self.cluster.request("PUT", &path, Some(probe)).await;
             }
 
-            let to = now();
-            if to > from + nanos(scaled(SLOW)) {
+            let to = Timestamp::now();
+            if to > from + scaled(SLOW) {
                 stalls.push(Stall { from, to });
             } else {
                 sleep(scaled(PAUSE)).await;

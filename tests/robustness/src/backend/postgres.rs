@@ -3,7 +3,6 @@
 
 use async_trait::async_trait;
 use harness::eventually::eventually;
-use harness::holders::now;
 use harness::postgres::{Postgres, query_at};
 use tokio::time::sleep;
 use tokio_postgres::{NoTls, Row};
@@ -13,6 +12,7 @@ use crate::inject::step;
 use crate::plan::{Fault, FaultKind};
 use crate::rights::USER;
 use crate::scale::scaled;
+use crate::timestamp::Timestamp;
 use crate::watch::{Entry, PAUSE, note};
 use crate::world::World;
 
@@ -160,7 +160,7 @@ async fn look_into_postgres(world: &World, url: &str) -> Result<(), tokio_postgr
         .prepare("SELECT name, millis, value FROM stands")
         .await?;
     loop {
-        let sent = now();
+        let sent = Timestamp::now();
         let rows = client.query(&look, &[]).await?;
         let entry = |row: &Row| (row.get(0), row.get(1), vec![row.get(2)]);
         note(

@@ -24,32 +24,34 @@
 //! The check sees two holders only if their increments interleave, and both are confirmed.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::{Excuses, Promise, Violation};
 use crate::history::{Event, What};
-use crate::scale::scaled_nanos;
+use crate::scale::scaled;
+use crate::timestamp::Timestamp;
 
 /// How long after a loss a stale holder may still increment. This is a generous bound for one
 /// lease, also if the lock is handed over within its process.
-const AFTER_LOSS: u64 = 2_000_000_000;
+const AFTER_LOSS: Duration = Duration::from_secs(2);
 /// How long after its start an unconfirmed increment may still reach the server. A pause of its
 /// process delays it, and lasts at most two ttls.
-const UNDER_WAY: u64 = 3_000_000_000;
+const UNDER_WAY: Duration = Duration::from_secs(3);
 
 /// One read-modify-write of a counter.
 struct Increment<'a> {
     who: &'a str,
     /// The stamp of its `count` line, which precedes the read.
-    from: u64,
+    from: Timestamp,
     /// When its write was confirmed, and the value. `None` without a `counted` line.
-    set: Option<(u64, u64)>,
+    set: Option<(Timestamp, u64)>,
 }
 
 /// Compares each confirmed increment with the previous one that wrote the same value. `losses` has
 /// the `from` and `to` of each loss.
 pub(super) fn check(
     events: &[Event],
-    losses: &[(u64, u64)],
+    losses: &[(Timestamp, Timestamp)],
     excuses: &mut Excuses,
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
@@ -63,12 +65,12 @@ pub(super) fn check(
                 continue;
             };
             let is_forgotten = losses.iter().any(|(from, until)| {
-                *from <= to && earlier.from <= until.saturating_add(scaled_nanos(AFTER_LOSS))
+                *from <= to && earlier.from <= until.saturating_add(scaled(AFTER_LOSS))
             });
             let is_set_back = increments.iter().any(|other| {
                 other.set.is_none()
                     && other.from <= to
-                    && earlier.from <= other.from.saturating_add(scaled_nanos(UNDER_WAY))
+                    && earlier.from <= other.from.saturating_add(scaled(UNDER_WAY))
             });
             if is_forgotten {
                 excuses.add("lost updates after the store forgot a lock", 1);
@@ -135,8 +137,13 @@ mod tests {
 
     const TWICE: &str = "10 a count n:k\n20 b count n:k\n30 a counted 7\n40 b counted 7\n";
 
+    fn interval((from, to): (u64, u64)) -> (Timestamp, Timestamp) {
+        (Timestamp::from_nanos(from), Timestamp::from_nanos(to))
+    }
+
     fn is_wrong(journal: &str, losses: &[(u64, u64)]) -> bool {
-        !check(&read(journal), losses, &mut Excuses::default()).is_empty()
+        let losses: Vec<_> = losses.iter().copied().map(interval).collect();
+        !check(&read(journal), &losses, &mut Excuses::default()).is_empty()
     }
 
     #[test]
@@ -157,7 +164,7 @@ mod tests {
         assert!(!is_wrong(TWICE, &[(15, 16)]));
         assert!(is_wrong(TWICE, &[(50, 60)]));
         let mut excuses = Excuses::default();
-        check(&read(TWICE), &[(15, 16)], &mut excuses);
+        check(&read(TWICE), &[interval((15, 16))], &mut excuses);
         assert_eq!(excuses.total(), 1);
     }
 

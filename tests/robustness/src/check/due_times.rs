@@ -29,23 +29,24 @@ use super::takeovers::{WRONG_CLOCK_SECS, due, is_scheduled};
 use super::{Excuses, Promise, Violation};
 use crate::client::job::JOB;
 use crate::client::ttl;
-use crate::history::{Event, What, nanos};
+use crate::history::{Event, What};
 use crate::loss::Failed;
+use crate::timestamp::Timestamp;
 
 /// What the journal has about the due times, which are seconds since 1970.
 #[derive(Default)]
 struct DueTimes {
     /// When each due time first began. A skip after the last run counts, too, to end the last gap.
-    began: BTreeMap<u64, u64>,
+    began: BTreeMap<u64, Timestamp>,
     /// The due times whose start the history has recorded. A client may be killed after that, and
     /// before its `began` line.
     started: BTreeSet<u64>,
     /// The entries for skips, as their last due time and their count.
     skips: Vec<(u64, u64)>,
     /// When the watcher saw an entry that came from a wrong clock.
-    wrong_clocks: Vec<u64>,
+    wrong_clocks: Vec<Timestamp>,
     /// When each read of the history was requested, and when it was answered.
-    reads: Vec<(u64, u64)>,
+    reads: Vec<(Timestamp, Timestamp)>,
 }
 
 /// Returns how many due times were checked, and a violation for each gap that has unreported ones.
@@ -108,15 +109,15 @@ impl DueTimes {
                 _ => {}
             }
         }
-        let is_true = |due: u64, at: u64| {
+        let is_true = |due: u64, at: Timestamp| {
             clock.is_some_and(|(stamp, time)| {
-                let now = time + at.saturating_sub(stamp) / 1_000_000_000;
+                let now = time + at.saturating_duration_since(stamp).as_secs();
                 due.abs_diff(now) <= WRONG_CLOCK_SECS
             })
         };
         times.began.retain(|due, at| is_true(*due, *at));
         let last_skip = skipped.into_iter().rfind(|(due, at)| is_true(*due, *at));
-        let is_last = |(due, _): &(u64, u64)| times.began.range(due..).next().is_none();
+        let is_last = |(due, _): &(u64, Timestamp)| times.began.range(due..).next().is_none();
         times.began.extend(last_skip.filter(is_last));
         times
     }
@@ -132,11 +133,11 @@ impl DueTimes {
     }
 
     /// Returns the excuse for the gap between runs that began at `from` and `to`.
-    fn excuse(&self, from: u64, to: u64, failed: &Failed) -> Option<&'static str> {
+    fn excuse(&self, from: Timestamp, to: Timestamp, failed: &Failed) -> Option<&'static str> {
         let next_read = self.reads.iter().find(|(sent, _)| *sent > to);
         let end = next_read.map_or(to, |(_, at)| *at);
         // A holder may learn of a loss a ttl later, so the earlier run may have begun after it.
-        let since = from.saturating_sub(nanos(ttl()));
+        let since = from.saturating_sub(ttl());
         let mut losses = failed.forgetting(JOB, since, end);
         if losses.any(|loss| loss.forgets_result(from)) {
             Some("unreported due times after the store forgot a job's state")

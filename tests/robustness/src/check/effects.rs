@@ -34,9 +34,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Promise, Violation};
 use crate::client::charging::{FINISHER, LAG, has_recover};
-use crate::history::{Event, What, nanos};
+use crate::history::{Event, What};
 use crate::loss::{FAILOVER, Failed, Loss};
 use crate::scale::scaled;
+use crate::timestamp::Timestamp;
 
 /// The findings of the check, apart from its violations.
 #[derive(Default)]
@@ -68,26 +69,26 @@ impl Effects {
 struct Effect<'a> {
     who: &'a str,
     /// The starts of the call and of its body. The store confirmed the mark between the two.
-    since: u64,
-    marked: u64,
-    at: u64,
+    since: Timestamp,
+    marked: Timestamp,
+    at: Timestamp,
     /// From when on `recover` is sure to find the effect: [`LAG`] after it, or after its client's
     /// pause.
-    visible: u64,
+    visible: Timestamp,
     /// The lease's deadline plus `settle`, if the client was paused beyond that time.
-    overdue: Option<u64>,
+    overdue: Option<Timestamp>,
 }
 
 /// Checks each pair of effects of a key. Returns the counts and the violations.
 pub(super) fn check(events: &[Event], failed: &Failed) -> (Effects, Vec<Violation>) {
     let (mut found, mut violations) = (Effects::default(), Vec::new());
-    let begin = events.first().map_or(0, |event| event.at);
+    let begin = events.first().map_or(Timestamp::ZERO, |event| event.at);
     for (key, effects) in effects(events) {
         found.keys += 1;
         let of_clients = || effects.iter().filter(|effect| effect.who != FINISHER);
         found.repeated.1 += usize::from(of_clients().count() > 0);
         let is_within_lag = |effect: &Effect<'_>| {
-            let mut losses = failed.forgetting(key, effect.since, u64::MAX);
+            let mut losses = failed.forgetting(key, effect.since, Timestamp::MAX);
             losses.any(|loss| loss.why.starts_with(FAILOVER) && undoes(loss, key, effect))
         };
         found.within_lag += usize::from(of_clients().any(is_within_lag));
@@ -137,7 +138,7 @@ fn effects(events: &[Event]) -> BTreeMap<&str, Vec<Effect<'_>>> {
             continue;
         };
         let pause = pauses.get(&(who.clone(), *at));
-        let visible = pause.map_or(at + nanos(scaled(LAG)), |(_, end)| *end);
+        let visible = pause.map_or(*at + scaled(LAG), |(_, end)| *end);
         let overdue = pause.map(|(settled, _)| *settled);
         all.entry(key).or_default().push(Effect {
             who,
@@ -158,9 +159,9 @@ fn excuse(
     one: &Effect<'_>,
     other: &Effect<'_>,
     failed: &Failed,
-    begin: u64,
+    begin: Timestamp,
 ) -> Option<String> {
-    let millis = |at: u64| at.saturating_sub(begin) / 1_000_000;
+    let millis = |at: Timestamp| at.saturating_duration_since(begin).as_millis();
     let told = |loss: &Loss| format!("{} at {} ms", loss.why, millis(loss.from));
     let mut losses = failed.forgetting(key, one.since, other.marked);
     if let Some(loss) = losses.find(|loss| undoes(loss, key, one)) {

@@ -21,15 +21,17 @@
 //! its renewals were never sent. The check doesn't test that `max_hold` had passed.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::{Excuses, Promise, Violation};
 use crate::history::{Event, What, since};
 use crate::loss::Failed;
-use crate::scale::scaled_nanos;
+use crate::scale::scaled;
+use crate::timestamp::Timestamp;
 
 /// How long before its deadline a call may end as lost, and still count as expired. This is an
 /// allowance for a busy machine.
-const SLACK: u64 = 50_000_000;
+const SLACK: Duration = Duration::from_millis(50);
 
 /// A worker's latest call.
 struct Call<'a> {
@@ -39,9 +41,9 @@ struct Call<'a> {
     key: &'a str,
     /// The call's start, or its lock's request if that was earlier. An earlier call may have
     /// requested the lock and handed it over.
-    since: u64,
-    /// The last deadline that its body saw, or 0 if it saw none.
-    until: u64,
+    since: Timestamp,
+    /// The last deadline that its body saw, or zero if it saw none.
+    until: Timestamp,
 }
 
 /// Checks each call that ended with `LockError::Lost`. Returns the number of these calls, and the
@@ -61,7 +63,7 @@ pub(super) fn check(
                     since: event.at,
                     what,
                     key: "",
-                    until: 0,
+                    until: Timestamp::ZERO,
                 },
             )),
             What::Grant { holder, .. } => {
@@ -87,13 +89,13 @@ pub(super) fn check(
                     .losses
                     .iter()
                     .any(|loss| loss.from <= event.at && call.since <= loss.to);
-                if event.at + scaled_nanos(SLACK) >= call.until {
+                if event.at + scaled(SLACK) >= call.until {
                     continue;
                 }
                 if is_told && is_forgotten {
                     excuses.add("leases that ended early after the store forgot a lock", 1);
                 } else {
-                    let left = std::time::Duration::from_nanos(call.until - event.at);
+                    let left = call.until - event.at;
                     let what = format!(
                         "{} ended as {how} {left:?} before its lease ({})",
                         event.who, call.what

@@ -31,19 +31,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use harness::holders::{Hold, Kind};
+use harness::holders::Kind;
 
 use super::{Promise, Violation, client};
-use crate::history::{Event, Leased, What};
+use crate::history::{Event, Hold, Leased, What};
 use crate::loss::{Failed, Loss};
-use crate::scale::scaled_nanos;
+use crate::scale::scaled;
+use crate::timestamp::Timestamp;
 
 /// A hold with its lease.
 #[derive(Clone, Copy)]
 struct Holder<'a> {
     hold: &'a Hold,
     /// When the lock was requested, or the start of the hold if the lease is unknown.
-    since: u64,
+    since: Timestamp,
     leased: Option<&'a Leased>,
 }
 
@@ -53,12 +54,12 @@ struct Holder<'a> {
 /// The grant lasts one ttl (800 ms), but `since` may be the time of a later renewal. This allows
 /// for a grant whose reply took a third of the ttl, and for a hand-over up to 250 ms after that.
 /// About 280 ms then remain.
-const GRANTED: u64 = 200_000_000;
+const GRANTED: Duration = Duration::from_millis(200);
 
 /// For how long after the start of a hold a Redlock lock may be on a bare majority of the servers.
 /// The first renewal also sets it on the others. This allows one ttl for that renewal to be sent,
 /// and the command timeout for its reply.
-const SPREAD: u64 = 1_200_000_000;
+const SPREAD: Duration = Duration::from_millis(1_200);
 
 /// Checks each hold against the holds in progress at its start. `holds` must be sorted by start.
 /// Returns the violations, and the number of excused overlaps.
@@ -106,7 +107,7 @@ pub(super) fn check(
 /// Returns when the holder's client last received a grant of the key before the hold began, or
 /// `since` without such a line. A body that re-enters a lock, or gets it by a hand-over, starts
 /// much later than that.
-fn granted(holder: &Holder<'_>, events: &[Event]) -> u64 {
+fn granted(holder: &Holder<'_>, events: &[Event]) -> Timestamp {
     let hold = holder.hold;
     let earlier = &events[..events.partition_point(|event| event.at <= hold.from)];
     let is_grant = |event: &&Event| {
@@ -130,7 +131,7 @@ fn go_together(before: &[Holder<'_>], holder: Holder<'_>) -> bool {
 
 /// Returns whether `holder` is stale, and so may overlap with a holder that arrived at `next`. The
 /// module's comment lists the conditions.
-fn is_forgotten(holder: &Holder<'_>, next: u64, failed: &Failed) -> bool {
+fn is_forgotten(holder: &Holder<'_>, next: Timestamp, failed: &Failed) -> bool {
     let hold = holder.hold;
     let is_renewed = holder.leased.is_none_or(|leased| leased.is_renewed);
     let mut losses = failed.forgetting(&hold.key, holder.since, next);
@@ -147,17 +148,17 @@ fn is_forgotten(holder: &Holder<'_>, next: u64, failed: &Failed) -> bool {
 ///   that the body had seen by then. The server has the lock with at least that expiry.
 /// - One Redlock server's clock stepped more than [`SPREAD`] after the hold began. The other
 ///   servers then still form a majority.
-fn is_kept(holder: &Holder<'_>, next: u64, loss: &Loss) -> bool {
+fn is_kept(holder: &Holder<'_>, next: Timestamp, loss: &Loss) -> bool {
     let is_saved = || {
-        let before = |(at, until): &(u64, u64)| (*at <= loss.from).then_some(*until);
+        let before = |(at, until): &(Timestamp, Timestamp)| (*at <= loss.from).then_some(*until);
         let until = holder
             .leased
             .and_then(|leased| leased.beliefs.iter().filter_map(before).max());
         until.is_some_and(|until| next < until)
     };
-    loss.keeps_grants() && next < holder.since + scaled_nanos(GRANTED)
+    loss.keeps_grants() && next < holder.since + scaled(GRANTED)
         || loss.keeps_earlier_writes() && is_saved()
-        || loss.is_of_one() && loss.from > holder.hold.from + scaled_nanos(SPREAD)
+        || loss.is_of_one() && loss.from > holder.hold.from + scaled(SPREAD)
 }
 
 fn violation(before: &[Holder<'_>], hold: &Hold) -> Violation {
@@ -171,7 +172,7 @@ fn violation(before: &[Holder<'_>], hold: &Hold) -> Violation {
         .max()
         .unwrap_or_default()
         .min(hold.to);
-    let time = Duration::from_nanos(until.saturating_sub(hold.from));
+    let time = until.saturating_duration_since(hold.from);
     let what = format!(
         "{} ({}) held `{}` beside {} for {time:?}",
         hold.token,
@@ -189,13 +190,9 @@ fn violation(before: &[Holder<'_>], hold: &Hold) -> Violation {
 
 #[cfg(test)]
 mod tests {
-    use harness::holders::holds;
-
     use super::*;
-    use crate::history::read;
+    use crate::history::{holds, read};
     use crate::loss::{CONFIRMED_FAILOVER, SAVED, STEP_OF_ONE};
-
-    const MILLI: u64 = 1_000_000;
 
     fn checked(log: &[(u64, &str)], losses: &[(u64, u64)]) -> (usize, usize) {
         checked_after("", log, losses)
@@ -206,12 +203,12 @@ mod tests {
         let holds = holds(&log);
         // Each lock was requested 10 ms before its body started.
         let leased = |hold: &Hold| {
-            let since = hold.from - 10 * MILLI;
+            let since = hold.from.saturating_sub(Duration::from_millis(10));
             Leased {
                 since,
                 token: String::new(),
                 is_renewed: true,
-                beliefs: vec![(hold.from, since + 790 * MILLI)],
+                beliefs: vec![(hold.from, since + Duration::from_millis(790))],
             }
         };
         let leased = holds
@@ -233,14 +230,14 @@ mod tests {
     fn in_nanos(log: &[(u64, &str)]) -> String {
         let lines: Vec<_> = log
             .iter()
-            .map(|(at, rest)| format!("{} {rest}", at * MILLI))
+            .map(|(at, rest)| format!("{} {rest}", Timestamp::from_millis(*at)))
             .collect();
         lines.join("\n")
     }
 
     fn losses_of(why: &str, losses: &[(u64, u64)]) -> Vec<Loss> {
         let loss = |&(from, to): &(u64, u64)| {
-            let (from, to) = (from * MILLI, to * MILLI);
+            let (from, to) = (Timestamp::from_millis(from), Timestamp::from_millis(to));
             Loss {
                 why: why.to_owned(),
                 from,
@@ -352,7 +349,7 @@ mod tests {
                 beliefs: Vec::new(),
             };
             let leased = [("a.1/1", 90), ("a.1/2", since), ("b.1/1", 215)]
-                .map(|(who, at)| (who, lease(at * MILLI)));
+                .map(|(who, at)| (who, lease(Timestamp::from_millis(at))));
             let (violations, excused) = check(
                 &holds,
                 &[],
@@ -420,7 +417,11 @@ mod tests {
                 is_renewed: true,
                 beliefs: Vec::new(),
             };
-            let leased = [("a", lease(90 * MILLI)), ("b", lease(180 * MILLI))].into();
+            let leased = [
+                ("a", lease(Timestamp::from_millis(90))),
+                ("b", lease(Timestamp::from_millis(180))),
+            ]
+            .into();
             let failed = Failed {
                 losses: losses_of("", &[(200, 210)]),
                 ..Failed::default()

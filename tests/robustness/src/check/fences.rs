@@ -28,17 +28,18 @@
 
 use std::collections::BTreeMap;
 
-use harness::holders::{Hold, Kind};
+use harness::holders::Kind;
 
 use super::{Promise, Violation, client};
-use crate::history::{Event, What, leased};
+use crate::history::{Event, Hold, What, leased};
 use crate::loss::Failed;
+use crate::timestamp::Timestamp;
 
 /// An exclusive hold with its fencing token.
 struct Before<'a> {
     hold: &'a Hold,
     /// When the lock was requested, or the start of the hold if the lease is unknown.
-    since: u64,
+    since: Timestamp,
     token: u64,
 }
 
@@ -153,10 +154,8 @@ fn worker(hold: &Hold) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use harness::holders::holds;
-
     use super::*;
-    use crate::history::read;
+    use crate::history::{holds, read};
     use crate::loss::Loss;
 
     fn checked(journal: &str, log: &str, losses: &[Loss]) -> (usize, usize) {
@@ -172,9 +171,9 @@ mod tests {
     fn loss(why: &str, at: u64) -> Loss {
         Loss {
             why: why.to_owned(),
-            from: at,
-            to: at + 1,
-            back: at + 1,
+            from: Timestamp::from_nanos(at),
+            to: Timestamp::from_nanos(at + 1),
+            back: Timestamp::from_nanos(at + 1),
             keys: Vec::new(),
         }
     }

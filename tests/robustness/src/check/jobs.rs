@@ -22,29 +22,31 @@
 //! On a cluster, a loss on any node counts.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::{Excuses, Promise, Violation};
 use crate::client::ttl;
-use crate::history::{Event, What, nanos};
+use crate::history::{Event, What};
 use crate::loss::Failed;
-use crate::scale::scaled_nanos;
+use crate::scale::scaled;
+use crate::timestamp::Timestamp;
 
 /// How long a stall may delay the save of an outcome before the lease ends. A renewed lease has at
 /// least 533 ms left, and the save may take 350 ms, as a release may.
-const SPARE: u64 = 183_000_000;
+const SPARE: Duration = Duration::from_millis(183);
 
 /// A run that has finished.
 struct Finished<'a> {
     who: &'a str,
-    began: u64,
-    at: u64,
+    began: Timestamp,
+    at: Timestamp,
     /// When the store first confirmed an outcome of its due time, after the run had finished.
-    saved: Option<u64>,
+    saved: Option<Timestamp>,
 }
 
 /// Compares each run with the last finished run of its due time.
 pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Vec<Violation> {
-    let mut began = BTreeMap::<&str, u64>::new();
+    let mut began = BTreeMap::<&str, Timestamp>::new();
     let mut finished = BTreeMap::<&str, Finished<'_>>::new();
     let mut violations = Vec::new();
     for Event { at, who, what } in events {
@@ -89,19 +91,24 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
 }
 
 /// Returns why the due time of `earlier` may begin again at the time `again`.
-fn excuse(key: &str, earlier: &Finished<'_>, again: u64, failed: &Failed) -> Option<&'static str> {
+fn excuse(
+    key: &str,
+    earlier: &Finished<'_>,
+    again: Timestamp,
+    failed: &Failed,
+) -> Option<&'static str> {
     // Without a confirmed save, any loss up to the repeat may have destroyed the lock.
     let saved = earlier.saved.unwrap_or(again);
     // A holder may learn of a loss a ttl later, so a run can begin under a lock that is already
     // lost. A loss before the save lets a second replica get the lock of the due time.
-    let mut losses = failed.forgetting(key, earlier.began.saturating_sub(nanos(ttl())), again);
+    let mut losses = failed.forgetting(key, earlier.began.saturating_sub(ttl()), again);
     let client = earlier.who.split('.').next().unwrap_or_default();
-    let stalled = failed.stalled(earlier.at.saturating_sub(nanos(ttl())), again);
+    let stalled = failed.stalled(earlier.at.saturating_sub(ttl()), again);
     if losses.any(|loss| loss.from <= saved || loss.forgets_result(saved)) {
         Some("repeated due times after the store forgot a lock or an outcome")
     } else if earlier.saved.is_none() && failed.hindered(client, earlier.began, again) {
         Some("repeated due times whose outcome a fault kept from the store")
-    } else if earlier.saved.is_none() && stalled > scaled_nanos(SPARE) {
+    } else if earlier.saved.is_none() && stalled > scaled(SPARE) {
         Some("repeated due times whose outcome a stall kept from the store")
     } else {
         None

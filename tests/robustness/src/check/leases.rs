@@ -30,24 +30,23 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use harness::holders::Hold;
-
 use super::{Excuses, Promise, Violation, client};
 use crate::client::owner;
-use crate::history::{Event, Leased, What};
+use crate::history::{Event, Hold, Leased, What};
 use crate::loss::Failed;
+use crate::timestamp::Timestamp;
 
 /// The tolerance for expiry times, which the store and the watcher round to milliseconds.
-const ROUNDING: u64 = 5_000_000;
+const ROUNDING: Duration = Duration::from_millis(5);
 
 /// An upper bound on the time from the check of a lease to the stamp of the step. A step that takes
 /// longer is interrupted, and doesn't extend its hold.
-const ONE_STEP: u64 = 10_000_000;
+const ONE_STEP: Duration = Duration::from_millis(10);
 
 /// A snapshot of the store's locks by key, taken between `sent` and `at`.
 struct Look<'a> {
-    sent: u64,
-    at: u64,
+    sent: Timestamp,
+    at: Timestamp,
     stands: BTreeMap<&'a str, Vec<Stands<'a>>>,
 }
 
@@ -56,7 +55,7 @@ struct Stands<'a> {
     token: &'a str,
     owner: &'a str,
     /// An upper bound of its expiry.
-    until: u64,
+    until: Timestamp,
 }
 
 /// Compares each hold with the snapshots taken during it. Returns the first violation of each hold,
@@ -169,8 +168,7 @@ fn wrong_at(look: &Look<'_>, hold: &Hold, leased: &Leased) -> Option<String> {
         .filter(|(at, _)| *at <= look.sent)
         .map(|(_, until)| *until)
         .max()?;
-    let over = believed.checked_sub(until.saturating_add(ROUNDING))?;
-    let over = Duration::from_nanos(over);
+    let over = believed.checked_duration_since(until.saturating_add(ROUNDING))?;
     Some(format!(
         "believes in its lease of `{}` for {over:?} longer than the server keeps it",
         hold.key
@@ -179,17 +177,15 @@ fn wrong_at(look: &Look<'_>, hold: &Hold, leased: &Leased) -> Option<String> {
 
 /// Returns whether the store may have lost the holder's lock by `at`, and the holder needn't have
 /// noticed yet.
-fn is_forgotten(hold: &Hold, leased: &Leased, at: u64, failed: &Failed) -> bool {
+fn is_forgotten(hold: &Hold, leased: &Leased, at: Timestamp, failed: &Failed) -> bool {
     let mut losses = failed.forgetting(&hold.key, leased.since.min(hold.from), at);
     losses.any(|loss| at <= loss.ends(client(hold), leased.is_renewed, failed))
 }
 
 #[cfg(test)]
 mod tests {
-    use harness::holders::holds;
-
     use super::*;
-    use crate::history::{leased, read};
+    use crate::history::{holds, leased, read};
 
     /// A body of client 7 runs from 10 to 100 ms, with a deadline at 800 ms. `seen` has the entries
     /// of a snapshot at 40 ms, and any losses.

@@ -32,6 +32,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use super::{Excuses, Promise, Violation};
 use crate::client::calls::{
@@ -39,22 +40,23 @@ use crate::client::calls::{
 };
 use crate::client::posting::lock_key;
 use crate::client::{MARK, owner, ttl};
-use crate::history::{Event, What, nanos};
+use crate::history::{Event, What};
 use crate::loss::Failed;
-use crate::scale::scaled_nanos;
+use crate::scale::scaled;
+use crate::timestamp::Timestamp;
 use crate::watch::{LIST_PAUSE, PAUSE};
 
 /// How long a lock may outlast its call on a busy machine. A dropped call doesn't wait for its
 /// release.
-const FREED: u64 = 350_000_000;
+const FREED: Duration = Duration::from_millis(350);
 /// A client that has written no line for this long counts as stalled.
-const SILENT: u64 = 250_000_000;
+const SILENT: Duration = Duration::from_millis(250);
 /// A gap between two of the watcher's replies shows an overloaded machine if it is longer than this
 /// many of the watcher's pauses.
 const OVERLOADED: u32 = 3;
 /// How far back a fault counts for a lock with more than a ttl left. Such a lock was set before the
 /// server's clock went back, by up to 10 s, and stays that much longer.
-const STEP: u64 = 12_000_000_000;
+const STEP: Duration = Duration::from_secs(12);
 
 /// The excuse for a slow release. The report limits its count.
 const SLOW_RELEASE: &str = "leftover locks with a slow release";
@@ -74,14 +76,14 @@ struct Calls<'a> {
     /// The call in progress of each worker, as `<function> <number>`.
     open: BTreeMap<&'a str, &'a str>,
     /// The calls that have ended, with the stamps of their ends, in that order.
-    done: Vec<(u64, &'a str)>,
+    done: Vec<(Timestamp, &'a str)>,
     /// The stamp of the client's latest line.
-    heard: u64,
+    heard: Timestamp,
 }
 
 impl Calls<'_> {
     /// Returns whether a call that is in progress, or ended at `since` or later, may need `key`.
-    fn needs(&self, key: &str, since: u64) -> bool {
+    fn needs(&self, key: &str, since: Timestamp) -> bool {
         let done = self
             .done
             .iter()
@@ -124,11 +126,11 @@ struct Check<'a> {
     /// The keys and tokens that each excuse has covered.
     by_excuse: BTreeMap<&'static str, BTreeSet<(&'a str, &'a str)>>,
     /// For each key and token: the lock's `Leftover::first`, and the stamp of its first sighting.
-    first: BTreeMap<(&'a str, &'a str), (u64, u64)>,
+    first: BTreeMap<(&'a str, &'a str), (Timestamp, Timestamp)>,
     /// When the watcher sent its latest request.
-    looked: u64,
+    looked: Timestamp,
     /// The time from which a lock counts that this request is the first to show.
-    new_since: u64,
+    new_since: Timestamp,
 }
 
 impl<'a> Check<'a> {
@@ -173,7 +175,7 @@ impl<'a> Check<'a> {
         };
         let sighting = self.first.entry((key, token));
         let (first, seen) = *sighting.or_insert((self.new_since, event.at));
-        let recently = failed.before(self.looked, scaled_nanos(FREED));
+        let recently = failed.before(self.looked, scaled(FREED));
         // Under contention, the coordination stores lock a mark to change it. The watchdog may do
         // that long after the call, so the age of such a lock counts.
         let is_new_mark = key.ends_with(MARK) && recently <= seen;
@@ -211,7 +213,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    fn report(&mut self, id: &'a str, key: &str, at: u64, what: String) {
+    fn report(&mut self, id: &'a str, key: &str, at: Timestamp, what: String) {
         self.violations.entry(id).or_insert(Violation {
             promise: Promise::Left,
             what,
@@ -227,13 +229,13 @@ struct Leftover<'a> {
     token: &'a str,
     owner: &'a str,
     /// When the watcher requested the first snapshot with this lock, or the last list without it.
-    first: u64,
+    first: Timestamp,
     /// When the watcher sent the request of this sighting.
-    looked: u64,
+    looked: Timestamp,
     /// When the watcher had the reply.
-    at: u64,
+    at: Timestamp,
     /// When the lock expires.
-    until: u64,
+    until: Timestamp,
 }
 
 impl Leftover<'_> {
@@ -248,12 +250,12 @@ impl Leftover<'_> {
             at,
             until,
         } = *self;
-        let long = if until > at + nanos(ttl()) {
+        let long = if until > at + ttl() {
             STEP
         } else {
-            scaled_nanos(FREED)
+            scaled(FREED)
         };
-        let recent = looked.saturating_sub(scaled_nanos(FREED))..=at;
+        let recent = looked.saturating_sub(scaled(FREED))..=at;
         if may_be_left(
             owner,
             key,
@@ -262,7 +264,7 @@ impl Leftover<'_> {
             failed,
         ) {
             Some("leftover locks during a fault")
-        } else if calls.heard + scaled_nanos(SILENT) < looked {
+        } else if calls.heard + scaled(SILENT) < looked {
             Some("leftover locks of a silent client")
         } else if is_released_slowly(events, token, &recent) && is_overloaded(events, &recent) {
             Some(SLOW_RELEASE)
@@ -274,20 +276,20 @@ impl Leftover<'_> {
 
 /// Returns whether a fault may have blocked the owner's release between `from` and `to`, or a loss
 /// may have undone it. A snapshot or a lagging replica can bring a released lock back.
-fn may_be_left(owner: &str, key: &str, from: u64, to: u64, failed: &Failed) -> bool {
+fn may_be_left(owner: &str, key: &str, from: Timestamp, to: Timestamp, failed: &Failed) -> bool {
     let client = owner.strip_prefix("client-").unwrap_or_default();
     failed.hindered(client, from, to) || failed.forgetting(key, from, to).next().is_some()
 }
 
 /// Returns whether a slow release of the lock with this token was in flight during `time`.
-fn is_released_slowly(events: &[Event], lock: &str, time: &RangeInclusive<u64>) -> bool {
+fn is_released_slowly(events: &[Event], lock: &str, time: &RangeInclusive<Timestamp>) -> bool {
     let mut later = events.iter().filter(|event| event.at >= *time.start());
     later.any(|event| matches!(&event.what, What::SlowRelease { token, began } if token == lock && began <= time.end()))
 }
 
 /// Returns whether one of the watcher's replies came late during `time`. The watcher is another
 /// process and releases nothing, so a release that hangs in the client can't excuse itself.
-fn is_overloaded(events: &[Event], time: &RangeInclusive<u64>) -> bool {
+fn is_overloaded(events: &[Event], time: &RangeInclusive<Timestamp>) -> bool {
     let look = |event: &Event| match event.what {
         What::Looked(_) => Some((event.at, PAUSE)),
         What::Listed(_) => Some((event.at, LIST_PAUSE)),
@@ -296,7 +298,7 @@ fn is_overloaded(events: &[Event], time: &RangeInclusive<u64>) -> bool {
     let looks: Vec<_> = events.iter().filter_map(look).collect();
     let mut pairs = looks.iter().zip(looks.iter().skip(1));
     pairs.any(|((before, _), (at, pause))| {
-        time.contains(at) && at - before > scaled_nanos(nanos(*pause * OVERLOADED))
+        time.contains(at) && *at - *before > scaled(*pause * OVERLOADED)
     })
 }
 

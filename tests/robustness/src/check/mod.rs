@@ -50,12 +50,11 @@ mod due_times;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use harness::holders::{Hold, holds};
-
 use self::effects::Effects;
 use self::left::Left;
-use crate::history::{Event, What, leased, read};
+use crate::history::{Event, Hold, What, holds, leased, read};
 use crate::loss::Failed;
+use crate::timestamp::Timestamp;
 
 /// A guarantee, named after the module that checks it. `takeovers` and `due_times` report as
 /// `Jobs`, and this module as `Deadlines`.
@@ -82,7 +81,7 @@ pub(crate) struct Violation {
     pub(crate) what: String,
     pub(crate) key: String,
     /// The time on which the report centers the violation's timeline.
-    pub(crate) at: u64,
+    pub(crate) at: Timestamp,
 }
 
 /// The parsed history of a run, and the findings of all checks.
@@ -290,7 +289,7 @@ mod tests {
                 what: "0.1 has done something under `x:1` 7ms after the deadline of its lease"
                     .to_owned(),
                 key: "x:1".to_owned(),
-                at: 5
+                at: Timestamp::from_nanos(5)
             }]
         );
     }

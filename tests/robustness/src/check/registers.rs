@@ -30,6 +30,7 @@ use std::collections::BTreeMap;
 
 use super::{Promise, Violation};
 use crate::history::{Event, What};
+use crate::timestamp::Timestamp;
 
 /// The sequential model of a fenced register: its last accepted token and value, both 0 at first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -91,7 +92,7 @@ impl Register {
 /// Checks both rules. Returns the number of writes and reads, and the violations.
 pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
     // For each register: its operations, and the stamp of the first one.
-    let mut histories: BTreeMap<&str, (Vec<Operation>, u64)> = BTreeMap::new();
+    let mut histories: BTreeMap<&str, (Vec<Operation>, Timestamp)> = BTreeMap::new();
     // For each worker: its last request, until the reply arrives.
     let mut asking: BTreeMap<&str, Asking<'_>> = BTreeMap::new();
     let mut tokens = Tokens::default();

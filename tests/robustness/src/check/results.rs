@@ -30,15 +30,14 @@
 
 use std::collections::BTreeMap;
 
-use harness::holders::Hold;
-
 use super::{Excuses, Promise, Violation, worker};
-use crate::history::{Event, Leased, What};
+use crate::history::{Event, Hold, Leased, What};
 use crate::loss::Failed;
+use crate::timestamp::Timestamp;
 
 /// An event of a key: a run began, or its result was saved or returned.
 struct Act<'a> {
-    at: u64,
+    at: Timestamp,
     /// The token of the run.
     token: &'a str,
     /// The words for this event in a violation's description.
@@ -54,11 +53,11 @@ struct Act<'a> {
 struct Run<'a> {
     worker: &'a str,
     /// When its lock was requested.
-    since: u64,
+    since: Timestamp,
     /// The stamp of its first `believes` line.
-    began: u64,
+    began: Timestamp,
     /// The latest deadline that its body saw.
-    until: u64,
+    until: Timestamp,
 }
 
 /// Returns the number of keys with a saved result, and the first violation of each key.
@@ -75,8 +74,11 @@ pub(super) fn check(
             .iter()
             .map(|(_, until)| *until)
             .max()
-            .unwrap_or(u64::MAX);
-        let began = leased.beliefs.first().map_or(0, |(at, _)| *at);
+            .unwrap_or(Timestamp::MAX);
+        let began = leased
+            .beliefs
+            .first()
+            .map_or(Timestamp::ZERO, |(at, _)| *at);
         let run = Run {
             worker: worker(holder),
             since: leased.since,
@@ -106,7 +108,10 @@ fn acts<'a>(
 ) -> BTreeMap<&'a str, Vec<Act<'a>>> {
     let mut all: BTreeMap<&str, Vec<Act<'_>>> = BTreeMap::new();
     // When each worker's current call began, and when each run's result was settled.
-    let (mut called, mut settled) = (BTreeMap::<&str, u64>::new(), BTreeMap::<&str, u64>::new());
+    let (mut called, mut settled) = (
+        BTreeMap::<&str, Timestamp>::new(),
+        BTreeMap::<&str, Timestamp>::new(),
+    );
     for event in events {
         let (key, token, what, is_saved, is_pending) = match &event.what {
             What::Call(_) => {
@@ -173,7 +178,7 @@ fn wrong(
     failed: &Failed,
     excuses: &mut Excuses,
 ) -> Option<Violation> {
-    let since = |act: &Act<'_>| runs.get(act.token).map_or(0, |run| run.since);
+    let since = |act: &Act<'_>| runs.get(act.token).map_or(Timestamp::ZERO, |run| run.since);
     let mut saved: Option<&Act<'_>> = None;
     for act in acts {
         if let Some(saved) = saved.filter(|saved| saved.token != act.token) {
@@ -224,10 +229,8 @@ fn is_overtaken(
 
 #[cfg(test)]
 mod tests {
-    use harness::holders::holds;
-
     use super::*;
-    use crate::history::{leased, read};
+    use crate::history::{holds, leased, read};
 
     /// Worker 1.5 runs the function from 900 ms on, and its result is saved at 950 ms. Returns
     /// whether the further lines cause a violation.

@@ -19,8 +19,9 @@ use std::collections::BTreeSet;
 
 use super::{Excuses, Promise, Violation};
 use crate::client::ttl;
-use crate::history::{Event, What, nanos};
+use crate::history::{Event, What};
 use crate::loss::Failed;
+use crate::timestamp::Timestamp;
 
 /// The number of digits of a due time in seconds. The time of a trigger has more.
 const DUE_DIGITS: usize = 10;
@@ -29,7 +30,7 @@ const DUE_DIGITS: usize = 10;
 pub(super) const WRONG_CLOCK_SECS: u64 = 3_000;
 
 /// The key of a run, and when it began.
-type Begun<'a> = (&'a str, u64);
+type Begun<'a> = (&'a str, Timestamp);
 
 pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Vec<Violation> {
     // The run that has begun last, and the scheduled run that has begun last.
@@ -69,7 +70,7 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
                 continue;
             };
             // A holder may learn of a loss a ttl later.
-            let since = began.saturating_sub(nanos(ttl()));
+            let since = began.saturating_sub(ttl());
             let mut losses = failed.forgetting(key, since, *at);
             if losses.any(|loss| !loss.keeps_earlier_writes() || loss.from < began) {
                 excuses.add(

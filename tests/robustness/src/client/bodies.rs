@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use distlock::{FencingToken, Lease, LockError, LockManager};
-use harness::holders::{Holder, Kind, Log, is_interrupted, now};
+use harness::holders::{Holder, Kind, Log, is_interrupted};
 use redis::Script;
 use redis::aio::MultiplexedConnection;
 
 use crate::journal::Journal;
 use crate::scale::scaled_millis;
+use crate::timestamp::Timestamp;
 
 /// What a task works with.
 #[derive(Clone)]
@@ -63,7 +64,7 @@ impl Worker {
             lease.ensure_held()?;
         }
         let log = Log::open(self.folder.join("holders"));
-        let token = format!("{}/{}", self.name, now());
+        let token = format!("{}/{}", self.name, Timestamp::now());
         let begin = |key: &&str| log.start_as(kind, key, &format!("{token}/{key}"));
         let holders: Vec<Holder> = keys.iter().map(begin).collect();
         let fence = lease.fencing_token();
@@ -72,7 +73,7 @@ impl Worker {
             self.journal
                 .note(&self.name, &format!("grant {token}/{key} {fence}"));
         }
-        let mut deadline = self.look_at(lease, keys, 0);
+        let mut deadline = self.look_at(lease, keys, Timestamp::ZERO);
         for step in 0..work.steps {
             // The pace of the steps.
             tokio::time::sleep(scaled_millis(3)).await;
@@ -96,14 +97,14 @@ impl Worker {
 
     /// Writes down until when the body believes to have its lock, and if it goes on after that.
     /// Returns when the lease ends.
-    fn look_at(&self, lease: &Lease, keys: &[&str], deadline: u64) -> u64 {
+    fn look_at(&self, lease: &Lease, keys: &[&str], deadline: Timestamp) -> Timestamp {
         // First the clock: a process that is interrupted here takes its lease for shorter, and not
         // for longer.
-        let (now, remaining) = (now(), lease.remaining());
+        let (now, remaining) = (Timestamp::now(), lease.remaining());
         if !remaining.is_zero() {
-            let until = now + nanos(remaining);
+            let until = now + remaining;
             // It has been renewed, or has just begun.
-            if until > deadline + nanos(ONE_POLL) {
+            if until > deadline + ONE_POLL {
                 self.journal
                     .note(&self.name, &format!("believes {} {until}", lease.token()));
             }
@@ -111,8 +112,12 @@ impl Worker {
         }
         // The watchdog's thread may find a loss between the start of the body and its first look.
         // Lateness counts from that look.
-        let deadline = if deadline == 0 { now } else { deadline };
-        let late = Duration::from_nanos(now.saturating_sub(deadline));
+        let deadline = if deadline == Timestamp::ZERO {
+            now
+        } else {
+            deadline
+        };
+        let late = now.saturating_duration_since(deadline);
         if late > ONE_POLL && !is_interrupted() {
             self.journal
                 .note(&self.name, &format!("late {} {}", keys[0], late.as_nanos()));
@@ -123,7 +128,7 @@ impl Worker {
     /// A write that the store compares with the key's last token, to a register that is used for a
     /// second.
     async fn write(&self, key: &str, fence: FencingToken) {
-        let (register, value) = (register_of(key), now());
+        let (register, value) = (register_of(key), Timestamp::now().as_nanos());
         self.journal
             .note(&self.name, &format!("write {register} {fence} {value}"));
         let script = Script::new(FencingToken::REDIS_SET);
@@ -173,9 +178,5 @@ impl Worker {
 
 /// One for each second, so that each has a short history.
 fn register_of(key: &str) -> String {
-    format!("{key}@{}", now() / 1_000_000_000)
-}
-
-fn nanos(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+    format!("{key}@{}", Timestamp::now().periods(Duration::from_secs(1)))
 }

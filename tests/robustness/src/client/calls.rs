@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use distlock::LockError;
 use fastrand::Rng;
-use harness::holders::{NotingPolls, now};
+use harness::holders::NotingPolls;
 
 use super::bodies::{Work, Worker};
 use super::charging::charge;
@@ -19,7 +20,8 @@ use super::shared::{
     both_read, permit_nested, permit_tried, permit_waited, read_tried, read_waited, write_nested,
     write_tried, write_waited,
 };
-use crate::scale::{scaled_millis, scaled_nanos};
+use crate::scale::{scaled, scaled_millis};
+use crate::timestamp::Timestamp;
 
 /// How many may hold one of the locks with permits.
 pub(crate) const PERMITS: u32 = 3;
@@ -30,8 +32,8 @@ pub(crate) const KEYS: u32 = 5;
 /// So many of them are held for long by those who take their time.
 const LONG_HELD: u32 = 3;
 
-/// How long all customers pay the same order, in nanoseconds.
-const TIME_OF_ORDER: u64 = 100_000_000;
+/// How long all customers pay the same order.
+const TIME_OF_ORDER: Duration = Duration::from_millis(100);
 /// How many orders back some of them look.
 const EARLIER: u32 = 100;
 /// How many charges back half of the calls look. They meet doubts from before and after `settle`.
@@ -39,7 +41,7 @@ const EARLIER_CHARGES: u32 = 20;
 
 /// The order that all customers pay now.
 pub(crate) fn current_order() -> u32 {
-    u32::try_from(now() / scaled_nanos(TIME_OF_ORDER)).unwrap_or_default()
+    u32::try_from(Timestamp::now().periods(scaled(TIME_OF_ORDER))).unwrap_or_default()
 }
 
 /// What a task calls next.

@@ -9,14 +9,15 @@ use std::time::{Duration, Instant};
 
 use distlock::{Lease, LockError, LockManager, distributed_lock};
 use fastrand::Rng;
-use harness::holders::{Kind, now};
+use harness::holders::Kind;
 
 use super::bodies::{Work, Worker};
 use super::paying::KEEP;
 use super::ttl;
-use crate::history::{What, nanos, read};
+use crate::history::{What, read};
 use crate::journal::Journal;
 use crate::scale::{scaled, scaled_millis};
+use crate::timestamp::Timestamp;
 
 const SETTLE: Duration = Duration::from_millis(400);
 /// For how long the provider hides an effect from `recover`. A call that doesn't wait for `settle`
@@ -91,7 +92,7 @@ pub(crate) async fn finish(
         };
         let Err(error) = recovered(
             &Customer {
-                since: now(),
+                since: Timestamp::now(),
                 ..customer.clone()
             },
             plan,
@@ -160,7 +161,7 @@ struct Customer<'a> {
     folder: &'a Path,
     key: String,
     /// When the call began.
-    since: u64,
+    since: Timestamp,
 }
 
 impl<'a> Customer<'a> {
@@ -170,13 +171,13 @@ impl<'a> Customer<'a> {
             locks,
             folder,
             key: format!("charge:{number}"),
-            since: now(),
+            since: Timestamp::now(),
         }
     }
 
     /// Returns the receipt, which names the call that had the effect.
     async fn run(&self, plan: Plan<'_>, lease: &Lease) -> Result<String, ChargeError> {
-        let marked = now();
+        let marked = Timestamp::now();
         if plan.has_effect && plan.is_early {
             self.take_effect(lease, marked)?;
         }
@@ -199,30 +200,30 @@ impl<'a> Customer<'a> {
         plan.error.map_or(Ok(self.name.to_owned()), Err)
     }
 
-    fn take_effect(&self, lease: &Lease, marked: u64) -> Result<(), LockError> {
+    fn take_effect(&self, lease: &Lease, marked: Timestamp) -> Result<(), LockError> {
         let provider = Journal::open(&self.effects());
         // The clock is read first, so the stamp lies within the lease.
-        let (at, remaining) = (now(), lease.remaining());
+        let (at, remaining) = (Timestamp::now(), lease.remaining());
         lease.ensure_held()?;
         provider.note_at(
             at,
             self.name,
             &format!("effect {} {} {marked}", self.key, self.since),
         );
-        let settled = at + nanos(remaining + scaled(SETTLE));
-        if now() > settled {
+        let settled = at + remaining + scaled(SETTLE);
+        if Timestamp::now() > settled {
             provider.note(self.name, &format!("paused {at} {settled}"));
         }
         Ok(())
     }
 
     async fn find(&self) -> Result<Option<String>, ChargeError> {
-        let asked = now();
+        let asked = Timestamp::now();
         let text = std::fs::read_to_string(self.effects()).unwrap_or_default();
         // Another process may be writing the last line.
         let mut events = read(text.rsplit_once('\n').map_or("", |(lines, _)| lines)).into_iter();
         let found = events.find(|event| {
-            matches!(event.what, What::Effect { .. }) && event.at + nanos(scaled(LAG)) <= asked
+            matches!(event.what, What::Effect { .. }) && event.at + scaled(LAG) <= asked
         });
         Journal::open(&self.folder.join("journal"))
             .note(self.name, &format!("asked {}", u8::from(found.is_some())));

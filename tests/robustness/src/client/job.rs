@@ -4,10 +4,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use distlock::{JobRun, LockError, LockManager, Schedule};
 use fastrand::Rng;
-use harness::holders::{Kind, NotingPolls, now};
+use harness::holders::{Kind, NotingPolls};
 use serde_json::Value;
 
 use super::bodies::{Work, Worker};
+use crate::timestamp::Timestamp;
 
 /// The job's own lock. The lock of a due time is `<JOB>@<seconds>`, and that of a trigger is
 /// `<JOB>@<milliseconds>`.
@@ -26,7 +27,7 @@ pub(super) async fn schedule(worker: Worker, mut random: Rng) {
         // A run may be dropped without a line in the journal, so each has a name of its own.
         run_once(
             Worker {
-                name: format!("{}-{}", worker.name, now()),
+                name: format!("{}-{}", worker.name, Timestamp::now()),
                 ..worker.clone()
             },
             run,
@@ -81,7 +82,7 @@ async fn run_once(worker: Worker, run: JobRun, steps: u32) -> Result<(), LockErr
         format!("{JOB}@{}", due.as_secs())
     };
     // The clock is read first, so the stamp lies within the lease.
-    let began = now();
+    let began = Timestamp::now();
     run.lease.ensure_held()?;
     worker
         .journal

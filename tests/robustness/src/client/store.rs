@@ -9,15 +9,14 @@ use distlock::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released,
     Renewed, Shard, Store, StoreError, Unsupported,
 };
-use harness::holders::now;
 use harness::inspect;
 use redis::{Cmd, Value, cmd};
 
 use super::{MARK, job};
-use crate::history::nanos;
 use crate::journal::Journal;
 use crate::scale::scaled;
 use crate::settings::Plant;
+use crate::timestamp::Timestamp;
 
 /// Passes everything on to another store, except for what the fault changes. Journals grants, saved
 /// results and slow releases.
@@ -61,7 +60,7 @@ impl Planted {
         for (Lock { key, .. }, save) in locks.iter().filter_map(|lock| Some((lock, lock.save?))) {
             let (result, seconds) = (save.result, save.keep.as_secs());
             let sql = format!(
-                "INSERT INTO distlock_results VALUES ('{key}', '{result}', now() + interval '{seconds} s')
+                "INSERT INTO distlock_results VALUES ('{key}', '{result}', Timestamp::now() + interval '{seconds} s')
                     ON CONFLICT (key) DO UPDATE SET result = excluded.result"
             );
             let name = format!("lock:{{{key}}}:result");
@@ -129,15 +128,20 @@ impl ClientStore {
 
     /// A result that its release couldn't save is saved by a renewal, and the lock stays until
     /// then. So that is part of the release.
-    fn note_if_slow(&self, lock: &Lock<'_>, began: u64) {
-        if now() - began > nanos(scaled(SLOW)) {
+    fn note_if_slow(&self, lock: &Lock<'_>, began: Timestamp) {
+        if Timestamp::now() - began > scaled(SLOW) {
             self.journal
                 .note(&self.client, &format!("slow {} {began}", lock.token));
         }
     }
 
     /// Journals a release after which the lock may still be in the store, or may yet get there.
-    fn note_if_open(&self, lock: &Lock<'_>, released: &Result<Released, StoreError>, began: u64) {
+    fn note_if_open(
+        &self,
+        lock: &Lock<'_>,
+        released: &Result<Released, StoreError>,
+        began: Timestamp,
+    ) {
         let word = match released {
             Ok(Released { settled: true, .. }) => return,
             Ok(_) => "unsettled",
@@ -188,7 +192,7 @@ impl Store for ClientStore {
         let ignores_errors = self.has(Plant::RenewalErrorIgnored).is_some();
         Box::pin(async move {
             self.save_without_check(locks).await;
-            let began = now();
+            let began = Timestamp::now();
             let answer = |index: usize, renewed: Result<_, _>| {
                 self.note(&locks[index], matches!(renewed, Ok(Renewed::Extended)));
                 if locks[index].save.is_some() {
@@ -220,7 +224,7 @@ impl Store for ClientStore {
                 self.journal
                     .note(&self.client, &format!("settled {}", lock.token));
             }
-            let began = now();
+            let began = Timestamp::now();
             let answer = |index: usize, released: Result<Released, _>| {
                 self.note(
                     &locks[index],

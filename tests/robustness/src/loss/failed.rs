@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::{Ahead, Broken, Loss, Stall};
 use crate::client::calls::KEYS;
 use crate::history::{Event, What};
+use crate::timestamp::Timestamp;
 
 /// All faults of a run.
 #[derive(Clone, Debug, Default)]
@@ -34,34 +35,34 @@ impl Failed {
 
     /// Returns whether a fault, including the recovery from it, may have delayed `client` at any
     /// time from `from` to `to`.
-    pub(crate) fn hindered(&self, client: &str, from: u64, to: u64) -> bool {
+    pub(crate) fn hindered(&self, client: &str, from: Timestamp, to: Timestamp) -> bool {
         self.broken
             .iter()
             .any(|broken| broken.hits(client) && broken.from <= to && from <= broken.mended())
     }
 
     /// Returns for how long the machine has stalled between `from` and `to`.
-    pub(crate) fn stalled(&self, from: u64, to: u64) -> u64 {
+    pub(crate) fn stalled(&self, from: Timestamp, to: Timestamp) -> Duration {
         self.stalls.iter().map(|stall| stall.within(from, to)).sum()
     }
 
     /// Returns the end of a time limit that begins at `from`, and stands still during stalls.
-    pub(crate) fn deadline(&self, from: u64, limit: u64) -> u64 {
+    pub(crate) fn deadline(&self, from: Timestamp, limit: Duration) -> Timestamp {
         let mut deadline = from.saturating_add(limit);
         for stall in &self.stalls {
             if stall.from < deadline {
-                deadline = deadline.saturating_add(stall.within(from, u64::MAX));
+                deadline = deadline.saturating_add(stall.within(from, Timestamp::MAX));
             }
         }
         deadline
     }
 
     /// Returns the start of a time limit that ends at `to`, and stands still during stalls.
-    pub(crate) fn before(&self, to: u64, limit: u64) -> u64 {
+    pub(crate) fn before(&self, to: Timestamp, limit: Duration) -> Timestamp {
         let mut start = to.saturating_sub(limit);
         for stall in self.stalls.iter().rev() {
             if stall.to > start {
-                start = start.saturating_sub(stall.within(0, to));
+                start = start.saturating_sub(stall.within(Timestamp::ZERO, to));
             }
         }
         start
@@ -93,10 +94,10 @@ impl Failed {
             losses.sort_by_key(|loss| loss.from);
             for loss in losses {
                 let to = loss.ends("", true, self).min(end.at);
-                exempt += Duration::from_nanos(to.saturating_sub(loss.from.max(last)));
+                exempt += to.saturating_duration_since(loss.from.max(last));
                 last = last.max(to);
             }
-            whole += Duration::from_nanos(end.at.saturating_sub(begin.at));
+            whole += end.at.saturating_duration_since(begin.at);
         }
         exempt.as_secs_f64() / whole.as_secs_f64().max(f64::MIN_POSITIVE)
     }
@@ -106,8 +107,8 @@ impl Failed {
     pub(crate) fn forgetting<'a>(
         &'a self,
         key: &'a str,
-        since: u64,
-        next: u64,
+        since: Timestamp,
+        next: Timestamp,
     ) -> impl Iterator<Item = &'a Loss> {
         // A loss that was over before the request can't affect the entry. A loss that began after
         // `next` can't explain what was seen then.
@@ -126,14 +127,12 @@ mod tests {
     use super::*;
     use crate::history::read;
 
-    const MILLI: u64 = 1_000_000;
-
     fn loss() -> Loss {
         Loss {
             why: "flush".to_owned(),
-            from: 200 * MILLI,
-            to: 210 * MILLI,
-            back: 210 * MILLI,
+            from: Timestamp::from_millis(200),
+            to: Timestamp::from_millis(210),
+            back: Timestamp::from_millis(210),
             keys: Vec::new(),
         }
     }
@@ -146,12 +145,12 @@ mod tests {
         };
         let broken = Broken {
             who: "7".to_owned(),
-            from: 1,
-            to: 9,
+            from: Timestamp::from_nanos(1),
+            to: Timestamp::from_nanos(9),
         };
         let ahead = Ahead {
-            from: 3,
-            to: 4,
+            from: Timestamp::from_nanos(3),
+            to: Timestamp::from_nanos(4),
             by: Duration::from_secs(5),
         };
         let failed = Failed::of(&read(&format!(
@@ -199,7 +198,14 @@ mod tests {
             }
         };
         let is_forgotten = |failed: Failed, since, next| {
-            failed.forgetting("k", since * MILLI, next * MILLI).count() > 0
+            failed
+                .forgetting(
+                    "k",
+                    Timestamp::from_millis(since),
+                    Timestamp::from_millis(next),
+                )
+                .count()
+                > 0
         };
         assert!(is_forgotten(failed(&[]), 190, 200) && is_forgotten(failed(&["j", "k"]), 190, 200));
         assert!(!is_forgotten(failed(&["j"]), 190, 200));
@@ -224,48 +230,65 @@ mod tests {
                 broken: broken.to_vec(),
                 ..Failed::default()
             };
-            loss().ends("7", true, &failed) / MILLI
+            loss().ends("7", true, &failed)
         };
         let broken = |who: &str, from: u64, to: u64| {
             [Broken {
                 who: who.to_owned(),
-                from: from * MILLI,
-                to: to * MILLI,
+                from: Timestamp::from_millis(from),
+                to: Timestamp::from_millis(to),
             }]
         };
-        assert_eq!(ends(&[]), 210 + 267 + 400 + 50);
-        assert_eq!(ends(&broken("8", 300, 400)), 210 + 267 + 400 + 50);
-        assert_eq!(ends(&broken("7", 300, 400)), 210 + 800 + 50);
+        assert_eq!(ends(&[]), Timestamp::from_millis(210 + 267 + 400 + 50));
+        assert_eq!(
+            ends(&broken("8", 300, 400)),
+            Timestamp::from_millis(210 + 267 + 400 + 50)
+        );
+        assert_eq!(
+            ends(&broken("7", 300, 400)),
+            Timestamp::from_millis(210 + 800 + 50)
+        );
         // An earlier server fault delays the renewal. The fault that caused the loss doesn't.
-        assert_eq!(ends(&broken("server", 10, 20)), 210 + 800 + 50);
-        assert_eq!(ends(&broken("server", 200, 220)), 210 + 267 + 400 + 50);
+        assert_eq!(
+            ends(&broken("server", 10, 20)),
+            Timestamp::from_millis(210 + 800 + 50)
+        );
+        assert_eq!(
+            ends(&broken("server", 200, 220)),
+            Timestamp::from_millis(210 + 267 + 400 + 50)
+        );
         let unrenewed = loss().ends("7", false, &Failed::default());
-        assert_eq!(unrenewed / MILLI, 210 + 800 + 50);
+        assert_eq!(unrenewed, Timestamp::from_millis(210 + 800 + 50));
     }
 
     #[test]
     fn a_time_limit_stands_still_during_stalls() {
         let failed = Failed::of(&read("20 - stall 10 20\n70 - stall 40 70\n"));
+        let (at, nanos) = (Timestamp::from_nanos, Duration::from_nanos);
         let deadlines = [(0, 10), (0, 11), (15, 10), (0, 31), (70, 5)];
         assert_eq!(
-            deadlines.map(|(from, limit)| failed.deadline(from, limit)),
+            deadlines.map(|(from, limit)| failed.deadline(at(from), nanos(limit)).as_nanos()),
             [10, 21, 30, 71, 75]
         );
         let starts = [(80, 10), (80, 11), (50, 10), (80, 31), (10, 5)];
         assert_eq!(
-            starts.map(|(to, limit)| failed.before(to, limit)),
+            starts.map(|(to, limit)| failed.before(at(to), nanos(limit)).as_nanos()),
             [70, 39, 30, 9, 5]
         );
-        assert_eq!(failed.stalled(15, 50), 15);
+        assert_eq!(failed.stalled(at(15), at(50)), nanos(15));
     }
 
     #[test]
     fn a_stall_delays_the_notice_of_a_loss_by_its_length_up_to_the_lease() {
         let ends = |millis: u64| {
-            let line = format!("1 - stall {} {}\n", 300 * MILLI, (300 + millis) * MILLI);
-            loss().ends("7", true, &Failed::of(&read(&line))) / MILLI
+            let line = format!(
+                "1 - stall {} {}\n",
+                Timestamp::from_millis(300),
+                Timestamp::from_millis(300 + millis)
+            );
+            loss().ends("7", true, &Failed::of(&read(&line)))
         };
-        assert_eq!(ends(60), 210 + 267 + 400 + 50 + 60);
-        assert_eq!(ends(5_000), 210 + 800 + 50);
+        assert_eq!(ends(60), Timestamp::from_millis(210 + 267 + 400 + 50 + 60));
+        assert_eq!(ends(5_000), Timestamp::from_millis(210 + 800 + 50));
     }
 }

@@ -1,11 +1,15 @@
 //! The times that the machine has lost.
 
+use std::time::Duration;
+
+use crate::timestamp::Timestamp;
+
 /// An interval in which the machine gave no processor to a thread that needed one, or in which
 /// Kubernetes was too slow with a plain write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stall {
-    pub(crate) from: u64,
-    pub(crate) to: u64,
+    pub(crate) from: Timestamp,
+    pub(crate) to: Timestamp,
 }
 
 impl Stall {
@@ -36,23 +40,28 @@ impl Stall {
         stalls
     }
 
-    pub(crate) fn length(self) -> u64 {
+    pub(crate) fn length(self) -> Duration {
         self.to - self.from
     }
 
     /// Returns how much of the stall lies between `from` and `to`.
-    pub(crate) fn within(self, from: u64, to: u64) -> u64 {
-        self.to.min(to).saturating_sub(self.from.max(from))
+    pub(crate) fn within(self, from: Timestamp, to: Timestamp) -> Duration {
+        self.to
+            .min(to)
+            .saturating_duration_since(self.from.max(from))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Stall;
+    use super::*;
 
     #[test]
     fn overlapping_stalls_count_once() {
-        let stall = |(from, to)| Stall { from, to };
+        let stall = |(from, to)| Stall {
+            from: Timestamp::from_nanos(from),
+            to: Timestamp::from_nanos(to),
+        };
         let stalls = [(40, 50), (10, 30), (15, 20), (25, 35)].map(stall);
         assert_eq!(Stall::merge(stalls.into()), [(10, 35), (40, 50)].map(stall));
     }
