@@ -1,8 +1,8 @@
 //! Starts real servers and client processes, breaks them and the links between them, and watches
 //! what happens.
 //!
-//! Everything that a test starts ends with it: on drop, also when the test panics, and by the
-//! kernel's hand when the test process itself is killed (see [`tied`]).
+//! Each process that a test starts is killed on drop, also when the test panics. If the test
+//! process itself is killed, the parent-death signal kills them (see [`tied`]).
 
 mod servers;
 mod injection;

@@ -1,4 +1,4 @@
-//! Tests that need more than every machine allows.
+//! Skips tests that need a capability which this machine lacks.
 
 use std::io::Write;
 use std::process::Command;

@@ -1,7 +1,7 @@
 //! The harness's own runtime.
 //!
-//! Tests block, end and starve their own runtimes. What must go on meanwhile (proxies, monitors,
-//! the ends of faults) runs on this one, which lives as long as the test process.
+//! Tests block, shut down and starve their own runtimes. Tasks that must keep running meanwhile,
+//! such as proxies and monitors, use this runtime, which lives as long as the test process.
 
 use std::future::Future;
 use std::sync::LazyLock;
@@ -17,12 +17,12 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
         .unwrap()
 });
 
-/// The runtime, for what has to be spawned on it or made in its context.
+/// Returns the harness's runtime.
 pub fn runtime() -> &'static Runtime {
     &RUNTIME
 }
 
-/// Runs a future on this runtime and waits for it; its panic goes on here.
+/// Runs a future on the harness's runtime, waits for it, and propagates its panic.
 pub async fn on_runtime<F>(future: F) -> F::Output
 where
     F: Future<Output: Send + 'static> + Send + 'static,

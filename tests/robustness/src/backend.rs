@@ -27,8 +27,8 @@ pub(crate) trait Backend {
     /// The URL of the store, for addresses that are separated by commas.
     fn url(&self, hosts: &str) -> String;
 
-    /// Makes a fault, and mends it.
-    async fn strike(&self, world: &World, fault: &Fault);
+    /// Injects a fault, and heals it.
+    async fn inject(&self, world: &World, fault: &Fault);
 
     /// Journals the locks in the store until the connection ends.
     async fn watch(&self, world: &World) {
@@ -75,7 +75,7 @@ impl Backend for Folder {
         self.url()
     }
 
-    async fn strike(&self, _: &World, _: &Fault) {}
+    async fn inject(&self, _: &World, _: &Fault) {}
 
     async fn entries(&self) -> Vec<String> {
         holders_and_waiters(self.entries(""))

@@ -1,4 +1,4 @@
-//! The client processes, their ways to the servers, and their clocks.
+//! The client processes, with their proxies and clocks.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,7 +7,7 @@ use harness::faketime::FakeClock;
 use harness::process::Child;
 use harness::proxy::Proxy;
 
-use crate::client::Orders;
+use crate::client::ClientConfig;
 use crate::scale;
 use crate::settings::{Plant, Topology};
 use crate::world::World;
@@ -20,12 +20,12 @@ pub(crate) struct Clients {
     folder: PathBuf,
     seed: u64,
     plant: Option<Plant>,
-    /// How many there have been.
+    /// How many clients have been started, including killed ones.
     count: AtomicU64,
 }
 
 pub(crate) struct Client {
-    /// No other client has had it.
+    /// The client's number, which is never reused.
     pub(crate) number: u64,
     pub(crate) child: Child,
     pub(crate) links: Vec<Proxy>,
@@ -81,10 +81,10 @@ impl Clients {
         clock: Option<&FakeClock>,
     ) -> (u64, Child) {
         let number = self.count.fetch_add(1, Ordering::Relaxed);
-        // Before PostgreSQL, only a client without a proxy prepares its statements.
+        // On PostgreSQL, only a client without a proxy prepares its statements.
         let is_direct = world.topology == Topology::Postgres && number % 5 == 4;
         let links: &[Proxy] = if is_direct { &[] } else { links };
-        let orders = Orders {
+        let config = ClientConfig {
             locks: world.login_url(links),
             store: world.store.url(),
             folder: self.folder.clone(),
@@ -97,7 +97,7 @@ impl Clients {
             topology: world.topology,
             plant: self.plant,
         };
-        let arguments = orders.to_arguments();
+        let arguments = config.to_arguments();
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         let clock = clock.map(FakeClock::environment);
         let environment: Vec<_> = clock

@@ -1,4 +1,4 @@
-//! Whether enough of everything happened for a run to prove something.
+//! Checks that a run has covered enough cases to prove something.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,12 +13,12 @@ use crate::history::{Event, Hold, What, leased};
 use crate::settings::Topology;
 use crate::timestamp::Timestamp;
 
-/// How often each thing happened that has to happen.
+/// How often each required case occurred.
 #[derive(Debug)]
 pub(crate) struct Coverage(BTreeMap<String, usize>);
 
-/// Of a kind of lock: what is called for it. Where fewer of these calls get their locks than this,
-/// they need not come to everything.
+/// The calls for each kind of lock, and the number of grants from which each of these calls must
+/// have been granted at least once.
 const KINDS: [(&[Call], usize); 6] = [
     (&EXCLUSIVE, 200),
     (&READERS_AND_WRITERS, 100),
@@ -27,7 +27,7 @@ const KINDS: [(&[Call], usize); 6] = [
     (&CHARGING, 100),
     (&POSTING, 0),
 ];
-/// What happens often enough for any run.
+/// The cases that every run must cover.
 const ALWAYS: [&str; 3] = [
     "counted under a lock alone",
     "dropped before a grant",
@@ -40,7 +40,8 @@ const ALWAYS_WITH_RESULTS: [&str; 3] = [
     "an outcome of a job saved",
 ];
 
-/// And what does not: with how many grants of which of [`KINDS`] it is to be expected.
+/// The rare cases, each with an index into [`KINDS`], and the number of grants of that kind from
+/// which the case is required.
 const RARE: [(&str, usize, usize); 8] = [
     ("stopped after `max_hold`", 0, 200),
     ("passed on within a process", 0, 600),
@@ -52,7 +53,7 @@ const RARE: [(&str, usize, usize); 8] = [
     ("run again after `settle`", 4, 600),
 ];
 
-/// What is known of the call that a worker is in.
+/// A worker's call in progress.
 struct Current<'a> {
     name: &'a str,
     key: &'a str,
@@ -94,31 +95,33 @@ impl Coverage {
         seen
     }
 
-    /// What did not happen at all, and should have with so many calls.
+    /// Returns the required cases that never occurred.
     pub(crate) fn missing(&self) -> Vec<&str> {
         self.0
             .iter()
-            .filter(|(what, count)| **count == 0 && self.is_due(what))
+            .filter(|(what, count)| **count == 0 && self.is_required(what))
             .map(|(what, _)| &**what)
             .collect()
     }
 
-    fn is_due(&self, what: &str) -> bool {
+    fn is_required(&self, what: &str) -> bool {
         if ALWAYS.contains(&what) {
             return true;
         }
         let rare = RARE
             .iter()
             .find(|(rare, ..)| *rare == what)
-            .map(|(_, kind, many)| (names(KINDS[*kind].0), *many));
-        let mut of_kinds = KINDS.iter().map(|(calls, many)| (names(calls), *many));
+            .map(|(_, kind, minimum)| (names(KINDS[*kind].0), *minimum));
+        let mut of_kinds = KINDS
+            .iter()
+            .map(|(calls, minimum)| (names(calls), *minimum));
         let of_what = rare.or_else(|| of_kinds.find(|(names, _)| names.contains(what)));
-        of_what.is_none_or(|(names, many)| {
+        of_what.is_none_or(|(names, minimum)| {
             names
                 .iter()
                 .filter_map(|name| self.0.get(name))
                 .sum::<usize>()
-                >= many
+                >= minimum
         })
     }
 
@@ -230,8 +233,8 @@ impl Coverage {
             }
             let before = last.insert((client(hold), &hold.key), hold);
             if let (Some(before), Some(leased)) = (before, leased.get(&*hold.token)) {
-                // It goes by a lease that was asked for before another task of its process had
-                // begun to hold.
+                // In a hand-over, the lease was requested before the process's previous holder
+                // started.
                 if worker(before) != worker(hold)
                     && before.to <= hold.from
                     && leased.since <= before.from
@@ -258,7 +261,7 @@ fn granted(call: &str) -> String {
     format!("granted {call}")
 }
 
-/// A call may be there twice.
+/// Returns the names of the cases for these calls, without duplicates.
 fn names(calls: &[Call]) -> BTreeSet<String> {
     calls
         .iter()
@@ -266,7 +269,7 @@ fn names(calls: &[Call]) -> BTreeSet<String> {
         .collect()
 }
 
-/// How many bodies have to begin for a call to have done what it is there for.
+/// Returns how many `grant` lines a call needs to count as covered.
 fn needed(call: &str) -> usize {
     let with_inner = [
         Call::Nested,
@@ -282,7 +285,7 @@ fn needed(call: &str) -> usize {
     }
 }
 
-/// How many of a kind had a key then.
+/// Counts the holders of this kind that held `key` at the time `at`.
 fn held(holds: &[Hold], key: &str, kind: Kind, at: Timestamp) -> usize {
     holds
         .iter()
@@ -325,10 +328,10 @@ mod tests {
             ],
             [9, 3]
         );
-        let many = missing(KINDS[0].1, Topology::Single);
+        let minimum = missing(KINDS[0].1, Topology::Single);
         assert!(
-            many.contains(&"granted Guarded".to_owned())
-                && !many.contains(&"granted ReadTried".to_owned())
+            minimum.contains(&"granted Guarded".to_owned())
+                && !minimum.contains(&"granted ReadTried".to_owned())
         );
     }
 

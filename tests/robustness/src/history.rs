@@ -50,19 +50,19 @@ pub(crate) enum What {
     },
     /// `believes <token> <until>`: a body has read its lease, whose deadline is `until`. The body
     /// writes this line when it starts, and whenever it sees that a renewal has moved the deadline.
-    Believes {
+    Deadline {
         token: String,
         until: Timestamp,
     },
     /// `looked <sent>`: the watcher has a snapshot of the store, taken between `sent` and the
     /// stamp. The snapshot's `stands` lines follow, with the same stamp.
-    Looked(Timestamp),
+    Snapshot(Timestamp),
     /// `listed <sent>`: like `looked`, but from `LockManager::list`. A list is not a snapshot, and
     /// its expiry times may come from a client's wall clock.
     Listed(Timestamp),
     /// `stands <key> <token> <owner> <until>`: the watcher has seen a lock, or one share of a
     /// shared lock. After a `looked` line, `until` is an upper bound of the lock's expiry.
-    Stands {
+    StoredLock {
         key: String,
         token: String,
         owner: String,
@@ -221,7 +221,7 @@ fn of_call(word: &str, rest: &str) -> Option<What> {
             holder: words.next()?.to_owned(),
             fence: words.next().and_then(|fence| fence.parse().ok()),
         },
-        "believes" => What::Believes {
+        "believes" => What::Deadline {
             token: words.next()?.to_owned(),
             until: words.next()?.parse().ok()?,
         },
@@ -300,9 +300,9 @@ fn of_store(word: &str, rest: &str) -> Option<What> {
 fn of_main_process(word: &str, rest: &str) -> Option<What> {
     let mut words = rest.split(' ');
     Some(match word {
-        "looked" => What::Looked(rest.parse().ok()?),
+        "looked" => What::Snapshot(rest.parse().ok()?),
         "listed" => What::Listed(rest.parse().ok()?),
-        "stands" => What::Stands {
+        "stands" => What::StoredLock {
             key: words.next()?.to_owned(),
             token: words.next()?.to_owned(),
             owner: words.next()?.to_owned(),
@@ -367,7 +367,7 @@ pub(crate) struct Leased {
     /// Whether the watchdog renews the lease. It doesn't for `Unwatched` calls.
     pub(crate) is_renewed: bool,
     /// The body's `believes` lines, as pairs of stamp and deadline.
-    pub(crate) beliefs: Vec<(Timestamp, Timestamp)>,
+    pub(crate) deadlines: Vec<(Timestamp, Timestamp)>,
 }
 
 /// Returns the lease of each holder, by the holder's name. A holder has no entry if it wrote no
@@ -390,7 +390,7 @@ pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
                 }
                 holders.push(holder);
             }
-            What::Believes { token, until } => {
+            What::Deadline { token, until } => {
                 let Some((holders, has_begun)) = current.get_mut(&*event.who) else {
                     continue;
                 };
@@ -400,9 +400,9 @@ pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
                         since: since(*until),
                         token: token.clone(),
                         is_renewed: !unwatched.contains(&*event.who),
-                        beliefs: Vec::new(),
+                        deadlines: Vec::new(),
                     });
-                    leased.beliefs.push((event.at, *until));
+                    leased.deadlines.push((event.at, *until));
                 }
             }
             What::Done(_) => drop(current.remove(&*event.who)),
@@ -454,7 +454,7 @@ mod tests {
             since: at(810_000_000),
             token: "t".to_owned(),
             is_renewed: true,
-            beliefs: vec![
+            deadlines: vec![
                 (at(900_000_001), at(1_600_000_000)),
                 (at(900_000_002), at(1_900_000_000)),
             ],
@@ -472,7 +472,7 @@ mod tests {
         );
         let begins = |holder| {
             leased(&events)[holder]
-                .beliefs
+                .deadlines
                 .iter()
                 .map(|(at, _)| at.as_nanos())
                 .collect::<Vec<_>>()

@@ -1,5 +1,4 @@
-//! Making things fail, one after the other, and mending them. How long a fault lasts is part of the
-//! plan.
+//! Injects the faults of a plan one at a time, and heals each after its planned duration.
 
 use std::time::{Duration, Instant};
 
@@ -19,37 +18,38 @@ use crate::settings::Topology;
 use crate::timestamp::Timestamp;
 use crate::world::World;
 
-/// The faults of clients and of their ways to the servers.
+/// Injects the faults of clients and of their links. Returns their number.
 pub(crate) async fn break_clients(
     world: &World,
     clients: &mut Clients,
     faults: &[Fault],
     until: Instant,
 ) -> usize {
-    one_by_one(world, faults, until, async |fault| {
+    inject_in_order(world, faults, until, async |fault| {
         of_client(world, clients, fault).await
     })
     .await
 }
 
-/// Makes faults until it is time to end, and says how many. What makes one tells who was hit.
-async fn one_by_one(
+/// Injects faults until the deadline, and returns their number. `inject` returns the fault's
+/// [`Broken::who`].
+async fn inject_in_order(
     world: &World,
     faults: &[Fault],
     until: Instant,
-    mut strike: impl AsyncFnMut(&Fault) -> String,
+    mut inject: impl AsyncFnMut(&Fault) -> String,
 ) -> usize {
     let mut made = 0;
     for fault in faults {
-        // How long all goes well is part of the plan.
+        // The plan also sets the pause before each fault.
         sleep(fault.after).await;
         if Instant::now() >= until {
             break;
         }
         world.note(&format!("fault {fault}"));
         let from = Timestamp::now();
-        let who = strike(fault).await;
-        // Who was killed does not come back.
+        let who = inject(fault).await;
+        // A killed client never comes back.
         let to = if fault.kind == FaultKind::Kill {
             Timestamp::MAX
         } else {
@@ -91,7 +91,7 @@ async fn of_client(world: &World, clients: &mut Clients, fault: &Fault) -> Strin
             } else {
                 &client.links
             };
-            break_links(links, kind, fault.lasts, world.in_requests()).await;
+            break_links(links, kind, fault.lasts, world.request_marker()).await;
             links.iter().for_each(Proxy::pass);
             if is_shared {
                 return CLIENTS.to_owned();
@@ -101,7 +101,7 @@ async fn of_client(world: &World, clients: &mut Clients, fault: &Fault) -> Strin
     who
 }
 
-/// Breaks the links to servers. `request` is what each request for a lock has in it.
+/// Injects a network fault. `request` is a text that each lock request contains.
 async fn break_links(links: &[Proxy], kind: FaultKind, lasts: Duration, request: &str) {
     match kind {
         FaultKind::BlackHole => links.iter().for_each(Proxy::blackhole),
@@ -145,9 +145,9 @@ fn slow(links: &[Proxy], millis: u64) {
     }
 }
 
-/// The faults of servers.
+/// Injects the faults of servers. Returns their number.
 pub(crate) async fn break_servers(world: &World, faults: &[Fault], until: Instant) -> usize {
-    one_by_one(world, faults, until, async |fault| {
+    inject_in_order(world, faults, until, async |fault| {
         of_server(world, fault).await;
         if world.topology == Topology::Postgres {
             POSTGRES.to_owned()
@@ -160,19 +160,19 @@ pub(crate) async fn break_servers(world: &World, faults: &[Fault], until: Instan
 
 async fn of_server(world: &World, fault: &Fault) {
     if let Some(backend) = world.backend() {
-        return backend.strike(world, fault).await;
+        return backend.inject(world, fault).await;
     }
     let primaries = world.primaries().await;
     let Some(server) = primaries.get(fault.victim % primaries.len().max(1)) else {
         return;
     };
     let (keys, from) = (world.locks_of(server).await, Timestamp::now());
-    strike(world, server, fault).await;
-    world.answers(server).await;
-    world.settles().await;
-    // What only pauses a primary may take so long that it counts as dead.
+    inject(world, server, fault).await;
+    world.wait_until_ready(server).await;
+    world.wait_until_converged().await;
+    // Even a pause of a primary can last long enough to cause a failover.
     if !fault.kind.may_replace() && world.has_replicas() && !server.is_primary().await {
-        replaced(
+        journal_failover(
             world,
             server,
             keys,
@@ -182,7 +182,7 @@ async fn of_server(world: &World, fault: &Fault) {
     }
 }
 
-async fn strike(world: &World, server: &Server, fault: &Fault) {
+async fn inject(world: &World, server: &Server, fault: &Fault) {
     match fault.kind {
         FaultKind::Freeze | FaultKind::Crash | FaultKind::Failover | FaultKind::Isolate => {
             replace(world, server, fault).await;
@@ -193,7 +193,7 @@ async fn strike(world: &World, server: &Server, fault: &Fault) {
         FaultKind::Flush => {
             let (keys, from) = (world.locks_of(server).await, Timestamp::now());
             let _ = server.query::<()>(&cmd("FLUSHALL")).await;
-            lost(
+            journal_loss(
                 world,
                 "flush",
                 keys,
@@ -240,9 +240,8 @@ async fn strike(world: &World, server: &Server, fault: &Fault) {
     }
 }
 
-/// Writes down that a server has forgotten, at some moment between the first two times, and answers
-/// since the third.
-fn lost(world: &World, why: &str, keys: Vec<String>, [from, to, back]: [Timestamp; 3]) {
+/// Journals that a server may have lost data between `from` and `to`, and answered again at `back`.
+fn journal_loss(world: &World, why: &str, keys: Vec<String>, [from, to, back]: [Timestamp; 3]) {
     world.journal.note_at(
         from,
         "-",
@@ -257,9 +256,9 @@ fn lost(world: &World, why: &str, keys: Vec<String>, [from, to, back]: [Timestam
     );
 }
 
-/// Journals the loss of a failover, in a fault that began at the first time. The others are those
-/// of [`lost`].
-async fn replaced(
+/// Journals the loss of a failover whose fault started at `began`. `to` and `back` are those of
+/// [`Loss`].
+async fn journal_failover(
     world: &World,
     old: &Server,
     keys: Vec<String>,
@@ -268,14 +267,13 @@ async fn replaced(
     let (why, from) = world.failover(old, began).await;
     let from = from.min(to);
     let to = world.offsets.idle_since(old, to).max(from);
-    lost(world, why, keys, [from, to, back]);
+    journal_loss(world, why, keys, [from, to, back]);
 }
 
-/// What may make another server the primary. What the old one has granted and not passed on is lost
-/// then.
+/// Injects a fault that may cause a failover, which loses the writes that aren't replicated yet.
 async fn replace(world: &World, server: &Server, fault: &Fault) {
     let has_replicas = world.has_replicas();
-    // Long enough to be taken for dead, more often than not.
+    // With replicas, the fault should usually outlast the failure detection.
     let lasts = if has_replicas {
         fault.lasts * 4
     } else {
@@ -290,11 +288,11 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
         }
         FaultKind::Crash => {
             server.kill();
-            // What is asked for from now on is granted by the successor, and stays: nobody goes
-            // back to the one that has forgotten.
+            // The loss ends here, because the successor grants all later requests. No client
+            // returns to the old primary.
             let to = Timestamp::now();
-            world.is_replaced(server).await;
-            replaced(world, server, keys, [from, to, Timestamp::now()]).await;
+            world.wait_for_successor(server).await;
+            journal_failover(world, server, keys, [from, to, Timestamp::now()]).await;
             return server.restart().await;
         }
         FaultKind::Isolate => {
@@ -304,7 +302,7 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
         }
         _ => {
             world.fail_over(server, fault.victim).await;
-            // The old primary takes writes until it has heard of it.
+            // The old primary accepts writes until it learns of the failover.
             sleep(ttl()).await;
         }
     }
@@ -312,15 +310,16 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
         return;
     }
     tokio::select! {
-        () = world.settles() => {}
-        // The old one goes on to take writes for some ten seconds, and none of them are ours.
-        () = world.is_left(server), if world.topology == Topology::Sentinel => {}
+        () = world.wait_until_converged() => {}
+        // The old primary stays writable for about ten seconds, but all clients have left it.
+        () = world.wait_until_drained(server), if world.topology == Topology::Sentinel => {}
     }
     let to = Timestamp::now();
-    // Where it is still the primary, nothing was lost. That is known only when all agree.
-    world.settles().await;
+    // Nothing was lost if the server is still the primary. That is certain only once all nodes
+    // agree.
+    world.wait_until_converged().await;
     if !server.is_primary().await {
-        replaced(world, server, keys, [from, to, to]).await;
+        journal_failover(world, server, keys, [from, to, to]).await;
     }
 }
 
@@ -331,7 +330,7 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
         return server.relaunch().await;
     }
     if world.topology == Topology::Redlock {
-        // One that has forgotten must stay away until all it had granted is over.
+        // A Redlock server that has lost its data must stay down until all its grants have expired.
         server.kill();
         sleep(fault.lasts.max(ttl() + scaled_millis(300))).await;
         return server.restart().await;
@@ -349,24 +348,24 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
         server.restart().await;
     }
     if world.topology == Topology::Sentinel {
-        // As its configuration would say, which sentinels rewrite: it was the primary when it was
-        // killed.
+        // The server was the primary when it was killed. In production, the configuration that
+        // sentinels rewrite would restore that role.
         let _ = server
             .query::<()>(cmd("REPLICAOF").arg("NO").arg("ONE"))
             .await;
     }
     let back = Timestamp::now();
-    world.settles().await;
+    world.wait_until_converged().await;
     if server.is_primary().await {
-        lost(
+        journal_loss(
             world,
             if is_saved { SAVED } else { "restart" },
             keys,
             [from, to, back],
         );
     } else {
-        // One has forgotten, and then another one took its place.
-        lost(
+        // The server has lost its data, and a failover has followed.
+        journal_loss(
             world,
             "restart and failover",
             keys,
@@ -375,8 +374,8 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
     }
 }
 
-/// Sets the clock of a server with these keys, for some time. Leases end when it goes forward,
-/// there or back, and only what was granted before that.
+/// Steps the clock of the server that has `keys`, and restores it after the fault. Whichever of the
+/// two steps goes forward ends the existing leases early.
 pub(crate) async fn step(
     world: &World,
     clock: &FakeClock,
@@ -393,11 +392,11 @@ pub(crate) async fn step(
     for (to, is_forward) in [(seconds, seconds > 0), (0, seconds < 0)] {
         let from = Timestamp::now();
         clock.jump_to(to);
-        // A server looks at its clock when it begins with a batch of requests.
+        // A server reads its clock only at the start of a batch of requests.
         sleep(Duration::from_millis(5)).await;
         // Redis also drops a shared lock that a script renews while the clock goes back.
         if is_forward || !matches!(world.topology, Topology::Postgres | Topology::Redlock) {
-            lost(
+            journal_loss(
                 world,
                 why,
                 keys.clone(),
@@ -408,7 +407,7 @@ pub(crate) async fn step(
             sleep(fault.lasts).await;
         }
     }
-    // To a clock that was set back, the tokens from before that are ahead.
+    // After a backward step, the earlier fencing tokens are ahead of the clock.
     let by = Duration::from_secs(seconds.unsigned_abs());
     let [from, to] = if seconds > 0 {
         [begin, Timestamp::now()]
@@ -417,32 +416,32 @@ pub(crate) async fn step(
     };
     world.note(&Ahead { from, to, by }.line());
     if world.topology == Topology::Redlock {
-        // Fencing tokens are ahead by so much. They rise as long as clocks agree, or nobody
-        // forgets: no data is lost until then.
+        // Fencing tokens are now ahead by `by`. They keep rising only if the clocks agree or no
+        // data is lost, so delay the next fault until the clocks have caught up.
         sleep(fault.lasts + by).await;
     }
 }
 
 async fn without_loss(server: &Server, kind: FaultKind, lasts: Duration) {
-    let say = async |command: &mut redis::Cmd| {
-        // It may be away by an earlier fault's end, and then it has one.
+    let send = async |command: &mut redis::Cmd| {
+        // The server may still be down after an earlier fault, which then serves as this fault.
         let _ = server.query::<()>(command).await;
     };
     match kind {
         FaultKind::Pause => {
             let millis = u64::try_from(lasts.as_millis()).unwrap_or(500);
-            say(cmd("CLIENT").arg("PAUSE").arg(millis)).await;
+            send(cmd("CLIENT").arg("PAUSE").arg(millis)).await;
         }
         FaultKind::Disconnect => {
             for kind in ["normal", "pubsub"] {
-                say(cmd("CLIENT").arg("KILL").arg("TYPE").arg(kind)).await;
+                send(cmd("CLIENT").arg("KILL").arg("TYPE").arg(kind)).await;
             }
         }
-        FaultKind::ForgetScripts => say(cmd("SCRIPT").arg("FLUSH")).await,
+        FaultKind::ForgetScripts => send(cmd("SCRIPT").arg("FLUSH")).await,
         FaultKind::OutOfMemory => {
-            say(cmd("CONFIG").arg("SET").arg("maxmemory").arg(1)).await;
+            send(cmd("CONFIG").arg("SET").arg("maxmemory").arg(1)).await;
             sleep(lasts).await;
-            say(cmd("CONFIG").arg("SET").arg("maxmemory").arg(0)).await;
+            send(cmd("CONFIG").arg("SET").arg("maxmemory").arg(0)).await;
         }
         _ => {}
     }

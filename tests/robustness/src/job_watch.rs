@@ -36,7 +36,7 @@ impl JobWatcher<'_> {
         }
     }
 
-    /// Never ends.
+    /// Polls the job's history forever.
     pub(crate) async fn watch(&mut self) {
         loop {
             self.read().await;
@@ -46,7 +46,7 @@ impl JobWatcher<'_> {
 
     /// Waits until a due time after `since` has succeeded or was skipped. Returns a description
     /// if none has. The period isn't scaled, so a slow store may be too late for each due time.
-    pub(crate) async fn stands_still(&mut self, since: SystemTime) -> Option<String> {
+    pub(crate) async fn wait_for_progress(&mut self, since: SystemTime) -> Option<String> {
         if !self.world.topology.has_results() {
             return None;
         }
@@ -63,9 +63,9 @@ impl JobWatcher<'_> {
                 sleep(PAUSE).await;
             }
         };
-        let patience = RECOVERY + scaled(5 * PAUSE);
-        let is_late = timeout(patience, end).await.is_err();
-        is_late.then(|| format!("no due time of the job has ended within {patience:?}"))
+        let limit = RECOVERY + scaled(5 * PAUSE);
+        let is_late = timeout(limit, end).await.is_err();
+        is_late.then(|| format!("no due time of the job has ended within {limit:?}"))
     }
 
     /// Reads the history once more, after the clients have stopped.

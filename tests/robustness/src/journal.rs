@@ -1,12 +1,10 @@
-//! The journal: one file that all processes append to, one line for each thing that was done or
-//! seen.
+//! The journal: one file to which all processes append a line for each event.
 //!
-//! A line is `<stamp> <who> <what>`: the stamp is `CLOCK_MONOTONIC` in nanoseconds, which is one
-//! clock for all processes of a machine; who is a worker (`<client>.<task>`) or `-` for who makes
-//! the faults. Each line is one write to a file opened with `O_APPEND`, so that lines are never
-//! mixed, and nothing is lost when a process is killed.
+//! A line is `<stamp> <who> <what>`. The stamp is a [`Timestamp`]. `who` is a worker
+//! (`<client>.<task>`), a client, or `-` for the main process. Each line is one write to a file
+//! opened with `O_APPEND`, so lines never interleave, and a killed process loses none.
 //!
-//! What bodies do stands in a second file, the log of holders of the harness, with the same stamps.
+//! The steps of bodies are in a second file with the same clock: the harness's log of holders.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;

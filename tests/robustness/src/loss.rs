@@ -46,17 +46,17 @@ pub(crate) const SAVED: &str = "back with what was saved";
 /// The time in which a holder notices a lost lock, once the server answers again. Its next renewal
 /// is due within a third of the ttl (267 ms), and gets its reply within the command timeout
 /// (400 ms).
-const NOTICED: Duration = Duration::from_millis(267 + 400);
+const DETECTION: Duration = Duration::from_millis(267 + 400);
 /// The allowance for a busy machine: a step may get its stamp this long after the lease has ended,
 /// if it began before.
 const SLACK: Duration = Duration::from_millis(50);
 /// How long a fault may still delay a client after its end. Delayed requests arrive, lost requests
 /// time out, and their retries need replies. PostgreSQL also starts a process for each new
 /// connection.
-const AFTERMATH: Duration = Duration::from_secs(1);
+const RECOVERY: Duration = Duration::from_secs(1);
 /// The same for a fault of a server other than PostgreSQL. Redis answers its backlog at once, so
 /// clients only have to reconnect.
-const AFTERMATH_OF_SERVER: Duration = Duration::from_millis(200);
+const SERVER_RECOVERY: Duration = Duration::from_millis(200);
 
 /// A fault in which a server may have lost locks or results.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,12 +109,12 @@ impl Loss {
 
     /// Returns whether the cause is a clock step.
     pub(crate) fn is_step(&self) -> bool {
-        self.why == STEP || self.is_of_one()
+        self.why == STEP || self.is_redlock_step()
     }
 
     /// Returns whether the cause is a clock step of one Redlock server. That server can then grant
     /// a lock to a second client.
-    pub(crate) fn is_of_one(&self) -> bool {
+    pub(crate) fn is_redlock_step(&self) -> bool {
         self.why == STEP_OF_ONE
     }
 
@@ -163,17 +163,17 @@ impl Loss {
 
     /// Returns the latest time at which `client` may still use a lock that this loss destroyed.
     ///
-    /// The holder stops at its next renewal, [`NOTICED`] after the server is back. If the lock
+    /// The holder stops at its next renewal, [`DETECTION`] after the server is back. If the lock
     /// isn't renewed, or another fault may delay that renewal, the holder stops when its lease
     /// ends, one ttl after the loss. Both bounds include [`SLACK`]. A stall delays the renewal by
     /// its own length.
     pub(crate) fn ends(&self, client: &str, is_renewed: bool, failed: &Failed) -> Timestamp {
         // The last successful renewal was sent before `self.to`, so its lease ends within a ttl.
         let lease = self.to.saturating_add(ttl() + scaled(SLACK));
-        let noticed = failed.deadline(self.back.max(self.to), scaled(NOTICED + SLACK));
+        let noticed = failed.deadline(self.back.max(self.to), scaled(DETECTION + SLACK));
         // A fault can delay the renewal if it overlaps the time from the loss to `noticed`.
         let hinders = |other: &&Broken| {
-            other.hits(client) && other.from < noticed && self.from <= other.mended()
+            other.hits(client) && other.from < noticed && self.from <= other.recovered_at()
         };
         // The server fault that caused this loss doesn't count, because `back` covers it.
         let is_other =
@@ -249,11 +249,11 @@ impl Broken {
     }
 
     /// Returns when the fault can no longer delay a client: its end, plus the time to recover.
-    pub(crate) fn mended(&self) -> Timestamp {
+    pub(crate) fn recovered_at(&self) -> Timestamp {
         self.to.saturating_add(scaled(if self.who == SERVER {
-            AFTERMATH_OF_SERVER
+            SERVER_RECOVERY
         } else {
-            AFTERMATH
+            RECOVERY
         }))
     }
 }
@@ -287,8 +287,8 @@ impl Ahead {
     }
 
     /// Returns when the clock has passed the fencing tokens from this interval: `by` after it was
-    /// set back, plus [`AFTERMATH`].
+    /// set back, plus [`RECOVERY`].
     pub(crate) fn caught_up(&self) -> Timestamp {
-        self.to.saturating_add(self.by + scaled(AFTERMATH))
+        self.to.saturating_add(self.by + scaled(RECOVERY))
     }
 }

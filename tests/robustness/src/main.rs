@@ -1,11 +1,11 @@
-//! Tries to break the promises at random. Client processes run annotated functions of all kinds
-//! against a real topology, while clients, servers and links fail by a plan that is drawn from a
-//! seed. All that was done is written down with stamps of one clock, and then compared with what is
-//! promised: `check` says what that is.
+//! Tests distlock's guarantees under random faults. Client processes run annotated functions of all
+//! kinds against a real topology, while clients, servers and links fail by a seeded plan. All
+//! processes journal their events with one clock, and `check` compares that history with the
+//! guarantees.
 //!
-//! `cargo xtask robustness`, from the root; `-- --help` tells what can be set. A violation is
-//! printed as a short timeline. With `--plant` the clients' store has a fault, and the run fails
-//! unless it is found.
+//! Run `cargo xtask robustness` from the root, with `-- --help` for the options. A violation is
+//! printed as a short timeline. `--plant` puts a bug into the clients' store, and the run then
+//! fails unless the checks find it.
 
 mod settings;
 mod run;

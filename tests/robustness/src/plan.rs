@@ -1,4 +1,4 @@
-//! What is made to fail, in which order and for how long: a function of the seed and the topology.
+//! The plan of faults: their kinds, order and durations, derived from the seed and the topology.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use crate::rights;
 use crate::scale::{self, scaled_millis};
 use crate::settings::Topology;
 
-/// Two rows of faults, which go on at the same time.
+/// Two sequences of faults, which run concurrently.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) of_clients: Vec<Fault>,
     pub(crate) of_servers: Vec<Fault>,
 }
 
-/// All is well for a while, and then something fails.
+/// A fault, with the pause that precedes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
     pub(crate) after: Duration,
@@ -35,29 +35,29 @@ pub(crate) enum FaultKind {
     Kill,
     /// The client's wall clock jumps by so many seconds.
     StepClient(i64),
-    /// Nothing passes on the way to the server, and nobody is told; what was sent arrives later.
+    /// The link silently holds back all traffic, and delivers it after the fault.
     BlackHole,
     /// Replies are late by so many milliseconds.
     SlowReplies(u64),
-    /// The same, and then nothing passes any more.
+    /// Like `SlowReplies`, followed by a black hole.
     SlowThenDeaf(u64),
-    /// The server obeys, the answers are lost, and the connections with them.
+    /// The server runs the requests, but the replies are lost, and the connections are reset.
     LostReplies,
-    /// One request arrives when everybody has given it up, behind later ones of other connections.
+    /// One request arrives after its timeout, and after later requests on other connections.
     LateRequest,
-    /// The same of one reply: the server has obeyed in time.
+    /// One reply arrives after its timeout, although the server ran the request in time.
     LateReply,
     /// Connections are refused.
     Refuse,
-    /// The server process stands still.
+    /// The server is paused with SIGSTOP.
     Freeze,
-    /// The server is killed, and comes back with nothing.
+    /// The server is killed, and restarts without its data.
     Restart,
-    /// The same, with all it had at some time shortly before.
+    /// The server is killed, and restarts with the data that it had persisted shortly before.
     RestartWithData,
-    /// The server is shut down in order, and comes back with all that it had.
+    /// The server shuts down gracefully, and restarts with all its data.
     ShutDown,
-    /// The server is killed, and comes back when another one has taken its place.
+    /// The server is killed, and restarts after a failover.
     Crash,
     /// `CLIENT PAUSE`.
     Pause,
@@ -67,9 +67,9 @@ pub(crate) enum FaultKind {
     ForgetScripts,
     /// `FLUSHALL`.
     Flush,
-    /// No write that needs memory is taken.
+    /// The server rejects all writes that need memory.
     OutOfMemory,
-    /// Nobody else can use one of the tables, as when it is altered.
+    /// A table is locked exclusively, as during a migration.
     LockTable,
     /// `CHECKPOINT` and `VACUUM FULL`.
     Vacuum,
@@ -77,24 +77,24 @@ pub(crate) enum FaultKind {
     Forbid(&'static str),
     /// The server's wall clock jumps by so many seconds, and later back.
     StepServer(i64),
-    /// The primary is replaced by command.
+    /// A manual failover.
     Failover,
-    /// The primary is cut off from its replicas, and from the sentinels or other nodes, and not
-    /// from the clients.
+    /// The primary is partitioned from its replicas, and from the sentinels or other nodes. Clients
+    /// still reach it.
     Isolate,
-    /// The leader and a follower are killed, or stand still.
+    /// The leader and a follower are killed or paused.
     LoseQuorum,
-    /// So many sentinels stand still.
+    /// This many sentinels are paused.
     FreezeSentinels(usize),
     /// A sentinel is killed, and comes back.
     RestartSentinel,
-    /// The slot of a lock goes to another primary, and takes its time.
+    /// A lock's hash slot migrates slowly to another primary.
     MoveSlot,
 }
 
 impl FaultKind {
-    /// Whether another server may take the place of the one that is hit, by what is meant by this;
-    /// or it loses nothing by that.
+    /// Returns whether the fault's own code accounts for a failover: it journals the loss, or the
+    /// fault loses nothing.
     pub(crate) fn may_replace(self) -> bool {
         use FaultKind::{Crash, Failover, Freeze, Isolate, Restart, RestartWithData, ShutDown};
         matches!(
@@ -104,9 +104,9 @@ impl FaultKind {
     }
 }
 
-/// Those that have most to do with leases come more often. The last one is not for a way that is
-/// shared: the listener is not for clients alone there.
-const OF_LINKS: [FaultKind; 10] = [
+/// The network faults. Those that stress leases most are listed several times. `Refuse` comes last,
+/// because shared links leave it out: servers connect to their listener, too.
+const LINK_FAULTS: [FaultKind; 10] = [
     FaultKind::BlackHole,
     FaultKind::BlackHole,
     FaultKind::SlowReplies(0),
@@ -124,12 +124,12 @@ impl Plan {
     pub(crate) fn of(seed: u64, topology: Topology, clients: usize, time: Duration) -> Plan {
         let mut random = Rng::with_seed(seed);
         // Each takes a quarter of a second at least.
-        let many = usize::try_from(time.as_millis() / 250).unwrap_or(usize::MAX) + 1;
-        let of_clients = (0..many)
+        let count = usize::try_from(time.as_millis() / 250).unwrap_or(usize::MAX) + 1;
+        let of_clients = (0..count)
             .map(|_| of_client(&mut random, topology, clients))
             .collect();
-        let many = if topology == Topology::File { 0 } else { many };
-        let of_servers = (0..many)
+        let count = if topology == Topology::File { 0 } else { count };
+        let of_servers = (0..count)
             .map(|_| of_server(&mut random, topology))
             .collect();
         Plan {
@@ -153,7 +153,7 @@ impl Plan {
 
 fn of_client(random: &mut Rng, topology: Topology, clients: usize) -> Fault {
     let shares_links = matches!(topology, Topology::Sentinel | Topology::Cluster);
-    let of_links = &OF_LINKS[..OF_LINKS.len() - usize::from(shares_links)];
+    let of_links = &LINK_FAULTS[..LINK_FAULTS.len() - usize::from(shares_links)];
     // A folder is reached without a network, and all its clients have one clock.
     let kind = match random.u8(..if topology == Topology::File { 3 } else { 11 }) {
         0 | 1 => FaultKind::Stop,
@@ -180,9 +180,9 @@ fn of_client(random: &mut Rng, topology: Topology, clients: usize) -> Fault {
 
 fn of_server(random: &mut Rng, topology: Topology) -> Fault {
     let rights: &[&str] = if topology == Topology::Postgres {
-        &rights::TAKEN_ON_POSTGRES
+        &rights::REVOKED_ON_POSTGRES
     } else {
-        &rights::TAKEN
+        &rights::REVOKED
     };
     let forbidden = FaultKind::Forbid(rights[random.usize(..rights.len())]);
     let harmless: &[FaultKind] = match topology {
@@ -215,7 +215,7 @@ fn of_server(random: &mut Rng, topology: Topology) -> Fault {
         .nth(at)
         .copied()
         .unwrap_or(FaultKind::Pause);
-    // These need more time until all is well again.
+    // These stores need more time to recover.
     let pace = if topology.has_consensus() {
         4
     } else {
@@ -223,7 +223,7 @@ fn of_server(random: &mut Rng, topology: Topology) -> Fault {
     };
     let after = scaled_millis(random.u64(200..1_500)) * pace;
     let lasts = ttl().mul_f64(0.1 + 1.4 * random.f64());
-    // As many as there are locks of all kinds.
+    // There are 15 fixed locks, and `victim` must be able to select each.
     Fault {
         after,
         victim: random.usize(..15),
@@ -232,7 +232,7 @@ fn of_server(random: &mut Rng, topology: Topology) -> Fault {
     }
 }
 
-/// What a server of each topology goes through, beside what all do.
+/// Returns the server faults that are specific to a topology.
 fn of_topology(topology: Topology) -> &'static [FaultKind] {
     match topology {
         Topology::Single | Topology::Bare => &[
@@ -271,7 +271,7 @@ fn of_topology(topology: Topology) -> &'static [FaultKind] {
             FaultKind::MoveSlot,
             FaultKind::MoveSlot,
         ],
-        // A minority only, and back without its data only after the longest ttl.
+        // Only a minority fails. A server without its data stays down for the longest ttl.
         Topology::Redlock => &[
             FaultKind::Freeze,
             FaultKind::Freeze,
@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_says_it_all() {
+    fn the_seed_determines_the_plan() {
         let plan = |seed| {
             format!(
                 "{:?}",
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn on_each_topology_there_is_each_of_its_faults() {
+    fn a_long_plan_has_all_faults_of_its_topology() {
         for (topology, count) in [
             (Topology::Single, 21),
             (Topology::Sentinel, 23),

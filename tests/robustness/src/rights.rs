@@ -1,5 +1,5 @@
-//! The user that clients log in to Redis as, and what of its rights is taken away. The harness,
-//! replicas and sentinels are another one, who may do everything at any time.
+//! The clients' ACL user, and the permissions that faults revoke. The harness, replicas and
+//! sentinels log in as another user, which always has all permissions.
 
 use harness::server::Server;
 use redis::cmd;
@@ -8,12 +8,12 @@ use crate::settings::Topology;
 
 const DOCUMENTATION: &str = include_str!("../../../docs/stores/redis.md");
 
-/// The name, by which a link knows the connections of clients, too.
+/// The user's name. Proxies also recognize the connections of clients by it.
 pub(crate) const USER: &str = "locks";
 
-/// What is taken away: one right, of each of which a request needs another part, or all, or the
-/// keys; or nobody can log in any more.
-pub(crate) const TAKEN: [&str; 12] = [
+/// The ACL rules that faults apply. Each revokes one command, all commands or all keys, or disables
+/// the user. The single commands make a script fail at different points.
+pub(crate) const REVOKED: [&str; 12] = [
     "-get",
     "-set",
     "-pttl",
@@ -28,9 +28,9 @@ pub(crate) const TAKEN: [&str; 12] = [
     "off",
 ];
 
-/// What is taken away on PostgreSQL: requests fail at once, or in the middle, or nobody can
-/// connect.
-pub(crate) const TAKEN_ON_POSTGRES: [&str; 8] = [
+/// The privileges that faults revoke on PostgreSQL. Without them, requests fail at once or halfway,
+/// or clients can't connect.
+pub(crate) const REVOKED_ON_POSTGRES: [&str; 8] = [
     "SELECT ON distlock_locks",
     "INSERT ON distlock_locks",
     "UPDATE ON distlock_locks",
@@ -41,7 +41,7 @@ pub(crate) const TAKEN_ON_POSTGRES: [&str; 8] = [
     "CONNECT ON DATABASE postgres",
 ];
 
-/// The user as the documentation has it, word for word: with no right more than it says.
+/// Returns the ACL rules verbatim from the documentation, so that the run proves them sufficient.
 pub(crate) fn rules(topology: Topology) -> &'static str {
     let special = match topology {
         Topology::Sentinel => "+role",
@@ -56,9 +56,9 @@ pub(crate) fn rules(topology: Topology) -> &'static str {
         .expect("the documentation has a user")
 }
 
-/// The URL with which this user comes.
+/// Adds the user's credentials to a URL.
 pub(crate) fn logged_in(url: &str) -> String {
-    // The URL of a PostgreSQL has a user already, who may do everything.
+    // A PostgreSQL URL already names the superuser.
     url.replacen("//postgres@", "//", 1)
         .replacen("://", &format!("://{USER}:password@"), 1)
 }

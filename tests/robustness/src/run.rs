@@ -1,4 +1,5 @@
-//! A run: one topology after the other, from the start of its processes to what is left in the end.
+//! Runs each topology in turn: starts its processes, injects the faults, and checks the final
+//! state.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -28,16 +29,16 @@ use crate::timestamp::Timestamp;
 use crate::world::World;
 use crate::{inject, timeline, watch};
 
-/// What two slow cores may take for a few commands.
+/// The allowance for a few commands on two slow cores.
 const SLACK: Duration = Duration::from_secs(5);
-/// By how much the wall clock of a server is set at most.
-const LARGEST_STEP: Duration = Duration::from_secs(5);
-/// For how long a server remembers who waited, and what a writer that tries again has left.
-const FORGET: Duration = Duration::from_secs(20);
+/// The largest step of a server's wall clock.
+const MAX_CLOCK_STEP: Duration = Duration::from_secs(5);
+/// How long a server keeps the entries of waiters, and of writers that retry.
+const WAITER_EXPIRY: Duration = Duration::from_secs(20);
 /// For how long the clients go on after the last fault. Where they share their links, faults excuse
 /// nearly every leftover lock before that.
 const FAULT_FREE: Duration = Duration::from_secs(3);
-/// By which factor a run in which too little happened is made longer at most.
+/// The largest factor by which a run with too little coverage is extended.
 const MAX_LENGTH: u32 = 4;
 /// How many charges are finished at once in the end.
 const FINISHERS: usize = 8;
@@ -54,7 +55,7 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
     for (topology, time) in topologies {
         let begin = Instant::now();
         let report = repeat_until_conclusive(settings, topology, seed, time).await;
-        tell(&report);
+        print_report(&report);
         verdicts.push(report.verdict(settings.plant));
         println!("  {:.0} s in all", begin.elapsed().as_secs_f64());
     }
@@ -93,7 +94,7 @@ async fn repeat_until_conclusive(
     let mut length = 1;
     let mut repeats = 0;
     loop {
-        let report = one(settings, topology, seed, time * length, repeats).await;
+        let report = run_once(settings, topology, seed, time * length, repeats).await;
         let verdict = report.verdict(settings.plant);
         // A few stalls don't keep calls from happening.
         let is_starved = report.stalled > scaled(time * length) / 10;
@@ -109,7 +110,7 @@ async fn repeat_until_conclusive(
             }
             length *= 2;
         }
-        tell(&report);
+        print_report(&report);
         scale::set(next_scale);
         repeats += 1;
         println!(
@@ -123,15 +124,15 @@ async fn repeat_until_conclusive(
 }
 
 /// Prints a report, with the first violations as timelines.
-fn tell(report: &Report) {
+fn print_report(report: &Report) {
     println!("{report}");
     for violation in report.checked.violations.iter().take(3) {
-        println!("{}", timeline::told(violation, &report.checked));
+        println!("{}", timeline::render(violation, &report.checked));
     }
 }
 
 /// Runs one topology once. `repeat` counts the runs before this one.
-async fn one(
+async fn run_once(
     settings: &Settings,
     topology: Topology,
     seed: u64,
@@ -156,7 +157,7 @@ async fn one(
     let stalled = machine.iter().map(|stall| stall.length()).sum();
     let stalls = Stall::merge([machine, slow_writes].concat());
     journal_effects(folder).expect("the effects can be read");
-    let left = world.leftovers(FORGET + ttl() + scaled(SLACK)).await;
+    let left = world.leftovers(WAITER_EXPIRY + ttl() + scaled(SLACK)).await;
     let left = (!left.is_empty()).then(|| format!("left on the servers: {}", left.join(", ")));
     ended.leftovers.extend(left);
     let read = |name: &str| std::fs::read_to_string(folder.join(name)).unwrap_or_default();
@@ -244,15 +245,15 @@ async fn exercise(
         () = job.watch() => unreachable!("nobody tells it to end"),
     };
     let start = Timestamp::now();
-    let standstill = job.stands_still(calm_since).await;
+    let standstill = job.wait_for_progress(calm_since).await;
     // The job goes on while the clients stop, which can take longer than its history reaches back.
     let (leftovers, mut timeouts) = tokio::select! {
-        stopped = stopped(clients) => stopped,
+        stopped = stop_clients(clients) => stopped,
         () = job.watch() => unreachable!("nobody tells it to end"),
     };
     job.finish().await;
     timeouts.extend(standstill);
-    timeouts.extend(not_free(world).await);
+    timeouts.extend(still_held(world).await);
     timeouts.extend(unfinished(world, folder).await);
     let waits = start..Timestamp::now();
 
@@ -293,9 +294,8 @@ fn lines_of(stalls: &[Stall]) -> String {
     stalls.iter().map(line).collect()
 }
 
-/// Has all clients end. Returns their complaints and crashes, and what they have not given back in
-/// time.
-async fn stopped(clients: Clients) -> (Vec<String>, Vec<String>) {
+/// Stops all clients. Returns their reported errors and crashes, and their resource leaks.
+async fn stop_clients(clients: Clients) -> (Vec<String>, Vec<String>) {
     for client in &clients.all {
         client.child.end_input();
     }
@@ -316,8 +316,8 @@ async fn stopped(clients: Clients) -> (Vec<String>, Vec<String>) {
     (complaints, leaks)
 }
 
-/// The locks that a newcomer can't have within one ttl after the end of all faults.
-async fn not_free(world: &World) -> Vec<String> {
+/// Describes the locks that a new client can't acquire in time after the last fault.
+async fn still_held(world: &World) -> Vec<String> {
     let locks = LockManager::builder()
         .url(world.login_url(&[]))
         .ttl(scaled_millis(3_000))
@@ -327,13 +327,13 @@ async fn not_free(world: &World) -> Vec<String> {
         Ok(locks) => locks,
         Err(why) => return vec![format!("nobody can connect any more: {why}")],
     };
-    let patience = ttl() + scaled(SLACK) + LARGEST_STEP;
+    let timeout = ttl() + scaled(SLACK) + MAX_CLOCK_STEP;
     let mut held = Vec::new();
     let keys = ["x", "rw", "p"]
         .iter()
         .flat_map(|kind| (0..KEYS).map(move |key| format!("{kind}:{key}")));
     for key in keys.chain([JOB.to_owned()]) {
-        match locks.lock(&key).wait(patience).acquire().await {
+        match locks.lock(&key).wait(timeout).acquire().await {
             Ok(guard) => drop(guard.release().await),
             Err(why) => held.push(format!("`{key}` is not free: {why}")),
         }
@@ -374,7 +374,7 @@ async fn unfinished(world: &World, folder: &Path) -> Vec<String> {
                     &locks,
                     &folder,
                     number,
-                    FORGET + LARGEST_STEP + scaled(SLACK),
+                    WAITER_EXPIRY + MAX_CLOCK_STEP + scaled(SLACK),
                 )
                 .await
             }

@@ -1,4 +1,4 @@
-//! What can be set.
+//! The command-line options.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::scale::MAX_SCALE;
 #[derive(Debug, Parser)]
 #[command(name = "robustness")]
 pub(crate) struct Settings {
-    /// How long faults are made, in all.
+    /// For how many minutes faults are injected, over all topologies.
     #[arg(long, default_value_t = 1.0, value_parser = minutes)]
     minutes: f64,
-    /// What the plan is drawn from; without it each run has another.
+    /// The seed of the plan of faults. It is random by default.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
     /// Where the locks are: single, bare, sentinel, cluster, redlock, postgres, mysql, etcd,
@@ -41,7 +41,7 @@ pub(crate) struct Settings {
     pub(crate) keep: Option<PathBuf>,
 }
 
-/// A minute over all topologies is little already; more than a day is a mistake.
+/// Parses `--minutes`. More than a day is taken as a mistake.
 fn minutes(text: &str) -> Result<f64, String> {
     let minutes = text.parse().map_err(|_| "not a number".to_owned())?;
     if (0.1..=1440.0).contains(&minutes) {
@@ -51,7 +51,7 @@ fn minutes(text: &str) -> Result<f64, String> {
     }
 }
 
-/// Each is a process of its own.
+/// Parses `--clients`. The limit is low, because each client is a process.
 fn clients(text: &str) -> Result<usize, String> {
     let clients = text.parse().map_err(|_| "not a number".to_owned())?;
     if (2..=50).contains(&clients) {
@@ -128,7 +128,7 @@ impl Plant {
 }
 
 impl Plant {
-    /// What it breaks, and nothing else that is found shows that it was found.
+    /// Returns the guarantees that this fault breaks. Only their violations count as finding it.
     pub(crate) fn breaks(self) -> &'static [Promise] {
         match self {
             Plant::ReleaseWithoutCheck | Plant::ShortLease | Plant::RenewalErrorIgnored => {
@@ -209,11 +209,11 @@ impl Settings {
         self.keep.clone().or_else(of_failed)
     }
 
-    /// One after the other, each for how long.
+    /// Returns the topologies to run, each with its duration.
     pub(crate) fn topologies(&self) -> Vec<(Topology, Duration)> {
         let topologies = match self.topology {
             Choice::One(topology) => vec![topology],
-            // What is planted is found on one server, if anywhere.
+            // A single server is enough to find a planted fault.
             Choice::All if self.plant.is_some() => vec![Topology::Single],
             Choice::All => Topology::value_variants()
                 .iter()
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_numbers_are_rejected() {
         for wrong in ["-1", "0", "nan", "inf", "1e30", "1e9", "much"] {
             assert!(
                 parsed(&[&format!("--minutes={wrong}")]).is_none(),

@@ -9,29 +9,29 @@ use crate::loss::Loss;
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// So much before and after is shown.
-const AROUND: Duration = Duration::from_millis(800);
+/// How much time a timeline shows before and after its violation.
+const MARGIN: Duration = Duration::from_millis(800);
 
-/// What there is to be seen around a violation.
-struct Scene<'a> {
+/// The holds and events around a violation.
+struct Window<'a> {
     from: Timestamp,
     to: Timestamp,
     holds: Vec<&'a Hold>,
     events: Vec<&'a Event>,
 }
 
-impl<'a> Scene<'a> {
-    fn of(violation: &Violation, checked: &'a Checked) -> Scene<'a> {
+impl<'a> Window<'a> {
+    fn of(violation: &Violation, checked: &'a Checked) -> Window<'a> {
         let (from, to) = (
-            violation.at.saturating_sub(scaled(AROUND)),
-            violation.at.saturating_add(scaled(AROUND)),
+            violation.at.saturating_sub(scaled(MARGIN)),
+            violation.at.saturating_add(scaled(MARGIN)),
         );
         let holds = checked
             .holds
             .iter()
             .filter(|hold| hold.key == violation.key && hold.to >= from && hold.from <= to);
         let holds: Vec<&Hold> = holds.collect();
-        let is_part = |event: &&Event| match &event.what {
+        let is_relevant = |event: &&Event| match &event.what {
             What::Fault(_) | What::Lost(_) => true,
             What::Late { key, .. }
             | What::Saved { key, .. }
@@ -48,8 +48,8 @@ impl<'a> Scene<'a> {
             .events
             .iter()
             .filter(|event| (from..=to).contains(&event.at))
-            .filter(is_part);
-        Scene {
+            .filter(is_relevant);
+        Window {
             from,
             to,
             events: shown.collect(),
@@ -64,10 +64,10 @@ impl<'a> Scene<'a> {
 
 /// Returns the timeline: one line for each beginning and end of a holder, and for each thing that
 /// failed.
-pub(crate) fn told(violation: &Violation, checked: &Checked) -> String {
-    let scene = Scene::of(violation, checked);
+pub(crate) fn render(violation: &Violation, checked: &Checked) -> String {
+    let window = Window::of(violation, checked);
     let mut lines: Vec<(Timestamp, String)> = Vec::new();
-    for hold in &scene.holds {
+    for hold in &window.holds {
         lines.push((
             hold.from,
             format!("{} holds `{}` ({})", hold.token, hold.key, hold.kind),
@@ -75,7 +75,7 @@ pub(crate) fn told(violation: &Violation, checked: &Checked) -> String {
         lines.push((hold.to, format!("{} has done its last step", hold.token)));
     }
     lines.extend(
-        scene
+        window
             .events
             .iter()
             .filter_map(|event| Some((event.at, line(event)?))),
@@ -85,7 +85,7 @@ pub(crate) fn told(violation: &Violation, checked: &Checked) -> String {
     for (at, line) in lines {
         let mark = if at == violation.at { ">" } else { " " };
         // Writing to a string can't fail.
-        let _ = writeln!(text, "{mark} {:>7.3} s  {line}", scene.seconds(at));
+        let _ = writeln!(text, "{mark} {:>7.3} s  {line}", window.seconds(at));
     }
     text
 }
@@ -140,7 +140,7 @@ mod tests {
         let holders = "100000000 start 0.1/1/k x k\n300000000 start 0.2/2/k x k\n400000000 step 0.1/1/k x k\n";
         let checked = check(journal, holders);
         let violation = checked.violations.first().expect("an overlap");
-        let text = told(violation, &checked);
+        let text = render(violation, &checked);
         for part in [
             "VIOLATION: 0.2/2/k (x) held `k` beside 0.1/1/k (x)",
             "0.100 s  0.1/1/k holds",

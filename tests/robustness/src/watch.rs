@@ -1,5 +1,4 @@
-//! Looks at all that stands on the server all the time, and writes down what the locks are, and
-//! until when they stand.
+//! The watcher, which polls the store and journals each lock with its expiry.
 
 use std::time::Duration;
 
@@ -13,21 +12,20 @@ use crate::settings::Topology;
 use crate::timestamp::Timestamp;
 use crate::world::World;
 
-/// Between two looks: many within one lease.
+/// The pause between two snapshots. Many of them fit into one lease.
 pub(crate) const PAUSE: Duration = Duration::from_millis(10);
-/// Between two lists, each of which takes many requests.
+/// The pause between two lists. It is longer, because a list takes many requests.
 pub(crate) const LIST_PAUSE: Duration = Duration::from_millis(100);
 
-/// The longest expiry that anything has, of fencing tokens: an hour, and what the server's clock
-/// may be set back by, from five seconds ahead to five behind.
-const LONGEST: i64 = (60 * 60 + 11) * 1_000;
+/// The longest valid ttl, which is that of fencing tokens: an hour, plus a step of the server's
+/// clock from 5 s ahead to 5 s behind.
+const MAX_TTL_MILLIS: i64 = (60 * 60 + 11) * 1_000;
 /// A running mark is kept for its horizon on top of that. The horizon is a minute, and doubles once
 /// if a body runs for 20 s.
-const LONGEST_HORIZON: i64 = 2 * 60 * 1_000;
+const MAX_HORIZON_MILLIS: i64 = 2 * 60 * 1_000;
 
-/// What stands in Redis at one moment: the time, and for each name its expiry and what it has: one
-/// value, or members and scores.
-const LOOK: &str = "
+/// Takes an atomic snapshot of Redis. Returns the server's time, and an [`Entry`] for each key.
+const SNAPSHOT_SCRIPT: &str = "
     local time, all = redis.call('TIME'), {}
     -- There may be thousands of saved results. One is of interest only if it has no expiry.
     local function matters(name)
@@ -48,18 +46,18 @@ const LOOK: &str = "
     return {time[1] * 1000 + math.floor(time[2] / 1000), all}
 ";
 
-/// A name on the server, its expiry in milliseconds, and what it has.
+/// A key's name, its ttl in milliseconds, and either its value or its members and scores.
 pub(crate) type Entry = (String, i64, Vec<String>);
 
-/// Never ends. A single server is read directly: that gives a snapshot with all its names, and
-/// doesn't rely on distlock.
+/// Polls the store forever. A single server is read directly, which gives a snapshot of all its
+/// keys and doesn't rely on distlock.
 pub(crate) async fn watch(world: &World) {
     loop {
         // The connection ends with the server.
         if let Some(backend) = world.backend() {
             backend.watch(world).await;
         } else if matches!(world.topology, Topology::Single | Topology::Bare) {
-            let _ = look_into_redis(world, &world.servers()[0].url()).await;
+            let _ = poll_snapshots(world, &world.servers()[0].url()).await;
         } else {
             let _ = list_locks(world).await;
         }
@@ -86,7 +84,7 @@ pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
                     world.journal.note_at(
                         now,
                         "-",
-                        &stands(&lock.key, token, &holder.owner, until),
+                        &holder_line(&lock.key, token, &holder.owner, until),
                     );
                 }
             }
@@ -97,21 +95,21 @@ pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
 
 /// The journal's line for a holder. An unknown owner may have any name, and must not break the
 /// line.
-fn stands(key: &str, token: &str, owner: &str, until: Timestamp) -> String {
+fn holder_line(key: &str, token: &str, owner: &str, until: Timestamp) -> String {
     format!(
         "stands {key} {token} {} {until}",
         owner.replace(char::is_whitespace, "_")
     )
 }
 
-async fn look_into_redis(world: &World, url: &str) -> redis::RedisResult<()> {
+async fn poll_snapshots(world: &World, url: &str) -> redis::RedisResult<()> {
     let mut connection = redis::Client::open(url)?
         .get_multiplexed_async_connection()
         .await?;
     loop {
         let sent = Timestamp::now();
         let (time, mut entries): (i64, Vec<Entry>) = cmd("EVAL")
-            .arg(LOOK)
+            .arg(SNAPSHOT_SCRIPT)
             .arg(0)
             .query_async(&mut connection)
             .await?;
@@ -137,7 +135,7 @@ fn tagged(name: &str) -> String {
 
 /// Journals a snapshot of the store, which was requested at `sent`.
 pub(crate) fn note(world: &World, sent: Timestamp, time: i64, entries: &[Entry]) {
-    // The server has looked before this, so a lock ends no later than is counted from now.
+    // The snapshot was taken before now, so expiries that count from now are upper bounds.
     let now = Timestamp::now();
     let lines = entries.iter().flat_map(|entry| lines(entry, time, now));
     for line in std::iter::once(format!("looked {sent}")).chain(lines) {
@@ -145,15 +143,15 @@ pub(crate) fn note(world: &World, sent: Timestamp, time: i64, entries: &[Entry])
     }
 }
 
-/// What there is to say of one name, where the server's clock and that of all processes say so.
-fn lines((name, millis, has): &Entry, time: i64, now: Timestamp) -> Vec<String> {
+/// Returns the journal's lines for one entry. `time` is the server's clock in milliseconds.
+fn lines((name, millis, values): &Entry, time: i64, now: Timestamp) -> Vec<String> {
     let mut lines = Vec::new();
     let horizon = if name.contains(MARK) {
-        LONGEST_HORIZON
+        MAX_HORIZON_MILLIS
     } else {
         0
     };
-    if !(0..=LONGEST + horizon).contains(millis) {
+    if !(0..=MAX_TTL_MILLIS + horizon).contains(millis) {
         lines.push(format!("endless {name} ({millis} ms)"));
     }
     let Some(key) = name
@@ -183,9 +181,9 @@ fn lines((name, millis, has): &Entry, time: i64, now: Timestamp) -> Vec<String> 
         );
         // On Redis, the time of the request follows the token.
         let token = head.split_once("--").map_or(head, |(token, _)| token);
-        lines.push(stands(key, token, owner, until));
+        lines.push(holder_line(key, token, owner, until));
     };
-    match &has[..] {
+    match &values[..] {
         [value] => add(value, forever(*millis)),
         shares => {
             for share in shares.chunks_exact(2) {
@@ -205,12 +203,12 @@ fn lines((name, millis, has): &Entry, time: i64, now: Timestamp) -> Vec<String> 
 mod tests {
     use super::*;
 
-    fn told(name: &str, millis: i64, has: &[&str]) -> Vec<String> {
+    fn journaled(name: &str, millis: i64, values: &[&str]) -> Vec<String> {
         lines(
             &(
                 name.to_owned(),
                 millis,
-                has.iter().map(|part| (*part).to_owned()).collect(),
+                values.iter().map(|part| (*part).to_owned()).collect(),
             ),
             1_000,
             Timestamp::from_millis(5),
@@ -228,15 +226,16 @@ mod tests {
 
     #[test]
     fn only_a_mark_is_kept_for_a_horizon_more() {
-        let is_endless =
-            |key: &str, millis| !told(&format!("lock:{{{key}}}:result"), millis, &[]).is_empty();
+        let is_endless = |key: &str, millis| {
+            !journaled(&format!("lock:{{{key}}}:result"), millis, &[]).is_empty()
+        };
         let mark = "charge:1%distlock.mark";
-        assert!(!is_endless(mark, LONGEST + 60_000) && is_endless(mark, 2 * LONGEST));
-        assert!(is_endless("charge:1", LONGEST + 60_000));
+        assert!(!is_endless(mark, MAX_TTL_MILLIS + 60_000) && is_endless(mark, 2 * MAX_TTL_MILLIS));
+        assert!(is_endless("charge:1", MAX_TTL_MILLIS + 60_000));
     }
 
     #[test]
-    fn a_lock_stands_with_its_token_and_its_owner_whatever_sign_it_has() {
+    fn token_and_owner_are_parsed_with_any_suffix() {
         for value in [
             "t/client-7",
             "t/client-7/",
@@ -244,7 +243,7 @@ mod tests {
             "t--17/client-7/",
         ] {
             assert_eq!(
-                told("lock:{x:1}", 100, &[value]),
+                journaled("lock:{x:1}", 100, &[value]),
                 ["stands x:1 t client-7 106000000"]
             );
         }
@@ -252,16 +251,19 @@ mod tests {
 
     #[test]
     fn a_lock_with_a_foreign_value_is_journaled() {
-        assert_eq!(told("lock:{x:1}", 100, &["t"]), ["stands x:1 t  106000000"]);
         assert_eq!(
-            told("lock:{x:1}", 100, &["t/a b"]),
+            journaled("lock:{x:1}", 100, &["t"]),
+            ["stands x:1 t  106000000"]
+        );
+        assert_eq!(
+            journaled("lock:{x:1}", 100, &["t/a b"]),
             ["stands x:1 t a_b 106000000"]
         );
     }
 
     #[test]
-    fn of_several_shares_each_has_its_own_end() {
-        let has = [
+    fn each_share_has_its_own_expiry() {
+        let values = [
             "r:t/client-7",
             "1099",
             "p3:u/client-8",
@@ -273,21 +275,24 @@ mod tests {
             "stands rw:1 t client-7 105000000",
             "stands rw:1 u client-8 55000000",
         ];
-        assert_eq!(told("lock:{rw:1}", 100, &has), lines);
+        assert_eq!(journaled("lock:{rw:1}", 100, &values), lines);
     }
 
     #[test]
-    fn whatever_has_no_end_is_told_of() {
+    fn entries_without_an_expiry_are_journaled() {
         assert_eq!(
-            told("lock:{x:1}:fence", -1, &["7"]),
+            journaled("lock:{x:1}:fence", -1, &["7"]),
             ["endless lock:{x:1}:fence (-1 ms)"]
         );
-        assert_eq!(told("lock:{x:1}:line", 2 * LONGEST, &["a", "1"]).len(), 1);
-        assert!(told("lock:{x:1}:fence", LONGEST, &["7"]).is_empty());
+        assert_eq!(
+            journaled("lock:{x:1}:line", 2 * MAX_TTL_MILLIS, &["a", "1"]).len(),
+            1
+        );
+        assert!(journaled("lock:{x:1}:fence", MAX_TTL_MILLIS, &["7"]).is_empty());
         let lines = [
             "endless lock:{x:1} (-1 ms)".to_owned(),
             format!("stands x:1 t client-7 {}", u64::MAX),
         ];
-        assert_eq!(told("lock:{x:1}", -1, &["t/client-7"]), lines);
+        assert_eq!(journaled("lock:{x:1}", -1, &["t/client-7"]), lines);
     }
 }

@@ -1,4 +1,5 @@
-//! The servers: of one topology, and one more that nothing happens to.
+//! The servers of a run: those of its topology, and one fault-free Redis for registers and
+//! counters.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,13 +22,13 @@ use crate::scale::scaled;
 use crate::settings::Topology;
 use crate::timestamp::Timestamp;
 
-/// After a fault, servers that agree again on who does what: sentinels look at a server that is not
-/// what they take it for for up to half a minute.
-const SETTLED: Duration = Duration::from_secs(90);
+/// The time limit for servers to agree on their roles after a fault. Sentinels may take 30 s to
+/// correct a server with an unexpected role.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// How long a client takes at most to leave a primary that was replaced: a second and a half, as
-/// documented, and as long as it is stopped meanwhile.
-const HEARD: Duration = Duration::from_secs(4);
+/// How long a client may take to leave a replaced primary: the documented 1.5 s, plus any pause of
+/// its process.
+const FAILOVER_DISCOVERY: Duration = Duration::from_secs(4);
 
 /// How many independent servers there are under Redlock.
 const SERVERS: usize = 5;
@@ -38,12 +39,12 @@ pub(crate) struct World {
     pub(crate) topology: Topology,
     pub(crate) journal: Journal,
     pub(crate) store: Server,
-    /// The ways of all clients, where they are told the addresses of servers. There each server
-    /// announces a proxy. Replicas and sentinels come by it, too, and are told apart by the user's
-    /// name, so that either can be cut off alone ([`Server::link`] is the others' way). The bus of
-    /// a cluster has proxies of its own.
+    /// The links that all clients share, on topologies where they discover the servers. Each server
+    /// then announces a proxy. Replicas and sentinels use that proxy, too ([`Server::link`]). The
+    /// user name separates their connections from the clients', so that each group can be
+    /// partitioned alone. A cluster bus has its own proxies.
     shared: Vec<Proxy>,
-    /// How many replicas have to confirm a lock: a part of the seed.
+    /// How many replicas have to confirm a lock. The seed determines it.
     pub(crate) acks: u32,
     /// Whether servers and clients have clocks that can be set.
     pub(crate) has_clock_faults: bool,
@@ -177,7 +178,7 @@ impl World {
         }
     }
 
-    /// Those of the ways that all clients share that are hit together: all, or one.
+    /// Returns the shared links that a fault hits: all for victim 0, and otherwise one.
     pub(crate) fn shared(&self, victim: usize) -> &[Proxy] {
         if victim == 0 {
             &self.shared
@@ -186,8 +187,8 @@ impl World {
         }
     }
 
-    /// The ways of one client to the servers, each of which can fail. None where all clients share
-    /// them.
+    /// Starts one client's proxies, one for each server. Returns none if the clients share their
+    /// links.
     pub(crate) async fn links(&self) -> Vec<Proxy> {
         let mut links = Vec::new();
         match &self.servers {
@@ -206,7 +207,7 @@ impl World {
         links
     }
 
-    /// The URL of the locks, over such ways, or over none.
+    /// Returns the store's URL through `links`, or the direct URL if there are none.
     pub(crate) fn url(&self, links: &[Proxy]) -> String {
         let plain = || self.servers().iter().map(Server::url).collect::<Vec<_>>();
         let urls = if links.is_empty() {
@@ -242,7 +243,7 @@ impl World {
         }
     }
 
-    /// The same for the clients' user.
+    /// Like [`Self::url`], with the credentials of the clients' user.
     pub(crate) fn login_url(&self, links: &[Proxy]) -> String {
         if self.topology.has_consensus()
             || matches!(self.topology, Topology::File | Topology::Mysql)
@@ -253,13 +254,13 @@ impl World {
         }
     }
 
-    /// What each request for a lock has in it, and no other request.
-    pub(crate) fn in_requests(&self) -> &'static str {
+    /// Returns a text by which a proxy recognizes lock requests.
+    pub(crate) fn request_marker(&self) -> &'static str {
         match self.topology {
             // A prepared statement has no SQL in it, but a token: a UUID of version 4.
             Topology::Postgres | Topology::Zookeeper => "-4",
             Topology::Mysql => "COMMIT",
-            // TLS shows nothing.
+            // The proxy can't read TLS, so any request matches.
             Topology::Kubernetes => "",
             _ => "lock:",
         }
@@ -269,7 +270,7 @@ impl World {
         self.journal.note("-", what);
     }
 
-    /// The servers that take writes, as far as they say so themselves.
+    /// Returns the servers that report themselves as primaries.
     pub(crate) async fn primaries(&self) -> Vec<&Server> {
         let mut primaries = Vec::new();
         for server in self.servers() {
@@ -300,7 +301,7 @@ impl World {
                 .iter()
                 .flat_map(|kind| (0..KEYS).map(move |key| format!("{kind}:{key}")))
             {
-                // Who does not have the slot says who has it.
+                // A node that doesn't own the slot replies with a redirection error.
                 if server
                     .query::<bool>(cmd("EXISTS").arg(format!("lock:{{{key}}}")))
                     .await
@@ -313,13 +314,13 @@ impl World {
         locks
     }
 
-    /// Has another server take the place of a primary, by command.
+    /// Starts a manual failover of a primary.
     pub(crate) async fn fail_over(&self, primary: &Server, victim: usize) {
         match &self.servers {
             Servers::Plain(_) | Servers::Other(_) => {}
             Servers::Guarded(guarded) => {
                 let failover = cmd("SENTINEL").arg("FAILOVER").arg(SERVICE).clone();
-                // It refuses while one is under way, or where it knows of no sound replica.
+                // A sentinel refuses during another failover, or without a healthy replica.
                 let _ = guarded.sentinels[victim % guarded.sentinels.len()]
                     .query::<()>(&failover)
                     .await;
@@ -328,7 +329,7 @@ impl World {
                 let mut failover = cmd("CLUSTER");
                 failover.arg("FAILOVER");
                 if victim.is_multiple_of(2) {
-                    // As if the primary were dead: it is not asked for what it has granted last.
+                    // With `FORCE`, the replica doesn't wait for the primary's last writes.
                     failover.arg("FORCE");
                 }
                 let id = primary
@@ -351,9 +352,9 @@ impl World {
         }
     }
 
-    /// Waits until another server has taken the place of a primary, and everybody can know it:
-    /// until then clients are led to this one, if it answers.
-    pub(crate) async fn is_replaced(&self, primary: &Server) {
+    /// Waits until a primary has a successor that all clients can discover. Until then, they are
+    /// still routed to the old primary, if it answers.
+    pub(crate) async fn wait_for_successor(&self, primary: &Server) {
         let is_replaced = async || {
             let mut names = Vec::new();
             for sentinel in self.sentinels() {
@@ -365,11 +366,11 @@ impl World {
                 && names.len() == self.sentinels().len()
                 && !names.contains(&primary.announced())
         };
-        within(SETTLED, "a successor", is_replaced).await;
+        within(CONVERGENCE_TIMEOUT, "a successor", is_replaced).await;
     }
 
-    /// Cuts a primary off from its replicas, and from sentinels or other nodes, and not from
-    /// clients; or mends that.
+    /// Partitions a primary from its replicas, and from sentinels or other nodes, or heals that
+    /// partition. Clients still reach the primary.
     pub(crate) fn isolate(&self, primary: &Server, is_cut_off: bool) {
         match &self.servers {
             Servers::Plain(_) | Servers::Other(_) => {}
@@ -398,18 +399,18 @@ impl World {
         }
     }
 
-    /// Waits until no client is at a primary any more that was replaced.
-    pub(crate) async fn is_left(&self, primary: &Server) {
-        self.is_replaced(primary).await;
+    /// Waits until a primary is replaced, and all clients have disconnected from it.
+    pub(crate) async fn wait_until_drained(&self, primary: &Server) {
+        self.wait_for_successor(primary).await;
         let is_empty = async || {
             let clients = primary
                 .query::<String>(cmd("CLIENT").arg("LIST").arg("TYPE").arg("normal"))
                 .await;
             clients.is_ok_and(|clients| !clients.contains(&format!("user={} ", rights::USER)))
         };
-        // How long clients may take to hear of it.
+        // Clients have only a limited time to discover the failover.
         let begin = std::time::Instant::now();
-        while begin.elapsed() < scaled(HEARD) && !is_empty().await {
+        while begin.elapsed() < scaled(FAILOVER_DISCOVERY) && !is_empty().await {
             sleep(Duration::from_millis(50)).await;
         }
     }
@@ -426,7 +427,7 @@ impl World {
         };
         let slot = cluster.slot(&lock).await;
         for (at, from) in primaries.iter().enumerate() {
-            // Who does not have the slot says who has it.
+            // A node that doesn't own the slot replies with a redirection error.
             if from
                 .query::<bool>(cmd("EXISTS").arg(format!("lock:{{{lock}}}")))
                 .await
@@ -436,7 +437,7 @@ impl World {
             }
             let to = primaries[(at + 1) % primaries.len()];
             cluster.begin_move(slot, from, to).await;
-            // For a while, what is new comes to the other one.
+            // During the migration, new keys go to the target node.
             sleep(lasts / 2).await;
             cluster.move_keys(slot, from, to).await;
             sleep(lasts / 2).await;
@@ -444,8 +445,8 @@ impl World {
         }
     }
 
-    /// Waits until there are as many primaries as there are to be, and everybody knows them.
-    pub(crate) async fn settles(&self) {
+    /// Waits until the topology has the expected number of primaries, and all nodes agree on them.
+    pub(crate) async fn wait_until_converged(&self) {
         match &self.servers {
             Servers::Plain(_) | Servers::Other(_) => {}
             Servers::Guarded(guarded) => {
@@ -464,7 +465,12 @@ impl World {
                     let info = primary.info("replication").await.unwrap_or_default();
                     info.matches("state=online").count() == guarded.servers.len() - 1
                 };
-                within(SETTLED, "one primary that all sentinels name", settled).await;
+                within(
+                    CONVERGENCE_TIMEOUT,
+                    "one primary that all sentinels name",
+                    settled,
+                )
+                .await;
             }
             Servers::Cluster(cluster) => {
                 let settled = || async {
@@ -482,13 +488,13 @@ impl World {
                     }
                     self.primaries().await.len() == PRIMARIES
                 };
-                within(SETTLED, "a cluster that is whole", settled).await;
+                within(CONVERGENCE_TIMEOUT, "a cluster that is whole", settled).await;
             }
         }
     }
 
-    /// What is left on the servers, once it is time for nothing to be left, or nothing.
-    pub(crate) async fn leftovers(&self, patience: Duration) -> Vec<String> {
+    /// Waits until the store has no short-lived entries. Returns those that remain after `timeout`.
+    pub(crate) async fn leftovers(&self, timeout: Duration) -> Vec<String> {
         let left = async || {
             let mut left = Vec::new();
             for server in self.servers() {
@@ -509,16 +515,16 @@ impl World {
         let begin = std::time::Instant::now();
         loop {
             let left = left().await;
-            if left.is_empty() || begin.elapsed() > patience {
+            if left.is_empty() || begin.elapsed() > timeout {
                 return left;
             }
             sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Has the servers answer again before anything else is asked of them.
-    pub(crate) async fn answers(&self, server: &Server) {
-        within(SETTLED, "a server to answer", || async {
+    /// Waits until a server answers again.
+    pub(crate) async fn wait_until_ready(&self, server: &Server) {
+        within(CONVERGENCE_TIMEOUT, "a server to answer", || async {
             server.info("server").await.is_some()
         })
         .await;

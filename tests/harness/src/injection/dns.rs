@@ -22,7 +22,7 @@ pub struct MovingName {
 }
 
 impl MovingName {
-    /// Takes the addresses of two servers. The name leads to the first one.
+    /// Creates a name for two servers' addresses. It initially resolves to the first server.
     pub async fn new(first: String, second: String) -> MovingName {
         let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
         let name = MovingName {
@@ -52,7 +52,7 @@ impl MovingName {
         ]
     }
 
-    /// Lets the name lead to the second server. Open connections stay where they are.
+    /// Points the name to the second server. Open connections aren't affected.
     pub fn move_to_second(&self) {
         self.answer(ADDRESSES[1]);
     }

@@ -55,8 +55,7 @@ impl FakeClock {
         ]
     }
 
-    /// Sets the child's wall clock so many seconds off the real one, from its next look at the
-    /// clock on.
+    /// Sets the offset of the child's wall clock from the real time. It applies from the next read.
     pub fn jump_to(&self, seconds: i64) {
         // Renamed into place, so that the child never reads half of it.
         let draft = self.folder.path().join("draft");
@@ -69,7 +68,7 @@ impl FakeClock {
     }
 }
 
-/// Debian puts the library under a folder named after the architecture.
+/// Finds libfaketime. Debian puts it in a folder named after the architecture.
 fn find() -> Option<PathBuf> {
     let folders = std::fs::read_dir("/usr/lib")
         .ok()?

@@ -20,7 +20,7 @@ use self::link::{Link, State, Trigger, listen};
 use crate::servers::redis::server::{Server, free_port};
 use crate::waiting::eventually::soon;
 
-/// What can be held back or slowed.
+/// A direction of the traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     Requests,
@@ -40,18 +40,17 @@ pub enum Trip {
     ResetThenLate(Duration),
     /// The server never gets the command, and nobody is told: the connection stays open and silent.
     Silence,
-    /// The server gets the command this much later, and what is sent behind it, as where packets
-    /// are lost.
+    /// The command and all data after it are delayed by this time, as after packet loss.
     Late(Duration),
-    /// The server gets the command, and its reply comes this much later, and what is answered
-    /// behind it.
+    /// The server gets the command at once. Its reply and all later replies are delayed by this
+    /// time.
     LateReply(Duration),
     /// The server never gets the command. The proxy answers with what this function makes of it,
     /// and falls silent.
     Answer(fn(&[u8]) -> Vec<u8>),
 }
 
-/// A proxy before a server, which passes everything on until told otherwise.
+/// A proxy in front of a server. It forwards all traffic until a fault is injected.
 pub struct Proxy {
     address: SocketAddr,
     url: String,
@@ -64,7 +63,7 @@ impl Proxy {
         Self::start_on(free_port(), server).await
     }
 
-    /// The same before a Postgres.
+    /// Starts a proxy in front of a PostgreSQL server.
     #[cfg(feature = "postgres")]
     pub async fn before_postgres(server: &crate::servers::postgres::Postgres) -> Self {
         let mut proxy = Self::start_before(server.address(), free_port()).await;
@@ -72,19 +71,19 @@ impl Proxy {
         proxy
     }
 
-    /// The same on a port that was chosen before.
+    /// Starts a proxy on the given port, in front of a Redis server.
     pub(crate) async fn start_on(port: u16, server: &Server) -> Self {
         let mut proxy = Self::start_before(server.address(), port).await;
         proxy.url = server.url_at(&proxy.address());
         proxy
     }
 
-    /// The same before any other address.
+    /// Starts a proxy on the given port, in front of any address.
     pub async fn start_before(server: String, port: u16) -> Self {
         Self::start_at(([127, 0, 0, 1], port).into(), server).await
     }
 
-    /// The same at any loopback address.
+    /// Starts a proxy that listens on the given loopback address.
     pub async fn start_at(address: SocketAddr, server: String) -> Self {
         let link = Arc::new(Link::new(server));
         let (address, acceptor) = listen(address, link.clone()).await;
@@ -96,9 +95,9 @@ impl Proxy {
         }
     }
 
-    /// Makes a link of its own, at the same address, of the connections to come that have `text` in
-    /// what they send first, e.g. the name of a user. It fails for itself, but for
-    /// [`Self::refuse`], which is up to this one.
+    /// Returns a separate proxy at the same address, for new connections whose first bytes contain
+    /// `text`, such as a user name. Its faults are independent, except for [`Self::refuse`], which
+    /// only the original proxy controls.
     pub fn split(&self, text: &str) -> Self {
         let link = Arc::new(Link::new(self.link.server.lock().unwrap().clone()));
         self.link
@@ -124,41 +123,41 @@ impl Proxy {
         self.url.clone()
     }
 
-    /// Leads new connections to another server, as a name does after a failover. Those there are
-    /// stay where they are.
+    /// Routes new connections to another server, as DNS does after a failover. Open connections
+    /// aren't affected.
     pub fn lead_to(&self, server: &Server) {
         *self.link.server.lock().unwrap() = server.address();
     }
 
-    /// Black hole: nothing passes any more in either direction, on the connections there are and on
-    /// new ones, and nobody is told. What was sent meanwhile arrives after [`Self::pass`].
+    /// Silently holds back all traffic, on open and new connections. The buffered data arrives
+    /// after [`Self::pass`].
     pub fn blackhole(&self) {
         self.hold(Way::Requests);
         self.hold(Way::Replies);
     }
 
-    /// Holds back what goes one way.
+    /// Holds back the traffic in one direction.
     pub fn hold(&self, way: Way) {
         self.link
             .state
             .send_modify(|state| state.flow_mut(way).held = true);
     }
 
-    /// What goes one way takes this much longer.
+    /// Adds latency in one direction.
     pub fn delay(&self, way: Way, time: Duration) {
         self.link
             .state
             .send_modify(|state| state.flow_mut(way).delay = time);
     }
 
-    /// What goes one way shares this bandwidth, over all connections.
+    /// Limits the total bandwidth of all connections in one direction.
     pub fn throttle(&self, way: Way, bytes_per_second: u32) {
         self.link
             .state
             .send_modify(|state| state.flow_mut(way).bytes_per_second = Some(bytes_per_second));
     }
 
-    /// Lets everything pass again at once, what was held back included.
+    /// Resumes normal forwarding, and delivers the buffered data.
     pub fn pass(&self) {
         self.link.state.send_modify(|state| {
             *state = State {
@@ -168,9 +167,8 @@ impl Proxy {
         });
     }
 
-    /// Closes the connections there are with a reset, and drops what is held back on them. After
-    /// `hold(Way::Replies)`, the server did what it was asked and the client never hears of it. New
-    /// connections are not touched.
+    /// Resets the open connections, and drops their buffered data. After `hold(Way::Replies)`, this
+    /// loses the replies to commands that the server has run. New connections aren't affected.
     pub fn reset(&self) {
         self.link.state.send_modify(|state| state.resets += 1);
     }
@@ -182,7 +180,7 @@ impl Proxy {
             .send_modify(|state| (state.resets, state.is_silent) = (state.resets + 1, true));
     }
 
-    /// Refuses connections and resets those there are, until [`Self::accept`].
+    /// Refuses new connections until [`Self::accept`], and resets the open ones.
     pub async fn refuse(&self) {
         let acceptor = self.acceptor.lock().unwrap().take();
         if let Some(acceptor) = acceptor {
@@ -198,8 +196,8 @@ impl Proxy {
         *self.acceptor.lock().unwrap() = Some(acceptor);
     }
 
-    /// Lets `to_pass` commands that contain `text` (in any case of letters) pass, and trips at the
-    /// next one, once.
+    /// Arms a one-time fault. The proxy forwards `to_pass` commands that contain `text`, ignoring
+    /// case, and applies `trip` to the next one.
     pub fn arm(&self, text: &str, to_pass: u32, trip: Trip) {
         *self.link.trigger.lock().unwrap() = Some(Trigger {
             text: text.to_lowercase(),

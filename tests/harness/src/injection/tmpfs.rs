@@ -39,7 +39,7 @@ impl Tmpfs {
         self.folder.path()
     }
 
-    /// The words before a command that is to see this file system.
+    /// Returns the command prefix that runs a program in this file system's namespace.
     pub fn enter(&self) -> Vec<String> {
         let id = self.keeper.id();
         words(&format!(

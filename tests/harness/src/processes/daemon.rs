@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::processes::tied;
 
-/// Several JVMs may start at once on a busy machine.
+/// The startup timeout. It is long, because several JVMs may start at once on a busy machine.
 const START: Duration = Duration::from_secs(110);
 
 pub struct Daemon {

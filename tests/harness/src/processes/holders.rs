@@ -23,26 +23,26 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// What the clock of all processes says, in nanoseconds.
+/// Returns `CLOCK_MONOTONIC` in nanoseconds. All processes of a machine share that clock.
 pub fn now() -> u64 {
     let time = clock_gettime(ClockId::Monotonic);
     let seconds = u64::try_from(time.tv_sec).unwrap();
     seconds * 1_000_000_000 + u64::try_from(time.tv_nsec).unwrap()
 }
 
-/// Who else may hold a key beside this one.
+/// The mode in which a key is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Nobody.
+    /// An exclusive lock, or a write lock.
     Exclusive,
-    /// Readers.
+    /// A read lock, which other readers may share.
     Reader,
-    /// So many in all.
+    /// A permit of a semaphore with this many permits.
     Permits(usize),
 }
 
 impl Kind {
-    /// Whether all of these may hold a key at once.
+    /// Returns whether holders of these kinds may hold one key at the same time.
     pub fn go_together(kinds: &[Kind]) -> bool {
         kinds.len() < 2
             || kinds.iter().all(|kind| *kind == Kind::Reader)
@@ -83,7 +83,7 @@ impl FromStr for Kind {
     }
 }
 
-/// The log, for those who hold.
+/// A writer of the log of holders.
 pub struct Log(PathBuf);
 
 impl Log {
@@ -91,7 +91,7 @@ impl Log {
         Self(path.as_ref().to_owned())
     }
 
-    /// Says that the caller holds `key` from now on, under a token that nobody else has.
+    /// Records that the caller holds `key` from now on. `token` must be unique.
     pub fn start_as(&self, kind: Kind, key: &str, token: &str) -> Holder {
         let stamp = now();
         let file = OpenOptions::new()
@@ -117,7 +117,7 @@ impl Log {
     }
 }
 
-/// One who holds a key: as long as this value lives.
+/// A holder of a key. Dropping it writes the `end` line.
 pub struct Holder {
     file: File,
     kind: Kind,
@@ -126,10 +126,10 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Says that the body does something now. Returns whether that counts: not if the process was
-    /// interrupted in the middle of it.
+    /// Records a step of the body. Returns `false` if a pause of the process has interrupted the
+    /// step, which then doesn't count.
     pub fn step(&self) -> bool {
-        // First the stamp: what delays the write doesn't delay the act.
+        // Read the clock first, so that a slow write doesn't make the step look late.
         let stamp = now();
         let counts = !interrupted(stamp);
         self.write(stamp, if counts { "step" } else { "interrupted" });
@@ -152,13 +152,12 @@ thread_local! {
     static POLL_BEGAN: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 
-/// Longer than any step takes from the poll of a call to the stamp, shorter than any pause that a
-/// test makes, and less than the drift that a lease of half a second allows for.
+/// The time from the start of a poll after which a step counts as interrupted. It is longer than a
+/// normal step, and shorter than both any injected pause and the drift allowance of a 500 ms lease.
 const INTERRUPTION: Duration = Duration::from_millis(5);
 
-/// Whether the process was stopped in the middle of this very poll, between the look at the lease
-/// and the act. No lease can guard against that (it is what fencing tokens are for), so such a step
-/// doesn't count.
+/// Returns whether the process was paused during this poll, between the check of the lease and the
+/// step. Only a fencing token protects against that, so such a step doesn't count.
 fn interrupted(stamp: u64) -> bool {
     POLL_BEGAN
         .get()
@@ -170,8 +169,7 @@ pub fn is_interrupted() -> bool {
     interrupted(now())
 }
 
-/// Goes around a locked call in a process that is stopped now and then: notes when each poll of the
-/// call began.
+/// A future that records when each poll of a locked call begins, for [`is_interrupted`].
 pub struct NotingPolls<F>(Pin<Box<F>>);
 
 impl<F: Future> NotingPolls<F> {
@@ -233,7 +231,7 @@ pub fn holds(log: &str) -> Vec<Hold> {
             hold.to = hold.to.max(stamp);
         }
     }
-    // One that never did anything that counts held nothing.
+    // Drop the holders whose steps were all interrupted.
     let mut holds: Vec<Hold> = holds
         .into_values()
         .filter(|hold| hold.from <= hold.to)

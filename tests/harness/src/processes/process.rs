@@ -1,9 +1,9 @@
-//! Client processes: real ones, that can be stopped, continued and killed.
+//! Client processes that a test can pause, resume and kill.
 //!
-//! A child is the same program once more, with a role in its environment: see [`role`]. A test
-//! binary is made to run the one test [`ENTRY`], which does nothing without a role; any other
-//! program looks for its role first, and for arguments later. So a role is an ordinary function of
-//! the tests, and nothing else has to be built.
+//! A child re-executes the current program, with a [`role`] in its environment. A test binary then
+//! runs only the test [`ENTRY`], which does nothing without a role. Any other program checks for a
+//! role before it parses its arguments. So a role is an ordinary function of the tests, and needs
+//! no binary of its own.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{ExitStatus, Stdio};
@@ -19,9 +19,9 @@ use crate::waiting::eventually::SOON;
 pub const ENTRY: &str = "roles::child_entry";
 const ROLE: &str = "DISTLOCK_IT_ROLE";
 const ARGUMENTS: &str = "DISTLOCK_IT_ARGUMENTS";
-/// Between two arguments; no key, path or URL has it.
+/// The separator of the arguments. No key, path or URL contains it.
 const SEPARATOR: char = '\u{1f}';
-/// Marks the lines that are events among what libtest prints.
+/// The prefix that distinguishes events from libtest's output.
 const EVENT: char = '@';
 
 /// A client process; killed on drop, by process id, also when it is stopped.
@@ -44,7 +44,7 @@ impl Child {
         Self::spawn_with(role, arguments, &[]).await
     }
 
-    /// The same with more environment variables.
+    /// Like [`Self::spawn`], with additional environment variables.
     pub async fn spawn_with(role: &str, arguments: &[&str], environment: &[(&str, &str)]) -> Self {
         let mut command = tied::tied(std::env::current_exe().unwrap());
         command.args(["--exact", ENTRY, "--nocapture", "--test-threads=1"]);
@@ -73,7 +73,7 @@ impl Child {
         self.process.lock().unwrap().id()
     }
 
-    /// Waits for the next event of this name, past others, and returns the rest of its line.
+    /// Waits for the next event of this name, and returns the rest of its line. Skips other events.
     pub async fn event(&self, name: &str) -> String {
         let what = format!("event `{name}` of child `{}`", self.role);
         let mut events = self.events.lock().await;
@@ -105,12 +105,12 @@ impl Child {
         drop(self.process.lock().unwrap().stdin.take());
     }
 
-    /// Stops the process, as a paused machine does: SIGSTOP.
+    /// Pauses the process with SIGSTOP, which simulates a suspended VM.
     pub fn stop(&self) {
         tied::stop(&self.process.lock().unwrap());
     }
 
-    /// Lets a stopped process go on.
+    /// Resumes a paused process with SIGCONT.
     pub fn cont(&self) {
         tied::cont(&self.process.lock().unwrap());
     }
@@ -138,12 +138,12 @@ impl Child {
                 self.role,
                 self.output()
             );
-            // The pause between two looks.
+            // The pause between two polls.
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
 
-    /// All it printed so far, on both streams.
+    /// Returns the child's stdout and stderr so far.
     pub fn output(&self) -> String {
         self.output.lock().unwrap().clone()
     }
@@ -168,17 +168,17 @@ fn collect(
         for line in BufReader::new(stream).lines().map_while(Result::ok) {
             output.lock().unwrap().extend([line.as_str(), "\n"]);
             if let (Some(event), Some(events)) = (line.strip_prefix(EVENT), &events) {
-                // Nobody listens any more when the test is over.
+                // The receiver is dropped when the test ends.
                 let _ = events.send(event.to_owned());
             }
         }
     });
 }
 
-/// In a child: tells the test of an event.
+/// Sends an event from a child to its test.
 pub fn emit(name: &str, rest: impl std::fmt::Display) {
-    // One write for the line, past libtest's capture; stdout is a pipe that the test reads to its
-    // end.
+    // A direct write bypasses libtest's output capture, and keeps the line in one piece. Stdout is
+    // a pipe that the test reads to its end.
     let line = format!("{EVENT}{name} {rest}\n");
     let mut stdout = std::io::stdout().lock();
     stdout
@@ -187,7 +187,7 @@ pub fn emit(name: &str, rest: impl std::fmt::Display) {
         .unwrap();
 }
 
-/// In a child: its role and the arguments. Nothing in a process that nobody spawned here.
+/// Returns this process's role and arguments, or `None` if it isn't a [`Child`].
 pub fn role() -> Option<(String, Vec<String>)> {
     let role = std::env::var(ROLE).ok()?;
     let arguments = std::env::var(ARGUMENTS).unwrap();

@@ -9,14 +9,15 @@ use crate::runtime::{on_runtime, runtime};
 
 /// A command whose process the kernel kills when the test process ends, however that ends.
 ///
-/// `setpriv` (util-linux, on every Debian) sets the parent-death signal and then becomes the
-/// program, so the process id is the program's. Setting it from here would take `unsafe` code
-/// between fork and exec. Without `setpriv` only the drop of what owns the process ends it.
+/// `setpriv` (util-linux, on every Debian) sets the parent-death signal and then execs the program,
+/// so the process id stays the same. Setting the signal here would need `unsafe` code between fork
+/// and exec. Without `setpriv`, the process is killed only when its owner is dropped.
 pub fn tied(program: impl AsRef<Path>) -> Command {
     with_privileges(&["--pdeathsig", "KILL"], program.as_ref())
 }
 
-/// The same for a program that refuses to run as root: then it runs as the user `postgres`.
+/// Like [`tied`], for a program that refuses to run as root. If the test runs as root, the program
+/// runs as the user `postgres`.
 pub fn tied_as_postgres(program: impl AsRef<Path>) -> Command {
     with_privileges(
         &[as_postgres(), &["--pdeathsig", "KILL"]].concat(),
@@ -24,7 +25,7 @@ pub fn tied_as_postgres(program: impl AsRef<Path>) -> Command {
     )
 }
 
-/// The same for a program that cleans up after the end of the test process.
+/// Like [`tied_as_postgres`], but the program outlives the test process, so that it can clean up.
 pub fn untied_as_postgres(program: impl AsRef<Path>) -> Command {
     with_privileges(as_postgres(), program.as_ref())
 }
@@ -90,16 +91,16 @@ pub async fn finish(mut command: Command) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Stops a process: SIGSTOP. Returns when all its threads stand still.
+/// Pauses a process with SIGSTOP, and waits until all its threads have stopped.
 ///
-/// The signal alone wakes only one thread, and until that one gets a processor the others go on.
+/// The signal wakes only one thread, and the others keep running until that thread is scheduled.
 pub fn stop(process: &Child) {
     kill_process(id(process), Signal::STOP)
         .expect("the process is there, since we haven't waited for it yet");
     waitid(WaitId::Pid(id(process)), WaitIdOptions::STOPPED).expect("a child of ours");
 }
 
-/// Lets a stopped process go on.
+/// Resumes a paused process with SIGCONT.
 pub fn cont(process: &Child) {
     kill_process(id(process), Signal::CONT)
         .expect("the process is there, since we haven't waited for it yet");
@@ -112,8 +113,7 @@ fn id(process: &Child) -> Pid {
         .expect("a process id")
 }
 
-/// Kills a process and waits for its end, which SIGKILL makes a matter of milliseconds, also for a
-/// stopped process.
+/// Kills a process with SIGKILL and reaps it. That takes milliseconds, even if it is paused.
 pub fn end(process: &mut Child) {
     // An error says that it has ended already.
     let _ = process.kill();

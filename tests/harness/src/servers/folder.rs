@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::waiting::admission::admit;
 
-/// The room that shared memory must have. A server takes 61 MB, and many start at the same time.
+/// The free space that shared memory must have. A server takes 61 MB, and many start at once.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 
 /// Creates a folder in shared memory. Uses the disk if that has too little room, as in a container
@@ -26,7 +26,7 @@ pub(crate) fn in_memory() -> TempDir {
 pub struct Folder(TempDir);
 
 impl Folder {
-    /// It is in memory where that is possible, so that no test waits for the disk.
+    /// Creates a folder, in memory if possible, so that no test waits for the disk.
     #[allow(clippy::new_without_default, reason = "it creates a folder")]
     pub fn new() -> Folder {
         admit();
@@ -38,7 +38,7 @@ impl Folder {
         Folder(tempfile::tempdir().unwrap())
     }
 
-    /// The store creates it.
+    /// Returns the store's root folder, which the store itself creates.
     pub fn root(&self) -> PathBuf {
         self.0.path().join("locks")
     }
@@ -151,7 +151,7 @@ fn crc32c(text: &str) -> u32 {
         .fold(!0, |crc, byte| (0..8).fold(crc ^ u32::from(byte), step))
 }
 
-/// What a record has, as for [`Folder::entries`].
+/// Returns the kind of each entry of a record, as [`Folder::entries`] names it.
 pub fn kinds(record: &str) -> Vec<&'static str> {
     let now = UNIX_EPOCH.elapsed().unwrap().as_micros();
     let lasts = |until: &str| until.parse::<u128>().unwrap() > now;

@@ -13,11 +13,12 @@ use crate::servers::redis::server::free_port;
 use crate::waiting::admission::heavy_start;
 use crate::waiting::eventually::SOON;
 
-/// The user `app` has no rights but those of [`Kubernetes::create_namespace`].
+/// The bearer token of the user `app`, who has only the rights from
+/// [`Kubernetes::create_namespace`].
 pub const APP_TOKEN: &str = "app-token";
 pub const ADMIN_TOKEN: &str = "admin-token";
 
-/// Those that the guide names.
+/// The RBAC verbs that the guide lists.
 pub const VERBS: [&str; 6] = ["get", "list", "watch", "create", "patch", "delete"];
 
 pub struct Kubernetes {
@@ -26,7 +27,7 @@ pub struct Kubernetes {
     /// `kubectl proxy`, which passes plain HTTP on as the administrator, over one connection.
     _admin_proxy: Daemon,
     pub admin_address: String,
-    /// Also has the file `token`, with that of `app`.
+    /// The certificates. Their folder also has the file `token`, with [`APP_TOKEN`].
     pub files: Certificates,
     pub etcd: Etcd,
 }
@@ -118,7 +119,7 @@ impl Kubernetes {
         self.ready().await;
     }
 
-    /// The URL for `app`, by way of some address.
+    /// Returns the URL with which `app` connects through `address`.
     pub fn url_at(&self, namespace: &str, address: &str) -> String {
         let [token, authority] = ["token", "ca.pem"].map(|name| self.files.path(name));
         format!(
@@ -136,7 +137,7 @@ impl Kubernetes {
         self.create_namespace_with(name, &VERBS).await;
     }
 
-    /// The same with only these verbs.
+    /// Like [`Self::create_namespace`], but grants only these verbs.
     pub async fn create_namespace_with(&self, name: &str, verbs: &[&str]) {
         let (named, rbac) = (
             json!({ "name": "distlock" }),

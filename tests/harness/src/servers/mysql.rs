@@ -19,7 +19,7 @@ use crate::servers::redis::server::free_port;
 use crate::waiting::admission::admit;
 use crate::waiting::eventually::soon;
 
-/// It has the database `shop`, and the user `app` with all rights there.
+/// A running server with the database `shop`, on which the user `app` has all privileges.
 pub struct Mysql {
     daemon: Daemon,
     port: u16,
@@ -27,7 +27,7 @@ pub struct Mysql {
 }
 
 impl Mysql {
-    /// Its data are in memory where that is possible, so that no test waits for the disk.
+    /// Starts a server. Its data is in memory if possible, so that no test waits for the disk.
     pub async fn start(flags: &str) -> Mysql {
         Mysql::start_in(in_memory(), flags).await
     }

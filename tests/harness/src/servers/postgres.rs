@@ -31,7 +31,7 @@ const SETTINGS: [[&str; 2]; 6] = [
     ["fsync", "off"],
     ["max_connections", "500"],
     ["shared_buffers", "32MB"],
-    // What is in shared memory otherwise would outlive a killed server.
+    // POSIX shared memory would outlive a killed server.
     ["dynamic_shared_memory_type", "mmap"],
     ["max_wal_senders", "5"],
 ];
@@ -41,12 +41,12 @@ pub struct Postgres {
     port: u16,
     options: Options,
     clock: Option<FakeClock>,
-    /// The one that starts the others. Nothing after [`Self::kill`].
+    /// The postmaster. `None` after [`Self::kill`].
     process: Mutex<Option<Child>>,
     folder: Folder,
 }
 
-/// How to start a server, where the plain one won't do.
+/// The options for starting a server.
 #[derive(Clone, Default)]
 pub struct Options {
     settings: Vec<[String; 2]>,
@@ -99,7 +99,7 @@ impl Options {
 
     /// Starts a server with the data of a folder.
     async fn start_in(self, folder: Folder) -> Postgres {
-        folder.write("pg_hba.conf", self.who_may_connect().as_bytes());
+        folder.write("pg_hba.conf", self.hba_conf().as_bytes());
         for (name, text) in ["server.crt", "server.key"]
             .iter()
             .zip(self.tls.iter().flatten())
@@ -114,8 +114,8 @@ impl Options {
             process: Mutex::default(),
             folder,
         };
-        // Another program may take the port between our look and the server's. Five times in a row
-        // is another fault.
+        // Another process may bind the port before the server does. Five failures in a row must
+        // have another cause.
         for _ in 0..5 {
             server.port = free_port();
             if server.launch().await {
@@ -130,8 +130,8 @@ impl Options {
         panic!("postgres ended at once, five times; its log is above");
     }
 
-    /// The harness itself comes over the socket file, whatever the options say.
-    fn who_may_connect(&self) -> String {
+    /// Returns the text of `pg_hba.conf`. It always admits the harness through the Unix socket.
+    fn hba_conf(&self) -> String {
         let kind = if self.tls.is_some() {
             "hostssl"
         } else {
@@ -152,7 +152,7 @@ impl Postgres {
         Self::options().start().await
     }
 
-    /// The options of a plain server, to be changed.
+    /// Returns the default options.
     pub fn options() -> Options {
         Options::default()
     }
@@ -167,7 +167,7 @@ impl Postgres {
         self.url_at(&self.address())
     }
 
-    /// The same over another address: that of a proxy.
+    /// Like [`Self::url`], with another address, such as a proxy's.
     pub fn url_at(&self, address: &str) -> String {
         let password = self
             .options
@@ -223,10 +223,10 @@ impl Postgres {
             .stderr(self.folder.log("log"));
         let process = tied::spawn(command).await;
         *self.process.lock().unwrap() = Some(process);
-        self.comes_up().await
+        self.wait_until_ready().await
     }
 
-    async fn comes_up(&self) -> bool {
+    async fn wait_until_ready(&self) -> bool {
         let begin = Instant::now();
         while !self.answers().await {
             let has_ended = self
@@ -244,7 +244,7 @@ impl Postgres {
                 self.port,
                 self.log()
             );
-            // The pause between two looks.
+            // The pause between two polls.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         true
@@ -253,7 +253,7 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        // The folder ends the other processes.
+        // Dropping the folder kills the other processes.
         if let Some(process) = self.process.get_mut().unwrap() {
             tied::end(process);
         }

@@ -15,8 +15,8 @@ pub struct Quorum {
     pub addresses: Vec<String>,
     /// The links between two members, if they can be cut.
     pub(crate) links: Vec<([usize; 2], Proxy)>,
-    /// A request in plain text, and whether its answer is that of a leader. `None` if the member
-    /// doesn't serve.
+    /// A status request in plain text, and a parser that returns whether the reply is a leader's.
+    /// The parser returns `None` if the member doesn't serve clients.
     pub(crate) status: (&'static str, fn(&str) -> Option<bool>),
     pub folder: TempDir,
 }

@@ -6,7 +6,8 @@ use tokio::sync::Mutex;
 
 use crate::waiting::admission::admit;
 
-/// Belongs in a `static`. The server runs while any test uses it, so that its folder is removed.
+/// A shared server, for use in a `static`. It runs only while a test uses it, so that its folder is
+/// removed in the end.
 pub struct Shared<T>(Mutex<Weak<T>>);
 
 impl<T> Shared<T> {

@@ -122,7 +122,7 @@ impl Options {
     }
 }
 
-/// ZooKeeper's jar, and these.
+/// Returns a class path with ZooKeeper's jar and `jars`.
 pub fn class_path(jars: &[&str]) -> String {
     let jars: Vec<_> = ["zookeeper", "slf4j-simple"]
         .iter()

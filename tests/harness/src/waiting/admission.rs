@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// So many tests of a program run at once whatever the load, which may be somebody else's.
+/// The number of a program's tests that may run at any load, because other programs may cause it.
 const MIN_TESTS: usize = 3;
 
 /// The longest run queue, for each core, at which another test starts.
@@ -66,7 +66,8 @@ impl Drop for Admitted {
     }
 }
 
-/// JVMs and API servers start one after the other, or they would starve the tests that are running.
+/// Waits until a JVM or an API server may start. They start one at a time, because they would
+/// otherwise starve the running tests.
 pub(crate) async fn heavy_start() -> tokio::sync::MutexGuard<'static, ()> {
     static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     admit();
@@ -84,7 +85,7 @@ fn has_room() -> bool {
     runnable_threads().is_none_or(|threads| threads <= MAX_RUNNABLE * cores)
 }
 
-/// Only Linux tells.
+/// Returns the length of the run queue, or `None` on systems other than Linux.
 fn runnable_threads() -> Option<usize> {
     std::fs::read_to_string("/proc/loadavg")
         .ok()?

@@ -32,8 +32,8 @@ impl Backend for Etcd {
         format!("etcd://{hosts}")
     }
 
-    async fn strike(&self, _: &World, fault: &Fault) {
-        strike(self, None, fault).await;
+    async fn inject(&self, _: &World, fault: &Fault) {
+        inject(self, None, fault).await;
     }
 
     async fn entries(&self) -> Vec<String> {
@@ -46,8 +46,8 @@ impl Backend for Etcd {
     }
 }
 
-/// Makes a fault of a quorum, or of the API server in front of it, and mends it.
-pub(super) async fn strike(quorum: &Quorum, api_server: Option<&Daemon>, fault: &Fault) {
+/// Injects a fault into a quorum, or into the API server in front of it, and heals it.
+pub(super) async fn inject(quorum: &Quorum, api_server: Option<&Daemon>, fault: &Fault) {
     let leader = quorum.leader().await;
     let members = |count| {
         quorum

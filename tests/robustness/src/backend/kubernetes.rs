@@ -66,14 +66,14 @@ impl Backend for Kubernetes {
         self.cluster.url_at(NAMESPACE, hosts)
     }
 
-    async fn strike(&self, _: &World, fault: &Fault) {
+    async fn inject(&self, _: &World, fault: &Fault) {
         // A restart resets the server's metrics.
         if fault.kind == FaultKind::Crash {
             self.requests_before_crashes
                 .set(self.lease_requests().await);
         }
 
-        consensus::strike(&self.cluster.etcd, Some(&self.cluster.server), fault).await;
+        consensus::inject(&self.cluster.etcd, Some(&self.cluster.server), fault).await;
         self.cluster.ready().await;
     }
 

@@ -31,7 +31,7 @@ impl Backend for Mysql {
         self.url_at(hosts) + "?ssl-mode=disabled"
     }
 
-    async fn strike(&self, _: &World, fault: &Fault) {
+    async fn inject(&self, _: &World, fault: &Fault) {
         match fault.kind {
             FaultKind::Freeze => {
                 self.freeze();

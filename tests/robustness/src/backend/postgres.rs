@@ -1,5 +1,5 @@
-//! A PostgreSQL that keeps the locks: how it is set up, and what breaks it. Whatever happens to it,
-//! it forgets no lock. But leases end when its clock is set forward.
+//! PostgreSQL: its setup and its faults. No fault loses data, but a forward clock step ends leases
+//! early.
 
 use async_trait::async_trait;
 use harness::eventually::eventually;
@@ -58,7 +58,7 @@ impl Backend for Postgres {
         self.url_at(hosts)
     }
 
-    async fn strike(&self, world: &World, fault: &Fault) {
+    async fn inject(&self, world: &World, fault: &Fault) {
         match fault.kind {
             FaultKind::Freeze => {
                 self.freeze();
@@ -124,7 +124,7 @@ impl Backend for Postgres {
                 .collect()
         };
         let before = crashes().len();
-        let _ = look_into_postgres(world, &self.url()).await;
+        let _ = poll_snapshots(world, &self.url()).await;
         let crashes = crashes();
         assert_eq!(
             crashes.len(),
@@ -147,21 +147,21 @@ impl Backend for Postgres {
     }
 }
 
-/// Runs statements that may be repeated. They are, if the server is restarting after a crash.
+/// Runs idempotent statements, and retries them while the server recovers from a crash.
 async fn run(server: &Postgres, sql: &str) {
     eventually(sql, async || query_at(&server.url(), sql).await.is_ok()).await;
 }
 
-async fn look_into_postgres(world: &World, url: &str) -> Result<(), tokio_postgres::Error> {
+async fn poll_snapshots(world: &World, url: &str) -> Result<(), tokio_postgres::Error> {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
-    // It ends with the client.
+    // The task ends when the client is dropped.
     tokio::spawn(connection);
-    let look = client
+    let snapshot = client
         .prepare("SELECT name, millis, value FROM stands")
         .await?;
     loop {
         let sent = Timestamp::now();
-        let rows = client.query(&look, &[]).await?;
+        let rows = client.query(&snapshot, &[]).await?;
         let entry = |row: &Row| (row.get(0), row.get(1), vec![row.get(2)]);
         note(
             world,

@@ -41,8 +41,8 @@ impl Backend for ZooKeeper {
         )
     }
 
-    async fn strike(&self, _: &World, fault: &Fault) {
-        consensus::strike(self, None, fault).await;
+    async fn inject(&self, _: &World, fault: &Fault) {
+        consensus::inject(self, None, fault).await;
     }
 
     async fn entries(&self) -> Vec<String> {

@@ -16,7 +16,7 @@
 //! - **A loss** may have let two holders overlap. It must have ended at most [`AFTER_LOSS`] before
 //!   the earlier increment began. Any loss counts, whatever its cause and its keys.
 //! - **An unconfirmed increment** of the same counter may have set the counter back: its body was
-//!   cancelled or killed, and its write arrived late. It must have begun at most [`UNDER_WAY`]
+//!   cancelled or killed, and its write arrived late. It must have begun at most [`MAX_IN_FLIGHT`]
 //!   before the earlier increment. It counts even if it never sent its write.
 //!
 //! # Blind spots
@@ -36,7 +36,7 @@ use crate::timestamp::Timestamp;
 const AFTER_LOSS: Duration = Duration::from_secs(2);
 /// How long after its start an unconfirmed increment may still reach the server. A pause of its
 /// process delays it, and lasts at most two ttls.
-const UNDER_WAY: Duration = Duration::from_secs(3);
+const MAX_IN_FLIGHT: Duration = Duration::from_secs(3);
 
 /// One read-modify-write of a counter.
 struct Increment<'a> {
@@ -70,7 +70,7 @@ pub(super) fn check(
             let is_set_back = increments.iter().any(|other| {
                 other.set.is_none()
                     && other.from <= to
-                    && earlier.from <= other.from.saturating_add(scaled(UNDER_WAY))
+                    && earlier.from <= other.from.saturating_add(scaled(MAX_IN_FLIGHT))
             });
             if is_forgotten {
                 excuses.add("lost updates after the store forgot a lock", 1);

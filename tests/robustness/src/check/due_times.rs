@@ -138,7 +138,7 @@ impl DueTimes {
         let end = next_read.map_or(to, |(_, at)| *at);
         // A holder may learn of a loss a ttl later, so the earlier run may have begun after it.
         let since = from.saturating_sub(ttl());
-        let mut losses = failed.forgetting(JOB, since, end);
+        let mut losses = failed.losses_between(JOB, since, end);
         if losses.any(|loss| loss.forgets_result(from)) {
             Some("unreported due times after the store forgot a job's state")
         } else if self.wrong_clocks.iter().any(|at| (from..=end).contains(at)) {

@@ -88,7 +88,7 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> (Effects, Vec<Violatio
         let of_clients = || effects.iter().filter(|effect| effect.who != FINISHER);
         found.repeated.1 += usize::from(of_clients().count() > 0);
         let is_within_lag = |effect: &Effect<'_>| {
-            let mut losses = failed.forgetting(key, effect.since, Timestamp::MAX);
+            let mut losses = failed.losses_between(key, effect.since, Timestamp::MAX);
             losses.any(|loss| loss.why.starts_with(FAILOVER) && undoes(loss, key, effect))
         };
         found.within_lag += usize::from(of_clients().any(is_within_lag));
@@ -162,10 +162,10 @@ fn excuse(
     begin: Timestamp,
 ) -> Option<String> {
     let millis = |at: Timestamp| at.saturating_duration_since(begin).as_millis();
-    let told = |loss: &Loss| format!("{} at {} ms", loss.why, millis(loss.from));
-    let mut losses = failed.forgetting(key, one.since, other.marked);
+    let describe = |loss: &Loss| format!("{} at {} ms", loss.why, millis(loss.from));
+    let mut losses = failed.losses_between(key, one.since, other.marked);
     if let Some(loss) = losses.find(|loss| undoes(loss, key, one)) {
-        return Some(told(loss));
+        return Some(describe(loss));
     }
     let is_paused = recovers(key) && one.overdue.is_some_and(|settled| settled <= other.marked);
     is_paused.then(|| {

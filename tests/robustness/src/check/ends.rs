@@ -71,7 +71,7 @@ pub(super) fn check(
                     call.key = holder.rsplit('/').next().unwrap_or_default();
                 }
             }
-            What::Believes { until, .. } => {
+            What::Deadline { until, .. } => {
                 if let Some(call) = calls.get_mut(&*event.who) {
                     (call.since, call.until) = (call.since.min(since(*until)), *until);
                 }
@@ -84,7 +84,7 @@ pub(super) fn check(
                 if how == "lost HeldTooLong" && call.what.starts_with("Bounded ") {
                     continue;
                 }
-                let is_told = how == "lost Gone";
+                let is_gone = how == "lost Gone";
                 let is_forgotten = failed
                     .losses
                     .iter()
@@ -92,7 +92,7 @@ pub(super) fn check(
                 if event.at + scaled(SLACK) >= call.until {
                     continue;
                 }
-                if is_told && is_forgotten {
+                if is_gone && is_forgotten {
                     excuses.add("leases that ended early after the store forgot a lock", 1);
                 } else {
                     let left = call.until - event.at;

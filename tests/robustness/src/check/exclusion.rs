@@ -16,7 +16,7 @@
 //!
 //! 1. The holder requested its lock before the loss was over, and the loss began before the other
 //!    holder arrived.
-//! 2. The lock can't be shown to have survived the loss ([`is_kept`]).
+//! 2. The lock can't be shown to have survived the loss ([`survives`]).
 //! 3. The holder made its last step by [`Loss::ends`]: by its next renewal, or within one ttl if it
 //!    has no renewals or another fault may delay them.
 //!
@@ -54,12 +54,12 @@ struct Holder<'a> {
 /// The grant lasts one ttl (800 ms), but `since` may be the time of a later renewal. This allows
 /// for a grant whose reply took a third of the ttl, and for a hand-over up to 250 ms after that.
 /// About 280 ms then remain.
-const GRANTED: Duration = Duration::from_millis(200);
+const MIN_GRANT_VALIDITY: Duration = Duration::from_millis(200);
 
 /// For how long after the start of a hold a Redlock lock may be on a bare majority of the servers.
 /// The first renewal also sets it on the others. This allows one ttl for that renewal to be sent,
 /// and the command timeout for its reply.
-const SPREAD: Duration = Duration::from_millis(1_200);
+const REDLOCK_PROPAGATION: Duration = Duration::from_millis(1_200);
 
 /// Checks each hold against the holds in progress at its start. `holds` must be sorted by start.
 /// Returns the violations, and the number of excused overlaps.
@@ -69,7 +69,7 @@ pub(super) fn check(
     leased: &BTreeMap<&str, Leased>,
     failed: &Failed,
 ) -> (Vec<Violation>, usize) {
-    let mut at_once: BTreeMap<&str, Vec<Holder<'_>>> = BTreeMap::new();
+    let mut active: BTreeMap<&str, Vec<Holder<'_>>> = BTreeMap::new();
     let (mut violations, mut excused) = (Vec::new(), 0);
     for hold in holds {
         let leased = leased.get(&*hold.token);
@@ -78,12 +78,12 @@ pub(super) fn check(
             since: leased.map_or(hold.from, |leased| hold.from.min(leased.since)),
             leased,
         };
-        let together = at_once.entry(&hold.key).or_default();
+        let together = active.entry(&hold.key).or_default();
         together.retain(|before| hold.from <= before.hold.to);
         if !go_together(together, holder) {
             let left: Vec<Holder<'_>> = together
                 .iter()
-                .filter(|before| !is_forgotten(before, hold.from, failed))
+                .filter(|before| !is_stale(before, hold.from, failed))
                 .copied()
                 .collect();
             // The new holder may be the stale one. Then the loss must have begun before any of the
@@ -93,7 +93,7 @@ pub(super) fn check(
                 .map(|before| granted(before, events))
                 .min()
                 .unwrap_or_default();
-            if go_together(&left, holder) || is_forgotten(&holder, first, failed) {
+            if go_together(&left, holder) || is_stale(&holder, first, failed) {
                 excused += 1;
             } else {
                 violations.push(violation(&left, hold));
@@ -131,34 +131,35 @@ fn go_together(before: &[Holder<'_>], holder: Holder<'_>) -> bool {
 
 /// Returns whether `holder` is stale, and so may overlap with a holder that arrived at `next`. The
 /// module's comment lists the conditions.
-fn is_forgotten(holder: &Holder<'_>, next: Timestamp, failed: &Failed) -> bool {
+fn is_stale(holder: &Holder<'_>, next: Timestamp, failed: &Failed) -> bool {
     let hold = holder.hold;
     let is_renewed = holder.leased.is_none_or(|leased| leased.is_renewed);
-    let mut losses = failed.forgetting(&hold.key, holder.since, next);
+    let mut losses = failed.losses_between(&hold.key, holder.since, next);
     losses.any(|loss| {
-        !is_kept(holder, next, loss) && hold.to <= loss.ends(client(hold), is_renewed, failed)
+        !survives(holder, next, loss) && hold.to <= loss.ends(client(hold), is_renewed, failed)
     })
 }
 
 /// Returns whether the holder's lock must still have been in force at `next`, in spite of `loss`.
 /// That is so in three cases:
 ///
-/// - The new primary had confirmed the grant, and `next` is within [`GRANTED`] of the request.
+/// - The new primary had confirmed the grant, and `next` is within [`MIN_GRANT_VALIDITY`] of the
+///   request.
 /// - A snapshot or a replica has all writes from before the loss, and `next` is before a deadline
 ///   that the body had seen by then. The server has the lock with at least that expiry.
-/// - One Redlock server's clock stepped more than [`SPREAD`] after the hold began. The other
-///   servers then still form a majority.
-fn is_kept(holder: &Holder<'_>, next: Timestamp, loss: &Loss) -> bool {
+/// - One Redlock server's clock stepped more than [`REDLOCK_PROPAGATION`] after the hold began. The
+///   other servers then still form a majority.
+fn survives(holder: &Holder<'_>, next: Timestamp, loss: &Loss) -> bool {
     let is_saved = || {
         let before = |(at, until): &(Timestamp, Timestamp)| (*at <= loss.from).then_some(*until);
         let until = holder
             .leased
-            .and_then(|leased| leased.beliefs.iter().filter_map(before).max());
+            .and_then(|leased| leased.deadlines.iter().filter_map(before).max());
         until.is_some_and(|until| next < until)
     };
-    loss.keeps_grants() && next < holder.since + scaled(GRANTED)
+    loss.keeps_grants() && next < holder.since + scaled(MIN_GRANT_VALIDITY)
         || loss.keeps_earlier_writes() && is_saved()
-        || loss.is_of_one() && loss.from > holder.hold.from + scaled(SPREAD)
+        || loss.is_redlock_step() && loss.from > holder.hold.from + scaled(REDLOCK_PROPAGATION)
 }
 
 fn violation(before: &[Holder<'_>], hold: &Hold) -> Violation {
@@ -208,7 +209,7 @@ mod tests {
                 since,
                 token: String::new(),
                 is_renewed: true,
-                beliefs: vec![(hold.from, since + Duration::from_millis(790))],
+                deadlines: vec![(hold.from, since + Duration::from_millis(790))],
             }
         };
         let leased = holds
@@ -346,7 +347,7 @@ mod tests {
                 since,
                 token: String::new(),
                 is_renewed: true,
-                beliefs: Vec::new(),
+                deadlines: Vec::new(),
             };
             let leased = [("a.1/1", 90), ("a.1/2", since), ("b.1/1", 215)]
                 .map(|(who, at)| (who, lease(Timestamp::from_millis(at))));
@@ -415,7 +416,7 @@ mod tests {
                 since,
                 token: String::new(),
                 is_renewed: true,
-                beliefs: Vec::new(),
+                deadlines: Vec::new(),
             };
             let leased = [
                 ("a", lease(Timestamp::from_millis(90))),

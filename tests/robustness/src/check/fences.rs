@@ -36,7 +36,7 @@ use crate::loss::Failed;
 use crate::timestamp::Timestamp;
 
 /// An exclusive hold with its fencing token.
-struct Before<'a> {
+struct FencedHold<'a> {
     hold: &'a Hold,
     /// When the lock was requested, or the start of the hold if the lease is unknown.
     since: Timestamp,
@@ -63,7 +63,7 @@ pub(super) fn check(holds: &[Hold], events: &[Event], failed: &Failed) -> Compar
         pairs: 0,
         exempt: 0,
     };
-    let mut last: BTreeMap<&str, Vec<Before<'_>>> = BTreeMap::new();
+    let mut last: BTreeMap<&str, Vec<FencedHold<'_>>> = BTreeMap::new();
     let (tokens, leased) = (tokens(events), leased(events));
     for hold in holds.iter().filter(|hold| hold.kind == Kind::Exclusive) {
         let Some(&token) = tokens.get(&*hold.token) else {
@@ -73,7 +73,7 @@ pub(super) fn check(holds: &[Hold], events: &[Event], failed: &Failed) -> Compar
             .get(&*hold.token)
             .map_or(hold.from, |leased| leased.since.min(hold.from));
         let before = last.entry(&hold.key).or_default();
-        let now = Before { hold, since, token };
+        let now = FencedHold { hold, since, token };
         if let Some(neighbour) = before
             .iter()
             .rev()
@@ -97,7 +97,7 @@ pub(super) fn check(holds: &[Hold], events: &[Event], failed: &Failed) -> Compar
 
 /// Returns whether the pair breaks the rule: `before` had ended when `now` started, and its token
 /// is higher, or equal although it belongs to another worker.
-fn is_above(before: &Before<'_>, now: &Before<'_>) -> bool {
+fn is_above(before: &FencedHold<'_>, now: &FencedHold<'_>) -> bool {
     let is_nested = worker(before.hold) == worker(now.hold);
     before.hold.to < now.hold.from
         && (before.token > now.token || before.token == now.token && !is_nested)
@@ -105,10 +105,10 @@ fn is_above(before: &Before<'_>, now: &Before<'_>) -> bool {
 
 /// Returns whether one of the module's two excuses allows `now` a token that isn't above that of
 /// `before`.
-fn is_allowed(before: &Before<'_>, now: &Before<'_>, failed: &Failed) -> bool {
+fn is_allowed(before: &FencedHold<'_>, now: &FencedHold<'_>, failed: &Failed) -> bool {
     let key = &now.hold.key;
     // A stale holder may start at any time within its lease, so `ends` gets `is_renewed = false`.
-    let mut late = failed.forgetting(key, now.since, before.hold.from);
+    let mut late = failed.losses_between(key, now.since, before.hold.from);
     if late.any(|loss| now.hold.from <= loss.ends(client(now.hold), false, failed)) {
         return true;
     }
@@ -118,11 +118,11 @@ fn is_allowed(before: &Before<'_>, now: &Before<'_>, failed: &Failed) -> bool {
     // A clock step alone doesn't lower tokens, because the store still has the last one.
     failed.ahead.iter().any(|ahead| was_ahead(&ahead))
         && failed
-            .forgetting(key, before.since, now.hold.from)
+            .losses_between(key, before.since, now.hold.from)
             .any(|loss| !loss.is_step())
 }
 
-fn violation(before: &Before<'_>, now: &Before<'_>) -> Violation {
+fn violation(before: &FencedHold<'_>, now: &FencedHold<'_>) -> Violation {
     let (who, token, key, at) = (worker(now.hold), now.token, &now.hold.key, now.hold.from);
     let (other, higher) = (worker(before.hold), before.token);
     let what = format!(

@@ -14,8 +14,8 @@
 //!   the save counts only if it can destroy a result (`Loss::forgets_result`).
 //! - **A fault kept the outcome from the store.** No `saved` line lies between the finish and the
 //!   repeat, and a fault hit the finished run's client between the starts of the two runs.
-//! - **The machine stalled for longer than the lease could spare** ([`SPARE`]), from one ttl before
-//!   the finish to the repeat. No `saved` line lies between these two.
+//! - **The machine stalled for longer than the lease could spare** ([`LEASE_MARGIN`]), from one ttl
+//!   before the finish to the repeat. No `saved` line lies between these two.
 //!
 //! # Blind spots
 //!
@@ -33,7 +33,7 @@ use crate::timestamp::Timestamp;
 
 /// How long a stall may delay the save of an outcome before the lease ends. A renewed lease has at
 /// least 533 ms left, and the save may take 350 ms, as a release may.
-const SPARE: Duration = Duration::from_millis(183);
+const LEASE_MARGIN: Duration = Duration::from_millis(183);
 
 /// A run that has finished.
 struct Finished<'a> {
@@ -101,14 +101,14 @@ fn excuse(
     let saved = earlier.saved.unwrap_or(again);
     // A holder may learn of a loss a ttl later, so a run can begin under a lock that is already
     // lost. A loss before the save lets a second replica get the lock of the due time.
-    let mut losses = failed.forgetting(key, earlier.began.saturating_sub(ttl()), again);
+    let mut losses = failed.losses_between(key, earlier.began.saturating_sub(ttl()), again);
     let client = earlier.who.split('.').next().unwrap_or_default();
     let stalled = failed.stalled(earlier.at.saturating_sub(ttl()), again);
     if losses.any(|loss| loss.from <= saved || loss.forgets_result(saved)) {
         Some("repeated due times after the store forgot a lock or an outcome")
-    } else if earlier.saved.is_none() && failed.hindered(client, earlier.began, again) {
+    } else if earlier.saved.is_none() && failed.may_delay(client, earlier.began, again) {
         Some("repeated due times whose outcome a fault kept from the store")
-    } else if earlier.saved.is_none() && stalled > scaled(SPARE) {
+    } else if earlier.saved.is_none() && stalled > scaled(LEASE_MARGIN) {
         Some("repeated due times whose outcome a stall kept from the store")
     } else {
         None

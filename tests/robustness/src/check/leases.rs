@@ -44,14 +44,14 @@ const ROUNDING: Duration = Duration::from_millis(5);
 const ONE_STEP: Duration = Duration::from_millis(10);
 
 /// A snapshot of the store's locks by key, taken between `sent` and `at`.
-struct Look<'a> {
+struct Snapshot<'a> {
     sent: Timestamp,
     at: Timestamp,
-    stands: BTreeMap<&'a str, Vec<Stands<'a>>>,
+    locks: BTreeMap<&'a str, Vec<StoredLock<'a>>>,
 }
 
 /// A lock in a snapshot, or one share of a shared lock.
-struct Stands<'a> {
+struct StoredLock<'a> {
     token: &'a str,
     owner: &'a str,
     /// An upper bound of its expiry.
@@ -67,7 +67,7 @@ pub(super) fn check(
     failed: &Failed,
     excuses: &mut Excuses,
 ) -> (Vec<Violation>, usize) {
-    let looks = looks(events);
+    let snapshots = snapshots(events);
     let (mut violations, mut compared) = (Vec::new(), 0);
     for hold in holds {
         let Some(leased) = leased.get(&*hold.token) else {
@@ -76,18 +76,18 @@ pub(super) fn check(
         // The lock must be in a snapshot only if it was granted before, and the lease was still
         // valid afterwards. The hold's start proves the first, and a step `ONE_STEP` later the
         // second.
-        let first = looks.partition_point(|look| look.sent < hold.from);
-        let during = looks[first..]
+        let first = snapshots.partition_point(|snapshot| snapshot.sent < hold.from);
+        let during = snapshots[first..]
             .iter()
-            .take_while(|look| look.at + ONE_STEP <= hold.to);
+            .take_while(|snapshot| snapshot.at + ONE_STEP <= hold.to);
         let mut wrong = None;
         let mut is_excused = false;
-        for look in during {
+        for snapshot in during {
             compared += 1;
-            wrong = wrong.or_else(|| Some((look.at, wrong_at(look, hold, leased)?)));
+            wrong = wrong.or_else(|| Some((snapshot.at, broken_rule(snapshot, hold, leased)?)));
             if wrong
                 .as_ref()
-                .is_some_and(|(at, _)| is_forgotten(hold, leased, *at, failed))
+                .is_some_and(|(at, _)| is_stale(hold, leased, *at, failed))
             {
                 wrong = None;
                 is_excused = true;
@@ -111,23 +111,23 @@ pub(super) fn check(
 }
 
 /// Groups the `stands` lines under their `looked` lines.
-fn looks(events: &[Event]) -> Vec<Look<'_>> {
-    let mut looks: Vec<Look<'_>> = Vec::new();
+fn snapshots(events: &[Event]) -> Vec<Snapshot<'_>> {
+    let mut snapshots: Vec<Snapshot<'_>> = Vec::new();
     for event in events {
         match &event.what {
-            What::Looked(sent) => looks.push(Look {
+            What::Snapshot(sent) => snapshots.push(Snapshot {
                 sent: *sent,
                 at: event.at,
-                stands: BTreeMap::new(),
+                locks: BTreeMap::new(),
             }),
-            What::Stands {
+            What::StoredLock {
                 key,
                 token,
                 owner,
                 until,
             } => {
-                if let Some(look) = looks.last_mut() {
-                    look.stands.entry(key).or_default().push(Stands {
+                if let Some(snapshot) = snapshots.last_mut() {
+                    snapshot.locks.entry(key).or_default().push(StoredLock {
                         token,
                         owner,
                         until: *until,
@@ -137,24 +137,24 @@ fn looks(events: &[Event]) -> Vec<Look<'_>> {
             _ => {}
         }
     }
-    looks
+    snapshots
 }
 
 /// Describes the rule that a holder breaks in this snapshot, if any.
-fn wrong_at(look: &Look<'_>, hold: &Hold, leased: &Leased) -> Option<String> {
+fn broken_rule(snapshot: &Snapshot<'_>, hold: &Hold, leased: &Leased) -> Option<String> {
     let owner = owner(client(hold).parse().ok()?);
-    let stands = || look.stands.get(&*hold.key).into_iter().flatten();
-    let own = stands()
-        .find(|stands| stands.token == leased.token)
+    let locks = || snapshot.locks.get(&*hold.key).into_iter().flatten();
+    let own = locks()
+        .find(|lock| lock.token == leased.token)
         .map(|own| own.until);
     let until = own.or_else(|| {
-        stands()
-            .filter(|stands| stands.owner == owner)
-            .map(|stands| stands.until)
+        locks()
+            .filter(|lock| lock.owner == owner)
+            .map(|lock| lock.until)
             .max()
     });
     let Some(until) = until else {
-        let others: Vec<_> = stands().map(|stands| stands.owner).collect();
+        let others: Vec<_> = locks().map(|lock| lock.owner).collect();
         return Some(format!(
             "goes on under `{}`, and on the server stands [{}]",
             hold.key,
@@ -162,13 +162,13 @@ fn wrong_at(look: &Look<'_>, hold: &Hold, leased: &Leased) -> Option<String> {
         ));
     };
     // A deadline that the body saw later may come from a renewal after the snapshot.
-    let believed = leased
-        .beliefs
+    let deadline = leased
+        .deadlines
         .iter()
-        .filter(|(at, _)| *at <= look.sent)
+        .filter(|(at, _)| *at <= snapshot.sent)
         .map(|(_, until)| *until)
         .max()?;
-    let over = believed.checked_duration_since(until.saturating_add(ROUNDING))?;
+    let over = deadline.checked_duration_since(until.saturating_add(ROUNDING))?;
     Some(format!(
         "believes in its lease of `{}` for {over:?} longer than the server keeps it",
         hold.key
@@ -177,8 +177,8 @@ fn wrong_at(look: &Look<'_>, hold: &Hold, leased: &Leased) -> Option<String> {
 
 /// Returns whether the store may have lost the holder's lock by `at`, and the holder needn't have
 /// noticed yet.
-fn is_forgotten(hold: &Hold, leased: &Leased, at: Timestamp, failed: &Failed) -> bool {
-    let mut losses = failed.forgetting(&hold.key, leased.since.min(hold.from), at);
+fn is_stale(hold: &Hold, leased: &Leased, at: Timestamp, failed: &Failed) -> bool {
+    let mut losses = failed.losses_between(&hold.key, leased.since.min(hold.from), at);
     losses.any(|loss| at <= loss.ends(client(hold), leased.is_renewed, failed))
 }
 

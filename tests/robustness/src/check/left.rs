@@ -9,20 +9,22 @@
 //! 1. No `endless` line exists.
 //! 2. Each lock that the watcher sees belongs to a client of this run.
 //! 3. That client has a call that may need the key, and that is in progress or ended at most
-//!    [`FREED`] before the watcher's request. The lock of a mark may also stay for `FREED` after
-//!    the watcher first saw it. The time in which the machine has stalled doesn't count.
+//!    [`RELEASE_GRACE`] before the watcher's request. The lock of a mark may also stay for
+//!    `RELEASE_GRACE` after the watcher first saw it. The time in which the machine has stalled
+//!    doesn't count.
 //!
 //! # Excuses
 //!
 //! Only rule 3 has excuses.
 //!
 //! - **A fault** may have blocked the release, or a loss may have undone it. It must overlap the
-//!   time since the lock first appeared, or the last `FREED` if that is longer. If the lock has
-//!   more than a ttl left, the last [`STEP`] counts. Nothing limits how long the lock then stays.
-//! - **The client is silent**: it has written no line for [`SILENT`], so it may not be getting a
-//!   processor. This lasts as long as the silence.
-//! - **The release was slow, and so was the watcher**, both within the last `FREED`. The report
-//!   allows this for 1 lock in 100.
+//!   time since the lock first appeared, or the last `RELEASE_GRACE` if that is longer. If the lock
+//!   has more than a ttl left, the last [`CLOCK_STEP_LOOKBACK`] counts. Nothing limits how long the
+//!   lock then stays.
+//! - **The client is silent**: it has written no line for [`MAX_SILENCE`], so it may not be getting
+//!   a processor. This lasts as long as the silence.
+//! - **The release was slow, and so was the watcher**, both within the last `RELEASE_GRACE`. The
+//!   report allows this for 1 lock in 100.
 //!
 //! # Blind spots
 //!
@@ -48,15 +50,15 @@ use crate::watch::{LIST_PAUSE, PAUSE};
 
 /// How long a lock may outlast its call on a busy machine. A dropped call doesn't wait for its
 /// release.
-const FREED: Duration = Duration::from_millis(350);
+const RELEASE_GRACE: Duration = Duration::from_millis(350);
 /// A client that has written no line for this long counts as stalled.
-const SILENT: Duration = Duration::from_millis(250);
+const MAX_SILENCE: Duration = Duration::from_millis(250);
 /// A gap between two of the watcher's replies shows an overloaded machine if it is longer than this
 /// many of the watcher's pauses.
-const OVERLOADED: u32 = 3;
+const OVERLOAD_FACTOR: u32 = 3;
 /// How far back a fault counts for a lock with more than a ttl left. Such a lock was set before the
 /// server's clock went back, by up to 10 s, and stays that much longer.
-const STEP: Duration = Duration::from_secs(12);
+const CLOCK_STEP_LOOKBACK: Duration = Duration::from_secs(12);
 
 /// The excuse for a slow release. The report limits its count.
 const SLOW_RELEASE: &str = "leftover locks with a slow release";
@@ -78,7 +80,7 @@ struct Calls<'a> {
     /// The calls that have ended, with the stamps of their ends, in that order.
     done: Vec<(Timestamp, &'a str)>,
     /// The stamp of the client's latest line.
-    heard: Timestamp,
+    last_activity: Timestamp,
 }
 
 impl Calls<'_> {
@@ -128,8 +130,8 @@ struct Check<'a> {
     /// For each key and token: the lock's `Leftover::first`, and the stamp of its first sighting.
     first: BTreeMap<(&'a str, &'a str), (Timestamp, Timestamp)>,
     /// When the watcher sent its latest request.
-    looked: Timestamp,
-    /// The time from which a lock counts that this request is the first to show.
+    requested: Timestamp,
+    /// The `Leftover::first` of each lock that first appears in the reply to that request.
     new_since: Timestamp,
 }
 
@@ -137,7 +139,7 @@ impl<'a> Check<'a> {
     /// Keeps track of the clients' calls and of the watcher's requests.
     fn follow(&mut self, event: &'a Event) {
         if event.who != "-" {
-            self.calls_of(event).heard = event.at;
+            self.calls_of(event).last_activity = event.at;
         }
         match &event.what {
             What::Call(what) => _ = self.calls_of(event).open.insert(&event.who, what),
@@ -146,10 +148,10 @@ impl<'a> Check<'a> {
                 let ended = calls.open.remove(&*event.who);
                 calls.done.extend(ended.map(|what| (event.at, what)));
             }
-            What::Looked(sent) => (self.new_since, self.looked) = (*sent, *sent),
+            What::Snapshot(sent) => (self.new_since, self.requested) = (*sent, *sent),
             // Lists may fail for some time after a fault, so a lock that the fault left behind is
             // first seen much later. So a new lock counts from the previous list.
-            What::Listed(sent) => (self.new_since, self.looked) = (self.looked, *sent),
+            What::Listed(sent) => (self.new_since, self.requested) = (self.requested, *sent),
             What::Endless(name) => {
                 let what = format!("on the server stands {name}, which expires too late or never");
                 self.report(name, key_of(name), event.at, what);
@@ -164,7 +166,7 @@ impl<'a> Check<'a> {
 
     /// Returns the lock that `event` shows, unless a recent call of its client needs it.
     fn leftover(&mut self, event: &'a Event, failed: &Failed) -> Option<Leftover<'a>> {
-        let What::Stands {
+        let What::StoredLock {
             key,
             token,
             owner,
@@ -175,7 +177,7 @@ impl<'a> Check<'a> {
         };
         let sighting = self.first.entry((key, token));
         let (first, seen) = *sighting.or_insert((self.new_since, event.at));
-        let recently = failed.before(self.looked, scaled(FREED));
+        let recently = failed.before(self.requested, scaled(RELEASE_GRACE));
         // Under contention, the coordination stores lock a mark to change it. The watchdog may do
         // that long after the call, so the age of such a lock counts.
         let is_new_mark = key.ends_with(MARK) && recently <= seen;
@@ -186,7 +188,7 @@ impl<'a> Check<'a> {
             token,
             owner,
             first,
-            looked: self.looked,
+            requested: self.requested,
             at: event.at,
             until: *until,
         })
@@ -231,7 +233,7 @@ struct Leftover<'a> {
     /// When the watcher requested the first snapshot with this lock, or the last list without it.
     first: Timestamp,
     /// When the watcher sent the request of this sighting.
-    looked: Timestamp,
+    requested: Timestamp,
     /// When the watcher had the reply.
     at: Timestamp,
     /// When the lock expires.
@@ -246,25 +248,25 @@ impl Leftover<'_> {
             token,
             owner,
             first,
-            looked,
+            requested,
             at,
             until,
         } = *self;
-        let long = if until > at + ttl() {
-            STEP
+        let lookback = if until > at + ttl() {
+            CLOCK_STEP_LOOKBACK
         } else {
-            scaled(FREED)
+            scaled(RELEASE_GRACE)
         };
-        let recent = looked.saturating_sub(scaled(FREED))..=at;
+        let recent = requested.saturating_sub(scaled(RELEASE_GRACE))..=at;
         if may_be_left(
             owner,
             key,
-            looked.saturating_sub(long).min(first),
+            requested.saturating_sub(lookback).min(first),
             at,
             failed,
         ) {
             Some("leftover locks during a fault")
-        } else if calls.heard + scaled(SILENT) < looked {
+        } else if calls.last_activity + scaled(MAX_SILENCE) < requested {
             Some("leftover locks of a silent client")
         } else if is_released_slowly(events, token, &recent) && is_overloaded(events, &recent) {
             Some(SLOW_RELEASE)
@@ -278,7 +280,7 @@ impl Leftover<'_> {
 /// may have undone it. A snapshot or a lagging replica can bring a released lock back.
 fn may_be_left(owner: &str, key: &str, from: Timestamp, to: Timestamp, failed: &Failed) -> bool {
     let client = owner.strip_prefix("client-").unwrap_or_default();
-    failed.hindered(client, from, to) || failed.forgetting(key, from, to).next().is_some()
+    failed.may_delay(client, from, to) || failed.losses_between(key, from, to).next().is_some()
 }
 
 /// Returns whether a slow release of the lock with this token was in flight during `time`.
@@ -290,15 +292,15 @@ fn is_released_slowly(events: &[Event], lock: &str, time: &RangeInclusive<Timest
 /// Returns whether one of the watcher's replies came late during `time`. The watcher is another
 /// process and releases nothing, so a release that hangs in the client can't excuse itself.
 fn is_overloaded(events: &[Event], time: &RangeInclusive<Timestamp>) -> bool {
-    let look = |event: &Event| match event.what {
-        What::Looked(_) => Some((event.at, PAUSE)),
+    let reply = |event: &Event| match event.what {
+        What::Snapshot(_) => Some((event.at, PAUSE)),
         What::Listed(_) => Some((event.at, LIST_PAUSE)),
         _ => None,
     };
-    let looks: Vec<_> = events.iter().filter_map(look).collect();
-    let mut pairs = looks.iter().zip(looks.iter().skip(1));
+    let replies: Vec<_> = events.iter().filter_map(reply).collect();
+    let mut pairs = replies.iter().zip(replies.iter().skip(1));
     pairs.any(|((before, _), (at, pause))| {
-        time.contains(at) && *at - *before > scaled(*pause * OVERLOADED)
+        time.contains(at) && *at - *before > scaled(*pause * OVERLOAD_FACTOR)
     })
 }
 
@@ -447,17 +449,17 @@ mod tests {
     }
 
     /// Like `seen_late`, with a snapshot every `pause` ms.
-    fn seen_late_with_looks(pause: usize, more: &str) -> bool {
-        let looks: Vec<_> = (1..590)
+    fn seen_late_with_snapshots(pause: usize, more: &str) -> bool {
+        let replies: Vec<_> = (1..590)
             .step_by(pause)
             .map(|at| format!("{at}000000 - looked {at}000000\n"))
             .collect();
-        seen_late(&format!("{}{more}", looks.concat()))
+        seen_late(&format!("{}{more}", replies.concat()))
     }
 
     #[test]
     fn a_slow_release_excuses_only_its_lock_and_its_time() {
-        let seen_late = |more| seen_late_with_looks(50, more);
+        let seen_late = |more| seen_late_with_snapshots(50, more);
         assert!(!seen_late("460000000 7 slow t 60000000\n"));
         assert!(!seen_late("700000000 7 slow t 300000000\n"));
         assert!(seen_late("460000000 7 slow u 60000000\n"), "another lock");
@@ -473,20 +475,23 @@ mod tests {
 
     #[test]
     fn a_slow_release_on_a_fast_server_excuses_nothing() {
-        assert!(seen_late_with_looks(12, "460000000 7 slow t 60000000\n"));
+        assert!(seen_late_with_snapshots(
+            12,
+            "460000000 7 slow t 60000000\n"
+        ));
     }
 
     /// A charge ends at 50 ms, and the watcher sees a lock at these times.
-    fn charge_seen_at(key: &str, looks: &[u64]) -> String {
-        let look = |at| {
+    fn charge_seen_at(key: &str, replies: &[u64]) -> String {
+        let reply = |at| {
             format!(
                 "{at}000000 7.1 call Tried 3\n{at}000000 - looked {at}000000\n{at}000000 - stands {key} t client-7 0\n"
             )
         };
-        let looks: Vec<_> = looks.iter().map(look).collect();
+        let replies: Vec<_> = replies.iter().map(reply).collect();
         format!(
             "10000000 7.7 call Charged 1\n50000000 7.7 done dropped\n{}",
-            looks.concat()
+            replies.concat()
         )
     }
 
@@ -498,7 +503,7 @@ mod tests {
 
     #[test]
     fn the_lock_of_a_mark_counts_from_its_first_sighting() {
-        let is_left = |looks| is_wrong(&charge_seen_at("charge:1%distlock.mark", looks));
+        let is_left = |replies| is_wrong(&charge_seen_at("charge:1%distlock.mark", replies));
         assert!(!is_left(&[2_000, 2_300]) && is_left(&[2_000, 2_400]));
     }
 

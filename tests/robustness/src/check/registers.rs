@@ -19,7 +19,7 @@
 //!
 //! No fault excuses a violation. But the model knows only its own register's tokens. So a refusal
 //! always counts as correct if a higher token was sent to another register of the key before the
-//! reply ([`Answered::Outdone`]). The report doesn't count these refusals.
+//! reply ([`Reply::Superseded`]). The report doesn't count these refusals.
 //!
 //! # Blind spots
 //!
@@ -41,37 +41,37 @@ struct Register {
 
 /// A request to a register.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Asked {
+enum Request {
     Write { fence: u64, value: u64 },
     Read,
 }
 
 /// A register's reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Answered {
+enum Reply {
     Wrote(bool),
     /// A refusal that a higher token in a write to another register of the key may explain.
-    Outdone,
+    Superseded,
     Was(u64),
 }
 
 /// A write or a read. Its times are indexes into the sorted events.
 struct Operation {
     sent: usize,
-    asked: Asked,
-    answer: Option<(usize, Answered)>,
+    asked: Request,
+    answer: Option<(usize, Reply)>,
 }
 
 impl Register {
     /// Applies a request to the model, and returns the model's reply.
-    fn invoke(&mut self, asked: &Asked) -> Answered {
+    fn invoke(&mut self, asked: &Request) -> Reply {
         match *asked {
-            Asked::Write { fence, .. } if fence < self.fence => Answered::Wrote(false),
-            Asked::Write { fence, value } => {
+            Request::Write { fence, .. } if fence < self.fence => Reply::Wrote(false),
+            Request::Write { fence, value } => {
                 *self = Register { fence, value };
-                Answered::Wrote(true)
+                Reply::Wrote(true)
             }
-            Asked::Read => Answered::Was(self.value),
+            Request::Read => Reply::Was(self.value),
         }
     }
 
@@ -79,7 +79,7 @@ impl Register {
     /// operation without a reply always matches.
     fn apply(&mut self, operation: &Operation) -> bool {
         match &operation.answer {
-            Some((_, Answered::Outdone)) => true,
+            Some((_, Reply::Superseded)) => true,
             Some((_, answered)) => self.invoke(&operation.asked) == *answered,
             None => {
                 self.invoke(&operation.asked);
@@ -94,7 +94,7 @@ pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
     // For each register: its operations, and the stamp of the first one.
     let mut histories: BTreeMap<&str, (Vec<Operation>, Timestamp)> = BTreeMap::new();
     // For each worker: its last request, until the reply arrives.
-    let mut asking: BTreeMap<&str, Asking<'_>> = BTreeMap::new();
+    let mut pending: BTreeMap<&str, Pending<'_>> = BTreeMap::new();
     let mut tokens = Tokens::default();
     let (mut count, mut violations) = (0, Vec::new());
     for (position, event) in events.iter().enumerate() {
@@ -107,43 +107,44 @@ pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
                 tokens.asked(register, *fence);
                 (
                     register,
-                    Asked::Write {
+                    Request::Write {
                         fence: *fence,
                         value: *value,
                     },
                 )
             }
-            What::Read { register } => (register, Asked::Read),
+            What::Read { register } => (register, Request::Read),
             What::Wrote(_) | What::Was(_) => {
-                let Some(asking) = asking.remove(&*event.who) else {
+                let Some(pending) = pending.remove(&*event.who) else {
                     continue;
                 };
-                violations.extend(tokens.answered(event, &asking));
-                if let Some((history, _)) = histories.get_mut(asking.register) {
-                    history[asking.number].answer = Some((position, tokens.answer(event, &asking)));
+                violations.extend(tokens.answered(event, &pending));
+                if let Some((history, _)) = histories.get_mut(pending.register) {
+                    history[pending.number].answer =
+                        Some((position, tokens.answer(event, &pending)));
                 }
                 continue;
             }
             _ => continue,
         };
         let (history, _) = histories.entry(register).or_insert((Vec::new(), event.at));
-        let fence = if let Asked::Write { fence, .. } = asked {
+        let fence = if let Request::Write { fence, .. } = asked {
             fence
         } else {
             0
         };
-        let taken = tokens
-            .taken
+        let accepted = tokens
+            .accepted
             .get(key_of(register))
             .copied()
             .unwrap_or_default();
-        asking.insert(
+        pending.insert(
             &event.who,
-            Asking {
+            Pending {
                 register,
                 number: history.len(),
                 fence,
-                taken,
+                accepted,
             },
         );
         history.push(Operation {
@@ -196,21 +197,21 @@ fn is_linearizable(register: &Register, operations: &[&Operation]) -> bool {
 }
 
 /// A write or a read that has no reply yet.
-struct Asking<'a> {
+struct Pending<'a> {
     register: &'a str,
     /// The operation's index in its register's history.
     number: usize,
     /// The fencing token of a write, or 0 for a read.
     fence: u64,
     /// The key's highest token that was known to be accepted when this request was sent.
-    taken: u64,
+    accepted: u64,
 }
 
 /// The fencing tokens of each key, across all its registers.
 #[derive(Default)]
 struct Tokens<'a> {
     /// The highest accepted token, by key.
-    taken: BTreeMap<&'a str, u64>,
+    accepted: BTreeMap<&'a str, u64>,
     /// The highest token that was sent, and so may have been accepted, by key and register.
     sent: BTreeMap<&'a str, BTreeMap<&'a str, u64>>,
 }
@@ -228,16 +229,16 @@ impl<'a> Tokens<'a> {
     }
 
     /// Records the token of an accepted write, and returns a violation if it breaks rule 2.
-    fn answered(&mut self, event: &Event, asking: &Asking<'a>) -> Option<Violation> {
+    fn answered(&mut self, event: &Event, pending: &Pending<'a>) -> Option<Violation> {
         if event.what != What::Wrote(true) {
             return None;
         }
-        let key = key_of(asking.register);
-        let taken = self.taken.entry(key).or_default();
-        *taken = asking.fence.max(*taken);
+        let key = key_of(pending.register);
+        let accepted = self.accepted.entry(key).or_default();
+        *accepted = pending.fence.max(*accepted);
         let what = format!(
             "a write to `{key}` with the token {} was taken after one with {}",
-            asking.fence, asking.taken
+            pending.fence, pending.accepted
         );
         let violation = Violation {
             promise: Promise::Registers,
@@ -245,21 +246,25 @@ impl<'a> Tokens<'a> {
             key: key.to_owned(),
             at: event.at,
         };
-        (asking.fence < asking.taken).then_some(violation)
+        (pending.fence < pending.accepted).then_some(violation)
     }
 
     /// Converts a `wrote` or `was` line to the reply that the model is compared with.
-    fn answer(&self, event: &Event, asking: &Asking<'a>) -> Answered {
+    fn answer(&self, event: &Event, pending: &Pending<'a>) -> Reply {
         match event.what {
-            What::Was(value) => Answered::Was(value),
-            What::Wrote(true) => Answered::Wrote(true),
+            What::Was(value) => Reply::Was(value),
+            What::Wrote(true) => Reply::Wrote(true),
             _ => {
-                let sent = self.sent.get(key_of(asking.register)).into_iter().flatten();
-                let mut others = sent.filter(|(register, _)| **register != asking.register);
-                if others.any(|(_, fence)| *fence > asking.fence) {
-                    Answered::Outdone
+                let sent = self
+                    .sent
+                    .get(key_of(pending.register))
+                    .into_iter()
+                    .flatten();
+                let mut others = sent.filter(|(register, _)| **register != pending.register);
+                if others.any(|(_, fence)| *fence > pending.fence) {
+                    Reply::Superseded
                 } else {
-                    Answered::Wrote(false)
+                    Reply::Wrote(false)
                 }
             }
         }

@@ -36,7 +36,7 @@ use crate::loss::Failed;
 use crate::timestamp::Timestamp;
 
 /// An event of a key: a run began, or its result was saved or returned.
-struct Act<'a> {
+struct RunEvent<'a> {
     at: Timestamp,
     /// The token of the run.
     token: &'a str,
@@ -70,13 +70,13 @@ pub(super) fn check(
 ) -> (usize, Vec<Violation>) {
     let runs = leased.iter().map(|(holder, leased)| {
         let until = leased
-            .beliefs
+            .deadlines
             .iter()
             .map(|(_, until)| *until)
             .max()
             .unwrap_or(Timestamp::MAX);
         let began = leased
-            .beliefs
+            .deadlines
             .first()
             .map_or(Timestamp::ZERO, |(at, _)| *at);
         let run = Run {
@@ -105,8 +105,8 @@ fn acts<'a>(
     events: &'a [Event],
     leased: &'a BTreeMap<&str, Leased>,
     runs: &BTreeMap<&str, Run<'_>>,
-) -> BTreeMap<&'a str, Vec<Act<'a>>> {
-    let mut all: BTreeMap<&str, Vec<Act<'_>>> = BTreeMap::new();
+) -> BTreeMap<&'a str, Vec<RunEvent<'a>>> {
+    let mut all: BTreeMap<&str, Vec<RunEvent<'_>>> = BTreeMap::new();
     // When each worker's current call began, and when each run's result was settled.
     let (mut called, mut settled) = (
         BTreeMap::<&str, Timestamp>::new(),
@@ -140,7 +140,7 @@ fn acts<'a>(
             }
             _ => continue,
         };
-        all.entry(key).or_default().push(Act {
+        all.entry(key).or_default().push(RunEvent {
             at: event.at,
             token,
             what,
@@ -150,7 +150,7 @@ fn acts<'a>(
     }
     for hold in holds {
         if let (Some(acts), Some(leased)) = (all.get_mut(&*hold.key), leased.get(&*hold.token)) {
-            acts.push(Act {
+            acts.push(RunEvent {
                 at: hold.from,
                 token: &leased.token,
                 what: "began",
@@ -173,18 +173,18 @@ fn process(worker: &str) -> &str {
 /// Returns the first violation among a key's events, and counts the excuses before it.
 fn wrong(
     key: &str,
-    acts: &[Act<'_>],
+    acts: &[RunEvent<'_>],
     runs: &BTreeMap<&str, Run<'_>>,
     failed: &Failed,
     excuses: &mut Excuses,
 ) -> Option<Violation> {
-    let since = |act: &Act<'_>| runs.get(act.token).map_or(Timestamp::ZERO, |run| run.since);
-    let mut saved: Option<&Act<'_>> = None;
+    let since = |act: &RunEvent<'_>| runs.get(act.token).map_or(Timestamp::ZERO, |run| run.since);
+    let mut saved: Option<&RunEvent<'_>> = None;
     for act in acts {
         if let Some(saved) = saved.filter(|saved| saved.token != act.token) {
             // Either run may have saved first, and lost its result. So the search starts at the
             // earlier request.
-            let mut losses = failed.forgetting(key, since(saved).min(since(act)), act.at);
+            let mut losses = failed.losses_between(key, since(saved).min(since(act)), act.at);
             if is_overtaken(key, act, saved, runs, failed) {
                 excuses.add("runs or results of an overtaken call", 1);
             } else if losses.any(|loss| loss.forgets_result(saved.at)) {
@@ -214,12 +214,17 @@ fn wrong(
 /// run can't have saved its result, so only its own process may have it.
 fn is_overtaken(
     key: &str,
-    act: &Act<'_>,
-    saved: &Act<'_>,
+    act: &RunEvent<'_>,
+    saved: &RunEvent<'_>,
     runs: &BTreeMap<&str, Run<'_>>,
     failed: &Failed,
 ) -> bool {
-    let is_forgotten = |run: &Run<'_>| failed.forgetting(key, run.since, saved.at).next().is_some();
+    let is_forgotten = |run: &Run<'_>| {
+        failed
+            .losses_between(key, run.since, saved.at)
+            .next()
+            .is_some()
+    };
     let is_expired = |run: &Run<'_>| act.is_pending && run.until < saved.at;
     !act.is_saved
         && runs

@@ -71,7 +71,7 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
             };
             // A holder may learn of a loss a ttl later.
             let since = began.saturating_sub(ttl());
-            let mut losses = failed.forgetting(key, since, *at);
+            let mut losses = failed.losses_between(key, since, *at);
             if losses.any(|loss| !loss.keeps_earlier_writes() || loss.from < began) {
                 excuses.add(
                     "runs out of turn after the store forgot a lock or a job's state",

@@ -1,4 +1,4 @@
-//! What runs under the locks: it says that it is there, works in small steps, and writes to a
+//! The body that runs under the locks. It logs its start, works in small steps, and writes to a
 //! register with its fencing token.
 
 use std::path::PathBuf;
@@ -14,18 +14,18 @@ use crate::journal::Journal;
 use crate::scale::scaled_millis;
 use crate::timestamp::Timestamp;
 
-/// What a task works with.
+/// A task of a client, with its connections and logs.
 #[derive(Clone)]
 pub(super) struct Worker {
     pub(super) name: String,
-    /// Tells which key the tasks of one client want most.
-    pub(super) likes: u32,
+    /// Selects the key that the tasks of this client request most often.
+    pub(super) preferred_key: u32,
     pub(super) locks: LockManager,
     pub(super) store: MultiplexedConnection,
     pub(super) journal: Arc<Journal>,
-    /// It has the log of holders, and the effects.
+    /// The folder with the log of holders and the effects.
     pub(super) folder: PathBuf,
-    /// What no call may do, and some did.
+    /// The violations that the client itself has detected.
     pub(super) complaints: Arc<Mutex<Vec<String>>>,
 }
 
@@ -35,16 +35,15 @@ pub(super) struct Work {
     pub(super) steps: u32,
     /// Whether it writes to the register of its key.
     pub(super) writes: bool,
-    /// Whether it looks at its lease by itself, since nobody else stops it.
-    pub(super) looks: bool,
+    /// Whether it checks its lease before each step, because a loss doesn't cancel it.
+    pub(super) checks_lease: bool,
 }
 
-/// From the poll of a call to the look at its lease and the act pass less than this, unless the
-/// process is stopped in between.
+/// The longest time from the start of a poll to the body's step, unless the process is paused.
 const ONE_POLL: Duration = Duration::from_millis(5);
 
 impl Worker {
-    /// Has the client say so in the end.
+    /// Records a violation, which the client reports when it exits.
     pub(super) fn complain(&self, what: &str) {
         self.complaints
             .lock()
@@ -60,7 +59,7 @@ impl Worker {
         lease: &Lease,
         work: Work,
     ) -> Result<(), LockError> {
-        if work.looks {
+        if work.checks_lease {
             lease.ensure_held()?;
         }
         let log = Log::open(self.folder.join("holders"));
@@ -73,33 +72,34 @@ impl Worker {
             self.journal
                 .note(&self.name, &format!("grant {token}/{key} {fence}"));
         }
-        let mut deadline = self.look_at(lease, keys, Timestamp::ZERO);
+        let mut deadline = self.journal_lease(lease, keys, Timestamp::ZERO);
         for step in 0..work.steps {
             // The pace of the steps.
             tokio::time::sleep(scaled_millis(3)).await;
-            if work.looks {
+            if work.checks_lease {
                 lease.ensure_held()?;
             }
             for holder in &holders {
                 holder.step();
             }
-            deadline = self.look_at(lease, keys, deadline);
+            deadline = self.journal_lease(lease, keys, deadline);
             if let Some(fence) = fence.filter(|_| work.writes && step % 8 == 0) {
                 self.write(keys[0], fence).await;
             }
-            // Nobody stops those who look by themselves in the middle of it.
-            if kind == Kind::Exclusive && work.writes && !work.looks && step % 8 == 4 {
-                self.count_up(keys[0]).await;
+            // A body that checks its own lease isn't cancelled during an increment, so it makes
+            // none.
+            if kind == Kind::Exclusive && work.writes && !work.checks_lease && step % 8 == 4 {
+                self.increment(keys[0]).await;
             }
         }
         Ok(())
     }
 
-    /// Writes down until when the body believes to have its lock, and if it goes on after that.
-    /// Returns when the lease ends.
-    fn look_at(&self, lease: &Lease, keys: &[&str], deadline: Timestamp) -> Timestamp {
-        // First the clock: a process that is interrupted here takes its lease for shorter, and not
-        // for longer.
+    /// Journals the lease's deadline if it has moved, and a `late` line if the body has outlasted
+    /// it. Returns the deadline. `deadline` is the previous result, or zero at first.
+    fn journal_lease(&self, lease: &Lease, keys: &[&str], deadline: Timestamp) -> Timestamp {
+        // Read the clock first, so that a pause here makes the lease look shorter, and never
+        // longer.
         let (now, remaining) = (Timestamp::now(), lease.remaining());
         if !remaining.is_zero() {
             let until = now + remaining;
@@ -110,8 +110,8 @@ impl Worker {
             }
             return until.max(deadline);
         }
-        // The watchdog's thread may find a loss between the start of the body and its first look.
-        // Lateness counts from that look.
+        // The watchdog's thread may find a loss before the body first checks its lease. Lateness
+        // then counts from that check.
         let deadline = if deadline == Timestamp::ZERO {
             now
         } else {
@@ -125,8 +125,7 @@ impl Worker {
         deadline
     }
 
-    /// A write that the store compares with the key's last token, to a register that is used for a
-    /// second.
+    /// Makes a fenced write to the key's current register.
     async fn write(&self, key: &str, fence: FencingToken) {
         let (register, value) = (register_of(key), Timestamp::now().as_nanos());
         self.journal
@@ -141,9 +140,8 @@ impl Worker {
         self.journal.note(&self.name, &format!("wrote {set}"));
     }
 
-    /// Reads a counter, and sets it to one more. No token is compared: nothing but the lock keeps
-    /// two of these apart.
-    async fn count_up(&self, key: &str) {
+    /// Increments a counter without a fencing token, so that only the lock prevents a lost update.
+    async fn increment(&self, key: &str) {
         let counter = format!("n:{key}");
         self.journal.note(&self.name, &format!("count {counter}"));
         let mut store = self.store.clone();
@@ -152,7 +150,7 @@ impl Worker {
             .query_async(&mut store)
             .await
             .expect("nothing happens to the store");
-        // Time for others, if they can come in between.
+        // Widen the race window for a second holder.
         tokio::time::sleep(scaled_millis(2)).await;
         let value = value.unwrap_or(0) + 1;
         let set = redis::cmd("SET").arg(&counter).arg(value).clone();
@@ -162,7 +160,7 @@ impl Worker {
         self.journal.note(&self.name, &format!("counted {value}"));
     }
 
-    /// A read by anybody, under no lock.
+    /// Reads the key's current register without a lock.
     pub(super) async fn read(&self, key: &str) {
         let register = register_of(key);
         self.journal.note(&self.name, &format!("read {register}"));
@@ -176,7 +174,7 @@ impl Worker {
     }
 }
 
-/// One for each second, so that each has a short history.
+/// Returns the key's current register. It changes each second, which keeps each history short.
 fn register_of(key: &str) -> String {
     format!("{key}@{}", Timestamp::now().periods(Duration::from_secs(1)))
 }

@@ -1,4 +1,4 @@
-//! What the tasks of a client call, one after the other.
+//! The workload: the calls that a client's tasks make.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,25 +23,24 @@ use super::shared::{
 use crate::scale::{scaled, scaled_millis};
 use crate::timestamp::Timestamp;
 
-/// How many may hold one of the locks with permits.
+/// The number of permits of each semaphore.
 pub(crate) const PERMITS: u32 = 3;
-/// How many keys there are of each kind. Of those that are shared two are called for, and the first
-/// of them most of the time.
+/// The number of keys of each kind. Calls for shared locks use only two of them, mostly the first.
 pub(crate) const KEYS: u32 = 5;
 
-/// So many of them are held for long by those who take their time.
+/// How many of the exclusive keys the long-running task uses.
 const LONG_HELD: u32 = 3;
 
 /// How long all customers pay the same order.
-const TIME_OF_ORDER: Duration = Duration::from_millis(100);
-/// How many orders back some of them look.
-const EARLIER: u32 = 100;
+const ORDER_PERIOD: Duration = Duration::from_millis(100);
+/// How many orders back a call may go to repeat an earlier one.
+const EARLIER_ORDERS: u32 = 100;
 /// How many charges back half of the calls look. They meet doubts from before and after `settle`.
 const EARLIER_CHARGES: u32 = 20;
 
 /// The order that all customers pay now.
 pub(crate) fn current_order() -> u32 {
-    u32::try_from(Timestamp::now().periods(scaled(TIME_OF_ORDER))).unwrap_or_default()
+    u32::try_from(Timestamp::now().periods(scaled(ORDER_PERIOD))).unwrap_or_default()
 }
 
 /// What a task calls next.
@@ -73,8 +72,8 @@ pub(crate) enum Call {
     Posted,
 }
 
-/// What a body that takes its time is called by.
-const PATIENT: [Call; 2] = [Call::Tried, Call::Waited];
+/// The calls of the long-running task.
+const LONG_RUNNING: [Call; 2] = [Call::Tried, Call::Waited];
 /// The kinds of exclusive calls. Those with two locks succeed less often, so they are listed more
 /// often. So is `Blocking`, which every run needs.
 pub(crate) const EXCLUSIVE: [Call; 15] = [
@@ -94,7 +93,7 @@ pub(crate) const EXCLUSIVE: [Call; 15] = [
     Call::Blocking,
     Call::Blocking,
 ];
-/// Readers are more than writers, so that they are there together.
+/// The calls for read-write locks. Readers outnumber writers, so that readers overlap.
 pub(crate) const READERS_AND_WRITERS: [Call; 9] = [
     Call::ReadWaited,
     Call::ReadWaited,
@@ -130,17 +129,17 @@ impl Call {
         !EXCLUSIVE.contains(&self)
     }
 
-    /// Whether a body that stays for long has to be stopped, whatever happens.
+    /// Whether a long body must be cancelled even without a fault.
     fn is_bounded(self) -> bool {
         matches!(self, Call::Bounded | Call::Unwatched)
     }
 }
 
-/// What the tasks of a client call, by their numbers. The first holds its locks for long, so that
-/// there is hardly a fault without a lease to end.
-fn deck(task: usize, only_exclusive: bool) -> &'static [Call] {
+/// Returns the calls of the task with this number. Task 0 holds its locks for long, so that nearly
+/// every fault hits a lease.
+fn call_mix(task: usize, only_exclusive: bool) -> &'static [Call] {
     match task {
-        0 => &PATIENT,
+        0 => &LONG_RUNNING,
         3 if !only_exclusive => &READERS_AND_WRITERS,
         4 if !only_exclusive => &PERMITTED,
         5 | 6 => &PAYING,
@@ -150,8 +149,7 @@ fn deck(task: usize, only_exclusive: bool) -> &'static [Call] {
     }
 }
 
-/// Calls one function after the other, until it is to stop: each of its deck once, in any order,
-/// and then all of them again.
+/// Makes calls until `stopping` is set. Each round makes all calls of the task in a random order.
 pub(super) async fn call_on(
     worker: Worker,
     mut random: Rng,
@@ -162,7 +160,7 @@ pub(super) async fn call_on(
     let mut calls = Vec::new();
     while !stopping.load(Ordering::Relaxed) {
         if calls.is_empty() {
-            calls = deck(task, only_exclusive).to_vec();
+            calls = call_mix(task, only_exclusive).to_vec();
             random.shuffle(&mut calls);
         }
         let Some(call) = calls.pop() else { return };
@@ -172,18 +170,18 @@ pub(super) async fn call_on(
     }
 }
 
-async fn call_once(worker: &Worker, random: &mut Rng, call: Call, takes_its_time: bool) {
-    let keys = keys(random, call, takes_its_time, worker.likes);
+async fn call_once(worker: &Worker, random: &mut Rng, call: Call, is_long_running: bool) {
+    let keys = keys(random, call, is_long_running, worker.preferred_key);
     let work = Work {
-        steps: steps(random, call, takes_its_time),
+        steps: steps(random, call, is_long_running),
         writes: random.bool(),
-        looks: false,
+        checks_lease: false,
     };
     worker
         .journal
         .note(&worker.name, &format!("call {call:?} {}", keys[0]));
     let future = NotingPolls::of(make(worker, call, keys, work, random.fork()));
-    // Some callers have no patience: what they drop must leave nothing behind.
+    // Cancel some calls, because a dropped call must leave nothing behind.
     let outcome = if random.u8(..10) == 0 && call.is_cancellable() {
         tokio::time::timeout(scaled_millis(random.u64(1..300)), future)
             .await
@@ -194,10 +192,10 @@ async fn call_once(worker: &Worker, random: &mut Rng, call: Call, takes_its_time
     let how = match &outcome {
         None => "dropped".to_owned(),
         Some(Ok(())) => "ok".to_owned(),
-        Some(Err(error)) => word(error),
+        Some(Err(error)) => outcome_of(error),
     };
     worker.journal.note(&worker.name, &format!("done {how}"));
-    if call.is_bounded() && work.steps >= TOO_MANY && matches!(outcome, Some(Ok(()))) {
+    if call.is_bounded() && work.steps >= OVERLONG_STEPS && matches!(outcome, Some(Ok(()))) {
         worker.complain(&format!(
             "seen a body of {call:?} come to its end after {} steps",
             work.steps
@@ -208,13 +206,13 @@ async fn call_once(worker: &Worker, random: &mut Rng, call: Call, takes_its_time
     }
 }
 
-/// Two keys that are not the same. Who takes its time stays away from some, so that others come to
-/// something. Of these each client likes one, so that its tasks wait for one another, and pass it
-/// on.
-fn keys(random: &mut Rng, call: Call, takes_its_time: bool, likes: u32) -> [u32; 2] {
+/// Picks two different keys. The long-running task avoids some keys, so that the other tasks make
+/// progress. Each client prefers one of those keys, so that its tasks contend for the lock and hand
+/// it over.
+fn keys(random: &mut Rng, call: Call, is_long_running: bool, preferred_key: u32) -> [u32; 2] {
     if matches!(call, Call::Paid | Call::Posted) {
         let back = if random.u8(..8) == 0 {
-            random.u32(..EARLIER)
+            random.u32(..EARLIER_ORDERS)
         } else {
             0
         };
@@ -233,23 +231,24 @@ fn keys(random: &mut Rng, call: Call, takes_its_time: bool, likes: u32) -> [u32;
         return [key, 1 - key];
     }
     let key = match random.u8(..4) {
-        _ if takes_its_time => random.u32(..LONG_HELD),
+        _ if is_long_running => random.u32(..LONG_HELD),
         0 => random.u32(..KEYS),
-        _ => LONG_HELD + likes % (KEYS - LONG_HELD),
+        _ => LONG_HELD + preferred_key % (KEYS - LONG_HELD),
     };
     [key, (key + random.u32(1..KEYS)) % KEYS]
 }
 
-/// Of 3 ms at least: more than the time that any body is bounded to.
-const TOO_MANY: u32 = 400;
+/// A number of steps that outlasts the limit of each bounded call. A step takes at least 3 ms.
+const OVERLONG_STEPS: u32 = 400;
 
-/// Some bodies outlast a ttl or two: their leases have to be renewed, or to end.
-fn steps(random: &mut Rng, call: Call, takes_its_time: bool) -> u32 {
+/// Picks the number of a body's steps. Some bodies outlast a ttl or two, so that their leases must
+/// be renewed or expire.
+fn steps(random: &mut Rng, call: Call, is_long_running: bool) -> u32 {
     let is_long = random.u8(..8) == 0;
     match call {
         _ if call.is_bounded() => {
             if random.u8(..3) > 0 {
-                TOO_MANY
+                OVERLONG_STEPS
             } else {
                 random.u32(2..40)
             }
@@ -258,8 +257,8 @@ fn steps(random: &mut Rng, call: Call, takes_its_time: bool) -> u32 {
         // Long enough for renewals, and for a fault to end the lease while the mark is running.
         Call::Charged if is_long && random.bool() => random.u32(50..300),
         Call::Paid | Call::Posted | Call::Charged => random.u32(1..8),
-        // All bodies together are to last about as long as one; and two locks are held for a short
-        // time.
+        // Siblings together should last about as long as one body, and two locks should be held
+        // only briefly.
         Call::Siblings | Call::BothWaited | Call::BothTried => random.u32(2..20),
         _ if call.is_shared() => {
             if is_long {
@@ -268,7 +267,7 @@ fn steps(random: &mut Rng, call: Call, takes_its_time: bool) -> u32 {
                 random.u32(10..60)
             }
         }
-        _ if takes_its_time || is_long => random.u32(300..1_000),
+        _ if is_long_running || is_long => random.u32(300..1_000),
         _ => random.u32(2..40),
     }
 }
@@ -308,7 +307,7 @@ async fn make(
     }
 }
 
-/// A body that has come to its end returns what it returns, whatever became of its lock.
+/// Calls [`finished`], and checks that a completed body's result is returned even after a loss.
 async fn finish(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     let ended = AtomicBool::new(false);
     let outcome = finished(worker, key, work, &ended).await;
@@ -320,7 +319,7 @@ async fn finish(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> 
     outcome
 }
 
-fn word(error: &LockError) -> String {
+fn outcome_of(error: &LockError) -> String {
     match error {
         LockError::Busy { .. } => "busy".to_owned(),
         LockError::Lost { reason, .. } => format!("lost {reason:?}"),

@@ -72,12 +72,12 @@ pub(super) async fn charge(
 }
 
 /// Calls a charge with `recover` until it succeeds. Returns the last error if that takes longer
-/// than `patience`.
+/// than `timeout`.
 pub(crate) async fn finish(
     locks: &LockManager,
     folder: &Path,
     number: u32,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), String> {
     let (customer, begin) = (
         Customer::new(FINISHER, locks, folder, number),
@@ -101,7 +101,7 @@ pub(crate) async fn finish(
         else {
             return Ok(());
         };
-        if begin.elapsed() > patience {
+        if begin.elapsed() > timeout {
             let why = if let ChargeError::Lock(error) = error {
                 error.to_string()
             } else {
@@ -227,7 +227,7 @@ impl<'a> Customer<'a> {
         });
         Journal::open(&self.folder.join("journal"))
             .note(self.name, &format!("asked {}", u8::from(found.is_some())));
-        // The answer is on its way.
+        // Simulate the latency of the provider's reply.
         tokio::time::sleep(Duration::from_millis(3)).await;
         Ok(found.map(|effect| effect.who))
     }

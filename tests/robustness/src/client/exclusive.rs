@@ -1,4 +1,4 @@
-//! Annotated functions that hold their locks alone, and one by hand.
+//! The calls for exclusive locks: annotated functions, and one with a guard.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::{backoff, ttl, wait};
 use crate::scale::{scaled, scaled_millis};
 
 /// The longest time that a body of [`bounded`] runs.
-pub(super) const BOUND: Duration = Duration::from_millis(900);
+pub(super) const MAX_HOLD: Duration = Duration::from_millis(900);
 
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), retry = 20, backoff = backoff(60), lease = lease, fencing_token = _token,
@@ -33,7 +33,7 @@ pub(super) async fn waited(worker: &Worker, key: u32, work: Work) -> Result<(), 
         .await
 }
 
-/// The first lock passes on to what is nested in it, and is still there after that.
+/// Re-enters its lock in a nested call, and still holds the lock afterwards.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), retry = 10, lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
@@ -55,12 +55,12 @@ pub(super) async fn nested(worker: &Worker, key: u32, work: Work) -> Result<(), 
     lease.ensure_held()
 }
 
-/// Two that pass under the first lock at the same time: they take turns.
+/// Re-enters its lock in two concurrent calls, which must exclude each other.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), wait = wait(), lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
 pub(super) async fn siblings(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
-    // Their writes would be asked for under one name.
+    // Both calls have one worker's name, so the journal couldn't tell their writes apart.
     let work = Work {
         writes: false,
         ..work
@@ -77,12 +77,12 @@ pub(super) async fn siblings(worker: &Worker, key: u32, work: Work) -> Result<()
     one.and(other)
 }
 
-/// A call that may not pass under another is refused at once.
+/// Checks that a nested call with `reentrant = false` is refused at once.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), wait = wait(), lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
 pub(super) async fn barred(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
-    let inner = proud(worker, key).await;
+    let inner = non_reentrant(worker, key).await;
     if !matches!(
         inner,
         Err(LockError::WouldDeadlock { .. } | LockError::Lost { .. })
@@ -97,12 +97,11 @@ pub(super) async fn barred(worker: &Worker, key: u32, work: Work) -> Result<(), 
 }
 
 #[distributed_lock(key = "x:<key>", ttl = ttl(), wait = wait(), reentrant = false, manager = worker.locks.clone())]
-async fn proud(worker: &Worker, key: u32) -> Result<(), LockError> {
+async fn non_reentrant(worker: &Worker, key: u32) -> Result<(), LockError> {
     Ok(())
 }
 
-/// The body runs on after a loss, and then does nothing that needs the lock. Says whether it has
-/// come to its end.
+/// Keeps running after a loss, but makes no further step. Sets `ended` when the body completes.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), wait = wait(), on_lost = finish, lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
@@ -119,22 +118,22 @@ pub(super) async fn finished(
             &[&format!("x:{key}")],
             &lease,
             Work {
-                looks: true,
+                checks_lease: true,
                 ..work
             },
         )
         .await;
     if held.is_err() {
-        // It is stopped here, if it is stopped at all.
+        // A wrong cancellation would take effect at this await point.
         tokio::time::sleep(scaled_millis(20)).await;
     }
     ended.store(true, Ordering::Relaxed);
     Ok(())
 }
 
-/// However long its lease is renewed, the body is stopped after this time.
+/// Runs a body that `max_hold` cancels, although its lease is renewed.
 #[distributed_lock(
-    key = "x:<key>", ttl = ttl(), wait = wait(), max_hold = scaled(BOUND), lease = lease, fencing_token = _token,
+    key = "x:<key>", ttl = ttl(), wait = wait(), max_hold = scaled(MAX_HOLD), lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
 )]
 pub(super) async fn bounded(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
@@ -143,7 +142,7 @@ pub(super) async fn bounded(worker: &Worker, key: u32, work: Work) -> Result<(),
         .await
 }
 
-/// Nobody renews the lease: the body has to end within it.
+/// Runs a body without the watchdog, so it must end within its first lease.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), wait = wait(), watchdog = false, lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
@@ -202,7 +201,7 @@ pub(super) async fn on_thread(worker: &Worker, key: u32, work: Work) -> Result<(
         .expect("no call panics")
 }
 
-/// Nothing can stop a synchronous body, so it looks at its lease before each step.
+/// Runs a synchronous body. It can't be cancelled, so it checks its lease before each step.
 #[distributed_lock(
     key = "x:<key>", blocking, ttl = ttl(), wait = wait(), lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
@@ -210,7 +209,7 @@ fn blocking(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     let (key, work) = (
         format!("x:{key}"),
         Work {
-            looks: true,
+            checks_lease: true,
             ..work
         },
     );
@@ -222,8 +221,8 @@ fn blocking(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     )))
 }
 
-/// By hand: the guard is released, or dropped. Nobody stops what runs beside a guard, so that it
-/// looks at its lease before each step.
+/// Holds the lock with a guard, and then releases or drops it. A guard cancels nothing, so the body
+/// checks its lease before each step.
 pub(super) async fn guarded(
     worker: &Worker,
     key: u32,
@@ -244,7 +243,7 @@ pub(super) async fn guarded(
             &[&format!("x:{key}")],
             &lease,
             Work {
-                looks: true,
+                checks_lease: true,
                 ..work
             },
         )

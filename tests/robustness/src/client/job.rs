@@ -95,7 +95,7 @@ async fn run_once(worker: Worker, run: JobRun, steps: u32) -> Result<(), LockErr
             Work {
                 steps,
                 writes: false,
-                looks: false,
+                checks_lease: false,
             },
         )
         .await?;

@@ -1,56 +1,56 @@
-//! What a process holds of the system, before and after.
+//! Detects leaks of tasks, threads, file descriptors and memory.
 
 use std::time::{Duration, Instant};
 
 /// Threads, open files, and memory.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Held {
+pub(super) struct Resources {
     threads: usize,
     files: usize,
     kilobytes: usize,
 }
 
-/// How many tasks there are in the runtime, beside the one that asks.
+/// Returns the number of spawned tasks that are alive.
 pub(super) fn tasks() -> usize {
     tokio::runtime::Handle::current()
         .metrics()
         .num_alive_tasks()
 }
 
-/// Whether there are more than before, when those of connections have had their time to end.
+/// Waits for the connections' tasks to end. Describes the leak if more tasks than `before` remain.
 pub(super) async fn left_running(before: usize) -> Option<String> {
     let begin = Instant::now();
-    while tasks() > before && begin.elapsed() < patience() {
-        // Between two looks.
+    while tasks() > before && begin.elapsed() < grace_period() {
+        // The pause between two polls.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let now = tasks();
     (now > before).then(|| format!("{now} tasks, and {before} before"))
 }
 
-/// What is more than before when threads of the library have had their time to end.
-pub(super) fn left_over(before: &Held) -> Vec<String> {
+/// Waits for the library's threads to end. Describes each resource that still exceeds `before`.
+pub(super) fn left_over(before: &Resources) -> Vec<String> {
     let begin = Instant::now();
     loop {
-        let more = Held::now().more_than(before);
-        if more.is_empty() || begin.elapsed() > patience() {
+        let more = Resources::now().more_than(before);
+        if more.is_empty() || begin.elapsed() > grace_period() {
             return more;
         }
-        // Between two looks.
+        // The pause between two polls.
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 /// Returns for how long tasks and threads may outlast a shutdown.
-fn patience() -> Duration {
+fn grace_period() -> Duration {
     Duration::from_secs(10).max(4 * super::ttl())
 }
 
-/// More than what an allocator keeps for later.
-const NOTABLE_KILOBYTES: usize = 64 * 1024;
+/// The allowed growth of memory, because an allocator caches freed pages.
+const MAX_GROWTH_KILOBYTES: usize = 64 * 1024;
 
-impl Held {
-    pub(super) fn now() -> Held {
+impl Resources {
+    pub(super) fn now() -> Resources {
         let count = |folder| std::fs::read_dir(folder).map_or(0, Iterator::count);
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let memory = status.lines().find_map(|line| {
@@ -60,16 +60,16 @@ impl Held {
                 .parse()
                 .ok()
         });
-        Held {
+        Resources {
             threads: count("/proc/self/task"),
             files: count("/proc/self/fd"),
             kilobytes: memory.unwrap_or(0),
         }
     }
 
-    fn more_than(&self, before: &Held) -> Vec<String> {
+    fn more_than(&self, before: &Resources) -> Vec<String> {
         let mut more = Vec::new();
-        // The one that waited for the end of the input may still be ending.
+        // The thread that read stdin may still be exiting.
         if self.threads > before.threads + 1 {
             more.push(format!(
                 "{} threads, and {} before",
@@ -82,7 +82,7 @@ impl Held {
                 self.files, before.files
             ));
         }
-        if self.kilobytes > before.kilobytes + NOTABLE_KILOBYTES {
+        if self.kilobytes > before.kilobytes + MAX_GROWTH_KILOBYTES {
             more.push(format!(
                 "{} kB of memory, and {} before",
                 self.kilobytes, before.kilobytes

@@ -53,14 +53,14 @@ const TASKS: usize = 5;
 /// at-most-once calls, and one sends HTTP requests.
 const CUSTOMERS: usize = 4;
 
-/// What follows a key in the key of its mark.
+/// The suffix that turns a key into the key of its mark.
 pub(crate) const MARK: &str = "%distlock.mark";
 
-/// What a client is told when it is started.
+/// The configuration of a client process, which it gets as its arguments.
 #[derive(Clone, Debug)]
-pub(crate) struct Orders {
+pub(crate) struct ClientConfig {
     pub(crate) locks: String,
-    /// A server that nothing happens to, with the registers.
+    /// The URL of the fault-free server with the registers.
     pub(crate) store: String,
     pub(crate) folder: PathBuf,
     pub(crate) number: u64,
@@ -74,7 +74,7 @@ pub(crate) struct Orders {
     pub(crate) plant: Option<Plant>,
 }
 
-impl Orders {
+impl ClientConfig {
     pub(crate) fn to_arguments(&self) -> Vec<String> {
         let folder = self.folder.to_string_lossy().into_owned();
         let numbers = [
@@ -100,7 +100,7 @@ impl Orders {
             .collect()
     }
 
-    fn parse(arguments: &[String]) -> Orders {
+    fn parse(arguments: &[String]) -> ClientConfig {
         let [
             locks,
             store,
@@ -117,7 +117,7 @@ impl Orders {
             panic!("{arguments:?}")
         };
         let number_of = |text: &String| text.parse::<u64>().expect("a number");
-        Orders {
+        ClientConfig {
             locks: locks.clone(),
             store: store.clone(),
             folder: folder.into(),
@@ -134,20 +134,20 @@ impl Orders {
 
 /// Plays the role of a client.
 pub(crate) fn play(arguments: &[String]) {
-    let orders = Orders::parse(arguments);
-    scale::set(orders.scale);
-    let threads = orders.threads;
+    let config = ClientConfig::parse(arguments);
+    scale::set(config.scale);
+    let threads = config.threads;
     let runtime = || runtime(threads);
     // The first runtime opens files for signals that stay open as long as the process lives.
     drop(runtime());
     // So does the reactor of the ZooKeeper client, which also has a thread.
     #[cfg(feature = "zookeeper")]
-    if orders.locks.starts_with("zookeeper") {
+    if config.locks.starts_with("zookeeper") {
         drop(async_io::Async::<std::os::unix::net::UnixStream>::pair());
     }
-    let before = leaks::Held::now();
+    let before = leaks::Resources::now();
     let runtime = runtime();
-    let tasks = runtime.block_on(work(orders));
+    let tasks = runtime.block_on(work(config));
     drop(runtime);
     let leaks: Vec<_> = tasks.into_iter().chain(leaks::left_over(&before)).collect();
     emit("leaks", leaks.join("; "));
@@ -162,45 +162,45 @@ fn runtime(threads: u32) -> Runtime {
     builder.enable_all().build().expect("a runtime")
 }
 
-/// Emits what was wrong with calls, and returns what they left in the runtime.
-async fn work(orders: Orders) -> Option<String> {
+/// Runs the workload, and emits the violations that it has detected. Returns any leak of tasks.
+async fn work(config: ClientConfig) -> Option<String> {
     let before = leaks::tasks();
-    emit("complaints", call_all(orders).await.join("; "));
+    emit("complaints", call_all(config).await.join("; "));
     leaks::left_running(before).await
 }
 
-async fn call_all(orders: Orders) -> Vec<String> {
+async fn call_all(config: ClientConfig) -> Vec<String> {
     let stopping = Arc::new(AtomicBool::new(false));
-    let locks = connect(&orders).await;
-    let store = redis::Client::open(orders.store.as_str()).expect("a URL");
-    // Nothing happens to the store. But this process may stand still while it waits for an answer.
+    let locks = connect(&config).await;
+    let store = redis::Client::open(config.store.as_str()).expect("a URL");
+    // No fault hits this server, but a pause of this process would cause a timeout.
     let patient = AsyncConnectionConfig::new().set_response_timeout(None);
     let store = store
         .get_multiplexed_async_connection_with_config(&patient)
         .await
         .expect("the store is there");
     emit("works", "");
-    on_the_end_of_input({
+    on_stdin_eof({
         let stopping = stopping.clone();
         move || stopping.store(true, Ordering::Relaxed)
     });
-    let journal = Arc::new(Journal::open(&orders.folder.join("journal")));
+    let journal = Arc::new(Journal::open(&config.folder.join("journal")));
     let complaints = Arc::default();
     let worker = |task: &str| Worker {
-        name: format!("{}.{task}", orders.number),
-        likes: u32::from(orders.number % 2 == 1),
+        name: format!("{}.{task}", config.number),
+        preferred_key: u32::from(config.number % 2 == 1),
         locks: locks.clone(),
         store: store.clone(),
         journal: journal.clone(),
-        folder: orders.folder.clone(),
+        folder: config.folder.clone(),
         complaints: Arc::clone(&complaints),
     };
-    let only_exclusive = orders.topology.has_only_exclusive_locks();
-    let has_results = orders.topology.has_results();
+    let only_exclusive = config.topology.has_only_exclusive_locks();
+    let has_results = config.topology.has_results();
     let customers = if has_results { CUSTOMERS } else { 0 };
     let mut tasks = Vec::new();
     for task in 0..TASKS + customers {
-        let random = Rng::with_seed(orders.seed.wrapping_mul(31).wrapping_add(task as u64));
+        let random = Rng::with_seed(config.seed.wrapping_mul(31).wrapping_add(task as u64));
         tasks.push(tokio::spawn(calls::call_on(
             worker(&task.to_string()),
             random,
@@ -210,8 +210,8 @@ async fn call_all(orders: Orders) -> Vec<String> {
         )));
     }
     let job = has_results.then(|| {
-        let replica = job::schedule(worker("job"), Rng::with_seed(orders.seed));
-        let operator = job::operate(locks.clone(), Rng::with_seed(!orders.seed));
+        let replica = job::schedule(worker("job"), Rng::with_seed(config.seed));
+        let operator = job::operate(locks.clone(), Rng::with_seed(!config.seed));
         tokio::spawn(async { tokio::join!(replica, operator) })
     });
     for task in tasks {
@@ -225,15 +225,15 @@ async fn call_all(orders: Orders) -> Vec<String> {
         .expect("nobody panicked")
 }
 
-/// What stands on the servers with a client's locks, so that it is known whose they are.
+/// Returns the owner name that identifies a client's locks in the store.
 pub(crate) fn owner(number: u64) -> String {
     format!("client-{number}")
 }
 
-/// The servers may be failing already.
-async fn connect(orders: &Orders) -> LockManager {
+/// Connects with retries, because a fault may be in progress.
+async fn connect(config: &ClientConfig) -> LockManager {
     loop {
-        match build(orders).await {
+        match build(config).await {
             Ok(locks) => return locks,
             Err(why) => eprintln!("can't connect yet: {why}"),
         }
@@ -241,33 +241,33 @@ async fn connect(orders: &Orders) -> LockManager {
     }
 }
 
-async fn build(orders: &Orders) -> Result<LockManager, LockError> {
+async fn build(config: &ClientConfig) -> Result<LockManager, LockError> {
     let set = |builder: LockManagerBuilder| {
         builder
             .ttl(ttl())
             .command_timeout(ttl() / 2)
-            .owner(owner(orders.number))
+            .owner(owner(config.number))
     };
-    let mut builder = LockManager::builder().url(&orders.locks);
-    if orders.plant == Some(Plant::OtherPrefix) && orders.number % 2 == 1 {
+    let mut builder = LockManager::builder().url(&config.locks);
+    if config.plant == Some(Plant::OtherPrefix) && config.number % 2 == 1 {
         builder = builder.prefix("lock:other");
     }
-    let locks = set(builder).replica_acks(orders.acks).build().await?;
-    let planted = orders.plant.map(|plant| Planted {
-        server: orders.locks.clone(),
+    let locks = set(builder).replica_acks(config.acks).build().await?;
+    let planted = config.plant.map(|plant| Planted {
+        server: config.locks.clone(),
         plant,
     });
-    let journal = Journal::open(&orders.folder.join("journal"));
+    let journal = Journal::open(&config.folder.join("journal"));
     let store = ClientStore {
         store: locks.store(),
         journal,
-        client: orders.number.to_string(),
+        client: config.number.to_string(),
         planted,
     };
     set(LockManager::builder().store(store)).build().await
 }
 
-fn on_the_end_of_input(then: impl FnOnce() + Send + 'static) {
+fn on_stdin_eof(then: impl FnOnce() + Send + 'static) {
     std::thread::spawn(move || {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         then();

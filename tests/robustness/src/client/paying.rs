@@ -9,11 +9,11 @@ use harness::holders::Kind;
 use super::bodies::{Work, Worker};
 use super::{backoff, ttl, wait};
 
-/// Longer than any run. Nothing on the servers has a longer expiry.
+/// How long results are kept. It outlasts any run, and nothing on the servers expires later.
 pub(super) const KEEP: Duration = Duration::from_secs(60 * 60);
 
-/// Pays an order. A saved result belongs to one function. So all customers of an order wait for it,
-/// or all of them try again and again.
+/// Pays an order. A saved result belongs to one function, so the customers of an order either all
+/// wait or all retry.
 pub(super) async fn pay(worker: &Worker, order: u32, work: Work) -> Result<String, LockError> {
     if order.is_multiple_of(2) {
         waited(worker, order, work).await

@@ -1,4 +1,4 @@
-//! Annotated functions that share their locks, and those that exclude them.
+//! The calls for read-write locks and semaphores.
 
 use distlock::{LockError, distributed_lock};
 use harness::holders::Kind;
@@ -63,7 +63,7 @@ pub(super) async fn write_waited(worker: &Worker, key: u32, work: Work) -> Resul
         .await
 }
 
-/// The lock passes on to a reader that is nested in it, and is still there alone after that.
+/// Re-enters its write lock as a reader, and still holds the write lock afterwards.
 #[distributed_lock(
     key = "rw:<key>", ttl = ttl(), mode = write, wait = wait(), lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
@@ -85,7 +85,7 @@ pub(super) async fn write_nested(worker: &Worker, key: u32, work: Work) -> Resul
         .await
 }
 
-/// It has no patience, so that it is refused where all permits are given.
+/// Retries only twice, so that it is refused when all permits are taken.
 #[distributed_lock(
     key = "p:<key>", ttl = ttl(), permits = PERMITS, retry = 2, backoff = backoff(20), lease = lease,
     manager = worker.locks.clone()
@@ -115,7 +115,7 @@ pub(super) async fn permit_waited(worker: &Worker, key: u32, work: Work) -> Resu
         .await
 }
 
-/// The permit passes on to a call that is nested in it, and is still there after that.
+/// Re-enters its permit in a nested call, and still holds the permit afterwards.
 #[distributed_lock(
     key = "p:<key>", ttl = ttl(), permits = PERMITS, wait = wait(), lease = lease, manager = worker.locks.clone()
 )]

@@ -1,5 +1,5 @@
-//! The store of a client: that of the library, between the lines of the journal. It may have a
-//! fault on purpose, which a run has to find.
+//! A client's store wrapper, which journals the requests. It may have a planted fault, which the
+//! run has to find.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,13 +29,13 @@ pub(super) struct ClientStore {
     pub(super) planted: Option<Planted>,
 }
 
-/// Longer than a server needs that is well.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// The timeout of a planted fault's own request. A healthy server answers sooner.
+const PLANT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A release that takes longer is journaled.
 const SLOW: Duration = Duration::from_millis(100);
 
-/// A fault on purpose.
+/// A planted fault, which tests the checks themselves.
 #[derive(Debug)]
 pub(super) struct Planted {
     pub(super) plant: Plant,
@@ -72,8 +72,8 @@ impl Planted {
         }
     }
 
-    /// Sends a command to Redis, or else SQL to PostgreSQL. If the server doesn't answer, the store
-    /// tells that.
+    /// Sends a command to Redis, or else SQL to PostgreSQL. Ignores errors, because the real
+    /// store's request reports them.
     #[cfg_attr(
         not(feature = "postgres"),
         expect(unused_variables, reason = "only PostgreSQL takes SQL")
@@ -87,7 +87,7 @@ impl Planted {
                 let _ = inspect::query_at::<Value>(self.server.clone(), command.clone()).await;
             }
         };
-        let _ = tokio::time::timeout(PATIENCE, run).await;
+        let _ = tokio::time::timeout(PLANT_TIMEOUT, run).await;
     }
 }
 
@@ -98,19 +98,22 @@ impl ClientStore {
             .filter(|planted| planted.plant == plant)
     }
 
-    /// The lock as the store is asked for it.
-    fn asked<'a>(&self, mut lock: Lock<'a>) -> Lock<'a> {
+    /// Shortens the lock's ttl if [`Plant::ShortLease`] is planted.
+    fn with_planted_ttl<'a>(&self, mut lock: Lock<'a>) -> Lock<'a> {
         if self.has(Plant::ShortLease).is_some() {
             lock.ttl = lock.ttl * 9 / 10;
         }
         lock
     }
 
-    fn all_asked<'a>(&self, locks: &[Lock<'a>]) -> Vec<Lock<'a>> {
-        locks.iter().map(|lock| self.asked(*lock)).collect()
+    fn with_planted_ttls<'a>(&self, locks: &[Lock<'a>]) -> Vec<Lock<'a>> {
+        locks
+            .iter()
+            .map(|lock| self.with_planted_ttl(*lock))
+            .collect()
     }
 
-    /// Before a lock is renewed or released.
+    /// Saves the results before a renewal or a release, if [`Plant::SaveWithoutCheck`] is planted.
     async fn save_without_check(&self, locks: &[Lock<'_>]) {
         if let Some(planted) = self.has(Plant::SaveWithoutCheck) {
             planted.save(locks).await;
@@ -126,8 +129,8 @@ impl ClientStore {
         }
     }
 
-    /// A result that its release couldn't save is saved by a renewal, and the lock stays until
-    /// then. So that is part of the release.
+    /// Journals a slow release. A renewal that saves a result counts, too, because it completes a
+    /// release that couldn't save, and the lock stays until then.
     fn note_if_slow(&self, lock: &Lock<'_>, began: Timestamp) {
         if Timestamp::now() - began > scaled(SLOW) {
             self.journal
@@ -169,7 +172,7 @@ impl Store for ClientStore {
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         Box::pin(async move {
-            let answer = self.store.acquire(&self.all_asked(locks)).await;
+            let answer = self.store.acquire(&self.with_planted_ttls(locks)).await;
             self.note_grant(locks, &answer);
             answer
         })
@@ -180,7 +183,7 @@ impl Store for ClientStore {
         lock: Lock<'a>,
         report: OnWaitEvent<'a>,
     ) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
-        let waiting = self.store.wait(self.asked(lock), report)?;
+        let waiting = self.store.wait(self.with_planted_ttl(lock), report)?;
         Some(Box::pin(async move {
             let answer = waiting.await;
             self.note_grant(&[lock], &answer);
@@ -207,7 +210,9 @@ impl Store for ClientStore {
                     },
                 );
             };
-            self.store.renew(&self.all_asked(locks), &answer).await;
+            self.store
+                .renew(&self.with_planted_ttls(locks), &answer)
+                .await;
         })
     }
 

@@ -35,10 +35,10 @@ impl Failed {
 
     /// Returns whether a fault, including the recovery from it, may have delayed `client` at any
     /// time from `from` to `to`.
-    pub(crate) fn hindered(&self, client: &str, from: Timestamp, to: Timestamp) -> bool {
+    pub(crate) fn may_delay(&self, client: &str, from: Timestamp, to: Timestamp) -> bool {
         self.broken
             .iter()
-            .any(|broken| broken.hits(client) && broken.from <= to && from <= broken.mended())
+            .any(|broken| broken.hits(client) && broken.from <= to && from <= broken.recovered_at())
     }
 
     /// Returns for how long the machine has stalled between `from` and `to`.
@@ -104,7 +104,7 @@ impl Failed {
 
     /// Returns the losses that may have destroyed an entry of `key` that was requested at `since`,
     /// so that it was missing at `next`.
-    pub(crate) fn forgetting<'a>(
+    pub(crate) fn losses_between<'a>(
         &'a self,
         key: &'a str,
         since: Timestamp,
@@ -199,7 +199,7 @@ mod tests {
         };
         let is_forgotten = |failed: Failed, since, next| {
             failed
-                .forgetting(
+                .losses_between(
                     "k",
                     Timestamp::from_millis(since),
                     Timestamp::from_millis(next),

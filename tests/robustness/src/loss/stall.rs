@@ -1,4 +1,4 @@
-//! The times that the machine has lost.
+//! Stalls of the machine, which extend the time limits of the checks.
 
 use std::time::Duration;
 

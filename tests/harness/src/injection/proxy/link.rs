@@ -28,7 +28,7 @@ pub(super) struct Link {
     pub(super) connections: AtomicU64,
     /// Each open connection has a clone.
     pub(super) open: Arc<()>,
-    /// Until when the bandwidth of each way is used up.
+    /// Until when the bandwidth of each direction is used up.
     busy: Mutex<[Instant; 2]>,
     /// Separate links for the connections whose first bytes contain a text.
     pub(super) branches: Mutex<Vec<(String, Arc<Link>)>>,
@@ -170,7 +170,7 @@ impl Link {
         }
     }
 
-    /// `late` is how much later the next reply is to come.
+    /// Forwards one direction. `late` is the delay of the next reply.
     async fn pump<R, W>(
         &self,
         way: Way,
@@ -197,7 +197,7 @@ impl Link {
             if data.is_empty() {
                 return Ok(End::Closed);
             }
-            let (mut delay, mut is_late) = (self.time_to_pass(way, length), false);
+            let (mut delay, mut is_late) = (self.transfer_time(way, length), false);
             if way == Way::Replies {
                 delay += std::mem::take(&mut *late.lock().unwrap());
             } else if let Some(trip) = self.trips(data) {
@@ -230,7 +230,7 @@ impl Link {
         }
     }
 
-    fn time_to_pass(&self, way: Way, bytes: usize) -> Duration {
+    fn transfer_time(&self, way: Way, bytes: usize) -> Duration {
         let Flow {
             delay,
             bytes_per_second,
@@ -245,8 +245,9 @@ impl Link {
         delay + (*busy - now)
     }
 
-    /// Waits as long as this way is held; says whether what was held is to be dropped. Both are
-    /// read at once, so that nothing slips through when a reset is followed by the end of the hold.
+    /// Waits while this direction is held, and returns whether a reset has dropped the buffered
+    /// data. Both states are read together, so that no data passes if the hold ends right after a
+    /// reset.
     async fn is_reset_before_it_passes(&self, way: Way, resets: u64) -> bool {
         let mut state = self.state.subscribe();
         let passes = state
@@ -300,7 +301,7 @@ impl Link {
                 let _lost = server.read(&mut [0; 1024]).await?;
                 self.tripped.send_modify(|times| *times += 1);
             }
-            // Not the end of the connection.
+            // These faults keep the connection open.
             Trip::Late(_) | Trip::LateReply(_) => {}
             Trip::Silence | Trip::Answer(_) => {
                 if let Trip::Answer(answer) = trip {

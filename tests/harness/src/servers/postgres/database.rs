@@ -8,14 +8,14 @@ use super::sql::Session;
 use super::{Postgres, Rows};
 use crate::waiting::admission::admit;
 
-/// A database of its own.
+/// A database that belongs to one test.
 pub struct Database {
     shared: &'static Shared,
     name: String,
     session: Session,
 }
 
-/// They end with the process.
+/// The shared server and its pgbouncer, which run until the test process ends.
 struct Shared {
     server: Postgres,
     pooler: Pooler,
@@ -45,7 +45,7 @@ impl Database {
         )
     }
 
-    /// The same behind a pgbouncer in transaction mode.
+    /// Returns the database's URL through a pgbouncer in transaction mode.
     pub fn pooled_url(&self) -> String {
         format!(
             "postgres://postgres@{}/{}",

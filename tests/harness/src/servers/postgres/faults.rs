@@ -8,10 +8,10 @@ use super::Postgres;
 use crate::processes::tied;
 
 impl Postgres {
-    /// Stops all processes of the server: it accepts (the kernel does) and never answers, until
-    /// [`Self::thaw`].
+    /// Pauses all processes of the server until [`Self::thaw`]. The kernel still accepts
+    /// connections.
     pub fn freeze(&self) {
-        // The first process goes first, so that it starts no other one meanwhile.
+        // Pause the postmaster first, so that it forks no new backend meanwhile.
         tied::stop(
             self.process
                 .lock()
@@ -55,7 +55,7 @@ impl Postgres {
         }
     }
 
-    /// All processes of the server work in the folder with its data, and no others do.
+    /// Returns the server's processes: those whose working directory is its data folder.
     fn processes(&self) -> Vec<Pid> {
         let data = self.folder.path().join("data");
         let all = std::fs::read_dir("/proc").unwrap().flatten();
@@ -74,7 +74,7 @@ impl Postgres {
     }
 }
 
-/// Of `17 (postgres: a b) T 1 ..`, the state is what follows the name.
+/// Returns whether a process is paused. Its state follows its name: `17 (postgres: a b) T 1 ..`.
 fn is_stopped(process: Pid) -> bool {
     let path = format!("/proc/{}/stat", process.as_raw_nonzero());
     let stat = std::fs::read_to_string(path).unwrap_or_default();
@@ -82,10 +82,10 @@ fn is_stopped(process: Pid) -> bool {
         .is_none_or(|(_, rest)| rest.starts_with('T'))
 }
 
-/// Signals take effect within microseconds, so this waits in place.
+/// Polls until `check` passes. It blocks, because signals take effect within microseconds.
 fn until(check: impl Fn() -> bool) {
     while !check() {
-        // The pause between two looks.
+        // The pause between two polls.
         std::thread::sleep(Duration::from_millis(1));
     }
 }

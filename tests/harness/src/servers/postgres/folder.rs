@@ -12,9 +12,9 @@ use tokio::sync::OnceCell;
 
 use crate::processes::tied::{self, finish};
 
-/// Waits for the end of its input, which comes when the folder is dropped or the test process ends.
-/// Then it ends all processes that work in the folder, also those that are frozen, and removes what
-/// is left of the server.
+/// The cleanup script. It waits for EOF on stdin, which comes when the folder is dropped or the
+/// test process ends. Then it kills all processes that work in the folder, even paused ones, and
+/// removes what is left of the server.
 ///
 /// The seventh line of `postmaster.pid` ends with the id of a piece of shared memory.
 const CLEAN_UP: &str = r#"
@@ -61,7 +61,7 @@ impl Folder {
         chown(&path, Some(owner.uid()), Some(owner.gid())).unwrap();
     }
 
-    /// Opens a file that a program writes to, behind what is there.
+    /// Opens a log file for appending.
     pub(super) fn log(&self, name: &str) -> File {
         File::options()
             .create(true)

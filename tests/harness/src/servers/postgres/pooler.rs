@@ -22,7 +22,7 @@ impl Pooler {
         Pooler::via(server, &server.address()).await
     }
 
-    /// Reaches the server at another address, that of a proxy.
+    /// Starts a pgbouncer that connects to the server through `address`, such as a proxy's.
     pub async fn via(server: &Postgres, address: &str) -> Pooler {
         for _ in 0..5 {
             let port = free_port();
@@ -30,7 +30,7 @@ impl Pooler {
                 port,
                 process: launch(server, address, port).await,
             };
-            if pooler.comes_up().await {
+            if pooler.wait_until_ready().await {
                 return pooler;
             }
         }
@@ -44,7 +44,7 @@ impl Pooler {
         format!("127.0.0.1:{}", self.port)
     }
 
-    async fn comes_up(&mut self) -> bool {
+    async fn wait_until_ready(&mut self) -> bool {
         let mut config = Config::new();
         config
             .host("127.0.0.1")
@@ -64,7 +64,7 @@ impl Pooler {
                 "no answer from pgbouncer on port {}",
                 self.port
             );
-            // The pause between two looks.
+            // The pause between two polls.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         true

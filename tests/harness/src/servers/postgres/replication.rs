@@ -59,7 +59,7 @@ impl Postgres {
         eventually("the standby to be the primary", is_primary).await;
     }
 
-    /// Has each commit wait for these standbys.
+    /// Sets the synchronous standbys, for which each commit waits.
     async fn wait_for(&self, standbys: &str) {
         self.run(&format!(
             "ALTER SYSTEM SET synchronous_standby_names = '{standbys}'"

@@ -1,4 +1,4 @@
-//! Looking at a server and changing its data, past the library under test.
+//! Reads and changes a server's data directly, without distlock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::runtime::on_runtime;
 /// The values of each row, as text.
 pub type Rows = Vec<Vec<Option<String>>>;
 
-/// Long enough for a server that shares two cores with a dozen tests.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of a query. It allows for a server that shares two cores with a dozen tests.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Postgres {
     /// Runs a statement in the database `postgres`, and returns its rows.
     pub async fn query(&self, sql: &str) -> Rows {
-        let answer = query(self.socket("postgres"), sql, PATIENCE).await;
+        let answer = query(self.socket("postgres"), sql, QUERY_TIMEOUT).await;
         answer.unwrap_or_else(|why| panic!("`{sql}` fails: {why}"))
     }
 
@@ -40,7 +40,7 @@ impl Postgres {
             .is_ok()
     }
 
-    /// The way over the socket file, which needs no password and no certificate.
+    /// Returns the configuration for the Unix socket, which needs no password and no certificate.
     pub(super) fn socket(&self, database: &str) -> Config {
         let mut config = Config::new();
         config
@@ -54,7 +54,7 @@ impl Postgres {
 
 /// Runs statements at any URL, and returns the rows or the server's text.
 pub async fn query_at(url: &str, sql: &str) -> Result<Rows, String> {
-    query(url.parse().unwrap(), sql, PATIENCE).await
+    query(url.parse().unwrap(), sql, QUERY_TIMEOUT).await
 }
 
 /// Runs statements over a connection of their own, so that no fault that a test makes reaches it.
@@ -74,17 +74,17 @@ impl Session {
 
     pub async fn query(&self, sql: &str) -> Rows {
         let (client, text) = (self.0.clone(), sql.to_owned());
-        let answer = on_runtime(timeout(PATIENCE, async move {
+        let answer = on_runtime(timeout(QUERY_TIMEOUT, async move {
             client.simple_query(&text).await
         }))
         .await;
-        rows(answer, PATIENCE).unwrap_or_else(|why| panic!("`{sql}` fails: {why}"))
+        rows(answer, QUERY_TIMEOUT).unwrap_or_else(|why| panic!("`{sql}` fails: {why}"))
     }
 }
 
 async fn connect(config: Config) -> Result<Client, Error> {
     let (client, connection) = config.connect(NoTls).await?;
-    // It ends with the client.
+    // The task ends when the client is dropped.
     tokio::spawn(connection);
     Ok(client)
 }

@@ -1,4 +1,4 @@
-//! A real cluster: primaries with a third of the slots each, say, and replicas of them.
+//! A real Redis Cluster: primaries with equal shares of the hash slots, and their replicas.
 
 use redis::{Cmd, FromRedisValue, cmd};
 
@@ -8,19 +8,19 @@ use crate::waiting::eventually::eventually;
 
 const SLOTS: usize = 16_384;
 
-/// A running cluster. The first nodes were the primaries at the start, each followed by one of the
-/// others, if there are so many.
+/// A running cluster. The first nodes are the initial primaries. Each further node replicates one
+/// of them.
 pub struct Cluster {
     pub nodes: Vec<Server>,
     primaries: usize,
-    /// The ways to each node's bus, unless the nodes are not linked.
+    /// The proxies in front of each node's cluster bus. Empty without [`Options::linked`].
     buses: Vec<Bus>,
 }
 
 struct Bus {
-    /// By the node that they come from.
-    ways: Vec<Proxy>,
-    /// All are parts of it.
+    /// The links to this bus, indexed by the sending node.
+    links: Vec<Proxy>,
+    /// The listener that these links were split from.
     _proxy: Proxy,
 }
 
@@ -36,7 +36,7 @@ impl Cluster {
             nodes.push(node);
             buses.extend(bus);
         }
-        let buses = by_sender(buses, &nodes).await;
+        let buses = split_by_sender(buses, &nodes).await;
         let cluster = Self {
             nodes,
             primaries,
@@ -52,9 +52,9 @@ impl Cluster {
             }
             cluster.meet(node).await;
         }
-        cluster.is_whole().await;
+        cluster.wait_until_converged().await;
         for at in 0..replicas {
-            cluster.follows(primaries + at, at).await;
+            cluster.make_replica(primaries + at, at).await;
         }
         cluster
     }
@@ -71,11 +71,11 @@ impl Cluster {
             )
             .await;
         self.meet(added).await;
-        self.is_whole().await;
+        self.wait_until_converged().await;
         self.nodes.last().unwrap()
     }
 
-    /// Has a node join.
+    /// Adds a node to the cluster with `CLUSTER MEET`.
     pub async fn meet(&self, node: &Server) {
         let first = &self.nodes[0];
         let name = if first.link().is_some() {
@@ -99,7 +99,7 @@ impl Cluster {
     }
 
     /// Waits until all nodes know each other and all slots.
-    async fn is_whole(&self) {
+    async fn wait_until_converged(&self) {
         let count = format!("cluster_known_nodes:{}\r", self.nodes.len());
         for node in &self.nodes {
             let knows = || async {
@@ -110,10 +110,10 @@ impl Cluster {
         }
     }
 
-    /// Makes one node the replica of another, and waits until it has what that one has.
-    async fn follows(&self, replica: usize, primary: usize) {
+    /// Makes one node the replica of another, and waits until it has caught up.
+    async fn make_replica(&self, replica: usize, primary: usize) {
         let (replica, id) = (&self.nodes[replica], self.nodes[primary].id().await);
-        // Whether a node is known to another is a matter of gossip.
+        // The replica refuses until it has learned of the primary by gossip.
         let accepts = || async {
             replica
                 .query::<()>(cmd("CLUSTER").arg("REPLICATE").arg(&id))
@@ -121,14 +121,14 @@ impl Cluster {
                 .is_ok()
         };
         eventually("a node to know the one to follow", accepts).await;
-        let follows = || async {
+        let make_replica = || async {
             replica
                 .info("replication")
                 .await
                 .unwrap()
                 .contains("master_link_status:up\r")
         };
-        eventually("the replica to follow", follows).await;
+        eventually("the replica to follow", make_replica).await;
         // Replication begins with the replica's first acknowledgement, up to a second after the
         // sync. This write leaves no key.
         self.nodes[primary].say(&cmd("FLUSHALL")).await;
@@ -144,21 +144,21 @@ impl Cluster {
         }
     }
 
-    /// Cuts one node off from all others, on the bus and where it replicates: nothing passes any
-    /// more. Clients still reach it if their link was split off. Only where nodes are linked.
+    /// Partitions a node from all others, on the cluster bus and for replication. Clients still
+    /// reach the node if their link was split off. Needs [`Options::linked`].
     pub fn cut_off(&self, node: usize) {
-        self.ways_of(node).for_each(Proxy::blackhole);
+        self.links_of(node).for_each(Proxy::blackhole);
     }
 
-    /// The end of that.
+    /// Heals the partition of [`Self::cut_off`].
     pub fn join_again(&self, node: usize) {
-        self.ways_of(node).for_each(Proxy::pass);
+        self.links_of(node).for_each(Proxy::pass);
     }
 
-    fn ways_of(&self, node: usize) -> impl Iterator<Item = &Proxy> {
-        let from_it = self.buses.iter().map(move |bus| &bus.ways[node]);
+    fn links_of(&self, node: usize) -> impl Iterator<Item = &Proxy> {
+        let from_it = self.buses.iter().map(move |bus| &bus.links[node]);
         self.buses[node]
-            .ways
+            .links
             .iter()
             .chain(from_it)
             .chain(self.nodes[node].link())
@@ -177,12 +177,12 @@ impl Cluster {
             .await
     }
 
-    /// The primary, of those at the start, that has had the slot of a lock.
+    /// Returns the index of the primary that initially owns a lock's slot.
     pub async fn home(&self, key: &str) -> usize {
         usize::from(self.slot(key).await) * self.primaries / SLOTS
     }
 
-    /// So many keys of locks that one of the primaries has had from the start.
+    /// Returns `count` lock keys whose slots the primary `home` initially owns.
     pub async fn keys_at(&self, home: usize, count: usize) -> Vec<String> {
         let mut keys = Vec::new();
         for n in 0.. {
@@ -197,12 +197,12 @@ impl Cluster {
         keys
     }
 
-    /// The first of such keys.
+    /// Returns the first key of [`Self::keys_at`].
     pub async fn key_at(&self, home: usize) -> String {
         self.keys_at(home, 1).await.remove(0)
     }
 
-    /// Begins to move a slot: what is not there is asked for at the other node from now on.
+    /// Starts a slot migration. From now on, `from` redirects requests for missing keys with `ASK`.
     pub async fn begin_move(&self, slot: u16, from: &Server, to: &Server) {
         let set = |state: &str, id: &str| {
             cmd("CLUSTER")
@@ -216,7 +216,7 @@ impl Cluster {
         from.say(&set("MIGRATING", &to.id().await)).await;
     }
 
-    /// Moves the keys that are there.
+    /// Migrates the slot's existing keys.
     pub async fn move_keys(&self, slot: u16, from: &Server, to: &Server) {
         let keys: Vec<String> = from
             .ask(cmd("CLUSTER").arg("GETKEYSINSLOT").arg(slot).arg(1000))
@@ -238,18 +238,18 @@ impl Cluster {
     pub async fn end_move(&self, slot: u16, from: &Server, to: &Server) {
         self.move_keys(slot, from, to).await;
         let id = to.id().await;
-        // The new owner first, so that there is one at any time.
+        // Tell the new owner first, so that the slot always has an owner.
         for node in [to, from] {
             node.say(cmd("CLUSTER").arg("SETSLOT").arg(slot).arg("NODE").arg(&id))
                 .await;
         }
-        self.has_one_epoch().await;
+        self.wait_for_same_epoch().await;
     }
 
-    /// Waits until all nodes have heard of the latest move. One that takes a slot back before that
-    /// may give itself the epoch that the other has, who then settles the tie by a higher one, and
-    /// has the slot again.
-    async fn has_one_epoch(&self) {
+    /// Waits until all nodes know of the latest migration. A node that takes a slot back earlier
+    /// may pick the same epoch as the slot's owner. The owner then resolves the collision with a
+    /// higher epoch, and gets the slot again.
+    async fn wait_for_same_epoch(&self) {
         let agreed = || async {
             let mut epochs = Vec::new();
             for node in &self.nodes {
@@ -267,7 +267,7 @@ impl Cluster {
         eventually("the nodes to agree on an epoch", agreed).await;
     }
 
-    /// Moves a slot with all that is in it.
+    /// Migrates a slot with all its keys.
     pub async fn move_slot(&self, slot: u16, from: &Server, to: &Server) {
         self.begin_move(slot, from, to).await;
         self.end_move(slot, from, to).await;
@@ -280,7 +280,7 @@ impl Cluster {
             let (first, last) = slots_of(from, self.primaries);
             cmd("CLUSTER").arg(what).arg(first).arg(last).clone()
         };
-        // First at the old owner, whose messages would give them back to it elsewhere.
+        // Begin with the old owner, because its gossip would restore its slots on the other nodes.
         for node in std::iter::once(&self.nodes[from]).chain(&self.nodes) {
             // The old owner has none any more when it is asked again.
             let _ = node.query::<()>(&slots("DELSLOTSRANGE")).await;
@@ -288,8 +288,8 @@ impl Cluster {
         self.nodes[to].say(&slots("ADDSLOTSRANGE")).await;
     }
 
-    /// Has nodes take each other for dead after two seconds of silence. Before, it is fifteen: a
-    /// node that shares two cores with a dozen tests may be silent for long.
+    /// Lowers the node timeout to 2 s. It is 15 s at first, because a node that shares two cores
+    /// with a dozen tests may be silent for long.
     pub async fn be_impatient(&self) {
         for node in &self.nodes {
             node.config("cluster-node-timeout", "2000").await;
@@ -297,8 +297,8 @@ impl Cluster {
     }
 
     /// Waits until another node than this has taken over its slots, and returns it.
-    pub async fn successor(&self, fallen: usize) -> &Server {
-        let replica = &self.nodes[self.primaries + fallen];
+    pub async fn successor(&self, failed: usize) -> &Server {
+        let replica = &self.nodes[self.primaries + failed];
         eventually("the replica to take over", || replica.is_primary()).await;
         replica
     }
@@ -327,7 +327,7 @@ fn slots_of(primary: usize, primaries: usize) -> (usize, usize) {
     )
 }
 
-/// A node, and where it is linked the way to its bus.
+/// Starts a node. With [`Options::linked`], also starts a proxy in front of its cluster bus.
 async fn node(options: Options) -> (Server, Option<Proxy>) {
     let bus = free_port();
     let options = options
@@ -345,14 +345,14 @@ async fn node(options: Options) -> (Server, Option<Proxy>) {
     (options.start().await, Some(way))
 }
 
-/// Each message of the bus has the id of its sender at its begin.
-async fn by_sender(buses: Vec<Proxy>, nodes: &[Server]) -> Vec<Bus> {
+/// Splits each bus's proxy into one link for each sender. A message's header has the sender's id.
+async fn split_by_sender(buses: Vec<Proxy>, nodes: &[Server]) -> Vec<Bus> {
     let mut ids = Vec::new();
     for node in nodes {
         ids.push(node.id().await);
     }
     let bus = |proxy: Proxy| Bus {
-        ways: ids.iter().map(|id| proxy.split(id)).collect(),
+        links: ids.iter().map(|id| proxy.split(id)).collect(),
         _proxy: proxy,
     };
     buses.into_iter().map(bus).collect()

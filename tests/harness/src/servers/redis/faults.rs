@@ -9,7 +9,7 @@ use crate::servers::redis::server::Server;
 use crate::waiting::eventually::{eventually, soon};
 
 impl Server {
-    /// Stops the process: it accepts (the kernel does) and never answers, until [`Self::thaw`].
+    /// Pauses the process until [`Self::thaw`]. The kernel still accepts connections.
     pub fn freeze(&self) {
         tied::stop(&self.process.lock().unwrap());
     }
@@ -18,12 +18,11 @@ impl Server {
         tied::cont(&self.process.lock().unwrap());
     }
 
-    /// From now on until [`Self::end_busy`], the server answers BUSY to everything: a script that
-    /// doesn't end.
+    /// Runs an endless script, so that the server replies with BUSY until [`Self::end_busy`].
     pub async fn busy(&self) {
         self.config("busy-reply-threshold", "50").await;
-        // Its answer comes when it is killed, and is an error then; the connection may give up
-        // before.
+        // The script replies only when it is killed, with an error. The request may time out
+        // earlier.
         let endless = cmd("EVAL").arg("while true do end").arg(0).clone();
         runtime().spawn(query_at::<()>(self.url(), endless));
         eventually("BUSY", || self.answers("BUSY")).await;
@@ -31,22 +30,22 @@ impl Server {
 
     pub async fn end_busy(&self) {
         self.query::<()>(cmd("SCRIPT").arg("KILL")).await.unwrap();
-        eventually("the end of BUSY", || self.answers_well()).await;
+        eventually("the end of BUSY", || self.answers_ping()).await;
     }
 
-    /// From now on until [`Self::end_loading`] (or for about ten seconds), the server answers
-    /// LOADING to everything: it reads its data again, slowed down. The locks that it had survive,
-    /// and keys that make it last are added to them.
+    /// Reloads the data slowly, so that the server replies with LOADING until
+    /// [`Self::end_loading`], or for about ten seconds. Existing locks survive. Filler keys are
+    /// added to prolong the load.
     pub async fn loading(&self) {
-        // 20,000 keys of half a millisecond; the server looks at its connections every 1,024 bytes,
-        // about 40 keys.
+        // Each of the 20,000 keys takes 0.5 ms to load. The server serves its connections every
+        // 1,024 bytes, which is about 40 keys.
         self.query::<()>(cmd("DEBUG").arg("POPULATE").arg(20_000).arg("loading"))
             .await
             .unwrap();
         self.config("loading-process-events-interval-bytes", "1024")
             .await;
         self.config("key-load-delay", "500").await;
-        // Its answer comes when all is read; the connection may give up before.
+        // The reply comes after the load. The request may time out earlier.
         runtime().spawn(query_at::<()>(
             self.url(),
             cmd("DEBUG").arg("RELOAD").clone(),
@@ -56,11 +55,10 @@ impl Server {
 
     pub async fn end_loading(&self) {
         self.config("key-load-delay", "0").await;
-        eventually("the end of LOADING", || self.answers_well()).await;
+        eventually("the end of LOADING", || self.answers_ping()).await;
     }
 
-    /// From now on until [`Self::end_misconf`], the server refuses writes since its last save
-    /// failed.
+    /// Makes a save fail, so that the server refuses writes until [`Self::end_misconf`].
     pub async fn misconf(&self) {
         self.config("save", "3600 1").await;
         // A folder where the save would put its file makes the save fail, also for root.
@@ -110,7 +108,7 @@ impl Server {
         answer.is_err_and(|error| error.code() == Some(code))
     }
 
-    async fn answers_well(&self) -> bool {
+    async fn answers_ping(&self) -> bool {
         self.query::<String>(&cmd("PING")).await.is_ok()
     }
 

@@ -1,4 +1,4 @@
-//! Looking at a server and touching its data, past the library under test.
+//! Reads and changes a server's data directly, without distlock.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,8 +12,7 @@ use crate::waiting::eventually::{SOON, eventually};
 impl Server {
     /// Sends one command over a connection of its own.
     ///
-    /// A fresh one each time, so that no fault that a test makes (a restart, `CLIENT KILL`) reaches
-    /// what it looks with.
+    /// The connection is new, so that an earlier restart or `CLIENT KILL` can't affect it.
     pub async fn query<T>(&self, command: &Cmd) -> RedisResult<T>
     where
         T: FromRedisValue + Send + 'static,
@@ -50,7 +49,7 @@ impl Server {
         self.query(cmd("EXISTS").arg(key)).await.unwrap()
     }
 
-    /// What is left of a key's life in milliseconds; -1 without an expiry, -2 without the key.
+    /// Returns a key's ttl in milliseconds: -1 if it has no expiry, and -2 if it doesn't exist.
     pub async fn pttl(&self, key: &str) -> i64 {
         self.query(cmd("PTTL").arg(key)).await.unwrap()
     }
@@ -118,7 +117,7 @@ where
     .await
 }
 
-/// Of `cmdstat_set:calls=3,usec=..`, the name and the count.
+/// Parses the command's name and count from a line such as `cmdstat_set:calls=3,usec=..`.
 fn calls_of_line(line: &str) -> Option<(String, u64)> {
     let (name, rest) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
     Some((name.to_owned(), rest.split_once(',')?.0.parse().ok()?))

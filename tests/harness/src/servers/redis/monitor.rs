@@ -1,4 +1,4 @@
-//! Everything that a server is asked, in order: `MONITOR`.
+//! Records a server's commands in order, with `MONITOR`.
 
 use std::sync::{Arc, Mutex};
 
@@ -19,7 +19,7 @@ pub struct Monitor<'a> {
 }
 
 impl Server {
-    /// Collects from now on what the server is asked. Not for servers with a password.
+    /// Starts to record the server's commands. The server must have no password.
     pub async fn monitor(&self) -> Monitor<'_> {
         let lines = Arc::new(Mutex::new(Vec::new()));
         let reader = runtime().spawn(collect(
@@ -34,7 +34,7 @@ impl Server {
     }
 }
 
-/// A connection that `MONITOR` is in effect on.
+/// Opens a connection, and sends `MONITOR`.
 async fn open(address: String) -> BufReader<TcpStream> {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(b"MONITOR\r\n").await.unwrap();
@@ -53,10 +53,9 @@ async fn collect(stream: BufReader<TcpStream>, sink: Arc<Mutex<Vec<String>>>) {
 }
 
 impl Monitor<'_> {
-    /// The lines so far that contain all of these texts, in any case of letters.
+    /// Returns the lines so far that contain all of these texts, ignoring case.
     ///
-    /// All that the server was asked before this call is there: it waits for a command of its own
-    /// to come by.
+    /// No earlier command is missed, because this call sends a marker and waits for its line.
     pub async fn lines_with(&self, texts: &[&str]) -> Vec<String> {
         let mark = uuid::Uuid::new_v4().to_string();
         self.server

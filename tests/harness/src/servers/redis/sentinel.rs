@@ -17,9 +17,9 @@ use crate::waiting::eventually::{eventually, within};
 /// The name under which the sentinels know the servers.
 pub const SERVICE: &str = "orders";
 
-/// How long it may take until there is another primary. A sentinel that got no time to run for two
-/// seconds trusts nothing for half a minute (TILT).
-const ANOTHER: Duration = Duration::from_secs(60);
+/// The time limit for a failover. A sentinel that isn't scheduled for 2 s enters TILT mode, and
+/// doesn't act for 30 s.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How sentinels log in to the servers, and others to them.
 #[derive(Clone, Default)]
@@ -57,11 +57,11 @@ impl Sentinel {
             process,
             _folder: folder,
         };
-        sentinel.comes_up().await;
+        sentinel.wait_until_ready().await;
         sentinel
     }
 
-    async fn comes_up(&self) {
+    async fn wait_until_ready(&self) {
         eventually("the sentinel to answer", || async {
             self.query::<()>(&cmd("PING")).await.is_ok()
         })
@@ -84,14 +84,14 @@ impl Sentinel {
         .await
     }
 
-    /// Kills it, if it runs, and starts it again. What it knows it has written down.
+    /// Kills the sentinel, if it runs, and starts it with the state in its configuration file.
     pub async fn restart(&self) {
         self.relaunch().await;
-        self.comes_up().await;
+        self.wait_until_ready().await;
     }
 
-    /// The address that it names as the primary's, unless it is silent for longer than it would
-    /// have to be busy.
+    /// Returns the primary's address according to this sentinel, or `None` if it doesn't answer in
+    /// time.
     pub async fn named(&self) -> Option<String> {
         let question = cmd("SENTINEL")
             .arg("GET-MASTER-ADDR-BY-NAME")
@@ -105,7 +105,7 @@ impl Sentinel {
         Some(answer.ok()?.ok()?.join(":"))
     }
 
-    /// Whether it takes the primary for sound, and replaces nobody.
+    /// Returns whether the sentinel considers the primary healthy, with no failover in progress.
     pub async fn is_calm(&self) -> bool {
         let about: Vec<String> = self
             .query(cmd("SENTINEL").arg("MASTER").arg(SERVICE))
@@ -118,21 +118,21 @@ impl Sentinel {
             .is_some_and(|flags| flags == "master")
     }
 
-    /// How often it asks servers who follows them, and gives signs of life to the other sentinels,
-    /// in milliseconds. An old primary is made a replica after four of the latter.
-    async fn paces(&self, info: u32, publish: u32) {
-        let mut paces = cmd("SENTINEL");
-        paces
+    /// Sets the periods of the sentinel's `INFO` requests and hello messages, in milliseconds. An
+    /// old primary is demoted after four hello periods.
+    async fn set_periods(&self, info: u32, publish: u32) {
+        let mut set_periods = cmd("SENTINEL");
+        set_periods
             .arg("DEBUG")
             .arg("info-period")
             .arg(info)
             .arg("publish-period")
             .arg(publish);
-        self.query::<()>(&paces).await.unwrap();
+        self.query::<()>(&set_periods).await.unwrap();
     }
 
-    /// Whether it knows all that there is to know.
-    async fn knows(&self, replicas: usize, sentinels: usize) -> bool {
+    /// Returns whether the sentinel has discovered all replicas and all other sentinels.
+    async fn has_discovered(&self, replicas: usize, sentinels: usize) -> bool {
         let about = |what: &str| cmd("SENTINEL").arg(what).arg(SERVICE).clone();
         let others = self
             .query::<Vec<Value>>(&about("SENTINELS"))
@@ -193,7 +193,7 @@ fn configuration(port: u16, primary: &Server, passwords: &Passwords) -> String {
     text
 }
 
-/// A primary and the replicas that follow it.
+/// Starts a primary and its replicas.
 pub async fn followed(replicas: usize, options: Options) -> Vec<Server> {
     // A full sync at once instead of five seconds later.
     let options = options.directive("repl-diskless-sync-delay", "0");
@@ -214,8 +214,8 @@ pub async fn followed(replicas: usize, options: Options) -> Vec<Server> {
         info.contains(&count) && info.matches("state=online").count() == replicas
     };
     eventually("the replicas to follow", online).await;
-    // A replica gets nothing before its first sign of life after the sync, which may come a second
-    // later. A message is passed on to it, and leaves nothing behind.
+    // Replication begins with the replica's first acknowledgement, up to a second after the sync. A
+    // published message is replicated, and leaves no key.
     servers[0]
         .query::<()>(cmd("PUBLISH").arg("followed").arg(""))
         .await
@@ -224,14 +224,14 @@ pub async fn followed(replicas: usize, options: Options) -> Vec<Server> {
     servers
 }
 
-/// Has all replicas have all that was written so far.
+/// Waits until all replicas have caught up.
 async fn caught_up(servers: &[Server]) {
     for replica in &servers[1..] {
         replica.catch_up_with(&servers[0]).await;
     }
 }
 
-/// Servers of which the first was the primary at the start, with three sentinels.
+/// A primary, its replicas and three sentinels. The first server is the initial primary.
 pub struct Guarded {
     pub servers: Vec<Server>,
     pub sentinels: Vec<Sentinel>,
@@ -242,7 +242,7 @@ pub struct Guarded {
 pub enum Fall {
     Killed,
     Frozen,
-    /// `SENTINEL FAILOVER`: the old primary lives on, and for some seconds as a primary.
+    /// `SENTINEL FAILOVER`. The old primary keeps running, and is demoted only after some seconds.
     Commanded,
 }
 
@@ -258,15 +258,15 @@ impl Guarded {
             sentinels.push(Sentinel::start(&servers[0], &passwords).await);
         }
         for sentinel in &sentinels {
-            sentinel.paces(100, 100).await;
+            sentinel.set_periods(100, 100).await;
         }
         for sentinel in &sentinels {
             eventually("a sentinel to know all others", || {
-                sentinel.knows(replicas, 3)
+                sentinel.has_discovered(replicas, 3)
             })
             .await;
-            // What sentinels do when nobody is in a hurry.
-            sentinel.paces(10_000, 2000).await;
+            // Restore the default periods.
+            sentinel.set_periods(10_000, 2000).await;
         }
         Self { servers, sentinels }
     }
@@ -289,7 +289,7 @@ impl Guarded {
         &self.servers[0]
     }
 
-    /// Has all replicas have all that was written so far.
+    /// Waits until all replicas have caught up.
     pub async fn replicated(&self) {
         caught_up(&self.servers).await;
     }
@@ -301,7 +301,8 @@ impl Guarded {
             Fall::Frozen => self.primary().freeze(),
             Fall::Commanded => {
                 let failover = cmd("SENTINEL").arg("FAILOVER").arg(SERVICE).clone();
-                // For its first seconds a sentinel may find no replica that it has heard enough of.
+                // A new sentinel may refuse for some seconds, because it knows no suitable replica
+                // yet.
                 let accepted = || async { self.sentinels[0].query::<()>(&failover).await.is_ok() };
                 eventually("the sentinel to agree", accepted).await;
             }
@@ -313,13 +314,13 @@ impl Guarded {
     pub async fn names(&self, server: &Server) {
         for sentinel in &self.sentinels {
             let named = || async { sentinel.named().await == Some(server.announced()) };
-            within(ANOTHER, "a sentinel to name the successor", named).await;
+            within(FAILOVER_TIMEOUT, "a sentinel to name the successor", named).await;
         }
     }
 
-    /// The server that a sentinel has come to name, and that says so itself. The latter alone is
-    /// not enough: if sentinels miss a promotion, because they get no time to run, they give that
-    /// failover up and promote another one.
+    /// Waits for a new primary that both a sentinel and the server itself report. The server's role
+    /// alone isn't enough: starved sentinels may miss a promotion, abort that failover, and promote
+    /// another replica.
     async fn successor(&self) -> &Server {
         let named = async {
             loop {
@@ -337,7 +338,7 @@ impl Guarded {
                 }
             }
         };
-        tokio::time::timeout(ANOTHER, named)
+        tokio::time::timeout(FAILOVER_TIMEOUT, named)
             .await
             .unwrap_or_else(|_| {
                 let logs: Vec<String> = self
@@ -346,7 +347,7 @@ impl Guarded {
                     .map(|sentinel| sentinel.log())
                     .collect();
                 panic!(
-                    "after {ANOTHER:?}, still waiting for another primary; the sentinels say:\n{}",
+                    "after {FAILOVER_TIMEOUT:?}, still waiting for another primary; the sentinels say:\n{}",
                     logs.join("\n")
                 )
             })
@@ -354,7 +355,7 @@ impl Guarded {
 }
 
 impl Server {
-    /// What the server itself says of its role.
+    /// Returns whether the server reports itself as a primary.
     pub async fn is_primary(&self) -> bool {
         self.info("replication")
             .await
@@ -362,8 +363,8 @@ impl Server {
     }
 }
 
-/// What takes itself for a sentinel and names one address for ever: one that has not heard of
-/// failovers. Ends with the process; it is only a port.
+/// Starts a mock of a stale sentinel, which always reports `names` as the primary. Returns its
+/// address. It listens until the test process ends.
 pub async fn behind(names: &Server, epoch: u64) -> String {
     let port = names.port.to_string();
     let master = format!(

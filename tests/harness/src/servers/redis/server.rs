@@ -1,8 +1,7 @@
 //! A real `redis-server` on a free port of the loopback interface.
 //!
-//! It is started here and not by `redis-server-wrapper` (whose fault proxy we do use): that crate's
-//! servers are daemons, which outlive a test process that is killed, and stopping one takes half a
-//! second.
+//! The harness doesn't use `redis-server-wrapper`, because that crate's servers are daemons. They
+//! outlive a test process that is killed, and stopping one takes half a second.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -32,7 +31,7 @@ pub struct Server {
     clock: Option<FakeClock>,
 }
 
-/// How to start a server, where the plain one won't do.
+/// The options for starting a server.
 #[derive(Clone, Default)]
 pub struct Options {
     password: Option<String>,
@@ -41,7 +40,7 @@ pub struct Options {
     environment: Vec<(&'static str, String)>,
     pub(crate) linked: bool,
     has_own_clock: bool,
-    /// Nothing for `redis-server`.
+    /// The server's binary. `None` means `redis-server`.
     program: Option<&'static str>,
 }
 
@@ -87,8 +86,8 @@ impl Options {
         self
     }
 
-    /// Has the server tell everybody (clients, sentinels, replicas) the address of a proxy in front
-    /// of it: [`Server::link`].
+    /// Puts a proxy ([`Server::link`]) in front of the server. The server announces the proxy's
+    /// address to clients, sentinels and replicas.
     pub fn linked(mut self) -> Self {
         self.linked = true;
         self
@@ -107,8 +106,8 @@ impl Options {
     pub fn clock(mut self, clock: &FakeClock) -> Self {
         for (name, mut value) in clock.environment() {
             if name == "LD_PRELOAD" {
-                // With jemalloc, which Redis uses, libfaketime hangs before `main`: each waits for
-                // the other. So this `malloc` takes its place.
+                // libfaketime deadlocks with Redis's jemalloc before `main`. So preload the C
+                // library's `malloc`.
                 value.push_str(":libc.so.6");
             }
             self.environment.push((name, value));
@@ -116,7 +115,7 @@ impl Options {
         self
     }
 
-    /// The same with a clock of each server's own: [`Server::clock`].
+    /// Like [`Self::clock`], but each server gets its own clock: [`Server::clock`].
     pub fn own_clock(mut self) -> Self {
         self.has_own_clock = true;
         self
@@ -126,8 +125,8 @@ impl Options {
     pub async fn start(self) -> Server {
         admit();
 
-        // Somebody may take the port between our look and the server's. Five times in a row is
-        // another fault.
+        // Another process may bind the port before the server does. Five failures in a row must
+        // have another cause.
         for _ in 0..5 {
             let folder = tempfile::Builder::new()
                 .prefix("distlock-it-")
@@ -147,7 +146,7 @@ impl Options {
                 link: None,
                 clock,
             };
-            if server.comes_up().await {
+            if server.wait_until_ready().await {
                 if let Some(link) = link {
                     server.link = Some(Proxy::start_on(link, &server).await);
                 }
@@ -214,7 +213,7 @@ impl Server {
         Self::options().start().await
     }
 
-    /// The options of a plain server, to be changed.
+    /// Returns the default options.
     pub fn options() -> Options {
         Options::default()
     }
@@ -234,7 +233,7 @@ impl Server {
         self.clock.as_ref()
     }
 
-    /// The address that it tells others.
+    /// Returns the address that the server announces.
     pub fn announced(&self) -> String {
         self.link
             .as_ref()
@@ -246,7 +245,7 @@ impl Server {
         self.url_at(&self.address())
     }
 
-    /// The same over another address: that of a proxy.
+    /// Like [`Self::url`], with another address, such as a proxy's.
     pub fn url_at(&self, address: &str) -> String {
         let password = self
             .options
@@ -271,7 +270,7 @@ impl Server {
     /// memory is lost.
     pub async fn restart(&self) {
         self.kill();
-        // From a `SAVE` before: a restart with nothing means nothing.
+        // Delete the snapshot of an earlier `SAVE`, so that the server starts empty.
         let _ = std::fs::remove_file(self.folder.path().join("dump.rdb"));
         self.relaunch().await;
     }
@@ -283,10 +282,10 @@ impl Server {
         self.relaunch().await;
     }
 
-    /// Ends the server in order: it takes nothing any more, saves, and is gone. [`Self::relaunch`]
-    /// brings it back with all that it had.
+    /// Shuts the server down gracefully, with `SHUTDOWN SAVE`. [`Self::relaunch`] starts it again
+    /// with all its data.
     pub async fn shut_down(&self) {
-        // The answer is the end of the connection.
+        // The server closes the connection without a reply.
         let _ = self.query::<()>(redis::cmd("SHUTDOWN").arg("SAVE")).await;
         let has_ended = || async { self.process.lock().unwrap().try_wait().unwrap().is_some() };
         eventually("the server to shut down", has_ended).await;
@@ -297,15 +296,15 @@ impl Server {
         let process = self.options.launch(self.folder.path(), self.port).await;
         *self.process.lock().unwrap() = process;
         assert!(
-            self.comes_up().await,
+            self.wait_until_ready().await,
             "the server doesn't come up again on port {}: {}",
             self.port,
             self.log()
         );
     }
 
-    /// Waits until this very process answers on the port; `false` when it ended instead.
-    async fn comes_up(&self) -> bool {
+    /// Waits until this process answers on the port. Returns `false` if it has exited.
+    async fn wait_until_ready(&self) -> bool {
         let id = self.process.lock().unwrap().id();
         let begin = Instant::now();
         loop {
@@ -325,7 +324,7 @@ impl Server {
                 self.port,
                 self.log()
             );
-            // The pause between two looks.
+            // The pause between two polls.
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
