@@ -1,6 +1,6 @@
 //! Runs the random faults of `tests/robustness`.
 
-use crate::command::built;
+use crate::command::{built, command, quietly};
 use crate::needs;
 use crate::run::{Run, two_at_a_time};
 
@@ -25,25 +25,35 @@ pub(crate) const FIXED_SEED: &str = "--minutes 0.25 --seed 1";
 
 /// Runs the program that was built last. Its leases are 800 ms, so nothing else may run meanwhile.
 pub(crate) fn test(run: &Run, topologies: &[&str], options: &str) {
-    let test_one = |topology: &&str| {
-        run.quiet_command(
-            &format!("random faults: {topology}"),
-            &line(&format!("--topology {topology} {options}")),
-        );
-    };
+    let test_one = |topology: &&str| test_topology(run, topology, options);
 
-    // Kubernetes needs two cores. Beside another topology it stalls, and uses up its repeats.
-    if topologies.contains(&"kubernetes") {
-        if needs::is_missing("kubernetes") {
+    // These servers need two cores. A topology beside them would stall, and so would they.
+    let is_heavy = |topology: &&str| ["kubernetes", "zookeeper"].contains(topology);
+    let (heavy, light): (Vec<_>, Vec<_>) = topologies.iter().copied().partition(is_heavy);
+
+    for topology in &heavy {
+        if *topology == "kubernetes" && needs::is_missing(topology) {
             println!("NOT RUN without micromamba: the random faults on Kubernetes");
         } else {
-            test_one(&"kubernetes");
+            test_one(topology);
         }
     }
+    two_at_a_time(&light, test_one);
+}
 
-    let mut others = topologies.to_vec();
-    others.retain(|topology| *topology != "kubernetes");
-    two_at_a_time(&others, test_one);
+fn test_topology(run: &Run, topology: &str, options: &str) {
+    let line = line(&format!("--topology {topology} {options}"));
+    run.detailed_step(&format!("random faults: {topology}"), &line, |step| {
+        // A seed repeats the faults, but not their timing. So the summary quotes the causes, too.
+        quietly(&mut command(&line)).inspect_err(|output| {
+            let is_cause =
+                |line: &&str| line.contains("NOT PASSED:") || line.contains("IN THE END:");
+            let causes = output.lines().filter(is_cause);
+            step.repeats.push(line.clone());
+            step.repeats
+                .extend(causes.map(|cause| format!("# {}", cause.trim())));
+        })
+    });
 }
 
 /// Builds the program for all stores, and returns whether that has succeeded.
