@@ -47,7 +47,7 @@ Usage: cargo xtask <command>
   new-seeds the simulation and the random faults on every store, with new seeds
   full      all of these, the whole behaviour suite on every topology, and all slow checks
   full <part>..
-            some parts of that, such as drill, load or mysql. CONTRIBUTING.md lists them
+            some parts of that, such as drill, load or mysql. xtask/README.md lists them
   setups [<commit>..]
             builds the command of the last release, or of these commits, and records what it does in the table of safe set-ups;
             then compares today's command with all recordings
@@ -64,7 +64,7 @@ Usage: cargo xtask <command>
   needs     only installs the servers
   help      this text
 
-Each command installs what it needs, and asks first on a terminal. CONTRIBUTING.md says how to run a part of the tests.";
+Each command installs what it needs, and asks first on a terminal. tests/README.md says how to run a part of the tests.";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -141,7 +141,7 @@ fn test(run: &Run, tier: &[&str]) -> Result<(), String> {
         ["lints"] | ["all", "lints"] => lints::all(run),
         ["promises"] | ["all", "promises"] => promises::all(run),
         ["stores"] | ["all", "stores"] => tiers::stores(run, Suite::Sample),
-        ["weight"] => weight::check_budgets(run),
+        ["weight"] => weight::check_budget(run),
         ["windows"] => windows::test(run),
         ["memory"] => tiers::memory(run),
         [store] if *store == "file" || STORES.contains(store) => tiers::store(run, store),

@@ -45,7 +45,7 @@ pub(crate) fn all(run: &Run) {
                 run.step("Windows", REPEAT, || {
                     check(OLDEST_RUST, &format!("--target {WINDOWS}"))
                 });
-                weight::check_budgets(run);
+                weight::check_budget(run);
             });
             run.step("macOS", REPEAT, || {
                 check(MACOS_RUST, &format!("--target {MACOS}"))

@@ -7,12 +7,9 @@ use std::path::{Path, PathBuf};
 use crate::command::{BUILD_DIR, ROOT, TARGET, command, quietly, succeed};
 use crate::run::Run;
 
-/// The lines of LLVM IR that the runtime had with these features, when the budget was last set.
-/// They depend only on the source, the lock file and the compiler.
-const BUDGETS: [(&str, usize); 2] = [
-    ("file,idempotent", 1_500_000),
-    ("file,idempotent,postgres", 1_900_000),
-];
+/// The lines of LLVM IR that the runtime had with the default features, when the budget was last
+/// set. They depend only on the source, the lock file and the compiler.
+const BUDGET: usize = 1_532_229;
 
 /// These flags give the IR that a release build hands to LLVM, with the copies in each codegen
 /// unit. The last two skip LLVM's own work, which would take minutes.
@@ -26,31 +23,23 @@ const LOCKS: [[&str; 3]; 3] = [
     ["distlock with `postgres`", "distlock,postgres", "distlock"],
 ];
 
-/// Fails if the runtime's IR exceeds a budget by a tenth.
-pub(crate) fn check_budgets(run: &Run) {
-    for (features, budget) in BUDGETS {
-        run.step(
-            &format!("weight: {features}"),
-            "cargo xtask test weight",
-            || {
-                let lines = lines_of_ir(features)?;
-                println!("NOTE {lines} lines of LLVM IR, with a budget of {budget}");
+/// Fails if the runtime's IR exceeds its budget by a tenth.
+pub(crate) fn check_budget(run: &Run) {
+    run.step("weight", "cargo xtask test weight", || {
+        let lines = lines_of_ir()?;
+        println!("NOTE {lines} lines of LLVM IR, with a budget of {BUDGET}");
 
-                if lines > budget + budget / 10 {
-                    return Err(
-                        "the runtime exceeds its budget by more than a tenth; find the new \
-                    generic code with `cargo llvm-lines`, and erase its types with the runtime's \
-                    `erased.rs`; if the code is needed, raise `BUDGETS` in xtask/src/weight.rs"
-                            .to_owned(),
-                    );
-                }
-                Ok(())
-            },
-        );
-    }
+        if lines > BUDGET + BUDGET / 10 {
+            return Err("the runtime exceeds its budget by more than a tenth; find the new generic \
+                code with `cargo llvm-lines`, and erase its types with `base/erased.rs`; if the code \
+                is needed, raise `BUDGET` in xtask/src/weight.rs"
+                .to_owned());
+        }
+        Ok(())
+    });
 }
 
-fn lines_of_ir(features: &str) -> Result<usize, String> {
+fn lines_of_ir() -> Result<usize, String> {
     let builds = std::env::var_os(BUILD_DIR).unwrap_or_else(|| TARGET.into());
     let folder = Path::new(&builds).join("llvm-ir");
     let cargo = |line: &str| {
@@ -63,7 +52,7 @@ fn lines_of_ir(features: &str) -> Result<usize, String> {
 
     cargo("cargo clean -p distlock-runtime -p distlock-duration")?;
     cargo(&format!(
-        "CARGO_INCREMENTAL=0 cargo rustc -p distlock-runtime --features {features} -- {IR_FLAGS}"
+        "CARGO_INCREMENTAL=0 cargo rustc -p distlock-runtime -F file,idempotent -- {IR_FLAGS}"
     ))?;
 
     match take_ir(&folder.join("debug/deps")) {

@@ -387,7 +387,7 @@ async fn answers_agree_on_redis() {
     compare(&server.url()).await;
 
     // A script is sent once with its text, and then by its hash.
-    let folder = "../distlock-runtime/src/stores/redis/protocol/scripts/batches";
+    let folder = "../distlock-runtime/src/builtin/redis/protocol/scripts/batches";
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
     for file in std::fs::read_dir(folder).unwrap() {
         let text = std::fs::read_to_string(file.unwrap().path()).unwrap();
