@@ -67,13 +67,11 @@ impl LockManager {
         let key = key.into();
 
         // This lets a job begin that the caller has just spawned on its own thread.
-        if !RUNNING.lock().contains_key(&key) {
+        if self.instances(&key).iter().all(|job| job.stop.is_stopped()) {
             tokio::task::yield_now().await;
         }
 
-        let mut jobs = RUNNING.lock().get(&key).cloned().unwrap_or_default();
-        jobs.retain(|job| job.locks.engine.number == self.engine.number);
-
+        let jobs = self.instances(&key);
         let mut had_job = false;
         for job in &jobs {
             had_job |= job.stop.stop();
@@ -91,6 +89,13 @@ impl LockManager {
         }
 
         had_job
+    }
+
+    /// Returns this lock manager's futures of the job `key`.
+    fn instances(&self, key: &str) -> Vec<Instance> {
+        let mut jobs = RUNNING.lock().get(key).cloned().unwrap_or_default();
+        jobs.retain(|job| job.locks.engine.number == self.engine.number);
+        jobs
     }
 }
 

@@ -72,7 +72,6 @@ pub(crate) use self::save::{TOMBSTONE, save};
 pub(crate) use self::timing::{Progress, deadline};
 pub(crate) use self::watchdog::{Parked, Watchdog};
 use crate::base::clock::Time;
-use crate::base::erased::boxed;
 use crate::base::sync::{Mutex, MutexGuard, when};
 use crate::events::Reporter;
 use crate::request::{Acquisition, Request};
@@ -261,9 +260,13 @@ impl Lease {
     ///
     /// You can drop the future and call this again. It reports a loss that happened meanwhile.
     pub async fn lost(&self) -> LostReason {
-        select_all(self.roots().into_iter().map(|root| boxed(root.own_loss())))
-            .await
-            .0
+        select_all(
+            self.roots()
+                .into_iter()
+                .map(|root| Box::pin(root.own_loss())),
+        )
+        .await
+        .0
     }
 
     /// Waits until this root lease is lost.

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 use futures_util::future::select_all;
 
 use super::Lease;
-use crate::base::erased::boxed;
 use crate::base::sync::when;
 
 /// The flags behind [`Lease::stopping`].
@@ -28,7 +27,12 @@ impl Lease {
     ///
     /// You can drop the future and call this again.
     pub async fn stopping(&self) {
-        select_all(self.roots().into_iter().map(|root| boxed(root.own_stop()))).await;
+        select_all(
+            self.roots()
+                .into_iter()
+                .map(|root| Box::pin(root.own_stop())),
+        )
+        .await;
     }
 
     /// Returns `true` if [`stopping`](Self::stopping) would return at once.
@@ -59,5 +63,20 @@ impl Lease {
 
     pub(super) fn note_shutdown(&self) {
         self.0.stop.is_shutting_down.store(true, Ordering::SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::LockManager;
+
+    /// Users put these futures into streams that have to be `Sync`, so their types can't be erased.
+    #[tokio::test]
+    async fn the_waits_for_a_lease_are_sync() {
+        fn assert_sync(_: impl Future + Sync) {}
+
+        let guard = LockManager::in_memory().lock("k").acquire().await.unwrap();
+        assert_sync(guard.lease().lost());
+        assert_sync(guard.lease().stopping());
     }
 }

@@ -1,5 +1,6 @@
 //! `LockManager::forget`. It stands above the jobs, because a forgotten key may be a job's.
 
+#[cfg(feature = "idempotent")]
 use crate::base::erased::boxed;
 use crate::types::key::Key;
 use crate::{LockError, LockManager};

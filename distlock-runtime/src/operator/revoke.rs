@@ -1,5 +1,6 @@
 //! `LockManager::revoke`. It stands above the jobs, because a revoked key may be a job's.
 
+#[cfg(feature = "idempotent")]
 use crate::base::erased::boxed;
 use crate::store::Holder;
 use crate::{LockError, LockManager};

@@ -273,6 +273,8 @@ impl Http2 {
     }
 
     /// Starts a request, and sends its `body`.
+    ///
+    /// Without `ends_stream`, the stream stays open until both returned halves are dropped.
     pub(crate) async fn send(
         &self,
         request: Builder,

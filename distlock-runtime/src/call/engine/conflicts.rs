@@ -5,7 +5,7 @@
 //! - A function without marks doesn't see the doubts that another one leaves on the same keys.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use crate::base::sync::RwLock;
 use crate::call::saved::is_same_source;
@@ -15,7 +15,7 @@ use crate::request::Request;
 /// The idempotent functions that have used one lock manager, by the address of their path and that
 /// of their site. They come from the source code, so their number is bounded.
 #[derive(Default)]
-pub(crate) struct Conflicts(RwLock<HashMap<(usize, usize), Function>>);
+pub(crate) struct Conflicts(RwLock<BTreeMap<(usize, usize), Function>>);
 
 /// One attribute of an idempotent function.
 #[derive(Clone)]

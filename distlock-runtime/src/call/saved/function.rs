@@ -110,6 +110,10 @@ pub(super) fn stored_path(path: &str) -> Cow<'_, str> {
             "distlock_runtime::fence::",
         )
         .replace("distlock_runtime::builtin::", "distlock_runtime::stores::")
+        .replace(
+            "distlock_runtime::manager::transaction::",
+            "distlock_runtime::postgres::",
+        )
         .into()
 }
 

@@ -241,3 +241,22 @@ async fn an_answer_that_a_pooler_loses_leaves_no_lock() {
         .unwrap_err();
     assert!(!error.is_transient(), "{error}");
 }
+
+/// The sample of `tests/README.md`.
+#[tokio::test]
+async fn a_lost_reply_leaves_no_lock() {
+    let server = Postgres::start().await;
+    // Behind a pooler, no statement is prepared, so each request contains its function's name.
+    let pooler = Pooler::start(&server).await;
+    let proxy = Proxy::start_before(pooler.address(), harness::server::free_port()).await;
+    let locks = impatient(&server.url_at(&proxy.address())).await;
+
+    // The server gets the request. The proxy drops the reply, and closes the connection.
+    proxy.arm("distlock_acquire", 0, Trip::LoseReply(Duration::ZERO));
+    let guard = hold(locks.lock("k").ttl(FOR_EVER)).await;
+    proxy.tripped(1).await;
+
+    // The lock can't expire during the test, so `cycle` acquires it only if it was released.
+    drop(guard);
+    cycle(&locks, "k").await;
+}

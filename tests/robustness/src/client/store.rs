@@ -60,7 +60,7 @@ impl Planted {
         for (Lock { key, .. }, save) in locks.iter().filter_map(|lock| Some((lock, lock.save?))) {
             let (result, seconds) = (save.result, save.keep.as_secs());
             let sql = format!(
-                "INSERT INTO distlock_results VALUES ('{key}', '{result}', Timestamp::now() + interval '{seconds} s')
+                "INSERT INTO distlock_results VALUES ('{key}', '{result}', now() + interval '{seconds} s')
                     ON CONFLICT (key) DO UPDATE SET result = excluded.result"
             );
             let name = format!("lock:{{{key}}}:result");

@@ -180,7 +180,7 @@ impl Socket {
             replies
         };
 
-        // The replies arrive in the order of their commands.
+        // All commands are queued already, so their replies can be awaited in turn.
         let all = async {
             let mut values = Vec::with_capacity(replies.len());
             for reply in replies {
