@@ -333,17 +333,7 @@ impl Attempt<'_> {
             ..Run::new(self.id, JobOutcome::Running)
         };
 
-        let decide = |state: &mut State| {
-            // `OnLost::Finish` doesn't cancel this, and another replica may have taken over.
-            lease.ensure_held()?;
-
-            // A start that the store has recorded is a run in progress.
-            if state.running.as_ref() != Some(&run) {
-                job.stop.ensure_not_stopped()?;
-            }
-            Ok(job.decide(state, &run, Millis::now()))
-        };
-        match job.change(Purpose::Start, decide).await? {
+        match boxed(self.record_start(&run, lease)).await? {
             Decision::Start => {}
             Decision::Ended(outcome) => return Ok(outcome),
             Decision::After(earlier) => return Err(NoOutcome::After(Box::new(earlier))),
@@ -371,6 +361,23 @@ impl Attempt<'_> {
             _ => None,
         };
         ended.ok_or_else(|| interruption(lease).into())
+    }
+
+    /// Asks the state whether `run` starts, and records that. This is no part of the generic
+    /// [`start`](Self::start), so that all jobs share its code.
+    async fn record_start(&self, run: &Run, lease: &Lease) -> Result<Decision, LockError> {
+        let job = self.job;
+        let decide = |state: &mut State| {
+            // `OnLost::Finish` doesn't cancel this, and another replica may have taken over.
+            lease.ensure_held()?;
+
+            // A start that the store has recorded is a run in progress.
+            if state.running.as_ref() != Some(run) {
+                job.stop.ensure_not_stopped()?;
+            }
+            Ok(job.decide(state, run, Millis::now()))
+        };
+        job.change(Purpose::Start, decide).await
     }
 
     /// Calls the job's function, and converts its panic into an error.

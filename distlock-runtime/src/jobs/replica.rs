@@ -262,7 +262,10 @@ impl Job {
         deadline: Time,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<(), LockError> {
-        let next_in_line = |state: &State| state.next_in_line().map(|run| run.id);
+        // A closure would have its own type for each job, and so its own copy of `look`.
+        fn next_in_line(state: &State) -> Option<RunId> {
+            state.next_in_line().map(|run| run.id)
+        }
 
         // The permit covers only the read. The run waits for a permit of its own.
         let permit = self.enter(Priority::Woken, Duration::MAX).await?;
