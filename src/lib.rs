@@ -139,10 +139,10 @@
 //! ring needs a C compiler, and so do `tls` and each feature that turns it on. Both of ZooKeeper's
 //! TLS features also build `aws-lc-sys`, which needs one, too.
 //!
-//! # Guides
+//! # The manual
 //!
-//! The folder `docs/` in this crate's source has a tutorial, a glossary, and guides on locks,
-//! existing services, payments, scheduled jobs, production, monitoring, testing and troubleshooting.
+//! `docs/README.md` leads to the first steps, the concepts, and recipes such as
+//! `docs/recipes/deduplicate.md` and `docs/recipes/charge-once.md`.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -215,7 +215,7 @@ pub use distlock_runtime::backend;
 pub mod topologies {}
 
 #[doc(hidden)]
-#[deprecated(note = "read docs/guides/monitoring.md")]
+#[deprecated(note = "read docs/reference/monitoring.md")]
 pub mod observability {}
 
 /// Compiles the examples in the documents as doc tests, and runs those that need no server.
@@ -229,41 +229,59 @@ mod documents {
 
     documents! {
         Readme: "README.md",
-        Tutorial: "docs/tutorial.md",
-        HowItWorks: "docs/how-it-works.md",
-        Etcd: "docs/stores/etcd.md",
-        Kubernetes: "docs/stores/kubernetes.md",
-        ZooKeeper: "docs/stores/zookeeper.md",
-        Production: "docs/guides/production.md",
-        Locks: "docs/guides/locks.md",
-        LockModes: "docs/guides/lock-modes.md",
-        Troubleshooting: "docs/guides/troubleshooting.md",
+        Manual: "docs/README.md",
+        Configuration: "docs/recipes/configuration.md",
+        ConnectionPool: "docs/recipes/connection-pool.md",
+        Deduplicate: "docs/recipes/deduplicate.md",
+        GracefulShutdown: "docs/recipes/graceful-shutdown.md",
+        HealthCheck: "docs/recipes/health-check.md",
+        HttpErrors: "docs/recipes/http-errors.md",
+        JobPerTenant: "docs/recipes/job-per-tenant.md",
+        LeaderElection: "docs/recipes/leader-election.md",
+        LimitConcurrency: "docs/recipes/limit-concurrency.md",
+        RateLimit: "docs/recipes/rate-limit.md",
+        ReadWriteLock: "docs/recipes/read-write-lock.md",
+        Reconcile: "docs/recipes/reconcile.md",
+        Refunds: "docs/recipes/refunds.md",
+        Transfer: "docs/recipes/transfer.md",
+        TryLock: "docs/recipes/try-lock.md",
+        Unlock: "docs/recipes/unlock.md",
+        WaitForever: "docs/recipes/wait-forever.md",
+        WhoHoldsALock: "docs/recipes/who-holds-a-lock.md",
+        ComingFrom: "docs/start/coming-from.md",
+        FirstLock: "docs/start/first-lock.md",
+        Tutorial: "docs/start/tutorial.md",
     }
 
-    #[cfg(feature = "cron")]
+    #[cfg(all(feature = "cron", feature = "test-util"))]
     documents! {
-        JobsAndLeaders: "docs/guides/jobs-and-leaders.md",
+        CronJob: "docs/recipes/cron-job.md",
     }
 
     #[cfg(feature = "metrics-0_25")]
     documents! {
-        Monitoring: "docs/guides/monitoring.md",
-    }
-
-    #[cfg(feature = "tls")]
-    documents! {
-        Redis: "docs/stores/redis.md",
-    }
-
-    #[cfg(feature = "test-util")]
-    documents! {
-        Testing: "docs/guides/testing.md",
-        WithoutAGlobal: "docs/guides/without-a-global.md",
+        Monitoring: "docs/reference/monitoring.md",
     }
 
     #[cfg(all(feature = "postgres", feature = "tower"))]
     documents! {
-        Payments: "docs/guides/payments.md",
         Postgres: "docs/stores/postgres.md",
+    }
+
+    #[cfg(feature = "test-util")]
+    documents! {
+        ChargeOnce: "docs/recipes/charge-once.md",
+        Extend: "docs/recipes/extend.md",
+        FailOpen: "docs/recipes/fail-open.md",
+        NestedLocks: "docs/recipes/nested-locks.md",
+        TestCrashes: "docs/recipes/test-crashes.md",
+        Testing: "docs/recipes/testing.md",
+        WithoutAGlobal: "docs/recipes/without-a-global.md",
+    }
+
+    #[cfg(feature = "tower")]
+    documents! {
+        ClientDisconnects: "docs/recipes/client-disconnects.md",
+        IdempotencyKey: "docs/recipes/idempotency-key.md",
     }
 }

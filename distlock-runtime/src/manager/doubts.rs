@@ -76,7 +76,7 @@ impl LockManager {
     /// Kubernetes doesn't report a mark's age. So there a lock manager first watches the mark for
     /// `settle`, for up to 15 minutes.
     ///
-    /// `docs/guides/payments.md` has a complete job, which also works for ids that are texts.
+    /// `docs/recipes/reconcile.md` has a complete job, which also works for ids that are texts.
     ///
     /// # Errors
     ///

@@ -42,7 +42,7 @@ const SOCKET_ADVICE: &str = "\nThe paused clock has jumped while the scenario wa
 /// A retry waits for the crashed call's `ttl` and `settle`, so pause the clock, and call
 /// [`follow_tokio_clock`](super::follow_tokio_clock). A paused clock also jumps while a socket waits
 /// for its reply. So with a mock HTTP server, let the clock run, and advance it between the crash
-/// and the retry. `docs/guides/testing.md` has a sample.
+/// and the retry. `docs/recipes/test-crashes.md` has a sample.
 ///
 /// # Panics
 ///

@@ -1,4 +1,4 @@
-# Alerts about locks. Adjust the thresholds to your service. docs/guides/troubleshooting.md says what to do for each.
+# Alerts about locks. Adjust the thresholds to your service. docs/reference/troubleshooting.md says what to do for each.
 #
 #   promtool check rules docs/observability/prometheus/alerts.yml
 #   promtool test rules docs/observability/prometheus/alerts_test.yml
@@ -51,7 +51,7 @@ groups:
           summary: "{{ $labels.function }} didn't run, because its key is in doubt"
           description: >-
             An earlier call has ended without a result, so its work may be done. The log has the key. Find out what happened, and then
-            `resolve` the key or `forget --in-doubt`. See docs/guides/troubleshooting.md#a-key-is-in-doubt.
+            `resolve` the key or `forget --in-doubt`. See docs/reference/troubleshooting.md#a-key-is-in-doubt.
 
       - alert: DistlockHeldTooLong
         expr: |
@@ -153,7 +153,7 @@ groups:
       # the gauges, and repeat their own last sample while no replica reports one. That holds for a job of any period. The range
       # only has to outlast an outage of Prometheus.
       #
-      # An overdue time of 0 says that the job was removed. See docs/guides/monitoring.md#end-the-alerts-of-a-removed-job.
+      # An overdue time of 0 says that the job was removed. See docs/reference/monitoring.md#end-the-alerts-of-a-removed-job.
       - record: job_key:distlock_job_overdue_timestamp_seconds:last
         expr: |
           max by (job, key) (distlock_job_overdue_timestamp_seconds >= 0)

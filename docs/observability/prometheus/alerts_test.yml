@@ -227,7 +227,7 @@ tests:
               summary: pay didn't run, because its key is in doubt
               description: >-
                 An earlier call has ended without a result, so its work may be done. The log has the key. Find out what happened, and then
-                `resolve` the key or `forget --in-doubt`. See docs/guides/troubleshooting.md#a-key-is-in-doubt.
+                `resolve` the key or `forget --in-doubt`. See docs/reference/troubleshooting.md#a-key-is-in-doubt.
       - { eval_time: 27m, alertname: DistlockKeyInDoubt, exp_alerts: *in_doubt }
 
   - name: doubts that `recover` handles don't fire

@@ -1,4 +1,4 @@
-//! Four ways to reserve stock without a lock. `docs/guides/payments.md` says when to use them.
+//! Four ways to reserve stock without a lock. `docs/start/which-attribute.md` says when to use them.
 //!
 //! Each returns the remaining stock, or [`Error::NotEnough`].
 

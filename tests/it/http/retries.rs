@@ -122,9 +122,9 @@ async fn curl_goes_on_after_a_409() {
     assert_eq!(process.get("/runs/by-curl").await, "1");
 }
 
-/// Runs curl with the options of the payments guide.
+/// Runs curl with the options of the recipe.
 fn curl(url: &str) -> tokio::task::JoinHandle<String> {
-    let guide = include_str!("../../../docs/guides/payments.md");
+    let guide = include_str!("../../../docs/recipes/idempotency-key.md");
     let options = guide
         .lines()
         .find_map(|line| line.strip_prefix("curl ")?.split_once(" localhost"))

@@ -23,7 +23,11 @@ fn the_guide_quotes_this_package() {
         include_str!("../../../examples/existing_service/src/recipes.rs"),
     ];
     let sources = trimmed(&sources.concat());
-    let guide = include_str!("../../../docs/guides/existing-service.md");
+    let guide = concat!(
+        include_str!("../../../docs/start/existing-service.md"),
+        include_str!("../../../docs/recipes/actix-web.md"),
+        include_str!("../../../docs/recipes/error-types.md"),
+    );
     let blocks: Vec<_> = guide.split("```rust\n").skip(1).collect();
     assert!(!blocks.is_empty());
     for block in blocks {

@@ -121,7 +121,7 @@ macro_rules! shop {
 
 #[test]
 fn the_recipe_is_that_of_the_guide() {
-    let guide = include_str!("../../../../docs/guides/payments.md");
+    let guide = include_str!("../../../../docs/recipes/reconcile.md");
     assert!(guide.contains(include_str!("hourly_job/recipe.rs")));
 }
 
