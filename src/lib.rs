@@ -230,6 +230,8 @@ mod documents {
     documents! {
         Readme: "README.md",
         Manual: "docs/README.md",
+        FencingTokens: "docs/concepts/fencing-tokens.md",
+        Idempotency: "docs/concepts/idempotency.md",
         Configuration: "docs/recipes/configuration.md",
         ConnectionPool: "docs/recipes/connection-pool.md",
         Deduplicate: "docs/recipes/deduplicate.md",
@@ -245,7 +247,6 @@ mod documents {
         Refunds: "docs/recipes/refunds.md",
         Transfer: "docs/recipes/transfer.md",
         TryLock: "docs/recipes/try-lock.md",
-        Unlock: "docs/recipes/unlock.md",
         WaitForever: "docs/recipes/wait-forever.md",
         WhoHoldsALock: "docs/recipes/who-holds-a-lock.md",
         ComingFrom: "docs/start/coming-from.md",
@@ -270,13 +271,18 @@ mod documents {
 
     #[cfg(feature = "test-util")]
     documents! {
-        ChargeOnce: "docs/recipes/charge-once.md",
         Extend: "docs/recipes/extend.md",
         FailOpen: "docs/recipes/fail-open.md",
         NestedLocks: "docs/recipes/nested-locks.md",
         TestCrashes: "docs/recipes/test-crashes.md",
         Testing: "docs/recipes/testing.md",
+        Unlock: "docs/recipes/unlock.md",
         WithoutAGlobal: "docs/recipes/without-a-global.md",
+    }
+
+    #[cfg(all(feature = "test-util", feature = "tower"))]
+    documents! {
+        ChargeOnce: "docs/recipes/charge-once.md",
     }
 
     #[cfg(feature = "tower")]
