@@ -234,7 +234,6 @@ mod documents {
         Idempotency: "docs/concepts/idempotency.md",
         Configuration: "docs/recipes/configuration.md",
         ConnectionPool: "docs/recipes/connection-pool.md",
-        Deduplicate: "docs/recipes/deduplicate.md",
         GracefulShutdown: "docs/recipes/graceful-shutdown.md",
         HealthCheck: "docs/recipes/health-check.md",
         HttpErrors: "docs/recipes/http-errors.md",
@@ -245,7 +244,6 @@ mod documents {
         ReadWriteLock: "docs/recipes/read-write-lock.md",
         Reconcile: "docs/recipes/reconcile.md",
         Refunds: "docs/recipes/refunds.md",
-        Transfer: "docs/recipes/transfer.md",
         TryLock: "docs/recipes/try-lock.md",
         WaitForever: "docs/recipes/wait-forever.md",
         WhoHoldsALock: "docs/recipes/who-holds-a-lock.md",
@@ -271,11 +269,13 @@ mod documents {
 
     #[cfg(feature = "test-util")]
     documents! {
+        Deduplicate: "docs/recipes/deduplicate.md",
         Extend: "docs/recipes/extend.md",
         FailOpen: "docs/recipes/fail-open.md",
         NestedLocks: "docs/recipes/nested-locks.md",
         TestCrashes: "docs/recipes/test-crashes.md",
         Testing: "docs/recipes/testing.md",
+        Transfer: "docs/recipes/transfer.md",
         Unlock: "docs/recipes/unlock.md",
         WithoutAGlobal: "docs/recipes/without-a-global.md",
     }
@@ -283,11 +283,11 @@ mod documents {
     #[cfg(all(feature = "test-util", feature = "tower"))]
     documents! {
         ChargeOnce: "docs/recipes/charge-once.md",
+        ClientDisconnects: "docs/recipes/client-disconnects.md",
     }
 
     #[cfg(feature = "tower")]
     documents! {
-        ClientDisconnects: "docs/recipes/client-disconnects.md",
         IdempotencyKey: "docs/recipes/idempotency-key.md",
     }
 }

@@ -1,5 +1,6 @@
 //! A shop with actix-web, error-stack and a hand-written Redis lock, before and after it adopts
-//! distlock. `docs/start/existing-service.md` and the recipes quote this code, and the tests run it.
+//! distlock. `docs/start/existing-service.md` and the recipes quote this code, and the tests
+//! run it.
 //!
 //! [`before`] and [`after`] are the two versions of the handler. [`recipes`] has the switch from
 //! other locks.
