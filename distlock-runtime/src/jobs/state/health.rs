@@ -3,7 +3,7 @@
 //!
 //! The rule looks at the first due time that the last success doesn't make up for, and that no pause
 //! excuses. The job's state tells the [`Standing`] of that due time, and [`Health::alarm`] tells
-//! from when it is a problem. So only a success ends an alarm.
+//! from when it is a problem. So only a success, or a new schedule, ends an alarm.
 //!
 //! During a rolling deployment a job has several schedules, and has a problem only by all that may
 //! be in use.
