@@ -1,7 +1,7 @@
 //! The checks that run no test, with the cheapest first.
 
-use crate::command::relative;
-use crate::needs;
+use crate::book;
+use crate::needs::{self, tool};
 use crate::run::Run;
 
 /// The manifests of all workspaces.
@@ -40,6 +40,8 @@ pub(crate) fn all(run: &Run) {
         "Clippy without default features",
         "cargo clippy --package distlock --no-default-features -- --deny warnings",
     );
+
+    book::build(run);
 }
 
 pub(crate) fn formatting(run: &Run) {
@@ -61,8 +63,4 @@ pub(crate) fn cargo_deny(checks: &str) -> String {
         "{} --workspace --all-features check {checks}",
         tool("cargo-deny")
     )
-}
-
-fn tool(name: &str) -> String {
-    relative(&needs::program(name))
 }

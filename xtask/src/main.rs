@@ -15,10 +15,14 @@ mod plant;
 mod setups;
 mod windows;
 
+mod book;
+mod charts;
+
 mod programs;
 mod run;
 mod journal;
 mod command;
+mod files;
 mod copy;
 mod needs;
 mod debian;
@@ -60,6 +64,9 @@ Usage: cargo xtask <command>
             target/benchmarks: more than an hour; `--quick`: two minutes, without writing; `--only <workload>`: a part; `--help` says more
   compare --only weight
             what distlock and rslock add to the build and the binary of a small service: about ten minutes
+  compare --only charts
+            draws the charts in docs/pictures from the tables in docs/benchmarks.md, as a comparison does at its end
+  book      builds the manual and the API reference into target/book, and checks their links
   report    ends .ci/run: looks for tests that it has left out, and sums up the steps in its journal
   needs     only installs the servers
   help      this text
@@ -89,14 +96,20 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
                 succeed(command(&robustness::line("")).args(options))?;
             }
         }
-        ["compare", "--only", "weight"] => weight::compare()?,
+        ["compare", "--only", "charts"] => charts::draw()?,
+        ["compare", "--only", "weight"] => {
+            weight::compare()?;
+            charts::draw()?;
+        }
         ["compare", options @ ..] => {
             needs::install(&[STORES, &["compare"]].concat())?;
             let line =
                 "cargo run --release --manifest-path benches/Cargo.toml --target-dir target --";
             succeed(command(line).args(options))?;
+            charts::draw()?;
         }
         [] | ["help" | "--help" | "-h", ..] | [.., "--help" | "-h"] => println!("{HELP}"),
+        ["book"] => book::build(run),
         ["check"] => tiers::check(run),
         ["test", tier @ ..] => test(run, tier)?,
         ["full"] => full::PARTS.iter().for_each(|(_, part)| part(run)),

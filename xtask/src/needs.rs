@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use self::Source::{Cargo, Conda, Debian, Unpacked};
-use crate::command::{TARGET, cargo, runs, succeed};
+use crate::command::{TARGET, cargo, relative, runs, succeed};
 use crate::debian;
 use crate::run::Run;
 
@@ -177,7 +177,8 @@ const NEEDS: &[Need] = &[
         Debian(|| runs("pkg-config", "--version")),
     ),
     ("mysql-server", &["mysqld"], Conda("9", "mysqld")),
-    ("lychee", &["lints"], Conda("0.23", "lychee")),
+    ("mdbook", &["book"], Conda("0.5", "mdbook")),
+    ("lychee", &["lints", "book"], Conda("0.23", "lychee")),
     ("cargo-deny", &["lints"], Conda("0.19", "cargo-deny")),
     ("actionlint", &["lints"], Conda("1.7", "actionlint")),
     (
@@ -239,7 +240,7 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
             .any(|(.., source)| matches!(source, Conda(..)))
         {
             return Err(
-                "the lint tools, the older compilers and some servers come from conda-forge; install micromamba"
+                "mdBook, the lint tools, the older compilers and some servers come from conda-forge; install micromamba"
                     .to_owned(),
             );
         }
@@ -348,6 +349,11 @@ fn ask() -> Result<(), String> {
                 .to_owned(),
         ),
     }
+}
+
+/// Returns the path of a [`program`] for a command line.
+pub(crate) fn tool(name: &str) -> String {
+    relative(&program(name))
 }
 
 /// Returns the path of a program from conda-forge or cargo. Any other name is left to the PATH.

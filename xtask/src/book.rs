@@ -1,0 +1,117 @@
+//! Builds the manual and the API reference into one site.
+//!
+//! The pages are written for a Git host or for rustdoc, so mdBook gets a translated copy of them.
+//! All links within the site are relative, so it works at any address, and from a folder.
+
+mod pages;
+mod links;
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::fs;
+use std::path::Path;
+
+use crate::command::{BUILD_DIR, ROOT, TARGET, command, quietly, succeed};
+use crate::files::{self, read, write};
+use crate::needs::{self, tool};
+use crate::run::Run;
+
+/// mdBook's input and output. `xtask/book/book.toml` names both, too.
+const STAGE: &str = "target/book-source";
+const SITE: &str = "target/book";
+
+/// Rustdoc has a folder of its own, because `target/doc` may hold other crates.
+const API_TARGET: &str = "target/book-api";
+
+/// The sidebar can list only chapters, so this chapter forwards to rustdoc's front page.
+const API_CHAPTER: &str = r#"# API reference
+
+<meta http-equiv="refresh" content="0; url=distlock/index.html">
+
+[The crate `distlock`](distlock/index.html)
+"#;
+
+/// Builds the site, and checks its links and anchors.
+pub(crate) fn build(run: &Run) {
+    if !needs::provide(run, &["book"]) {
+        return;
+    }
+
+    run.step("book", "cargo xtask book", || {
+        stage()?;
+        succeed(command(&tool("mdbook")).args(["build", "xtask/book"]))?;
+        add_api_reference()?;
+        check_links()?;
+
+        println!("The book is in {SITE}/index.html");
+        Ok(())
+    });
+}
+
+/// Writes mdBook's input: `docs/`, the attributes' pages, and the other files that `docs/` links to.
+fn stage() -> Result<(), String> {
+    let _ = fs::remove_dir_all(Path::new(ROOT).join(STAGE));
+    let staged = |path: &str| format!("{STAGE}/{}", links::chapter(path));
+
+    let mut linked = BTreeSet::new();
+    for path in files::below("docs")? {
+        if files::extension(&path) == "md" {
+            let text = read(&path)?;
+            linked.extend(pages::linked_files(&path, &text));
+            write(&staged(&path), pages::markdown(&path, &text, |_| true))?;
+        } else {
+            files::copy(&path, &staged(&path))?;
+        }
+    }
+
+    for (name, path) in links::ATTRIBUTES {
+        write(&staged(path), pages::attribute(name, path, &read(path)?))?;
+    }
+
+    let mut entries = "- [API reference](api/index.md)\n- [Linked files]()\n".to_owned();
+    write(&format!("{STAGE}/api/index.md"), API_CHAPTER)?;
+
+    for path in linked.iter().filter(|path| !links::is_in_manual(path)) {
+        let text = read(path).map_err(|why| format!("the manual links to {why}"))?;
+        write(&staged(path), pages::linked_file(path, &text, &linked))?;
+        let _ = writeln!(entries, "  - [{path}]({})", links::chapter(path));
+    }
+
+    let summary = staged("docs/SUMMARY.md");
+    write(&summary, pages::summary(&read(&summary)?, &entries))
+}
+
+fn add_api_reference() -> Result<(), String> {
+    // With the whole workspace and an example, the dependencies have the features that Clippy has
+    // checked them with. With `-p distlock`, Cargo would check dozens of them again.
+    let targets = "--workspace --all-features --lib --example quickstart";
+    let builds = std::env::var_os(BUILD_DIR).unwrap_or_else(|| TARGET.into());
+    let line = format!("cargo doc {targets} --no-deps --target-dir {API_TARGET}");
+    let rustdoc = Path::new(ROOT).join("xtask/book/rustdoc");
+    succeed(
+        command(&line)
+            .env(BUILD_DIR, builds)
+            .env("RUSTDOC", rustdoc),
+    )?;
+
+    let output = format!("{API_TARGET}/doc");
+    for path in files::below(&output)? {
+        let page = path.replacen(&output, "api", 1);
+        let copy = format!("{SITE}/{page}");
+        if files::extension(&path) == "html" {
+            write(&copy, pages::api(&page, &read(&path)?))?;
+        } else {
+            files::copy(&path, &copy)?;
+        }
+    }
+    Ok(())
+}
+
+/// Also fails for a page that `SUMMARY.md` lacks, if anything links to it.
+fn check_links() -> Result<(), String> {
+    // Links to rustdoc's pages are left out, because some of their anchors exist only in its scripts.
+    quietly(&mut command(&format!(
+        "{} --offline --include-fragments --no-progress --exclude /{SITE}/api/ {SITE}/**/*.html",
+        tool("lychee")
+    )))
+}

@@ -1,0 +1,93 @@
+//! Maps the repository's files to the book's chapters.
+//!
+//! A *path* starts at the repository's root, and a *chapter* at the book's.
+
+/// Each attribute's name, and the path of its page.
+pub(super) const ATTRIBUTES: [(&str, &str); 3] = [
+    ("distributed_lock", "distlock-macros/src/attribute.md"),
+    ("once", "distlock-macros/src/once.md"),
+    ("scheduled", "distlock-macros/src/scheduled.md"),
+];
+
+/// Returns the path that a link on `page` leads to, or `None` for a URL or an empty target.
+pub(super) fn resolve(page: &str, target: &str) -> Option<String> {
+    if target.is_empty() || target.contains(':') {
+        return None;
+    }
+    if let Some(wanted) = target.strip_prefix("macro@") {
+        let (_, path) = ATTRIBUTES.into_iter().find(|(name, _)| *name == wanted)?;
+        return Some(path.to_owned());
+    }
+
+    let mut parts: Vec<_> = page.split('/').collect();
+    parts.pop();
+    for part in target.split('/') {
+        match part {
+            "." => {}
+            ".." => _ = parts.pop()?,
+            _ => parts.push(part),
+        }
+    }
+    Some(parts.join("/"))
+}
+
+pub(super) fn is_in_manual(path: &str) -> bool {
+    path.starts_with("docs/") || attribute_of(path).is_some()
+}
+
+/// Returns where the book has a file. `docs/docs-rs.html` does the same for the pages in `docs/`.
+pub(super) fn chapter(path: &str) -> String {
+    if let Some(name) = attribute_of(path) {
+        return format!("attributes/{name}.md");
+    }
+
+    // mdBook would rename a README by itself, but not the links to it.
+    let mut path = path.replace("README.md", "index.md");
+    if path.ends_with('/') {
+        path += "index.md";
+    }
+
+    match path.strip_prefix("docs/") {
+        Some(chapter) => chapter.to_owned(),
+        None => format!("files/{}.md", path.trim_end_matches(".md")),
+    }
+}
+
+/// Returns the relative link from a file to the root that its name starts at.
+pub(super) fn to_root(file: &str) -> String {
+    "../".repeat(file.matches('/').count())
+}
+
+fn attribute_of(path: &str) -> Option<&'static str> {
+    let (name, _) = ATTRIBUTES.into_iter().find(|(_, page)| *page == path)?;
+    Some(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn targets_map_to_chapters() {
+        for (target, expected) in [
+            ("./unlock.md", "recipes/unlock.md"),
+            ("../README.md", "index.md"),
+            ("../stores/", "stores/index.md"),
+            ("../pictures/layers.svg", "pictures/layers.svg"),
+            ("../../distlock-macros/src/once.md", "attributes/once.md"),
+            ("macro@distributed_lock", "attributes/distributed_lock.md"),
+            ("../../examples/a.rs", "files/examples/a.rs.md"),
+            ("../../examples/README.md", "files/examples/index.md"),
+        ] {
+            let path = resolve("docs/recipes/leader.md", target);
+            assert_eq!(path.as_deref().map(chapter).as_deref(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn targets_outside_the_repository_have_no_path() {
+        for target in ["", "https://docs.rs/metrics", "../../a.md", "macro@other"] {
+            assert_eq!(resolve("docs/drill.md", target), None, "{target}");
+        }
+    }
+}
