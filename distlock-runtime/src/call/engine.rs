@@ -80,6 +80,9 @@ pub(crate) struct Engine {
     pub(super) seen_marks: crate::base::sync::Mutex<std::collections::HashMap<String, Time>>,
     /// The I/O thread of blocking calls. The first such call starts it.
     pub(super) blocking_thread: OnceLock<IoThread>,
+    /// Whether `stop_job` has stopped a job, so that a new schedule may come without a deployment.
+    #[cfg(feature = "idempotent")]
+    pub(crate) has_stopped_a_job: AtomicBool,
     /// Whether a shutdown has begun. From then on, only holders get locks.
     is_closing: AtomicBool,
     /// Whether the holders have ended, or their deadline has passed. From then on, nobody gets a
@@ -121,6 +124,8 @@ impl Engine {
             #[cfg(feature = "idempotent")]
             seen_marks: crate::base::sync::Mutex::default(),
             blocking_thread: OnceLock::new(),
+            #[cfg(feature = "idempotent")]
+            has_stopped_a_job: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             calls: AtomicUsize::new(0),

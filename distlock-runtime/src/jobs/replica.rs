@@ -12,6 +12,7 @@
 use std::convert::Infallible;
 use std::ops::Range;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{Either, join, select};
@@ -131,6 +132,10 @@ impl Job {
         let add_schedule = |state: &mut State| {
             self.stop.ensure_not_stopped()?;
             was_removed = state.is_removed();
+            if self.locks.engine.has_stopped_a_job.load(Ordering::SeqCst) {
+                state.retire_if_replaced(&self.schedule, start);
+            }
+
             state.register(&self.schedule, start, era(), trigger_poll);
             let missed = state.missed_due_time(&self.schedule, start);
             Ok((missed, state.started, state.next_in_line().is_some()))

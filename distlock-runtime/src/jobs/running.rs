@@ -2,6 +2,7 @@
 //! checked against the others.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
 
 use super::Job;
@@ -78,6 +79,7 @@ impl LockManager {
         }
 
         if had_job {
+            self.engine.has_stopped_a_job.store(true, Ordering::SeqCst);
             JobLog::new(None, &key, self.engine.shown_keys).withdraw_gauges();
         }
 

@@ -31,29 +31,28 @@ impl State {
         era: u64,
         trigger_poll: Option<Duration>,
     ) {
-        if self.was_replaced(schedule, start) {
-            self.schedules.remove(&schedule.to_string());
-        }
-
         self.adopt(schedule, start, start);
         self.deployed = self.schedule.clone();
         self.era = era;
         self.trigger_poll = trigger_poll;
     }
 
-    /// Returns whether `schedule` comes back after another one has replaced it. For example, a job
+    /// Makes `schedule` a new one if it comes back after another has replaced it. For example, a job
     /// goes from nightly to weekly, and back before a weekly run. It hasn't missed the nights between.
-    fn was_replaced(&self, schedule: &Schedule, now: Seconds) -> bool {
-        if self.deployed == schedule.to_string() {
-            return false;
-        }
+    ///
+    /// This is only for a replica that changes schedules at run time. A canary that has come and
+    /// gone leaves the same state, and then a replica that starts has to catch up.
+    pub(in crate::jobs) fn retire_if_replaced(&mut self, schedule: &Schedule, now: Seconds) {
+        let own = schedule.to_string();
 
-        // If a replica has come to a due time since the deployment, the schedule may be in use.
-        let replaced = self.schedules.get(&self.deployed);
-        let unreached = self.unreached_due_time(schedule, now);
-        replaced
-            .zip(unreached)
-            .is_some_and(|(since, due)| (self.reached..due).contains(since))
+        // If a replica has come to a due time since the replacement, the schedule may be in use.
+        if own != self.deployed
+            && let Some(replaced) = self.schedules.get(&self.deployed)
+            && let Some(due) = self.unreached_due_time(schedule, now)
+            && (self.reached..due).contains(replaced)
+        {
+            self.schedules.remove(&own);
+        }
     }
 
     /// Removes the job. A replica that comes later finds a new job, and so catches nothing up.
