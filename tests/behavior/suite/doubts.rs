@@ -290,7 +290,7 @@ async fn keep_doubt_outlasts_idempotent(cx: &Context) {
     };
     assert!(expires > since + year - KEEP, "{refused}");
     assert!(
-        refused.to_string().ends_with("and the work runs again"),
+        refused.to_string().contains("and the work runs again;"),
         "{refused}"
     );
 

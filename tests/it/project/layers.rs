@@ -150,7 +150,7 @@ fn layer_of<'a>(name: &'a str, exports: &'a str) -> &'a str {
         .filter_map(|statement| statement.rsplit_once("pub use ")?.1.split_once("::"));
     let mut from = exported.filter(|(_, names)| {
         names
-            .split([',', '{', '}', '\n', ' '])
+            .split([',', '{', '}', '\n', ' ', ':'])
             .any(|known| known == name)
     });
     from.next().map_or(name, |(layer, _)| layer)
@@ -170,6 +170,7 @@ mod tests {
         assert_eq!(imports(&wrapped[0].0), ["Key", "task"]);
         assert_eq!(wrapped[1].1, 4);
         assert_eq!(layer_of("Lease", "pub use lease::Lease;"), "lease");
+        assert_eq!(layer_of("Token", "pub use store::fence::Token;"), "store");
         assert!(
             may_import("call", "lease")
                 && may_import("builtin", "store")
