@@ -59,7 +59,7 @@ fn stage() -> Result<(), String> {
             let text = read(&path)?;
             linked.extend(pages::linked_files(&path, &text));
             write(&staged(&path), pages::markdown(&path, &text, |_| true))?;
-        } else {
+        } else if path != "docs/docs-rs.html" {
             files::copy(&path, &staged(&path))?;
         }
     }
@@ -82,8 +82,9 @@ fn stage() -> Result<(), String> {
 }
 
 fn add_api_reference() -> Result<(), String> {
-    // With the whole workspace and an example, the dependencies have the features that Clippy has
-    // checked them with. With `-p distlock`, Cargo would check dozens of them again.
+    // The whole workspace, and the dev-dependencies of an example, turn on the features that Clippy
+    // has checked the dependencies with. With `-p distlock`, Cargo would check dozens of them again.
+    // A wrapper of rustdoc then skips all other packages.
     let targets = "--workspace --all-features --lib --example quickstart";
     let builds = std::env::var_os(BUILD_DIR).unwrap_or_else(|| TARGET.into());
     let line = format!("cargo doc {targets} --no-deps --target-dir {API_TARGET}");
@@ -95,6 +96,9 @@ fn add_api_reference() -> Result<(), String> {
     )?;
 
     let output = format!("{API_TARGET}/doc");
+    read(&format!("{output}/distlock/index.html"))
+        .map_err(|why| format!("the API reference has no front page: {why}"))?;
+
     for path in files::below(&output)? {
         let page = path.replacen(&output, "api", 1);
         let copy = format!("{SITE}/{page}");

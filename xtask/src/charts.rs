@@ -1,4 +1,4 @@
-//! Draws the benchmarks' charts from the tables of their page, so that each figure stands once.
+//! Draws the benchmarks' charts from the tables of their page, so that each number is written once.
 
 mod svg;
 
@@ -99,6 +99,8 @@ fn table<const N: usize>(
     let mut rows = page
         .lines()
         .skip_while(|line| *line != heading)
+        .skip(1)
+        .take_while(|line| !line.starts_with('#'))
         .skip_while(|line| !line.starts_with('|'))
         .take_while(|line| line.starts_with('|'))
         .map(|line| {

@@ -65,7 +65,7 @@ Usage: cargo xtask <command>
   compare --only weight
             what distlock and rslock add to the build and the binary of a small service: about ten minutes
   compare --only charts
-            draws the charts in docs/pictures from the tables in docs/benchmarks.md, as a comparison does at its end
+            draws the charts in docs/pictures from the tables in docs/benchmarks.md
   book      builds the manual and the API reference into target/book, and checks their links
   report    ends .ci/run: looks for tests that it has left out, and sums up the steps in its journal
   needs     only installs the servers
@@ -97,16 +97,12 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
             }
         }
         ["compare", "--only", "charts"] => charts::draw()?,
-        ["compare", "--only", "weight"] => {
-            weight::compare()?;
-            charts::draw()?;
-        }
+        ["compare", "--only", "weight"] => weight::compare()?,
         ["compare", options @ ..] => {
             needs::install(&[STORES, &["compare"]].concat())?;
             let line =
                 "cargo run --release --manifest-path benches/Cargo.toml --target-dir target --";
             succeed(command(line).args(options))?;
-            charts::draw()?;
         }
         [] | ["help" | "--help" | "-h", ..] | [.., "--help" | "-h"] => println!("{HELP}"),
         ["book"] => book::build(run),

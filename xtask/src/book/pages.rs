@@ -35,7 +35,7 @@ pub(super) fn linked_files(path: &str, text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Points a page's links at chapters. Of a link to a file that the book lacks, only the text stays.
+/// Points a page's links at chapters. A link to a file outside the book becomes plain text.
 pub(super) fn markdown(path: &str, text: &str, is_in_book: impl Fn(&str) -> bool) -> String {
     let root = to_root(&chapter(path));
     replace_in_prose(text, LINK, |link| match resolve(path, &link["target"]) {

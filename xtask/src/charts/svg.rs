@@ -80,7 +80,7 @@ impl Chart {
         let elements = self.elements.join("\n  ");
         format!(
             r##"<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}" role="img">
-  <!-- Don't edit this file: `cargo xtask compare` draws it. -->
+  <!-- Don't edit this file: `cargo xtask help` names the command that draws it. -->
   <title>{title}</title>
   <desc>A bar chart. The page of benchmarks has the same figures as a table.</desc>
   <style>
