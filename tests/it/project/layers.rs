@@ -150,8 +150,8 @@ fn layer_of<'a>(name: &'a str, exports: &'a str) -> &'a str {
         .filter_map(|statement| statement.rsplit_once("pub use ")?.1.split_once("::"));
     let mut from = exported.filter(|(_, names)| {
         names
-            .split([',', '{', '}', '\n', ' ', ':'])
-            .any(|known| known == name)
+            .split([',', '{', '}', '\n', ' '])
+            .any(|path| path.rsplit("::").next() == Some(name))
     });
     from.next().map_or(name, |(layer, _)| layer)
 }
