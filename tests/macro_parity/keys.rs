@@ -39,7 +39,7 @@ impl Template {
                 None => key.last_value("value", value),
             };
         }
-        key.finish()
+        Ok(key.finish()?.into_key())
     }
 }
 
