@@ -50,7 +50,7 @@ impl Context {
     pub(crate) async fn on_other_servers(&self) -> Context {
         self.deadline.set(None);
         let fixture = (self.start)(Route::Direct).await;
-        self.deadline.set(Some(Instant::now() + MAX_TEST_TIME));
+        self.restart_deadline();
         Context::of(
             self.namespace.clone(),
             fixture,
@@ -87,6 +87,11 @@ impl Context {
             start,
             deadline: Cell::new(Some(Instant::now() + MAX_TEST_TIME)),
         }
+    }
+
+    /// Gives the next phase of a long test the whole time until it counts as hanging.
+    pub(crate) fn restart_deadline(&self) {
+        self.deadline.set(Some(Instant::now() + MAX_TEST_TIME));
     }
 
     /// Returns when the test has taken too long.

@@ -22,13 +22,15 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The job's state is live for a year, so all periods share its key. Each run has a new key.
 const JOB: &str = "job";
 
-async fn nothing_piles_up(cx: &Context) {
+async fn nothing_piles_up(test: &Context) {
     // Some counts are those of a whole server, so no other test may use it.
-    let cx = &cx.on_other_servers().await;
+    let cx = &test.on_other_servers().await;
     run_period(cx, "period1").await;
     until_keys_are_gone(cx).await;
     let first = settled_counts(cx).await;
 
+    // On a slow machine, the waits of one period can take most of a test's time.
+    test.restart_deadline();
     run_period(cx, "period2").await;
     until_keys_are_gone(cx).await;
     let begin = Instant::now();

@@ -486,9 +486,12 @@ async fn many_calls_keep_their_locks(cx: &Context) {
     };
     let charges = (0..calls)
         .map(|order| tokio::spawn(charge(request(format!("order:{order}")), work().boxed())));
-    futures_util::future::try_join_all(charges.map(async |call| call.await.unwrap()))
-        .await
-        .unwrap();
+
+    // If one call fails, the others wait at the barrier for ever. So don't await them in order.
+    let mut charges: futures_util::stream::FuturesUnordered<_> = charges.collect();
+    while let Some(call) = futures_util::StreamExt::next(&mut charges).await {
+        call.unwrap().unwrap();
+    }
     bystander.finish().await.unwrap();
 }
 
