@@ -2,7 +2,8 @@
 
 use std::process::Command;
 
-use crate::contender::{Contender, LIBRARIES};
+use crate::contender::Contender;
+use crate::lineup::LIBRARIES;
 
 /// The versions that this program was built with.
 const LOCK_FILE: &str = include_str!("../Cargo.lock");
