@@ -108,7 +108,7 @@ pub(crate) fn compare() -> Result<(), String> {
     Ok(())
 }
 
-/// One build of the service.
+/// The measurements of one build of the service.
 struct Build {
     megabytes: f64,
     /// The lines of `benches/weight/time-rustc`.

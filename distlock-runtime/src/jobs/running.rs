@@ -17,7 +17,7 @@ use crate::{Lease, LockManager};
 /// finishes its run beside its successor, or if several lock managers have the job.
 static RUNNING: LazyLock<Mutex<HashMap<String, Vec<Instance>>>> = LazyLock::new(Mutex::default);
 
-/// One future of a job.
+/// The registry's entry for a job's future: its lock manager, and the signal that stops it.
 #[derive(Clone)]
 struct Instance {
     locks: LockManager,

@@ -3,7 +3,7 @@
 //! The kind can't be a field of its own. Other crates build a `Refusal` with all its fields, and
 //! PostgreSQL's stored functions, which several versions share, return the text.
 
-/// What keeps a caller from a lock.
+/// The kind of party that a refusal names as the reason why a lock is busy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HolderKind {
     /// An ordinary holder, whose lease has a remaining time.
