@@ -8,76 +8,115 @@
 //! DISTLOCK_URL="file://$PWD/locks" cargo run --example tenant_jobs
 //! ```
 
-use std::collections::HashMap;
-use std::error::Error;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use distlock::{LockError, LockManager, key, scheduled};
-use tokio::task::JoinHandle;
+use distlock::{LockManager, key, scheduled};
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// The period of each tenant's job.
 type Table = HashMap<u64, Duration>;
 
-/// This replica's jobs, each with its period.
-type Jobs = HashMap<u64, (Duration, JoinHandle<Result<(), LockError>>)>;
+#[tokio::main]
+async fn main() -> Result<(), Error> {
+    let locks = LockManager::builder().env().migrate(true).build().await?;
+
+    // In a service, this is a task of its own, which `locks.shutdown(..)` ends.
+    follow_table(&locks).await
+}
 
 #[scheduled(key = "report:<tenant>", every = period, due = due, max_hold = "10m")]
-async fn report(tenant: u64, period: Duration) -> Result<(), LockError> {
-    println!("report for tenant {tenant}, due at {due:?}");
-    Ok(())
-}
-
-#[tokio::main]
-async fn main() -> Result<(), LockError> {
-    let locks = LockManager::from_env().await?;
-    locks.install()?;
-
-    // In a service, this loop is a task of its own, which `locks.shutdown(..)` ends.
-    let (mut jobs, mut followed) = (Jobs::new(), None);
-    while locks.sleep(Duration::from_secs(1)).await.is_ok() {
-        match read_table() {
-            Ok(table) if followed.as_ref() == Some(&table) => {}
-            Ok(table) => {
-                // After an error, the next round tries again.
-                let outcome = follow(&locks, &mut jobs, &table).await;
-                followed = outcome.is_ok().then_some(table);
-            }
-            Err(error) => eprintln!("the table can't be read: {error}"),
-        }
+async fn report(tenant: u64, period: Duration) -> Result<(), Error> {
+    // This replica may not know yet that the tenant has left.
+    if database::is_active(tenant)? {
+        println!("report for tenant {tenant}, due at {due:?}");
     }
     Ok(())
 }
 
-async fn follow(locks: &LockManager, jobs: &mut Jobs, table: &Table) -> Result<(), LockError> {
-    let outdated = jobs.extract_if(|tenant, (period, _)| table.get(tenant) != Some(period));
-    for (tenant, (_, task)) in outdated {
-        // A task that hasn't begun has no job to stop yet.
-        while !locks.stop_job(key!("report:<tenant>")?).await && !task.is_finished() {
-            tokio::task::yield_now().await;
-        }
-    }
-
-    for (&tenant, &period) in table {
-        let start = || (period, tokio::spawn(report(tenant, period)));
-        jobs.entry(tenant).or_insert_with(start);
-    }
-
-    // A job without a replica would become overdue. Its tenant may have left before our start.
+async fn follow_table(locks: &LockManager) -> Result<(), Error> {
+    // A tenant may have left while no replica ran. Listing reads every job, so do it only once.
+    let mut known = HashSet::new();
     for job in locks.jobs("report:").await? {
-        let tenant = job.key.trim_start_matches("report:").parse();
-        if tenant.is_ok_and(|tenant| !table.contains_key(&tenant)) {
-            locks.forget(job.key).await?;
+        known.extend(job.key.trim_start_matches("report:").parse::<u64>());
+    }
+
+    let mut running = Table::new();
+    while locks.sleep(Duration::from_secs(1)).await.is_ok() {
+        let table = match database::read_table() {
+            Ok(table) => table,
+            Err(error) => {
+                eprintln!("the table can't be read: {error}");
+                continue;
+            }
+        };
+        update_jobs(locks, &running, &table).await?;
+        running = table;
+
+        let previous = std::mem::replace(&mut known, running.keys().copied().collect());
+        for tenant in &previous - &known {
+            if let Err(error) = remove(locks, tenant).await {
+                eprintln!("the next round tries again to remove tenant {tenant}: {error}");
+                known.insert(tenant);
+            }
         }
     }
     Ok(())
 }
 
-/// Stands for a query of your database.
-fn read_table() -> Result<Table, Box<dyn Error>> {
-    let mut table = Table::new();
-    for line in std::fs::read_to_string("tenants.txt")?.lines() {
-        let (tenant, seconds) = line.split_once(' ').ok_or("a line needs two numbers")?;
-        table.insert(tenant.parse()?, Duration::from_secs(seconds.parse()?));
+/// Stops and starts this replica's jobs where the two tables differ.
+async fn update_jobs(locks: &LockManager, old: &Table, new: &Table) -> Result<(), Error> {
+    for (tenant, period) in old {
+        if new.get(tenant) != Some(period) {
+            locks.stop_job(key!("report:<tenant>")?).await;
+        }
     }
-    Ok(table)
+
+    for (tenant, period) in new {
+        if old.get(tenant) != Some(period) {
+            locks.spawn_job(report(*tenant, *period));
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the data and the job of a tenant that has left. Fails while any replica runs the job.
+async fn remove(locks: &LockManager, tenant: u64) -> Result<(), Error> {
+    let key = key!("report:<tenant>")?;
+
+    // Waiting for the job's lock would hold up the changes of all other tenants.
+    let lock = locks.lock(key.as_str()).wait(Duration::ZERO);
+    lock.run(async { database::delete_if_inactive(tenant) })
+        .await?;
+
+    // A job without a replica would become overdue.
+    locks.forget(key).await?;
+    Ok(())
+}
+
+mod database {
+    //! Stands for your database.
+
+    use super::{Duration, Error, Table};
+
+    pub(super) fn read_table() -> Result<Table, Error> {
+        let mut table = Table::new();
+        for line in std::fs::read_to_string("tenants.txt")?.lines() {
+            let (tenant, seconds) = line.split_once(' ').ok_or("a line needs two numbers")?;
+            table.insert(tenant.parse()?, Duration::from_secs(seconds.parse()?));
+        }
+        Ok(table)
+    }
+
+    pub(super) fn is_active(tenant: u64) -> Result<bool, Error> {
+        Ok(read_table()?.contains_key(&tenant))
+    }
+
+    pub(super) fn delete_if_inactive(tenant: u64) -> Result<(), Error> {
+        if !is_active(tenant)? {
+            println!("deleting the data of tenant {tenant}");
+        }
+        Ok(())
+    }
 }
