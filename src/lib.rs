@@ -16,9 +16,16 @@
 //!     Ok(()) // at most one call for each `id` is here at a time
 //! }
 //!
-//! // For 24 hours, retries get the first receipt. With a short `wait`, a server answers
-//! // promptly while the store is down.
-//! #[once(key = "order:<id>", recover = find_charge(id), settle = "20s", wait = "2s", max_hold = "2m")]
+//! // For 24 hours, retries get the first receipt. `wait` is longer than `ttl`, so a retry
+//! // outlasts a crashed replica.
+//! #[once(
+//!     key = "order:<id>",
+//!     recover = find_charge(id),
+//!     settle = "20s",
+//!     ttl = "5s",
+//!     wait = "6s",
+//!     max_hold = "2m",
+//! )]
 //! async fn pay(id: u64, cents: u64) -> Result<String, LockError> {
 //!     todo!("charge the card, and return the receipt")
 //! }
@@ -30,7 +37,7 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), LockError> {
-//!     let locks = LockManager::connect("redis://127.0.0.1").await?;
+//!     let locks = LockManager::connect("redis://127.0.0.1?prefix=shop:dev:").await?;
 //!     locks.install()?; // all annotated functions of this process use it from now on
 //!     println!("{}", pay(42, 1200).await?);
 //!     ship(42).await
@@ -51,6 +58,7 @@
 //! | make the attributes use that connection | [`LockManager::install`] |
 //! | set timeouts, defaults or [`Credentials`] | [`LockManagerBuilder`] |
 //! | take the settings from the environment or a file | [`LockManagerBuilder::env`], [`Config`] |
+//! | create the tables on PostgreSQL or MySQL | [`LockManagerBuilder::migrate`] |
 //! | share a lock with existing Redis code | [`LockManagerBuilder::keys`], [`KeyLayout`] |
 //! | let running calls finish before the process exits | [`LockManager::shutdown`] |
 //!
@@ -60,6 +68,7 @@
 //! |---|---|
 //! | look up an argument of the attributes | [`distributed_lock`](macro@distributed_lock#arguments) |
 //! | find out why a call failed | [`LockError`], [`LostReason`] |
+//! | answer an HTTP request with that error | return it from an axum handler, with the feature `tower`. Or use [`LockError::http_status`] and [`LockError::retry_after`] |
 //! | see whether the lock is still held | [`Lease`] |
 //! | do blocking work under the lock | [`Lease::spawn_blocking`] |
 //! | keep a late writer from overwriting newer data | [`FencingToken`] |
@@ -67,6 +76,7 @@
 //! | finish a `#[once]` function that borrows | `http::FinishLayer` with the feature `tower`, or [`finish_on_drop`] |
 //! | use a read-write lock or a semaphore | [`Mode`], [`LockRequest::permits`] |
 //! | elect a leader | [`LockRequest::lead`] |
+//! | start a job in the background | [`LockManager::spawn_job`] |
 //! | run a job whose schedule comes from your configuration | [`LockRequest::schedule`], [`Schedule`] |
 //! | return the first result to retries, for work that is safe to repeat | [idempotent calls](macro@distributed_lock#idempotent-calls) |
 //! | keep a crash from repeating the work | [`once`](macro@once), [interrupted calls](macro@distributed_lock#interrupted-calls) |
@@ -102,6 +112,7 @@
 //! | see who holds a lock | [`LockManager::status`], [`LockManager::list`], [`LockStatus`] |
 //! | take a lock from its holder | [`LockManager::revoke`] |
 //! | find interrupted work, and decide what has happened | [`LockManager::doubts`], [`Doubt`], [`LockManager::recover`], [`LockManager::resolve`] |
+//! | read an id from the key of interrupted work | [`Doubt::key_part`] |
 //! | let finished work run again | [`LockManager::forget`] |
 //! | inspect a job | [`LockManager::job_status`], [`JobStatus`] |
 //! | trigger, pause or stop a job | [`LockManager::trigger_job`], [`LockManager::pause_job`], [`LockManager::stop_job`] |
@@ -131,7 +142,7 @@
 //! | `tls` | `rediss://` URLs, with rustls and ring |
 //! | `tls-no-provider`, `postgres-no-provider`, `mysql-no-provider`, `etcd-no-provider`, `kubernetes-no-provider`, `zookeeper-tls-no-provider` | the same without ring. TLS then uses the rustls provider that your application has installed |
 //! | `cron` | cron expressions and time zones for scheduled jobs |
-//! | `tower` | the module `http` |
+//! | `tower` | the module `http`, and axum's `IntoResponse` for [`LockError`] |
 //! | `metrics-0_25`, `metrics` | counters and histograms through version 0.25 or 0.24 of the crate `metrics`. Choose the version that your exporter uses |
 //! | `test-util` | locks in memory that fail on demand, crashes, virtual time, and `assert_locked!` |
 //! | `conformance` | the tests that every store must pass |
@@ -142,7 +153,8 @@
 //! # The manual
 //!
 //! `docs/README.md` leads to the first steps, the concepts, and recipes such as
-//! `docs/recipes/deduplicate.md` and `docs/recipes/charge-once.md`.
+//! `docs/recipes/deduplicate.md` and `docs/recipes/charge-once.md`. `docs/start/service.md` has a
+//! complete service to start from.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -219,6 +231,7 @@ pub mod topologies {}
 pub mod observability {}
 
 /// Compiles the examples in the documents as doc tests, and runs those that need no server.
+/// `tests/recipes` runs the recipes.
 #[cfg(doctest)]
 mod documents {
     macro_rules! documents {
@@ -231,30 +244,9 @@ mod documents {
         Readme: "README.md",
         Manual: "docs/README.md",
         FencingTokens: "docs/concepts/fencing-tokens.md",
-        Idempotency: "docs/concepts/idempotency.md",
-        Configuration: "docs/recipes/configuration.md",
-        ConnectionPool: "docs/recipes/connection-pool.md",
-        GracefulShutdown: "docs/recipes/graceful-shutdown.md",
-        HealthCheck: "docs/recipes/health-check.md",
-        HttpErrors: "docs/recipes/http-errors.md",
-        JobPerTenant: "docs/recipes/job-per-tenant.md",
-        LeaderElection: "docs/recipes/leader-election.md",
-        LimitConcurrency: "docs/recipes/limit-concurrency.md",
-        RateLimit: "docs/recipes/rate-limit.md",
-        ReadWriteLock: "docs/recipes/read-write-lock.md",
-        Reconcile: "docs/recipes/reconcile.md",
-        Refunds: "docs/recipes/refunds.md",
-        TryLock: "docs/recipes/try-lock.md",
-        WaitForever: "docs/recipes/wait-forever.md",
-        WhoHoldsALock: "docs/recipes/who-holds-a-lock.md",
         ComingFrom: "docs/start/coming-from.md",
         FirstLock: "docs/start/first-lock.md",
         Tutorial: "docs/start/tutorial.md",
-    }
-
-    #[cfg(all(feature = "cron", feature = "test-util"))]
-    documents! {
-        CronJob: "docs/recipes/cron-job.md",
     }
 
     #[cfg(feature = "metrics-0_25")]
@@ -265,29 +257,5 @@ mod documents {
     #[cfg(all(feature = "postgres", feature = "tower"))]
     documents! {
         Postgres: "docs/stores/postgres.md",
-    }
-
-    #[cfg(feature = "test-util")]
-    documents! {
-        Deduplicate: "docs/recipes/deduplicate.md",
-        Extend: "docs/recipes/extend.md",
-        FailOpen: "docs/recipes/fail-open.md",
-        NestedLocks: "docs/recipes/nested-locks.md",
-        TestCrashes: "docs/recipes/test-crashes.md",
-        Testing: "docs/recipes/testing.md",
-        Transfer: "docs/recipes/transfer.md",
-        Unlock: "docs/recipes/unlock.md",
-        WithoutAGlobal: "docs/recipes/without-a-global.md",
-    }
-
-    #[cfg(all(feature = "test-util", feature = "tower"))]
-    documents! {
-        ChargeOnce: "docs/recipes/charge-once.md",
-        ClientDisconnects: "docs/recipes/client-disconnects.md",
-    }
-
-    #[cfg(feature = "tower")]
-    documents! {
-        IdempotencyKey: "docs/recipes/idempotency-key.md",
     }
 }

@@ -1,11 +1,9 @@
-//! The job that the payments guide has for orders that nobody retries, with several kinds of
-//! functions and ids.
+//! A job that reconciles the orders that nobody retries, with several kinds of functions and ids.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
+use tracing::Level;
 
 use super::*;
 use crate::events;
@@ -31,20 +29,7 @@ impl Provider {
     }
 }
 
-/// Keeps the warnings that the job's own code logs.
-#[derive(Clone, Default)]
-struct Warnings(Arc<Mutex<Vec<String>>>);
-
-impl<S: Subscriber> Layer<S> for Warnings {
-    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let metadata = event.metadata();
-        if *metadata.level() == Level::WARN && metadata.target().starts_with(module_path!()) {
-            self.0.lock().unwrap().push(format!("{event:?}"));
-        }
-    }
-}
-
-/// Defines a `Shop` with the guide's job, and with functions that leave doubts.
+/// Defines a `Shop` with such a job, and with functions that leave doubts.
 macro_rules! shop {
     ($id:ty) => {
         type OrderId = $id;
@@ -54,7 +39,16 @@ macro_rules! shop {
             provider: Provider,
         }
 
-        include!("hourly_job/recipe.rs");
+        impl Shop {
+            #[distlock::scheduled(key = "recover", every = "1h", manager = self.locks)]
+            async fn recover_payments(&self) -> Result<(), LockError> {
+                for doubt in self.locks.doubts("order:").await? {
+                    let order = doubt.key_part("order:<order>", "order").unwrap();
+                    self.locks.recover(&doubt, self.find_charge(order)).await?;
+                }
+                Ok(())
+            }
+        }
 
         #[async_trait::async_trait]
         trait Pay {
@@ -82,11 +76,6 @@ macro_rules! shop {
                 self.provider.charge(order).await
             }
 
-            #[once(key = "order:<order>:refund", manager = self.locks)]
-            async fn refund(&self, order: OrderId) -> Result<String, LockError> {
-                self.provider.charge(format!("refund {order}")).await
-            }
-
             async fn find_charge(&self, order: OrderId) -> Result<Option<String>, LockError> {
                 self.provider.find(order).await
             }
@@ -100,29 +89,7 @@ macro_rules! shop {
                 doubts.into_iter().map(|doubt| doubt.key).collect()
             }
         }
-
-        #[tokio::test(start_paused = true)]
-        async fn another_kind_of_key_is_logged_and_stays_in_doubt() {
-            let warnings = Warnings::default();
-            let subscriber = tracing_subscriber::registry().with(warnings.clone());
-            let _default = tracing::subscriber::set_default(subscriber);
-
-            // After a day, a look-up that finds nothing would end this doubt.
-            let shop = Shop::new().await;
-            shop.refund("4".parse().unwrap()).await.unwrap_err();
-            sleep(DAY).await;
-
-            assert_eq!(shop.doubts_after_the_job().await, ["order:4:refund"]);
-            let warnings = warnings.0.lock().unwrap().concat();
-            assert!(warnings.contains("order:4:refund"), "{warnings}");
-        }
     };
-}
-
-#[test]
-fn the_recipe_is_that_of_the_guide() {
-    let guide = include_str!("../../../../docs/recipes/reconcile.md");
-    assert!(guide.contains(include_str!("hourly_job/recipe.rs")));
 }
 
 #[allow(

@@ -1,0 +1,133 @@
+//! The recipe for email, with a provider that has a quota, and a queue that delivers again.
+
+use std::collections::BTreeSet;
+
+use tokio::task::JoinSet;
+
+use crate::fixture::*;
+
+sample!("send-email-1");
+sample!("send-email-2");
+sample!("send-email-3");
+
+/// More than the rate limit lets through within its `wait`.
+const SIGN_UPS: u64 = 400;
+const REFUSED: u64 = 1_000;
+const UNANSWERED: u64 = 1_001;
+
+mod provider {
+    use std::cell::RefCell;
+
+    use tokio::time::Instant;
+
+    use super::{MailError, REFUSED, UNANSWERED, record};
+
+    thread_local! {
+        static RECENT: RefCell<Vec<Instant>> = const { RefCell::new(Vec::new()) };
+    }
+
+    pub(super) async fn send(user: u64, subject: &str) -> Result<(), MailError> {
+        RECENT.with_borrow_mut(|recent| {
+            recent.retain(|sent| sent.elapsed().as_secs() < 1);
+            recent.push(Instant::now());
+            assert!(recent.len() <= 10, "the quota is exceeded");
+        });
+
+        record(format!("email {user}: {subject}"));
+        match user {
+            REFUSED => Err(MailError::Refused),
+            UNANSWERED => Err(MailError::NoAnswer),
+            _ => Ok(()),
+        }
+    }
+}
+
+struct Message {
+    user: u64,
+}
+
+impl Message {
+    async fn ack(self) {
+        record(format!("queue {}: ack", self.user));
+    }
+
+    async fn retry_later(self) {
+        record(format!("queue {}: retry", self.user));
+    }
+
+    async fn dead_letter(self) {
+        record(format!("queue {}: dead letter", self.user));
+    }
+}
+
+/// Delivers a message up to three times, and returns the consumer's answers.
+async fn deliver(user: u64) -> Vec<String> {
+    let prefix = format!("queue {user}: ");
+    let mut answers = Vec::new();
+    while answers.len() < 3 && answers.last().is_none_or(|answer| answer == "retry") {
+        consume(Message { user }).await;
+        answers.push(effects(&prefix).pop().unwrap().replace(&prefix, ""));
+    }
+    answers
+}
+
+/// Handles all sign-ups at once on two replicas, and asserts that each user gets one email.
+async fn burst<F>(handle: impl Fn(u64) -> F) -> Vec<F::Output>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    let (store, locks) = start().await;
+    let replicas = [locks.clone(), replica(&store).await];
+    let calls = (0..SIGN_UPS).zip(replicas.iter().cycle());
+    let tasks: JoinSet<_> = calls
+        .map(|(user, locks)| locks.scope(handle(user)))
+        .collect();
+    let outcomes = tasks.join_all().await;
+
+    let emails = effects("email");
+    assert_eq!(emails.len(), outcomes.len());
+    assert_eq!(BTreeSet::from_iter(emails).len(), outcomes.len());
+    assert!(locks.doubts("").await.unwrap().is_empty());
+    outcomes
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_of_welcomes_is_sent_once() {
+    let were_refused = burst(|user| async move {
+        let first = welcome(user).await;
+        welcome(user).await.unwrap();
+        first.is_err()
+    });
+    assert!(were_refused.await.contains(&true), "the burst is too small");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_of_vouchers_is_sent_once() {
+    let answers = BTreeSet::from_iter(burst(deliver).await);
+    assert_eq!(Vec::from_iter(answers), [vec!["ack"], vec!["retry", "ack"]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_duplicate_is_acknowledged() {
+    let (_, locks) = start().await;
+    for _ in 0..2 {
+        assert_eq!(locks.scope(deliver(7)).await, ["ack"]);
+    }
+    assert_eq!(effects("email").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_doubt_becomes_a_dead_letter() {
+    let (_, locks) = start().await;
+    assert_eq!(
+        locks.scope(deliver(UNANSWERED)).await,
+        ["retry", "dead letter"]
+    );
+    assert_eq!(effects("email").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_is_retried() {
+    let (_, locks) = start().await;
+    assert_eq!(locks.scope(deliver(REFUSED)).await, ["retry"; 3]);
+}

@@ -1,0 +1,81 @@
+//! Lock managers on the paused clock, and a record of what the fakes have done.
+
+use std::cell::RefCell;
+use std::time::{Duration, SystemTime};
+
+use distlock::LockManager;
+use distlock::test_util::{TestStore, follow_tokio_clock};
+use tracing_subscriber::util::SubscriberInitExt;
+
+thread_local! {
+    /// Each test has a thread of its own, which also runs its tasks.
+    static EFFECTS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+}
+
+pub(crate) async fn start() -> (TestStore, LockManager) {
+    follow_tokio_clock(SystemTime::now());
+    let store = TestStore::new();
+    let locks = replica(&store).await;
+    (store, locks)
+}
+
+/// Builds a lock manager with the `ttl` of the complete service, which each recipe must fit.
+pub(crate) async fn replica(store: &TestStore) -> LockManager {
+    let builder = LockManager::builder().store(store.clone()).owner("web-1");
+    builder.ttl(Duration::from_secs(5)).build().await.unwrap()
+}
+
+pub(crate) async fn seconds(count: u64) {
+    tokio::time::sleep(Duration::from_secs(count)).await;
+}
+
+pub(crate) fn record(effect: impl Into<String>) {
+    EFFECTS.with_borrow_mut(|effects| effects.push(effect.into()));
+}
+
+/// Returns this test's effects that begin with `prefix`, in their order.
+pub(crate) fn effects(prefix: &str) -> Vec<String> {
+    let mut effects = EFFECTS.with_borrow(Vec::clone);
+    effects.retain(|effect| effect.starts_with(prefix));
+    effects
+}
+
+/// Waits for an effect, and panics after two hours on the paused clock.
+pub(crate) async fn until(prefix: &str) {
+    for _ in 0..14_400 {
+        if !effects(prefix).is_empty() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    panic!("`{prefix}` hasn't happened");
+}
+
+/// Records each line of the log as an effect, such as `WARN the message key="value"`.
+pub(crate) fn record_log() {
+    static INSTALLED: std::sync::Once = std::sync::Once::new();
+
+    let format = tracing_subscriber::fmt().without_time().with_ansi(false);
+    INSTALLED.call_once(|| format.with_writer(|| Log).finish().init());
+}
+
+/// Counts the lines of this test's log that have this level and contain `text`.
+pub(crate) fn logged(level: &str, text: &str) -> usize {
+    effects(level)
+        .iter()
+        .filter(|line| line.contains(text))
+        .count()
+}
+
+struct Log;
+
+impl std::io::Write for Log {
+    fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
+        record(String::from_utf8_lossy(line).trim());
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}

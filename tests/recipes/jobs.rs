@@ -1,0 +1,165 @@
+//! The recipes for scheduled jobs, and the example `tenant_jobs`.
+
+mod cron {
+    use crate::fixture;
+
+    sample!("cron-job-1");
+    sample!("testing-5");
+
+    #[tokio::test(start_paused = true)]
+    async fn the_task_ends_at_shutdown() {
+        let (_, locks) = fixture::start().await;
+        let job = start(&locks);
+        fixture::seconds(1).await;
+        assert!(locks.job_status("report").await.unwrap().is_some());
+
+        locks.shutdown(std::time::Duration::from_secs(5)).await;
+        job.await.unwrap().unwrap();
+    }
+}
+
+mod at_startup {
+    use crate::fixture::*;
+
+    sample!("cron-job-2");
+
+    #[tokio::test(start_paused = true)]
+    async fn the_result_is_saved() {
+        let (_, locks) = start().await;
+        locks.scope(warm_up("1.4.2")).await.unwrap();
+        assert!(
+            locks
+                .status("warm-up:1.4.2")
+                .await
+                .unwrap()
+                .result
+                .is_some()
+        );
+    }
+}
+
+mod per_tenant {
+    use crate::fixture::*;
+
+    sample!("job-per-tenant-1");
+
+    mod database {
+        use distlock::LockError;
+
+        use crate::fixture::*;
+
+        pub(super) async fn is_active(_: u64) -> Result<bool, LockError> {
+            Ok(effects("inactive").is_empty())
+        }
+
+        pub(super) async fn write_report(_: u64) -> Result<(), LockError> {
+            record("data read");
+            seconds(60).await;
+            record("data written");
+            Ok(())
+        }
+
+        pub(super) async fn delete_data(_: u64) -> Result<(), LockError> {
+            record("data deleted");
+            Ok(())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_can_be_removed_at_once() {
+        let (_, locks) = start().await;
+        add(&locks, 7);
+        remove(&locks, 7).await.unwrap();
+
+        seconds(3700).await;
+        assert!(locks.jobs("report:").await.unwrap().is_empty());
+        assert_eq!(effects("data"), ["data deleted"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn another_replica_never_works_on_deleted_data() {
+        let (store, locks) = start().await;
+        add(&replica(&store).await, 7);
+        until("data read").await;
+
+        record("inactive");
+        remove(&locks, 7).await.unwrap();
+        seconds(3700).await;
+        assert_eq!(
+            effects("data"),
+            ["data read", "data written", "data deleted"]
+        );
+    }
+}
+
+#[allow(dead_code, reason = "the example's `main` only connects")]
+mod following_a_table {
+    use crate::fixture::*;
+
+    sample!("tenant_jobs");
+
+    const PERIOD: Duration = Duration::from_secs(10);
+
+    mod database {
+        use std::cell::RefCell;
+
+        use super::{Error, Table, record};
+
+        thread_local! {
+            pub(super) static TABLE: RefCell<Table> = RefCell::default();
+        }
+
+        pub(super) fn read_table() -> Result<Table, Error> {
+            Ok(TABLE.with_borrow(Table::clone))
+        }
+
+        pub(super) fn is_active(tenant: u64) -> Result<bool, Error> {
+            Ok(read_table()?.contains_key(&tenant))
+        }
+
+        pub(super) fn delete_if_inactive(tenant: u64) -> Result<(), Error> {
+            record(format!("deleted {tenant}"));
+            Ok(())
+        }
+    }
+
+    fn follow(locks: LockManager) {
+        tokio::spawn(async move { follow_table(&locks).await.unwrap() });
+    }
+
+    /// Replaces the table, and returns the keys of the jobs a few rounds later.
+    async fn jobs_with(locks: &LockManager, tenants: &[u64]) -> Vec<String> {
+        database::TABLE.set(tenants.iter().map(|&tenant| (tenant, PERIOD)).collect());
+        seconds(5).await;
+        let jobs = locks.jobs("report:").await.unwrap();
+        jobs.into_iter().map(|job| job.key).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_running_job_delays_only_its_own_removal() {
+        let (store, locks) = start().await;
+        follow(locks.clone());
+        follow(replica(&store).await);
+        assert_eq!(jobs_with(&locks, &[1]).await, ["report:1"]);
+
+        let run = locks.lock("report:1").wait(PERIOD).acquire().await.unwrap();
+        assert_eq!(jobs_with(&locks, &[2]).await, ["report:1", "report:2"]);
+        assert!(effects("deleted").is_empty());
+
+        run.release().await.unwrap();
+        assert_eq!(jobs_with(&locks, &[2]).await, ["report:2"]);
+        assert!(!effects("deleted 1").is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn jobs_are_listed_only_at_the_start() {
+        let (store, locks) = start().await;
+        store.fire("report:8", report(8, PERIOD)).await.unwrap();
+        follow(locks.clone());
+        assert!(jobs_with(&locks, &[]).await.is_empty());
+
+        // Only a further listing could find this job, and would remove it.
+        store.fire("report:9", report(9, PERIOD)).await.unwrap();
+        assert_eq!(jobs_with(&locks, &[1]).await, ["report:1", "report:9"]);
+    }
+}

@@ -1,0 +1,174 @@
+//! The recipes for taking, keeping and releasing a lock.
+
+mod try_lock {
+    use crate::fixture::*;
+
+    sample!("try-lock-1");
+
+    #[tokio::test(start_paused = true)]
+    async fn a_busy_lock_is_skipped() {
+        let (_, locks) = start().await;
+        let other = locks.lock("refresh:7").acquire().await.unwrap();
+        assert_eq!(locks.scope(refresh(7)).await.unwrap(), "skipped");
+
+        other.release().await.unwrap();
+        assert_eq!(locks.scope(refresh(7)).await.unwrap(), "refreshed");
+    }
+}
+
+mod wait_forever {
+    use crate::fixture::*;
+
+    sample!("wait-forever-1");
+
+    #[tokio::test(start_paused = true)]
+    async fn the_call_runs_after_the_release() {
+        let (_, locks) = start().await;
+        let other = locks.lock("import:7").acquire().await.unwrap();
+        let outcome = tokio::try_join!(locks.scope(import_when_free(7)), other.release());
+        assert_eq!(outcome.unwrap(), (7, ()));
+    }
+}
+
+mod guard {
+    use crate::fixture::*;
+
+    sample!("unlock-1");
+
+    #[tokio::test(start_paused = true)]
+    async fn the_lock_is_released() {
+        let (_, locks) = start().await;
+        ship(&locks, 42).await.unwrap();
+        assert!(locks.status("order:42").await.unwrap().holders.is_empty());
+    }
+}
+
+mod run {
+    use crate::fixture::*;
+
+    sample!("unlock-2");
+
+    #[tokio::test(start_paused = true)]
+    async fn the_result_is_returned() {
+        let (_, locks) = start().await;
+        assert_eq!(ship(&locks, 42).await.unwrap(), "order 42 is shipped");
+    }
+}
+
+mod two_requests {
+    use crate::fixture::*;
+
+    sample!("unlock-3");
+
+    #[tokio::test(start_paused = true)]
+    async fn the_second_request_unlocks() {
+        let (_, locks) = start().await;
+        let edits = Edits::default();
+        let token = begin(&locks, &edits, 7).await.unwrap();
+        assert!(begin(&locks, &edits, 7).await.unwrap_err().is_busy());
+        assert!(end(&edits, &token).await.unwrap());
+    }
+}
+
+mod force_unlock {
+    use crate::fixture::*;
+
+    sample!("unlock-4");
+
+    #[tokio::test(start_paused = true)]
+    async fn the_holder_loses_its_lock() {
+        let (_, locks) = start().await;
+        let stuck = locks.lock("order:42").acquire().await.unwrap();
+        force_unlock(&locks, 42).await.unwrap();
+        assert_eq!(stuck.lease().lost().await, distlock::LostReason::Revoked);
+    }
+}
+
+mod who_holds {
+    use crate::fixture::*;
+
+    sample!("who-holds-a-lock-1");
+
+    #[tokio::test(start_paused = true)]
+    async fn the_holder_is_named() {
+        let (_, locks) = start().await;
+        let _guard = locks.lock("order:42").acquire().await.unwrap();
+        assert_eq!(holder(&locks, 42).await.unwrap().unwrap().owner, "web-1");
+        assert!(holder(&locks, 43).await.unwrap().is_none());
+        assert_eq!(count_locked_orders(&locks).await.unwrap(), 1);
+    }
+}
+
+mod extend {
+    use crate::fixture::*;
+
+    sample!("extend-1");
+
+    async fn copy_files() {
+        seconds(600).await;
+        distlock::assert_locked!("backup");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_lock_outlasts_its_ttl() {
+        let (_, locks) = start().await;
+        locks.scope(backup()).await.unwrap();
+    }
+}
+
+mod finish_after_a_loss {
+    use crate::fixture::*;
+
+    sample!("extend-2");
+
+    async fn delete_batch(batch: u32) {
+        seconds(25).await;
+        record(format!("batch {batch}"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_running_batch_finishes() {
+        let (_, locks) = start().await;
+        assert!(locks.scope(clean()).await.unwrap_err().is_lost());
+        assert_eq!(effects("batch").len(), 3);
+    }
+}
+
+mod fail_open {
+    use crate::fixture::*;
+
+    sample!("fail-open-1");
+
+    #[tokio::test(start_paused = true)]
+    async fn the_work_runs_in_an_outage() {
+        let (store, locks) = start().await;
+        store.fail(u32::MAX);
+        assert_eq!(refresh(&locks).await.unwrap(), 1200);
+    }
+}
+
+mod transfer {
+    use crate::fixture::*;
+
+    sample!("transfer-1");
+
+    #[tokio::test(start_paused = true)]
+    async fn opposite_transfers_succeed() {
+        let (_, locks) = start().await;
+        let both = async { tokio::try_join!(transfer(1, 2, 500), transfer(2, 1, 300)) };
+        assert_eq!(locks.scope(both).await.unwrap(), (500, 300));
+    }
+}
+
+mod nested {
+    use crate::fixture::*;
+
+    sample!("nested-locks-1");
+
+    #[tokio::test(start_paused = true)]
+    async fn the_inner_call_reenters() {
+        let (_, locks) = start().await;
+        assert_eq!(locks.scope(ship(42)).await.unwrap(), "label 42");
+        distlock::test_util::assert_lock_order(&locks);
+    }
+}

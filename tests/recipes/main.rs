@@ -1,0 +1,36 @@
+//! Runs the code of the manual's recipes, on locks in memory.
+//!
+//! A page shows only what its reader should copy. A module here includes that code with `sample!`,
+//! and adds the fakes and the assertions. It imports nothing that the sample should import itself.
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "a panic is how a test says what broke"
+)]
+#![allow(
+    clippy::unused_async,
+    clippy::unnecessary_wraps,
+    reason = "a fake has the signature of the code that it stands for"
+)]
+
+/// Includes code that `build.rs` has copied. `"unlock-2"` is the second Rust block of `unlock.md`.
+macro_rules! sample {
+    ($name:literal) => {
+        include!(concat!(std::env!("OUT_DIR"), "/", $name, ".rs"));
+    };
+}
+
+mod fixture;
+mod markdown;
+mod shop;
+
+mod pages;
+mod service;
+mod locks;
+mod limits;
+mod results;
+mod email;
+mod jobs;
+mod setup;
+mod testing;

@@ -1,0 +1,144 @@
+//! Checks the text of the recipes: their code is tested, safe to copy, and names its dependencies.
+
+use std::fs;
+use std::path::Path;
+
+use crate::markdown::blocks;
+
+const SERVICE_PAGE: &str = include_str!("../../docs/start/service.md");
+const MAIN: &str = include_str!("../../examples/service/src/main.rs");
+const SHOP: &str = include_str!("../../examples/service/src/shop.rs");
+
+/// `tests/services/existing_service` compares these pages with their example.
+const OF_THE_EXISTING_SERVICE: [&str; 2] = ["actix-web", "error-types"];
+
+/// A text in a sample, and the crate or feature that the sample then needs.
+const NEEDS: &[(&str, &str)] = &[
+    ("anyhow::", "anyhow"),
+    ("axum::", "axum"),
+    ("Router", "axum"),
+    ("Extension", "axum"),
+    ("futures_util::", "futures-util"),
+    ("reqwest::", "reqwest"),
+    ("serde::", "serde"),
+    ("serde_json::", "serde_json"),
+    ("thiserror::", "thiserror"),
+    ("tracing::", "tracing"),
+    ("tracing_subscriber::", "tracing-subscriber"),
+    ("tower::", "tower"),
+    ("actix_web::", "actix-web"),
+    ("Report<", "error-stack"),
+    ("Status::", "tonic"),
+    ("Layer::new", "tower"),
+    ("into_response", "tower"),
+    ("cron =", "cron"),
+    ("test_util", "test-util"),
+    ("TcpListener", "net"),
+    ("signal::", "signal"),
+    ("SignalKind", "signal"),
+    ("oneshot::", "sync"),
+    ("tokio::sync", "sync"),
+];
+
+#[test]
+fn each_block_is_included_or_an_excerpt() {
+    let tests: String = files(".", "rs").into_iter().map(|(_, code)| code).collect();
+    let service = unindented(&[MAIN, SHOP].concat());
+
+    for (name, page) in recipes() {
+        if OF_THE_EXISTING_SERVICE.contains(&name.as_str()) {
+            continue;
+        }
+        for (number, code) in (1..).zip(blocks(&page, "rust")) {
+            let sample = format!("sample!(\"{name}-{number}\");");
+            assert!(
+                tests.contains(&sample) || service.contains(&unindented(code)),
+                "copy this block anew from examples/service, or test it with `{sample}`:\n{code}"
+            );
+        }
+    }
+}
+
+#[test]
+fn no_recipe_shows_scaffolding() {
+    let hidden = ["\n# ", "{{#"];
+    let of_tests = [
+        "in_memory",
+        "memory://",
+        "start_paused",
+        "test_util",
+        "assert!",
+        "assert_",
+        "todo!",
+    ];
+
+    for (name, page) in recipes() {
+        let code = format!("\n{}", unindented(&blocks(&page, "").concat()));
+        let mut forbidden = hidden.to_vec();
+        if !matches!(name.as_str(), "testing" | "test-crashes") {
+            forbidden.extend(of_tests);
+        }
+        for text in forbidden {
+            assert!(!code.contains(text), "{name}.md shows {text:?}");
+        }
+    }
+}
+
+#[test]
+fn each_recipe_names_its_crates_and_features() {
+    let mut missing = Vec::new();
+    for (name, page) in recipes() {
+        let code = blocks(&page, "rust").concat();
+        for (text, need) in NEEDS {
+            if code.contains(text) && !page.contains(&format!("`{need}`")) {
+                missing.push(format!("{name}.md doesn't name `{need}`"));
+            }
+        }
+    }
+    assert!(missing.is_empty(), "{missing:#?}");
+}
+
+#[test]
+fn the_service_page_shows_all_of_main() {
+    let (_comment, code) = MAIN.split_once("\n\n").unwrap();
+    assert!(
+        blocks(SERVICE_PAGE, "rust") == [code],
+        "copy examples/service/src/main.rs to docs/start/service.md"
+    );
+}
+
+#[test]
+fn the_service_page_lists_all_dependencies() {
+    fn crates(manifest: &str) -> Vec<&str> {
+        let (_, section) = manifest.split_once("[dependencies]\n").unwrap();
+        let lines = section.lines().take_while(|line| !line.is_empty());
+        lines
+            .filter_map(|line| Some(line.split_once(" = ")?.0))
+            .collect()
+    }
+
+    let manifest = include_str!("../../examples/service/Cargo.toml");
+    assert_eq!(crates(SERVICE_PAGE), crates(manifest));
+}
+
+fn recipes() -> Vec<(String, String)> {
+    files("../../docs/recipes", "md")
+}
+
+/// Returns the stem and the text of each file with this extension.
+fn files(folder: &str, extension: &str) -> Vec<(String, String)> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(folder)).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|found| found == extension) {
+            let stem = path.file_stem().unwrap().display().to_string();
+            files.push((stem, fs::read_to_string(path).unwrap()));
+        }
+    }
+    assert!(!files.is_empty(), "{folder} has no such files");
+    files
+}
+
+fn unindented(code: &str) -> String {
+    code.lines().map(str::trim).collect::<Vec<_>>().join("\n")
+}

@@ -1,0 +1,177 @@
+//! The recipes for saved results that the complete service doesn't have.
+
+mod provider_with_keys {
+    use crate::fixture::*;
+
+    sample!("charge-once-3");
+
+    #[tokio::test(start_paused = true)]
+    async fn the_provider_gets_the_key() {
+        let (_, locks) = start().await;
+        let receipt = locks.scope(pay(42, 1200)).await.unwrap();
+        assert_eq!(receipt, "1200 cents charged as order:42");
+    }
+}
+
+mod top_up {
+    use axum::http::{Request, request::Parts};
+    use distlock::http::IdempotencyLayer;
+    use tower::ServiceExt;
+
+    use crate::fixture::*;
+
+    sample!("idempotency-key-3");
+
+    async fn charge_card(cents: u64, key: &str) -> std::io::Result<Option<String>> {
+        record(format!("charge {key}"));
+        Ok(Some(format!("{cents} cents")))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retry_charges_nothing() {
+        let (_, locks) = start().await;
+        let layer = IdempotencyLayer::new(locks, "api", |_: &Parts| Some("1".to_owned()));
+        let app = axum::Router::new()
+            .route("/", axum::routing::post(top_up))
+            .route_layer(layer.required(true));
+
+        for _ in 0..2 {
+            let request = Request::post("/")
+                .header("Idempotency-Key", "8e03978e")
+                .header("Content-Type", "application/json")
+                .body("1200".to_owned());
+            let response = app.clone().oneshot(request.unwrap()).await.unwrap();
+            assert_eq!(response.status(), StatusCode::CREATED);
+        }
+        assert_eq!(effects("charge").len(), 1);
+    }
+}
+
+mod refunds {
+    use crate::fixture::*;
+    use crate::shop::{self, PayError};
+
+    sample!("refunds-1");
+    sample!("refunds-2");
+
+    #[tokio::test(start_paused = true)]
+    async fn each_refund_has_its_own_result() {
+        let (_, locks) = start().await;
+        let refund = |number, cents| locks.scope(refund(42, number, cents));
+        assert_eq!(refund(1, 500).await.unwrap(), "refund 42/1: 500");
+        assert_eq!(refund(2, 700).await.unwrap(), "refund 42/2: 700");
+        assert!(matches!(
+            refund(1, 700).await,
+            Err(PayError::Lock(LockError::DifferentRequest { .. }))
+        ));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_job_recovers_a_refund() {
+        let (store, locks) = start().await;
+        store.crash(|_| refund(42, 2, 700)).await;
+
+        let job = reconcile_refunds(locks.clone());
+        store.fire("reconcile-refunds", job).await.unwrap();
+        assert!(locks.status("refund:42:2").await.unwrap().result.is_some());
+        assert_eq!(effects("refund").len(), 1);
+    }
+}
+
+mod text_ids {
+    use crate::fixture::*;
+
+    sample!("reconcile-3");
+
+    #[distlock::once(key = "order:<order>")]
+    async fn pay(order: String) -> Result<(), distlock::LockError> {
+        Ok(())
+    }
+
+    #[distlock::once(key = "order:<order>:refund")]
+    async fn refund(order: String) -> Result<(), distlock::LockError> {
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refund_is_not_taken_for_a_payment() {
+        let (store, locks) = start().await;
+        store.crash(|_| pay("50%off".to_owned())).await;
+        store.crash(|_| refund("4".to_owned())).await;
+
+        let doubts = locks.doubts("order:").await.unwrap();
+        let orders: Vec<_> = doubts.iter().filter_map(order_of).collect();
+        assert_eq!(doubts.len(), 2);
+        assert_eq!(orders, ["50%off"]);
+    }
+}
+
+mod cache {
+    use crate::fixture::*;
+
+    /// Compiles the recipe in the module `$name`, with that name as its commit.
+    macro_rules! build {
+        ($name:ident) => {
+            mod $name {
+                use super::query_rate;
+
+                sample!("deduplicate-2");
+
+                pub(super) async fn euro() -> u64 {
+                    exchange_rate("EUR").await.unwrap()
+                }
+            }
+        };
+    }
+
+    macro_rules! env {
+        ("GIT_COMMIT") => {
+            module_path!()
+        };
+    }
+
+    build!(old);
+    build!(moved);
+
+    async fn query_rate(currency: &str) -> Result<u64, distlock::LockError> {
+        seconds(1).await;
+        record(currency);
+        Ok(effects(currency).len() as u64)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_calls_share_one_query() {
+        let (_, locks) = start().await;
+        let both = async { tokio::join!(old::euro(), old::euro()) };
+        assert_eq!(locks.scope(both).await, (1, 1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_deployment_may_move_the_function() {
+        let (_, locks) = start().await;
+        assert_eq!(locks.scope(old::euro()).await, 1);
+        assert_eq!(locks.scope(moved::euro()).await, 2);
+        assert_eq!(locks.scope(old::euro()).await, 1);
+    }
+}
+
+mod replays {
+    use crate::fixture::*;
+
+    sample!("idempotency-1");
+
+    #[distlock::once(key = "ticket:<id>")]
+    async fn draw(id: u64) -> Result<usize, LockError> {
+        record("draw");
+        Ok(effects("draw").len())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replay_and_its_expiry_are_reported() {
+        let (_, locks) = start().await;
+        for expected in ["ticket 1, replayed: false", "ticket 1, replayed: true"] {
+            assert_eq!(locks.scope(describe(7)).await.unwrap(), expected);
+        }
+        assert!(expiry(&locks, 7).await.unwrap() > Some(SystemTime::now()));
+    }
+}

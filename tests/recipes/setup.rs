@@ -1,0 +1,135 @@
+//! The recipes that fit distlock into a service's settings, state and errors.
+
+mod configuration {
+    sample!("configuration-1");
+
+    #[tokio::test]
+    async fn the_file_sets_the_ttl_and_no_owner() {
+        let page = include_str!("../../docs/recipes/configuration.md");
+        let file = crate::markdown::blocks(page, "json")[0];
+        let mut file: serde_json::Value = serde_json::from_str(file).unwrap();
+        file["locks"]["url"] = "memory://".into();
+        let locks = connect(&file.to_string()).await.unwrap();
+
+        let _guard = locks.lock("order:42").acquire().await.unwrap();
+        let holder = &locks.status("order:42").await.unwrap().holders[0];
+        assert!(holder.remaining.unwrap().as_secs() <= 5);
+        assert!(holder.owner.ends_with(&format!("/{}", std::process::id())));
+    }
+}
+
+#[allow(dead_code, reason = "a login needs a server, so this is only compiled")]
+mod rotating_passwords {
+    sample!("configuration-2");
+
+    async fn access_token() -> std::io::Result<String> {
+        Ok("token".to_owned())
+    }
+}
+
+mod connection_pool {
+    sample!("connection-pool-1");
+
+    #[tokio::test]
+    async fn a_store_without_tables_connects() {
+        connect("memory://").await.unwrap().ping().await.unwrap();
+    }
+}
+
+mod anyhow_errors {
+    use crate::fixture::*;
+
+    sample!("http-errors-2");
+
+    #[distlock::distributed_lock(key = "order:<id>")]
+    async fn ship(id: u64) -> anyhow::Result<()> {
+        anyhow::bail!("order {id} is out of stock")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_busy_lock_asks_for_a_retry() {
+        let (_, locks) = start().await;
+        let _other = locks.lock("order:42").acquire().await.unwrap();
+        let error = locks.scope(ship(42)).await.unwrap_err();
+        let response = to_response(error.context("shipping"));
+        assert_eq!(response.status(), StatusCode::CONFLICT);
+        assert_eq!(response.headers()["Retry-After"], "1");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn another_error_is_internal() {
+        let (_, locks) = start().await;
+        let response = to_response(locks.scope(ship(42)).await.unwrap_err());
+        assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
+    }
+}
+
+mod without_a_global {
+    use axum::extract::State;
+    use tower::ServiceExt;
+
+    use crate::fixture::*;
+    use crate::shop::{self, PayError};
+
+    sample!("without-a-global-1");
+
+    struct Provider;
+
+    impl Provider {
+        async fn charge(&self, order: u64, cents: u64) -> Result<String, PayError> {
+            shop::charge(order, cents).await
+        }
+
+        async fn find_charge(&self, order: u64) -> Result<Option<String>, PayError> {
+            shop::find_charge(order).await
+        }
+    }
+
+    fn app(locks: LockManager) -> Arc<App> {
+        Arc::new(App {
+            locks,
+            provider: Provider,
+        })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_crash_charges_once() {
+        let (store, locks) = start().await;
+        let app = app(locks);
+        store.crash(|_| app.pay(42, 1200)).await;
+        app.pay(42, 1200).await.unwrap();
+        assert_eq!(effects("charge").len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_layer_finishes_a_payment_that_borrows() {
+        let (_, locks) = start().await;
+        let handler = async |State(app): State<Arc<App>>| app.pay(42, 1200).await;
+        let router = axum::Router::new()
+            .route("/", axum::routing::any(handler))
+            .layer(distlock::http::FinishLayer::new())
+            .with_state(app(locks.clone()));
+
+        tokio::select! {
+            _ = router.oneshot(axum::http::Request::new(String::new())) => panic!("it has ended"),
+            () = until("charge") => {}
+        }
+        seconds(2).await;
+        assert!(locks.status("order:42").await.unwrap().result.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_report_succeeds() {
+        let (store, locks) = start().await;
+        let status = store.fire("report", app(locks).report()).await.unwrap();
+        assert_eq!(status.last_error, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lock_managers_exclude_each_other() {
+        let (store, locks) = start().await;
+        let _guard = locks.lock("order:42").acquire().await.unwrap();
+        let refused = replica(&store).await.lock("order:42").acquire().await;
+        assert!(refused.unwrap_err().is_busy());
+    }
+}

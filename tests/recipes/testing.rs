@@ -1,0 +1,40 @@
+//! The recipes for testing, most of whose samples are tests themselves.
+
+mod own_locks {
+    sample!("testing-1");
+}
+
+mod whole_server {
+    use tower::ServiceExt;
+
+    sample!("testing-2");
+
+    #[distlock::distributed_lock(key = "stock")]
+    async fn count_stock() -> Result<(), distlock::LockError> {
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_handler_finds_the_lock_manager() {
+        let app = Router::new().route("/", axum::routing::get(count_stock));
+        let app = with_locks(app, LockManager::in_memory());
+        let response = app.oneshot(Request::new(String::new())).await.unwrap();
+        assert_eq!(response.status(), 200);
+    }
+}
+
+mod mock_store {
+    sample!("testing-3");
+}
+
+mod assert_locked {
+    sample!("testing-4");
+}
+
+mod crashes {
+    sample!("test-crashes-1");
+}
+
+mod crashes_with_http {
+    sample!("test-crashes-2");
+}
