@@ -1,9 +1,11 @@
 //! The layer's own error responses, as problem details of RFC 9457. They are constant, so they leak
 //! no host, key or customer.
 
+use axum_core::response::IntoResponse;
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, LINK, RETRY_AFTER};
+use http::header::{CONTENT_TYPE, LINK};
 use http::{HeaderValue, Response, StatusCode, Uri};
+use http_body_util::{BodyExt, Collected};
 
 use crate::LockError;
 
@@ -14,35 +16,13 @@ pub(super) enum Problem {
     KeyInvalid,
     RequestUnreadable,
     ScopeMissing,
-    InProgress,
     RequestTooLarge,
-    KeyReused,
-    OutcomeUnknown,
-    InDoubt,
     ResponseNotSaved,
     Misconfigured,
-    Unavailable,
 }
 
 impl Problem {
-    /// Maps a lock error to a problem. Logs only a misconfiguration, because the lock manager has
-    /// logged the other errors.
-    pub(super) fn of(error: &LockError) -> Problem {
-        match error {
-            LockError::Busy { .. } => Problem::InProgress,
-            LockError::DifferentRequest { .. } => Problem::KeyReused,
-            LockError::Lost { .. } => Problem::OutcomeUnknown,
-            LockError::InDoubt { .. } => Problem::InDoubt,
-            LockError::UnreadableResult { .. } => Problem::ResponseNotSaved,
-            _ if error.http_status() == StatusCode::SERVICE_UNAVAILABLE => Problem::Unavailable,
-            _ => {
-                report_mistake(error);
-                Problem::Misconfigured
-            }
-        }
-    }
-
-    pub(super) fn response<B: From<Bytes>>(self, documentation: Option<&Uri>) -> Response<B> {
+    pub(super) fn response<B: From<Bytes>>(self) -> Response<B> {
         let (status, kind, title) = self.describe();
         let body =
             format!(r#"{{"type":"urn:distlock:{kind}","title":"{title}","status":{status}}}"#);
@@ -54,19 +34,6 @@ impl Problem {
             CONTENT_TYPE,
             HeaderValue::from_static("application/problem+json"),
         );
-
-        let link = documentation.map(|url| format!(r#"<{url}>; rel="describedby""#));
-        // A URI has no control characters, so it is valid in a header.
-        if let Some(Ok(link)) = link.map(HeaderValue::try_from) {
-            response.headers_mut().insert(LINK, link);
-        }
-
-        // Most handlers end within a second, so the rest of the holder's lease would be too long.
-        if matches!(self, Problem::InProgress | Problem::Unavailable) {
-            response
-                .headers_mut()
-                .insert(RETRY_AFTER, HeaderValue::from_static("1"));
-        }
 
         response
     }
@@ -94,31 +61,10 @@ impl Problem {
                 "scope-missing",
                 "An Idempotency-Key needs an authenticated client.",
             ),
-            Problem::InProgress => (
-                409,
-                "in-progress",
-                "A request with this Idempotency-Key is still running. Try again.",
-            ),
             Problem::RequestTooLarge => (
                 413,
                 "request-too-large",
                 "The body of the request is too large.",
-            ),
-            Problem::KeyReused => (
-                422,
-                "key-reused",
-                "This Idempotency-Key was used for a different request.",
-            ),
-            Problem::OutcomeUnknown => (
-                500,
-                "outcome-unknown",
-                "The request was interrupted, and may have been processed.",
-            ),
-            Problem::InDoubt => (
-                500,
-                "in-doubt",
-                "An earlier request with this Idempotency-Key may have been processed. It is not \
-                 repeated.",
             ),
             Problem::ResponseNotSaved => (
                 500,
@@ -131,12 +77,32 @@ impl Problem {
                 "misconfigured",
                 "The request was not processed, because the server is misconfigured.",
             ),
-            Problem::Unavailable => (
-                503,
-                "unavailable",
-                "The request was not processed. Try again with the same Idempotency-Key.",
-            ),
         }
+    }
+}
+
+/// Returns the response to a lock error, with the inner service's type of body.
+pub(super) async fn of_lock_error<B: From<Bytes>>(error: LockError) -> Response<B> {
+    // The layer hashes the client's key, so only its own name can make a key invalid.
+    if let LockError::InvalidKey { .. }
+    | LockError::InvalidOption { .. }
+    | LockError::WouldDeadlock { .. } = error
+    {
+        report_mistake(&error);
+        return Problem::Misconfigured.response();
+    }
+
+    // The body is in memory, so reading it can't fail.
+    let (head, body) = error.into_response().into_parts();
+    let body = body.collect().await.map(Collected::to_bytes);
+    Response::from_parts(head, body.unwrap_or_default().into())
+}
+
+/// Adds a link to the API's documentation to an error response.
+pub(super) fn add_link<B>(response: &mut Response<B>, documentation: &Uri) {
+    // A URI has no control characters, so it is valid in a header.
+    if let Ok(link) = format!(r#"<{documentation}>; rel="describedby""#).try_into() {
+        response.headers_mut().insert(LINK, link);
     }
 }
 

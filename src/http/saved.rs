@@ -103,7 +103,7 @@ impl SavedResponse {
         }
 
         // The body is consumed and incomplete, so the client can't get the original response.
-        *response = Problem::ResponseNotSaved.response(None);
+        *response = Problem::ResponseNotSaved.response();
         (head.without_body(limit), None)
     }
 

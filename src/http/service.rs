@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::problem::{Problem, report_mistake};
+use super::problem::{self, Problem, report_mistake};
 use super::request::{self, BoxError, IDEMPOTENCY_KEY};
 use super::saved::SavedResponse;
 use super::{IdempotencyLayer, relay};
@@ -88,13 +88,17 @@ where
 
         let config = self.config.clone();
         let future = Box::pin(async move {
-            match call_once(ready, config.clone(), request).await {
-                Ok(response) | Err(NotSaved::Definite(response)) => Ok(response),
-                Err(NotSaved::Problem(problem)) => {
-                    Ok(problem.response(config.documentation.as_ref()))
-                }
-                Err(NotSaved::Returned(returned)) => returned,
+            let mut response = match call_once(ready, config.clone(), request).await {
+                Ok(response) | Err(NotSaved::Definite(response)) => return Ok(response),
+                Err(NotSaved::Returned(returned)) => return returned,
+                Err(NotSaved::Problem(problem)) => problem.response(),
+                Err(NotSaved::Lock(error)) => problem::of_lock_error(error).await,
+            };
+
+            if let Some(documentation) = &config.documentation {
+                problem::add_link(&mut response, documentation);
             }
+            Ok(response)
         });
         ResponseFuture {
             dispatch: Dispatch::Protected { future },
@@ -236,6 +240,8 @@ struct Done<R> {
 enum NotSaved<R, E> {
     /// An error response of the layer itself.
     Problem(Problem),
+    /// A failure of the layer's own call.
+    Lock(LockError),
     /// A response which proves that the handler has had no effect.
     Definite(Response<R>),
     /// Any other response or error of the inner service.
@@ -249,7 +255,7 @@ impl<R, E> fmt::Display for NotSaved<R, E> {
             NotSaved::Definite(response) | NotSaved::Returned(Ok(response)) => {
                 write!(f, "the handler has answered {}", response.status())
             }
-            NotSaved::Problem(_) | NotSaved::Returned(Err(_)) => {
+            NotSaved::Problem(_) | NotSaved::Lock(_) | NotSaved::Returned(Err(_)) => {
                 f.write_str("the handler has failed")
             }
         }
@@ -264,7 +270,7 @@ impl<R, E> From<Problem> for NotSaved<R, E> {
 
 impl<R, E> From<LockError> for NotSaved<R, E> {
     fn from(error: LockError) -> Self {
-        NotSaved::Problem(Problem::of(&error))
+        NotSaved::Lock(error)
     }
 }
 

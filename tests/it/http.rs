@@ -1,6 +1,7 @@
 //! `IdempotencyLayer`, in axum processes that are driven over TCP.
 
 mod at_most_once;
+mod errors;
 mod format;
 #[cfg(feature = "grpc")]
 pub(crate) mod hang_ups;

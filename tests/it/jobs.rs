@@ -1,5 +1,6 @@
 //! The forms of `#[scheduled]`, and what a job logs.
 
+mod spawning;
 mod stopping;
 
 use std::cell::Cell;

@@ -3,7 +3,9 @@
 pub(crate) mod config;
 #[cfg(feature = "redis")]
 mod credentials;
+mod migrate;
 mod own_manager;
+pub(crate) mod warnings;
 pub(crate) mod misuse;
 #[cfg(all(feature = "postgres", feature = "mysql"))]
 pub(crate) mod provider;

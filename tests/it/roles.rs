@@ -56,6 +56,10 @@ const ROLES: &[(&str, Role)] = &[
     ),
     #[cfg(feature = "tls")]
     ("tls: lock once", redis::tls::lock_once),
+    (
+        "warnings: install",
+        crate::manager::warnings::install_in_memory,
+    ),
 ];
 
 /// Runs a role to its end.

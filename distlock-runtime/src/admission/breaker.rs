@@ -23,6 +23,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 use super::lanes::{Lane, Lanes};
+use super::preflight::Preflight;
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::base::task;
@@ -45,6 +46,7 @@ const HEAD_START: Duration = Duration::from_millis(500);
 /// Tracks which shards are suspect or down.
 pub(crate) struct Breaker {
     store: Arc<dyn Store>,
+    preflight: Arc<Preflight>,
     /// The timeout of a ping.
     timeout: Duration,
     /// At most one incident for each shard.
@@ -107,12 +109,14 @@ impl Outage {
 impl Breaker {
     pub(super) fn new(
         store: Arc<dyn Store>,
+        preflight: Arc<Preflight>,
         timeout: Duration,
         lanes: Arc<Lanes>,
         log: Arc<FailureLog>,
     ) -> Breaker {
         Breaker {
             store,
+            preflight,
             timeout,
             incidents: Mutex::default(),
             has_incidents: false.into(),
@@ -180,6 +184,13 @@ impl Breaker {
         })
     }
 
+    /// Returns the age of the oldest open incident, or zero if all shards are up.
+    pub(crate) fn outage_age(&self) -> Duration {
+        let incidents = self.incidents.lock();
+        let oldest = incidents.first();
+        oldest.map_or(Duration::ZERO, |incident| incident.begin.age())
+    }
+
     /// Waits until the incidents of these keys' shards have ended. Returns whether there was one.
     pub(crate) async fn recovery(&self, keys: &Keys) -> bool {
         let incidents: Vec<_> = keys.iter().filter_map(|key| self.incident(key)).collect();
@@ -240,6 +251,7 @@ impl Breaker {
     }
 
     async fn send_ping(&self, key: &Key) -> Result<(), StoreError> {
+        self.preflight.migrated().await?;
         self.store.ping(key_only(key.as_str(), self.timeout)).await
     }
 

@@ -8,6 +8,7 @@
 mod waiter;
 mod breaker;
 mod lanes;
+mod preflight;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,13 +19,15 @@ use self::breaker::Breaker;
 pub(crate) use self::breaker::Outage;
 pub(crate) use self::lanes::Lane;
 use self::lanes::{LaneSlot, Lanes};
+use self::preflight::Preflight;
 use crate::events::FailureLog;
 use crate::request::Request;
 use crate::store::Store;
 use crate::types::key::Keys;
 
-/// The circuit breaker and the lanes of one lock manager.
+/// The preflight, the circuit breaker and the lanes of one lock manager.
 pub(crate) struct Admission {
+    pub(crate) preflight: Arc<Preflight>,
     pub(crate) breaker: Arc<Breaker>,
     /// The lock manager's command timeout. That of a call with a short ttl is shorter.
     pub(crate) timeout: Duration,
@@ -43,8 +46,17 @@ impl Admission {
     /// Creates the admission control for a store. `timeout` is the lock manager's command timeout.
     pub(crate) fn new(store: Arc<dyn Store>, timeout: Duration, log: Arc<FailureLog>) -> Admission {
         let lanes = Arc::new(Lanes::new(timeout));
+        let preflight = Arc::new(Preflight::new(store.clone()));
+        let breaker = Breaker::new(
+            store.clone(),
+            preflight.clone(),
+            timeout,
+            lanes.clone(),
+            log,
+        );
         Admission {
-            breaker: Arc::new(Breaker::new(store.clone(), timeout, lanes.clone(), log)),
+            preflight,
+            breaker: Arc::new(breaker),
             timeout,
             lanes,
             store,

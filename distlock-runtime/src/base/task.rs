@@ -36,6 +36,16 @@ pub(crate) fn spawn(work: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(boxed(work));
 }
 
+/// Runs the application's `work` as a task of the running runtime, and returns Tokio's own handle.
+#[cfg(feature = "idempotent")]
+pub(crate) fn spawn_with_handle<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> tokio::task::JoinHandle<T> {
+    #[cfg(test)]
+    let work = crate::sim::beside(work);
+    tokio::spawn(boxed(work))
+}
+
 /// Runs `work` as a task of another runtime.
 pub(crate) fn spawn_on(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     #[cfg(test)]

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
@@ -28,6 +29,7 @@ use crate::store::{
 #[derive(Default)]
 pub struct MemoryStore {
     table: Mutex<Table>,
+    has_warned: AtomicBool,
 }
 
 /// The data of a [`MemoryStore`].
@@ -212,6 +214,16 @@ impl fmt::Debug for MemoryStore {
 impl Store for MemoryStore {
     fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
         Ok(())
+    }
+
+    fn warn_if_in_memory(&self) {
+        if !self.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                target: "distlock",
+                "locks are kept in memory (`memory://` or `in_memory`): they exclude nobody in \
+                 another process; in a service, connect to a store that all replicas share"
+            );
+        }
     }
 
     fn carries_marks(&self) -> bool {

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-use tracing::warn;
-
 use super::config::Setting::{ConnectTimeout, Credentials, Keys, PoolSize, Prefix, SkipCheck, Tls};
 use super::config::{Setting, StoreConfig};
 use super::net::url::unquoted;
@@ -205,11 +203,9 @@ fn open_memory(config: &StoreConfig) -> Opened {
     }
     config.check("`memory://`", &[], HARMLESS)?;
 
-    warn!(
-        target: "distlock",
-        "locks are kept in memory (`memory://`): they exclude nobody in another process"
-    );
-    Ok(Arc::new(MemoryStore::new()))
+    let store = MemoryStore::new();
+    store.warn_if_in_memory();
+    Ok(Arc::new(store))
 }
 
 /// Returns `true` for `memory:`, with or without slashes.

@@ -14,6 +14,7 @@
 
 #[cfg(feature = "idempotent")]
 mod conflicts;
+mod busy_keys;
 pub(super) mod holders;
 
 use std::any::Any;
@@ -28,6 +29,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use self::busy_keys::BusyKeys;
 use self::holders::Guards;
 use super::acquire::own_transaction::KeptLocks;
 use super::nested::order::LockOrder;
@@ -41,7 +43,7 @@ use crate::lease::Watchdog;
 use crate::queue::LocalQueues;
 use crate::request::{Identity, Request, Site, key_only};
 use crate::store::{Lock, MAX_RESULT_BYTES, Store, StoreError, result_tail};
-use crate::types::error::invalid;
+use crate::types::error::{RetryPause, invalid};
 use crate::types::key::{Key, Keys};
 use crate::types::options::{Defaults, Options};
 use crate::{LockError, LostReason, events};
@@ -73,6 +75,7 @@ pub(crate) struct Engine {
     pub(super) guards: Arc<Guards>,
     pub(crate) order: LockOrder,
     pub(super) kept_locks: KeptLocks,
+    pub(super) busy_keys: BusyKeys,
     #[cfg(feature = "idempotent")]
     conflicts: conflicts::Conflicts,
     /// For the text of each mark in doubt, when this lock manager first read it.
@@ -83,6 +86,9 @@ pub(crate) struct Engine {
     /// Whether `stop_job` has stopped a job, so that a new schedule may come without a deployment.
     #[cfg(feature = "idempotent")]
     pub(crate) has_stopped_a_job: AtomicBool,
+    /// A wait group: each task of `spawn_job` holds a receiver until its first poll has ended.
+    #[cfg(feature = "idempotent")]
+    pub(crate) starting_jobs: tokio::sync::watch::Sender<()>,
     /// Whether a shutdown has begun. From then on, only holders get locks.
     is_closing: AtomicBool,
     /// Whether the holders have ended, or their deadline has passed. From then on, nobody gets a
@@ -119,6 +125,7 @@ impl Engine {
             guards: Arc::default(),
             order: LockOrder::default(),
             kept_locks: KeptLocks::default(),
+            busy_keys: BusyKeys::default(),
             #[cfg(feature = "idempotent")]
             conflicts: conflicts::Conflicts::default(),
             #[cfg(feature = "idempotent")]
@@ -126,6 +133,8 @@ impl Engine {
             blocking_thread: OnceLock::new(),
             #[cfg(feature = "idempotent")]
             has_stopped_a_job: AtomicBool::new(false),
+            #[cfg(feature = "idempotent")]
+            starting_jobs: tokio::sync::watch::Sender::new(()),
             is_closing: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             calls: AtomicUsize::new(0),
@@ -144,11 +153,38 @@ impl Engine {
 
     /// Connects the caller's runtime and the watchdog's.
     pub(crate) async fn connect(&self) -> Result<(), LockError> {
+        self.migrated().await?;
+
         let connected = self.store.connect().await;
         connected.map_err(|source| LockError::store("connect", source))?;
 
         let connected = self.watchdog.connect()?.await;
         connected.map_err(|source| LockError::store("connect", source))
+    }
+
+    /// Waits until the tables exist, if the builder was told to create them.
+    pub(crate) async fn migrated(&self) -> Result<(), LockError> {
+        let migrated = self.admission().preflight.migrated().await;
+        migrated.map_err(|source| self.store_error("connect and migrate", 1, source))
+    }
+
+    /// Returns a [`LockError::Store`] whose pause before a retry follows the age of the outage.
+    pub(crate) fn store_error(
+        &self,
+        operation: impl Into<String>,
+        attempts: u32,
+        source: StoreError,
+    ) -> LockError {
+        LockError::Store {
+            operation: operation.into(),
+            attempts,
+            source,
+            pause: self.outage_pause(),
+        }
+    }
+
+    fn outage_pause(&self) -> RetryPause {
+        RetryPause::for_age(self.admission().breaker.outage_age())
     }
 
     pub(crate) fn admission(&self) -> &Arc<Admission> {
@@ -174,6 +210,7 @@ impl Engine {
             self.failures.clone(),
         );
         context.is_quiet = options.is_quiet();
+        context.skips_if_busy = options.skips_if_busy();
         context.min_hold = settings.min_hold.unwrap_or_default();
         if options.is_bookkeeping() {
             context.untrace(options.job());
@@ -229,7 +266,9 @@ impl Engine {
     /// Removes a saved result, and returns whether there was one.
     pub(crate) async fn forget(&self, key: &Key) -> Result<bool, LockError> {
         self.ensure_open()?;
-        let failed = |source| LockError::store(format!("forget the result of `{key}`"), source);
+        self.migrated().await?;
+
+        let failed = |source| self.store_error(format!("forget the result of `{key}`"), 1, source);
         let lock = Lock {
             is_of_holder: true,
             ..key_only(key.as_str(), self.defaults.command_timeout)
@@ -476,6 +515,7 @@ impl ActiveCall {
                 return Err(LockError::Overloaded {
                     key: request.keys.given_first().to_string(),
                     max_waiters,
+                    pause: self.engine.outage_pause(),
                 });
             }
 

@@ -128,7 +128,7 @@ impl<'a> NestedCall<'a> {
                     ..Refusal::by(&*engine.owner, outer.remaining())
                 });
                 refused.report_last(&Acquisition::new(request.clone()));
-                return Err(refused.into_no_lock(request, self.started));
+                return Err(refused.into_no_lock(engine, request, self.started));
             };
 
             self.locks.push(taken);
@@ -227,7 +227,7 @@ impl<'a> NestedCall<'a> {
             };
 
             if !error.is_transient() || Time::now() >= self.until {
-                return Err(Refused::Failed(error).into_no_lock(request, self.started));
+                return Err(Refused::Failed(error).into_no_lock(engine, request, self.started));
             }
             let pause = pauses.next(None);
             engine

@@ -20,7 +20,9 @@ pub(super) use self::fingerprint::hex;
 pub(crate) use self::format::member;
 use self::format::read;
 pub(crate) use self::format::write;
-pub(super) use self::format::{SavedCall, identity_members, to_json, tombstone, why_unreadable};
+pub(super) use self::format::{
+    Difference, SavedCall, identity_members, to_json, tombstone, why_unreadable,
+};
 pub(super) use self::function::is_same_source;
 pub use self::parameters::Argument;
 use super::outcome::Saving;

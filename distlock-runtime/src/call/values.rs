@@ -62,6 +62,7 @@ impl Engine {
         purpose: Purpose,
     ) -> Result<Option<String>, StoreError> {
         let _permit = self.admit(request, purpose).await?;
+        self.admission().preflight.migrated().await?;
         self.store.result(value_lock(request)).await
     }
 

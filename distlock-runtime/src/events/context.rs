@@ -33,6 +33,8 @@ pub(crate) struct CallContext {
     pub(crate) asked: Time,
     /// Whether long waits and holds are normal for this call.
     pub(crate) is_quiet: bool,
+    /// Whether a refusal is normal for this call, because it has an explicit `wait` of zero.
+    pub(crate) skips_if_busy: bool,
     /// The part of a hold that isn't slow, because the call has asked for it.
     pub(crate) min_hold: Duration,
     /// The number of milestones (`slow`) that the call's wait and its hold have passed.
@@ -123,6 +125,7 @@ impl CallContext {
         CallContext {
             job: self.job,
             is_traced: self.is_traced,
+            skips_if_busy: self.skips_if_busy,
             ..context
         }
     }
@@ -150,6 +153,7 @@ impl CallContext {
             failures,
             asked,
             is_quiet: false,
+            skips_if_busy: false,
             min_hold: Duration::ZERO,
             wait_milestones: AtomicU8::new(0),
             hold_milestones: AtomicU8::new(0),

@@ -10,8 +10,12 @@ use super::{LockEventKind, Reporter};
 use crate::LostReason;
 
 /// The name of each metric, and the text that an exporter shows as its `HELP`.
-const DESCRIPTIONS: [(&str, &str); 18] = [
+const DESCRIPTIONS: [(&str, &str); 19] = [
     ("distlock_acquires_total", "Calls that tried to get a lock"),
+    (
+        "distlock_acquires_skipped_total",
+        "Calls with a wait of zero that found the lock busy",
+    ),
     (
         "distlock_wait_seconds",
         "Time until a call got its lock, or gave up",
@@ -90,7 +94,12 @@ pub(super) fn count(reporter: Reporter<'_>, event: &LockEventKind) {
 
     match *event {
         // These are about a call, and are counted once.
-        LockEventKind::GaveUp { reason, waited, .. } => search_ended(reporter, reason, waited),
+        LockEventKind::GaveUp { reason, waited, .. } => {
+            search_ended(reporter, reason, waited);
+            if reason == "busy" && reporter.context.skips_if_busy {
+                count_call("distlock_acquires_skipped_total", common);
+            }
+        }
         LockEventKind::Cancelled { waited } => search_ended(reporter, "cancelled", waited),
         LockEventKind::Replayed { waited } => search_ended(reporter, "replayed", waited),
         LockEventKind::Nested => {}

@@ -16,6 +16,8 @@ mod listener;
 mod mistakes;
 #[cfg(feature = "idempotent")]
 mod replays;
+#[cfg(feature = "tower")]
+pub(crate) mod response;
 mod revocation;
 pub(crate) mod meters;
 
@@ -303,8 +305,8 @@ impl Reporter<'_> {
             Finality::Interim => {
                 event!(debug, self, "refused", { holder, ?remaining, }, "lock refused, trying again");
             }
-            // All replicas of a job but one are refused at each due time.
-            Finality::Last if self.context.is_quiet => {
+            // All replicas of a job but one are refused at each due time, and a try-lock expects it.
+            Finality::Last if self.context.is_quiet || self.context.skips_if_busy => {
                 event!(debug, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
             }
             Finality::Last if is_duplicate => event!(

@@ -151,7 +151,7 @@ impl LockRequest {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locks = LockManager::in_memory();
     /// let hourly = Schedule::every(Duration::from_secs(3_600)).attempts(3);
-    /// let job = tokio::spawn(locks.lock("report").schedule(hourly, |run| async move {
+    /// let job = locks.spawn_job(locks.lock("report").schedule(hourly, |run| async move {
     ///     println!("writing the report that was due at {:?}", run.due);
     ///     Ok::<_, LockError>(())
     /// }));

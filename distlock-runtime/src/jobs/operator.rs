@@ -13,7 +13,7 @@ use crate::base::clock::Time;
 use crate::call::Purpose;
 use crate::events::JobLog;
 use crate::store::{Holder, HolderKind, StoreError};
-use crate::types::error::invalid;
+use crate::types::error::{RetryPause, invalid};
 use crate::types::options::{Options, TRIGGER_POLL};
 use crate::{LockError, LockManager};
 
@@ -142,6 +142,7 @@ impl LockManager {
                 attempts: 1,
                 waited: Duration::ZERO,
                 held: Box::default(),
+                pause: RetryPause::MIN,
             });
         }
 

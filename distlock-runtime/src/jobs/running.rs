@@ -2,14 +2,18 @@
 //! checked against the others.
 
 use std::collections::HashMap;
+use std::future::poll_fn;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
+
+use tokio::task::JoinHandle;
 
 use super::Job;
 use super::status::PATIENCE;
 use super::stop::StopSignal;
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
+use crate::base::task;
 use crate::events::JobLog;
 use crate::{Lease, LockManager};
 
@@ -25,9 +29,38 @@ struct Instance {
 }
 
 impl LockManager {
+    /// Spawns the future of a `#[scheduled]` function, or of [`schedule`](crate::LockRequest::schedule),
+    /// as a Tokio task. From then on, [`stop_job`](Self::stop_job) finds the job, even if the task
+    /// hasn't begun yet.
+    ///
+    /// The job has this lock manager in [scope](Self::scope), and inherits no lock of its caller. The
+    /// task ends after `stop_job` or a shutdown, or with an error if the job can't start. Dropping the
+    /// handle doesn't end it.
+    ///
+    /// If you wrap the job in an `async` block, await nothing before it. `stop_job` couldn't know its
+    /// key during that wait.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside of a Tokio runtime, as `tokio::spawn` does.
+    pub fn spawn_job<F>(&self, job: F) -> JoinHandle<F::Output>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let mut starting = Some(self.engine.starting_jobs.subscribe());
+        let mut job = Box::pin(self.scope(job));
+
+        // The first poll registers the job. It belongs in the new task, where the caller's locks and
+        // task-local values are out of sight.
+        task::spawn_with_handle(poll_fn(move |cx| {
+            let _until_polled = starting.take();
+            job.as_mut().poll(cx)
+        }))
+    }
+
     /// Stops scheduling the [job](crate::LockRequest::schedule) with this key in this process.
-    /// Returns whether this lock manager had the job. It has a job from the first poll of the job's
-    /// future, so a task that was spawned a moment ago may not count yet.
+    /// Returns whether this lock manager had the job. Start the job with
+    /// [`spawn_job`](Self::spawn_job), because a task of `tokio::spawn` counts only once it has begun.
     ///
     /// A run in progress finishes, and then the job's future returns `Ok(())`. This method doesn't
     /// wait for that run, so a job can stop itself. The key can be scheduled again at once, also with
@@ -46,16 +79,15 @@ impl LockManager {
     /// ```
     /// use distlock::{LockError, LockManager, scheduled};
     ///
-    /// #[scheduled(key = "report:<tenant>", every = "1h", manager = locks)]
-    /// async fn report(locks: LockManager, tenant: u64) -> Result<(), LockError> {
+    /// #[scheduled(key = "report:<tenant>", every = "1h")]
+    /// async fn report(tenant: u64) -> Result<(), LockError> {
     ///     Ok(())
     /// }
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locks = LockManager::in_memory();
-    /// let job = tokio::spawn(report(locks.clone(), 7));
-    /// # while locks.job_status("report:7").await?.is_none() { tokio::task::yield_now().await }
+    /// let job = locks.spawn_job(report(7));
     ///
     /// // Later, the tenant leaves.
     /// assert!(locks.stop_job("report:7").await);
@@ -67,26 +99,34 @@ impl LockManager {
     pub async fn stop_job(&self, key: impl Into<String>) -> bool {
         let key = key.into();
 
-        // This lets a job begin that the caller has just spawned on its own thread.
-        if self.instances(&key).iter().all(|job| job.stop.is_stopped()) {
+        let stop_all = || {
+            let mut had_job = false;
+            for job in self.instances(&key) {
+                had_job |= job.stop.stop();
+            }
+
+            if had_job {
+                self.engine.has_stopped_a_job.store(true, Ordering::SeqCst);
+                JobLog::new(None, &key, self.engine.shown_keys).withdraw_gauges();
+            }
+            had_job
+        };
+
+        let has_starting_jobs = !self.engine.starting_jobs.is_closed();
+        let mut had_job = stop_all();
+
+        // A task doesn't tell its key before its first poll. Yielding lets a task begin that the caller
+        // has just passed to `tokio::spawn` on its own thread.
+        if has_starting_jobs || !had_job {
             tokio::task::yield_now().await;
-        }
-
-        let jobs = self.instances(&key);
-        let mut had_job = false;
-        for job in &jobs {
-            had_job |= job.stop.stop();
-        }
-
-        if had_job {
-            self.engine.has_stopped_a_job.store(true, Ordering::SeqCst);
-            JobLog::new(None, &key, self.engine.shown_keys).withdraw_gauges();
+            self.engine.starting_jobs.closed().await;
+            had_job |= stop_all();
         }
 
         // The wait is bounded, because the store may be down, or the caller may be the very task
         // that polls the job.
         let deadline = Time::after(PATIENCE);
-        for job in &jobs {
+        for job in self.instances(&key) {
             let _ = self.engine.until(deadline, job.stop.changes_ended()).await;
         }
 
@@ -134,7 +174,7 @@ impl RunningGuard<'_> {
             job.log.advise(
                 "a job was started inside a locked function or another job, which can't end before \
                  the shutdown",
-                "spawn the job as a task of its own, unless the function is a leader",
+                "spawn the job as a task of its own, with `spawn_job`, unless the function is a leader",
             );
         }
 

@@ -177,6 +177,8 @@ impl LockManager {
     ///
     /// You can drop the future at any time.
     pub async fn jobs(&self, prefix: &str) -> Result<Vec<JobStatus>, LockError> {
+        self.engine.migrated().await?;
+
         let mut keys = self
             .store()
             .list_results(prefix, LISTED, PATIENCE)

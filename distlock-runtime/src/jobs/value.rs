@@ -280,7 +280,8 @@ impl<T: Format> SharedValue<T> {
     }
 
     fn failed(&self, verb: &str, source: StoreError) -> LockError {
-        LockError::store(format!("{verb} `{}`", self.key()), source)
+        let operation = format!("{verb} `{}`", self.key());
+        self.locks.engine.store_error(operation, 1, source)
     }
 }
 
@@ -319,6 +320,7 @@ fn parse(key: &str, stored: Option<&str>) -> Result<Value, LockError> {
             key: key.to_owned(),
             reason: "a job needs this key; give the job or the other call another one".to_owned(),
             in_doubt: false,
+            is_other_function: true,
         }),
         None => Ok(Value::Null),
     }

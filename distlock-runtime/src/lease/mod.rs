@@ -41,7 +41,6 @@ mod retention;
 mod stopping;
 mod timing;
 mod watchdog;
-mod preflight;
 mod thread;
 mod renewals;
 mod cleanup_task;

@@ -18,7 +18,6 @@ use tokio::time::Timeout;
 
 use super::cleanup::{Cleanup, FIRST_PAUSE};
 use super::pending::PendingReleases;
-use super::preflight::Preflight;
 use super::schedule::Due;
 use super::shared::Shared;
 use super::unsaved::UnsavedResults;
@@ -38,7 +37,6 @@ const MAX_PARKED_TIME: Duration = Duration::from_secs(1);
 /// The handle of a lock manager's watchdog. After it is dropped, the thread ends once all cleanups
 /// are done.
 pub(crate) struct Watchdog {
-    pub(crate) preflight: Arc<Preflight>,
     shared: Arc<Shared>,
     /// Notices a fork since the thread was started. A forked child has no such thread. `None` if
     /// the system couldn't register the handler, and then the thread isn't started.
@@ -66,7 +64,6 @@ impl Watchdog {
         }
 
         Watchdog {
-            preflight: Arc::default(),
             shared,
             forks,
             runtime,
@@ -114,12 +111,12 @@ impl Watchdog {
     }
 
     /// Connects the store on the watchdog's runtime, and returns the future of the outcome. See
-    /// [`Preflight`].
+    /// `admission/preflight.rs`.
     pub(crate) fn connect(
         &self,
     ) -> Result<impl Future<Output = Result<(), StoreError>> + use<>, LockError> {
         let runtime = self.ensure_running()?;
-        Ok(self.preflight.run(&self.shared.store, runtime))
+        Ok(self.admission().preflight.run(runtime))
     }
 
     /// Creates and schedules the lease of locks that were granted to a request sent at `sent`.

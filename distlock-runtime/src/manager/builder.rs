@@ -97,7 +97,7 @@ impl LockManagerBuilder {
     /// [share locks with existing code](Self::keys).
     ///
     /// `postgres://` needs the Cargo feature `postgres`. It takes several hosts, and parameters
-    /// such as `?sslmode=verify-full`. Call [`LockManager::migrate`] to create the tables.
+    /// such as `?sslmode=verify-full`. [`migrate`](Self::migrate) creates the tables.
     /// `docs/stores/postgres.md` says more.
     ///
     /// For TLS to Redis, turn on the Cargo feature `tls` and write `rediss://`,
@@ -206,6 +206,16 @@ impl LockManagerBuilder {
     /// Keeps locks in a [store](crate::store) of your own.
     pub fn store(mut self, store: impl Store) -> Self {
         self.source = Some(Source::Store(Arc::new(store)));
+        self
+    }
+
+    /// Sets whether the lock manager creates its tables when it connects, as
+    /// [`LockManager::migrate`] does. Default: `false`. On a store without tables, this has no effect.
+    ///
+    /// Replicas may start at the same time. After [`build_lazy`](Self::build_lazy), the tables are
+    /// created as soon as the store answers, and calls and jobs wait for that.
+    pub fn migrate(mut self, migrate: bool) -> Self {
+        self.given.migrate = Some(migrate);
         self
     }
 
@@ -405,10 +415,15 @@ impl LockManagerBuilder {
                 )
             })?;
 
+        let migrates = config.migrate == Some(true);
         let owner = config.owner.clone().unwrap_or_else(default_owner);
         let store = source.open(config.store(self.store)?)?;
         check_owner(&owner)?;
 
+        #[cfg(feature = "tower")]
+        if !self.shown_keys.in_events {
+            crate::events::response::hide_keys();
+        }
         if crate::events::HAS_METRICS {
             crate::events::meters::describe();
         }
@@ -424,9 +439,15 @@ impl LockManagerBuilder {
                 )
             })?;
 
-        let engine =
-            Arc::new(Engine::new(store, &owner, defaults).observed(listener, self.shown_keys));
-        Ok(LockManager { engine })
+        let engine = Engine::new(store, &owner, defaults).observed(listener, self.shown_keys);
+        if migrates {
+            let runtime = engine.watchdog.ensure_running()?;
+            engine.admission().preflight.migrate_on(runtime);
+        }
+
+        Ok(LockManager {
+            engine: Arc::new(engine),
+        })
     }
 }
 

@@ -84,6 +84,7 @@ config! {
     /// | `keys` | `"tagged"` or `"bare"`. Only with `"bare"` does an empty `prefix` mean none, and not the default |
     /// | `ttl`, `wait`, `connect_timeout`, `command_timeout` | durations as in the attribute, such as `"1m 30s"` |
     /// | `trigger_poll` | a duration, or `"off"` |
+    /// | `migrate` | `true` or `false` |
     /// | `retry`, `replica_acks`, `pool_size`, `max_waiters` | numbers |
     /// | `cacert`, `cert`, `cert_key` | the paths of PEM files, which may be rotated |
     url: String = Value::text,
@@ -95,6 +96,7 @@ config! {
     wait: Duration = Value::duration,
     connect_timeout: Duration = Value::duration,
     command_timeout: Duration = Value::duration,
+    migrate: bool = Value::flag,
     retry: u32 = Value::number,
     replica_acks: u32 = Value::number,
     pool_size: usize = Value::number,
@@ -204,6 +206,14 @@ impl Value<'_> {
             .map_err(|_| "write a whole number that is neither negative nor huge".to_owned())
     }
 
+    fn flag(self) -> Result<bool, String> {
+        match self.text()?.to_ascii_lowercase().as_str() {
+            "true" | "yes" | "on" | "1" => Ok(true),
+            "false" | "no" | "off" | "0" => Ok(false),
+            _ => Err("write `true` or `false`".to_owned()),
+        }
+    }
+
     fn duration(self) -> Result<Duration, String> {
         // In a variable, a bare number means seconds, as for `flock`. In a file it is an error,
         // because it might as well mean milliseconds.
@@ -270,6 +280,7 @@ impl<'de> serde::Deserialize<'de> for Config {
                 Value::Null => continue,
                 Value::String(text) => text,
                 Value::Number(number) => number.to_string(),
+                Value::Bool(flag) if *name == "migrate" => flag.to_string(),
                 _ => return Err(wrong("write a text or a number")),
             };
 

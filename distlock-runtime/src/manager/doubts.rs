@@ -36,6 +36,7 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub async fn doubts(&self, prefix: &str) -> Result<Vec<Doubt>, LockError> {
+        self.engine.migrated().await?;
         self.engine
             .doubts(prefix, self.operator_timeout())
             .await
@@ -51,6 +52,7 @@ impl LockManager {
     /// [`doubts`](Self::doubts).
     pub async fn doubt(&self, key: impl Into<String>) -> Result<Option<Doubt>, LockError> {
         let key = Key::new(key.into())?;
+        self.engine.migrated().await?;
         self.engine
             .doubt(&key, self.operator_timeout())
             .await
@@ -76,7 +78,7 @@ impl LockManager {
     /// Kubernetes doesn't report a mark's age. So there a lock manager first watches the mark for
     /// `settle`, for up to 15 minutes.
     ///
-    /// `docs/recipes/reconcile.md` has a complete job, which also works for ids that are texts.
+    /// `docs/recipes/reconcile.md` has a complete job.
     ///
     /// # Errors
     ///
@@ -100,8 +102,7 @@ impl LockManager {
     /// # async fn find_charge(id: u64) -> Result<Option<u32>, LockError> { Ok((id == 42).then_some(7)) }
     /// // The payments have `key = "order:<id>"`, with a number as the id.
     /// for doubt in locks.doubts("order:").await? {
-    ///     let id = doubt.key.strip_prefix("order:").unwrap_or_default();
-    ///     let Ok(id) = id.parse::<u64>() else {
+    ///     let Some(id) = doubt.key_part("order:<id>", "id") else {
     ///         println!("{} is no payment's key", doubt.key);
     ///         continue;
     ///     };

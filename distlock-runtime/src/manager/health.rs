@@ -1,4 +1,4 @@
-//! The readiness check `LockManager::ping`, and the background connection of `build_lazy`.
+//! The health check `LockManager::ping`, and the background connection of `build_lazy`.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,12 @@ use crate::{LockError, LockManager, events};
 const SAMPLES: u32 = 16;
 
 impl LockManager {
-    /// Checks with a request that the store answers and takes writes, for a readiness probe. It
-    /// takes no lock, and at most the connect timeout plus the command timeout.
+    /// Checks with a request that the store answers and takes writes, for a health check. It
+    /// takes no lock, and at most the connect timeout plus the command timeout. It also waits for a
+    /// pending [migration](crate::LockManagerBuilder::migrate).
+    ///
+    /// All replicas share the store. So as a readiness probe, this would take them all out of service
+    /// in an outage, also for routes without locks.
     ///
     /// A cluster needs one node that answers, and Redlock a majority. PostgreSQL needs its
     /// [tables](Self::migrate). A Redis that is out of memory, or lacks the replicas for
@@ -65,18 +69,17 @@ impl LockManager {
         select_ok(pings)
             .await
             .map(drop)
-            .map_err(|source| LockError::store("ping the store", source))
+            .map_err(|source| self.engine.store_error("ping the store", 1, source))
     }
 
     /// Connects on the watchdog's runtime. After a transient failure, connects again once the
     /// circuit breaker has seen the store recover.
     pub(super) fn connect_in_background(&self) -> Result<(), LockError> {
-        let store = self.store();
         let breaker = self.engine.admission().breaker.clone();
         let key = sample(0)?;
         let watchdog = &self.engine.watchdog;
         let (preflight, runtime) = (
-            watchdog.preflight.clone(),
+            self.engine.admission().preflight.clone(),
             watchdog.ensure_running()?.clone(),
         );
 
@@ -92,7 +95,7 @@ impl LockManager {
             // its maintenance.
             if breaker.recovery(&key.into()).await && !preflight.has_passed() {
                 // The error needs no handling, because the next call runs the check again.
-                let _ = preflight.run(&store, &runtime).await;
+                let _ = preflight.run(&runtime).await;
             }
         });
         Ok(())

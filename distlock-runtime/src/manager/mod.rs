@@ -176,7 +176,7 @@ impl LockManager {
     }
 
     /// Creates a lock manager that keeps its locks in memory, for tests. These locks exclude no
-    /// other process.
+    /// other process, so [`install`](Self::install) logs a warning. Use [`scope`](Self::scope) in a test.
     pub fn in_memory() -> LockManager {
         LockManager::on_store(MemoryStore::new(), &default_owner())
     }
@@ -184,7 +184,7 @@ impl LockManager {
     /// Creates a lock manager with the default options, on a store that needs no connection.
     pub(crate) fn on_store(store: impl Store, owner: &str) -> LockManager {
         let engine = Arc::new(Engine::new(Arc::new(store), owner, Defaults::default()));
-        engine.watchdog.preflight.pass();
+        engine.admission().preflight.pass();
         LockManager { engine }
     }
 
@@ -201,7 +201,9 @@ impl LockManager {
     /// [`LockError::AlreadyInstalled`] if a lock manager is already installed. It stays installed.
     /// A forked child may replace the lock manager of its parent.
     pub fn install(&self) -> Result<(), LockError> {
-        scope::install(self)
+        scope::install(self)?;
+        self.engine.store.warn_if_in_memory();
+        Ok(())
     }
 
     /// Makes annotated functions inside `future` use this lock manager, and not the installed one.
@@ -233,7 +235,7 @@ impl LockManager {
     }
 
     /// Creates the tables of a store that needs them, such as PostgreSQL. You can call it at each
-    /// start: existing tables are kept.
+    /// start: existing tables are kept. [`LockManagerBuilder::migrate`] does that for you.
     ///
     /// On PostgreSQL, it also adds missing tables, columns and keys, and replaces functions that
     /// differ. It blocks only a table that lacks a column or its primary key. If a repair could
@@ -262,6 +264,9 @@ impl LockManager {
     /// [`LostReason::Shutdown`](crate::LostReason::Shutdown), and all locks are freed.
     /// [`Lease::stopping`](crate::Lease::stopping) tells them of the shutdown. All other calls, new
     /// or waiting, fail at once with [`LockError::ShuttingDown`].
+    ///
+    /// In a server, let the accepted requests drain first, because they may still need locks.
+    /// `docs/recipes/graceful-shutdown.md` shows how.
     ///
     /// These are holders:
     ///

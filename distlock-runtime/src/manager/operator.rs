@@ -46,6 +46,8 @@ impl LockManager {
     #[doc(alias("is_locked", "holder", "owner"))]
     pub async fn status(&self, key: impl Into<String>) -> Result<LockStatus, LockError> {
         let key = Key::new(key.into())?;
+        self.engine.migrated().await?;
+
         self.engine
             .store
             .status(self.lock_for(&key))
@@ -78,13 +80,14 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub fn list<'a>(&'a self, prefix: &'a str) -> LockList<'a> {
-        let pages = self
-            .engine
-            .store
-            .list(prefix, self.operator_timeout())
-            .map_err(|source| LockError::store("list the locks", source));
+        let pages = async move {
+            self.engine.migrated().await?;
+            let pages = self.engine.store.list(prefix, self.operator_timeout());
+            Ok::<_, LockError>(pages.map_err(|source| LockError::store("list the locks", source)))
+        };
         LockList(
-            pages
+            stream::once(pages)
+                .try_flatten()
                 .map_ok(|page| stream::iter(page).map(Ok))
                 .try_flatten()
                 // Earlier versions and custom stores lock the key of a mark to replace it.
@@ -96,6 +99,8 @@ impl LockManager {
     /// Implements the part of `LockManager::revoke` that is the same for every key.
     pub(crate) async fn revoke_holders(&self, key: String) -> Result<Vec<Holder>, LockError> {
         let key = Key::new(key)?;
+        self.engine.migrated().await?;
+
         let holders = self
             .engine
             .store

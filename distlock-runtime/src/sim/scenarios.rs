@@ -10,6 +10,7 @@ mod leases;
 #[cfg(feature = "idempotent")]
 mod marks;
 mod outages;
+mod retry_after;
 mod crowds;
 mod shutdown;
 mod slow_store;

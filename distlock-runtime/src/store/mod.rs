@@ -261,6 +261,10 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         self.shard("").is_some_and(|shard| shard.has_bare_keys)
     }
 
+    /// Warns, once for each store, if its locks exclude no other process.
+    #[doc(hidden)]
+    fn warn_if_in_memory(&self) {}
+
     /// Returns the store itself, if it is the one of `test_util`.
     #[doc(hidden)]
     fn as_test_store(&self) -> Option<&dyn std::any::Any> {

@@ -268,6 +268,10 @@ impl Store for TestStore {
         self.memory.check(lock)
     }
 
+    fn warn_if_in_memory(&self) {
+        self.memory.warn_if_in_memory();
+    }
+
     fn as_test_store(&self) -> Option<&dyn Any> {
         Some(self)
     }

@@ -1,6 +1,10 @@
 //! The description of a key in doubt, and the outcome of its recovery.
 
+use std::fmt::Display;
+use std::str::FromStr;
 use std::time::{Duration, SystemTime};
+
+use super::template;
 
 /// Describes a key in doubt: a call with `at_most_once` has begun, and has ended without a result.
 ///
@@ -9,7 +13,7 @@ use std::time::{Duration, SystemTime};
 #[non_exhaustive]
 pub struct Doubt {
     /// The key of the call. The attribute percent-encodes some characters of its arguments, so
-    /// decode an id that you take from it, and check the id with `distlock::key!`.
+    /// take an id from it with [`key_part`](Self::key_part).
     pub key: String,
     /// The process that began the attempt: `host/pid`, or the name that it has set.
     pub owner: String,
@@ -27,6 +31,31 @@ pub struct Doubt {
     pub name: Option<String>,
     /// When the doubt expires. From then on, the next call runs the function.
     pub expires: Option<SystemTime>,
+}
+
+impl Doubt {
+    /// Returns the value that the placeholder `name` had when `template` made this doubt's key. It is
+    /// the inverse of the attribute's `key`, so pass the same template.
+    ///
+    /// Returns `None` if the key doesn't match the template, if the template has no such placeholder,
+    /// or if no `T` gives exactly this key. For example, `order:007` isn't the key of order 7.
+    ///
+    /// - A placeholder at the end takes the rest of the key. So as a `String`, the `id` of `order:<id>`
+    ///   in the key `order:4:refund` is `4:refund`. Give each function a prefix of its own.
+    /// - Of the formats, only padding with zeros is undone, as in `{id:08}`. Read a placeholder with
+    ///   another format as a `String`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(doubt: distlock::Doubt) -> Option<()> {
+    /// let shop: String = doubt.key_part("order:<shop>:<id>", "shop")?;
+    /// let id: u64 = doubt.key_part("order:<shop>:<id>", "id")?;
+    /// # None }
+    /// ```
+    pub fn key_part<T: FromStr + Display>(&self, template: &str, name: &str) -> Option<T> {
+        template::value_in(&self.key, template, name)
+    }
 }
 
 /// The outcome of [`LockManager::recover`](crate::LockManager::recover).

@@ -54,6 +54,8 @@ pub enum LockError {
         /// The keys of the locked functions around the call. If the holder waits for one of these,
         /// the two calls were in a deadlock.
         held: Box<[String]>,
+        #[doc(hidden)]
+        pause: RetryPause,
     },
     /// The lock was lost while the function ran. The function was stopped at an `.await`, or it had
     /// already finished. So some of its work may be done.
@@ -120,6 +122,8 @@ pub enum LockError {
         reason: String,
         /// Whether the other request has left the key in doubt, and so has no result yet.
         in_doubt: bool,
+        #[doc(hidden)]
+        is_other_function: bool,
     },
     /// The work was done before, but its saved result can't be used. The function didn't run again.
     ///
@@ -163,6 +167,8 @@ pub enum LockError {
         attempts: u32,
         /// The error of the last attempt.
         source: StoreError,
+        #[doc(hidden)]
+        pause: RetryPause,
     },
     /// No lock manager is installed, and none is in scope.
     NotInstalled,
@@ -178,6 +184,8 @@ pub enum LockError {
         key: String,
         /// The limit that was reached.
         max_waiters: usize,
+        #[doc(hidden)]
+        pause: RetryPause,
     },
     /// No process has scheduled a job with this key, in this store and under this prefix.
     #[non_exhaustive]
@@ -214,6 +222,24 @@ pub enum LostReason {
     Revoked,
 }
 
+/// The pause that an error recommends before a retry, in seconds. One byte keeps the error small.
+#[derive(Clone, Copy, Debug)]
+pub struct RetryPause(u8);
+
+impl RetryPause {
+    pub(crate) const MIN: RetryPause = RetryPause(1);
+
+    /// Some clients give up at once if the pause exceeds their own timeout.
+    const MAX: RetryPause = RetryPause(10);
+
+    /// Returns the pause for a problem that has lasted for `age`. `Retry-After` replaces a client's
+    /// own backoff, and a pause as long as the age doubles with each retry.
+    pub(crate) fn for_age(age: Duration) -> RetryPause {
+        let seconds = u8::try_from(age.as_secs()).unwrap_or(u8::MAX);
+        RetryPause(seconds.clamp(RetryPause::MIN.0, RetryPause::MAX.0))
+    }
+}
+
 /// Returns a [`LockError::InvalidOption`].
 pub(crate) fn invalid(option: &'static str, reason: impl Into<String>) -> LockError {
     LockError::InvalidOption {
@@ -230,6 +256,7 @@ impl LockError {
             operation: operation.into(),
             attempts: 1,
             source,
+            pause: RetryPause::MIN,
         }
     }
 
@@ -285,8 +312,9 @@ impl LockError {
     /// [retryable](Self::is_retryable). The pause is in whole seconds, so `as_secs` gives the value
     /// of the header `Retry-After`.
     ///
-    /// For a key in doubt, it is the rest of `settle`. Otherwise it is one second, because nobody
-    /// knows when a holder will finish, or when an outage will end.
+    /// The pause grows from 1 to 10 seconds with the age of the outage or of the holder's work, as
+    /// far as this lock manager can tell. So a client with eight retries outlasts half a minute.
+    /// For a key in doubt, the pause is the rest of `settle`.
     ///
     /// # Examples
     ///
@@ -303,6 +331,9 @@ impl LockError {
     pub fn retry_after(&self) -> Option<Duration> {
         let pause = match self {
             LockError::InDoubt { retry_after, .. } => (*retry_after)?,
+            LockError::Busy { pause, .. }
+            | LockError::Store { pause, .. }
+            | LockError::Overloaded { pause, .. } => Duration::from_secs(pause.0.into()),
             _ if self.is_retryable() => Duration::ZERO,
             _ => return None,
         };
@@ -315,22 +346,25 @@ impl LockError {
     }
 
     /// Returns the HTTP status for this error. Don't send its text along: that names hosts and
-    /// keys.
+    /// keys. With the Cargo feature `tower`, an axum handler can return the error itself.
     ///
     /// | Status | Errors |
     /// |---|---|
     /// | 400 | [`InvalidKey`](Self::InvalidKey) |
     /// | 404 | [`UnknownJob`](Self::UnknownJob) |
     /// | 409 | [`Busy`](Self::Busy). Add `Retry-After`, or an `IdempotencyLayer` around the handler saves the response |
-    /// | 422 | [`DifferentRequest`](Self::DifferentRequest) |
+    /// | 422 | [`DifferentRequest`](Self::DifferentRequest) with other parameters or keys |
     /// | 503 | [`Store`](Self::Store), [`Overloaded`](Self::Overloaded), [`NoReplica`](Self::NoReplica), [`ShuttingDown`](Self::ShuttingDown), and [`InDoubt`](Self::InDoubt) with a `retry_after` |
-    /// | 500 | [`Lost`](Self::Lost) and any other `InDoubt`, whose outcome is unknown, [`UnreadableResult`](Self::UnreadableResult), and mistakes in the program |
+    /// | 500 | [`Lost`](Self::Lost) and any other `InDoubt`, whose outcome is unknown, [`UnreadableResult`](Self::UnreadableResult), and mistakes in the program, such as a `DifferentRequest` after the function has moved |
     pub fn http_status(&self) -> u16 {
         match self {
             LockError::InvalidKey { .. } => 400,
             LockError::UnknownJob { .. } => 404,
             LockError::Busy { .. } => 409,
-            LockError::DifferentRequest { .. } => 422,
+            LockError::DifferentRequest {
+                is_other_function: false,
+                ..
+            } => 422,
             LockError::Store { .. }
             | LockError::Overloaded { .. }
             | LockError::NoReplica { .. }

@@ -5,4 +5,6 @@ pub(crate) mod backoff;
 pub(crate) mod key;
 #[cfg(feature = "idempotent")]
 pub(crate) mod doubt;
+#[cfg(feature = "idempotent")]
+mod template;
 pub(crate) mod error;

@@ -283,6 +283,11 @@ impl Options {
         self.is_quiet
     }
 
+    /// Returns whether the call has asked neither to wait nor to retry, and so expects a busy lock.
+    pub(crate) fn skips_if_busy(&self) -> bool {
+        self.wait == Some(Duration::ZERO) && self.retry.unwrap_or(0) == 0
+    }
+
     /// Returns the options for a call that a job makes for its own bookkeeping.
     #[cfg(feature = "idempotent")]
     pub(crate) const fn bookkeeping(self) -> Options {

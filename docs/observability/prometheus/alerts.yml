@@ -122,6 +122,10 @@ groups:
               (increase(distlock_acquires_total{result="busy"}[5m]) > 0)
             or
               (distlock_acquires_total{result="busy"} unless distlock_acquires_total offset 5m)
+            or
+              # Calls with `wait = "0s"` expect a busy lock, so they are subtracted.
+              -((increase(distlock_acquires_skipped_total[5m]) > 0)
+                or (distlock_acquires_skipped_total unless distlock_acquires_skipped_total offset 5m))
           )
             / sum by (job, function) (
               (increase(distlock_acquires_total[5m]) > 0) or (distlock_acquires_total unless distlock_acquires_total offset 5m)

@@ -151,6 +151,11 @@ tests:
         values: 0+20x30
       - series: distlock_acquires_total{job="shop", function="pay", kind="exclusive", result="busy"}
         values: 0+60x30
+      # This function skips its work on purpose, and raises no alert.
+      - series: distlock_acquires_total{job="shop", function="refresh", kind="exclusive", result="busy"}
+        values: 0+60x30
+      - series: distlock_acquires_skipped_total{job="shop", function="refresh", kind="exclusive"}
+        values: 0+60x30
     alert_rule_test:
       - { eval_time: 8m, alertname: DistlockAcquiresBusy }
       - eval_time: 20m

@@ -66,7 +66,12 @@ async fn cause_each_metric() {
 
     // A lock is refused to a second call, renewed and lost.
     let guard = locks.lock("lost").acquire().await.unwrap();
-    locks.lock("lost").acquire().await.unwrap_err();
+    locks
+        .lock("lost")
+        .wait(Duration::ZERO)
+        .acquire()
+        .await
+        .unwrap_err();
     sleep(MINUTE).await;
     store.lose("lost");
     sleep(MINUTE).await;

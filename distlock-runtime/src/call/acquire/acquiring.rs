@@ -82,7 +82,7 @@ impl<'a> Acquiring<'a> {
     /// Reports the last refusal, and returns the call's error.
     pub(super) fn give_up(&self, refused: Refused) -> NoLock {
         refused.report_last(self.acquisition);
-        refused.into_no_lock(self.request(), self.started)
+        refused.into_no_lock(&self.call.engine, self.request(), self.started)
     }
 
     /// Returns the deadline, or a later time that leaves room for one more reply.

@@ -110,7 +110,11 @@ impl Acquiring<'_> {
                 }
                 Some(Err(refused)) => return Ok(self.must_wait(&refused)),
                 None => {
-                    return Err(failure.into_no_lock(self.request(), self.started));
+                    return Err(failure.into_no_lock(
+                        &self.call.engine,
+                        self.request(),
+                        self.started,
+                    ));
                 }
             }
         }

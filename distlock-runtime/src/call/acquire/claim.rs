@@ -21,6 +21,7 @@ use crate::events::Finality;
 use crate::lease::{Lease, deadline};
 use crate::request::{Acquisition, Request};
 use crate::store::{Acquired, Grant, MarkChange, Refusal, StoreError, WILL_QUEUE};
+use crate::types::error::RetryPause;
 
 /// The permit for an attempt, or the error with which the attempt fails unsent. The box keeps the
 /// futures small.
@@ -81,7 +82,7 @@ impl Claim {
         // An async function would store its arguments twice.
         async move {
             let _permit = admitted.map_err(|error| Refused::Failed(*error))?;
-            if !self.engine.watchdog.preflight.has_passed() {
+            if !self.engine.admission().preflight.has_passed() {
                 boxed(self.pass_preflight(timeout, next_try)).await?;
             }
 
@@ -329,27 +330,32 @@ impl Refused {
     }
 
     /// Converts the last refusal into the call's outcome.
-    pub(in crate::call) fn into_no_lock(self, request: &Request, started: Time) -> NoLock {
+    pub(in crate::call) fn into_no_lock(
+        self,
+        engine: &Engine,
+        request: &Request,
+        started: Time,
+    ) -> NoLock {
         let key = |index| request.keys.at(index).to_string();
         // A caller that has only waited in the local queue has sent no request itself.
         let attempts = request.context.attempts().max(1);
 
         let source = match self {
-            Refused::Held(Refusal {
-                index,
-                holder,
-                remaining,
-                ..
-            }) => {
+            Refused::Held(refusal) => {
+                let key = key(refusal.index);
                 let waited = started.age();
-                let held = frames::held().into_iter().map(|(key, _)| key).collect();
+                let busy_for =
+                    engine
+                        .busy_keys
+                        .record(&key, &refusal, request.settings.ttl, waited);
                 return LockError::Busy {
-                    key: key(index),
-                    holder,
-                    remaining,
+                    key,
+                    holder: refusal.holder,
+                    remaining: refusal.remaining,
                     attempts,
                     waited,
-                    held,
+                    held: frames::held().into_iter().map(|(key, _)| key).collect(),
+                    pause: RetryPause::for_age(busy_for),
                 }
                 .into();
             }
@@ -367,11 +373,7 @@ impl Refused {
             }
         };
 
-        LockError::Store {
-            operation: format!("acquire lock `{}`", key(source.index())),
-            attempts,
-            source,
-        }
-        .into()
+        let operation = format!("acquire lock `{}`", key(source.index()));
+        engine.store_error(operation, attempts, source).into()
     }
 }

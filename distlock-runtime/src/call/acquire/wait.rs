@@ -127,7 +127,7 @@ impl Acquiring<'_> {
 
         // In a new queue, nothing is known about the lock, and it is usually free. The plain
         // attempt is also the one that waits for the preflight.
-        let is_connected = self.call.engine.watchdog.preflight.has_passed();
+        let is_connected = self.call.engine.admission().preflight.has_passed();
         if at_front.waiting.is_none() && (queue.is_new() || !is_connected) {
             if let Some(lease) = self.try_first().await? {
                 return Ok((lease, HandOvers::uncontended()));

@@ -29,7 +29,7 @@ use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::nested::frames;
 use crate::call::run::lifecycle::Held;
-use crate::call::saved::SavedCall;
+use crate::call::saved::{Difference, SavedCall};
 use crate::call::{Engine, Purpose, Started, finishers};
 use crate::store::StoreError;
 use crate::types::error::{IN_DOUBT, invalid};
@@ -381,12 +381,17 @@ fn settle_for(attempt: &MarkedAttempt, earlier: &DatedMark) -> Result<Duration, 
     let request = attempt.lease.request();
     let difference =
         SavedCall::parse(&earlier.mark.text).and_then(|record| record.difference(request));
-    if let Ok(Some(reason)) = difference {
+    if let Ok(Some(Difference {
+        reason,
+        is_other_function,
+    })) = difference
+    {
         attempt.lease.reporter().other_request_in_doubt(&reason);
         return Err(LockError::DifferentRequest {
             key: attempt.lease.key().to_owned(),
             reason: format!("{IN_DOUBT}{reason}"),
             in_doubt: true,
+            is_other_function,
         });
     }
 
@@ -500,11 +505,7 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
             Some(until) if source.is_transient() => until,
             _ => {
                 let operation = format!("mark the start of `{}`", attempt.lease.key());
-                return Err(LockError::Store {
-                    operation,
-                    attempts,
-                    source,
-                });
+                return Err(slot.engine.store_error(operation, attempts, source));
             }
         };
 

@@ -42,7 +42,7 @@ pub(super) async fn issue(
         if token < highest && held.next_token(engine, until).await? < highest {
             let text = "its tokens lag behind those of another key of the call; \
                         lock all keys in the calling function";
-            return Err(held.error(1, StoreError::permanent(text)));
+            return Err(held.error(engine, 1, StoreError::permanent(text)));
         }
     }
 
@@ -74,16 +74,13 @@ impl HeldLock<'_> {
                         .pause_after(&error, self.root.request(), pauses.next(None), until)
                         .await?;
                 }
-                Err(error) => return Err(self.error(attempts, error)),
+                Err(error) => return Err(self.error(engine, attempts, error)),
             }
         }
     }
 
-    fn error(&self, attempts: u32, source: StoreError) -> LockError {
-        LockError::Store {
-            operation: format!("get a fencing token for lock `{}`", self.lock.key),
-            attempts,
-            source,
-        }
+    fn error(&self, engine: &Engine, attempts: u32, source: StoreError) -> LockError {
+        let operation = format!("get a fencing token for lock `{}`", self.lock.key);
+        engine.store_error(operation, attempts, source)
     }
 }

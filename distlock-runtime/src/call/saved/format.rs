@@ -146,12 +146,13 @@ pub(super) fn read<T: Serialize + DeserializeOwned>(
     let record = SavedCall::parse(saved).map_err(unreadable)?;
     // This tombstone has no identity to compare.
     if saved != TOMBSTONE
-        && let Some(reason) = record.difference(request).map_err(unreadable)?
+        && let Some(difference) = record.difference(request).map_err(unreadable)?
     {
         return Err(LockError::DifferentRequest {
             key: key(),
-            reason,
+            reason: difference.reason,
             in_doubt: false,
+            is_other_function: difference.is_other_function,
         });
     }
 
@@ -178,6 +179,14 @@ pub(crate) fn why_unreadable(saved: &str, request: &Request) -> Option<String> {
 fn json_of<T: Serialize>(value: &T) -> Option<String> {
     let json: Box<str> = to_json(value, usize::MAX).ok()?.into();
     Some(json.into())
+}
+
+/// How a call differs from the one that has saved a record.
+#[derive(PartialEq)]
+pub(crate) struct Difference {
+    pub(crate) reason: String,
+    /// Whether the function or its name differs. That is the program's mistake, and not its client's.
+    pub(crate) is_other_function: bool,
 }
 
 /// The members of a record or a mark, each still as raw JSON.
@@ -221,7 +230,7 @@ impl SavedCall<'_> {
     }
 
     /// Returns how `request` differs from the call that has saved this record, if it does.
-    pub(crate) fn difference(&self, request: &Request) -> Result<Option<String>, String> {
+    pub(crate) fn difference(&self, request: &Request) -> Result<Option<Difference>, String> {
         let format = self.get("format")?.unwrap_or(1);
         if format > FORMAT {
             return Err(format!(
@@ -231,19 +240,24 @@ impl SavedCall<'_> {
 
         let name = self.get::<String>("name")?;
         let function = self.get::<String>("function")?;
-        Ok(
-            if !is_same_function(&request.identity, name.as_deref(), function.as_deref()) {
-                Some(match (name, function) {
-                    (Some(name), _) => format!("its name is {name:?}"),
-                    (_, Some(path)) => describe_other_function(&request.identity, &path),
-                    _ => "its function is unknown".into(),
-                })
-            } else if self.get::<Vec<String>>("keys")?.unwrap_or_default() != keys(request) {
-                Some("it has other further keys".into())
-            } else {
-                self.other_fingerprint(request, format)?
-            },
-        )
+        let is_other_function =
+            !is_same_function(&request.identity, name.as_deref(), function.as_deref());
+        let reason = if is_other_function {
+            Some(match (name, function) {
+                (Some(name), _) => format!("its name is {name:?}"),
+                (_, Some(path)) => describe_other_function(&request.identity, &path),
+                _ => "its function is unknown".into(),
+            })
+        } else if self.get::<Vec<String>>("keys")?.unwrap_or_default() != keys(request) {
+            Some("it has other further keys".into())
+        } else {
+            self.other_fingerprint(request, format)?
+        };
+
+        Ok(reason.map(|reason| Difference {
+            reason,
+            is_other_function,
+        }))
     }
 
     /// Returns how the fingerprint of `request` differs from this record's, if it does.

@@ -52,6 +52,7 @@ impl fmt::Display for LockError {
                 attempts,
                 waited,
                 held,
+                ..
             } => {
                 let (key, holder) = (OneLine(key), held_by(holder, *remaining));
                 let (attempts, waited) = (times(*attempts), brief(*waited));
@@ -106,6 +107,7 @@ impl fmt::Display for LockError {
                 key,
                 reason,
                 in_doubt: true,
+                ..
             } => write!(
                 f,
                 "`{}` is in doubt after another request: {}; repeat that request, or find out \
@@ -145,6 +147,7 @@ impl fmt::Display for LockError {
                 operation,
                 attempts,
                 source,
+                ..
             } => {
                 write!(
                     f,
@@ -153,7 +156,9 @@ impl fmt::Display for LockError {
                     times(*attempts)
                 )
             }
-            LockError::Overloaded { key, max_waiters } => write!(
+            LockError::Overloaded {
+                key, max_waiters, ..
+            } => write!(
                 f,
                 "can't wait for lock `{}`: {max_waiters} calls are waiting already; shed load, or \
                  raise `max_waiters`",
@@ -306,6 +311,7 @@ mod tests {
     fn a_busy_lock_is_told_in_one_sentence() {
         let error = LockError::Busy {
             held: Box::default(),
+            pause: crate::types::error::RetryPause::MIN,
             key: "order:42".to_owned(),
             holder: "web-1/3121".to_owned(),
             remaining: Duration::from_millis(21_400),

@@ -22,6 +22,7 @@ macro_rules! forward_store {
     (@carries_marks $inner:ident) => { fn carries_marks(&self) -> bool { self.$inner.carries_marks() } };
     (@keeps_write_order $inner:ident) => { fn keeps_write_order(&self, key: &str, other: &str) -> bool { self.$inner.keeps_write_order(key, other) } };
     (@has_bare_keys $inner:ident) => { fn has_bare_keys(&self) -> bool { self.$inner.has_bare_keys() } };
+    (@warn_if_in_memory $inner:ident) => { fn warn_if_in_memory(&self) { self.$inner.warn_if_in_memory(); } };
     (@as_test_store $inner:ident) => { fn as_test_store(&self) -> Option<&dyn std::any::Any> { self.$inner.as_test_store() } };
     (@schema $inner:ident) => { fn schema(&self) -> Option<Arc<str>> { self.$inner.schema() } };
     (@migrate $inner:ident) => { fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> { self.$inner.migrate() } };

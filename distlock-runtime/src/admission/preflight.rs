@@ -2,13 +2,17 @@
 //! runtime. That is where a store proves that it can renew, save and release.
 //!
 //! `build` waits for that proof. After `build_lazy`, the calls do, and share each attempt.
+//!
+//! With the builder's `migrate`, an attempt also creates the tables. Then reads and pings wait for
+//! it, too, because they would fail without the tables.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
 use crate::base::task;
 use crate::store::{Store, StoreError};
@@ -16,14 +20,38 @@ use crate::store::{Store, StoreError};
 /// The outcome of an attempt, or `None` while it is in progress.
 type Outcome = Option<Result<(), StoreError>>;
 
-#[derive(Default)]
 pub(crate) struct Preflight {
+    store: Arc<dyn Store>,
+    /// The watchdog's runtime, which is set only if the tables are to be created.
+    migrator: OnceLock<Handle>,
     has_passed: AtomicBool,
     /// The latest attempt.
     attempt: Mutex<Option<watch::Receiver<Outcome>>>,
 }
 
 impl Preflight {
+    pub(super) fn new(store: Arc<dyn Store>) -> Preflight {
+        Preflight {
+            store,
+            migrator: OnceLock::new(),
+            has_passed: AtomicBool::new(false),
+            attempt: Mutex::default(),
+        }
+    }
+
+    /// Makes each attempt create the store's tables.
+    pub(crate) fn migrate_on(&self, runtime: &Handle) {
+        let _ = self.migrator.set(runtime.clone());
+    }
+
+    /// Waits until the tables exist, if the lock manager is to create them.
+    pub(crate) async fn migrated(self: &Arc<Self>) -> Result<(), StoreError> {
+        match self.migrator.get() {
+            Some(runtime) if !self.has_passed() => boxed(self.run(runtime)).await,
+            _ => Ok(()),
+        }
+    }
+
     pub(crate) fn has_passed(&self) -> bool {
         self.has_passed.load(Ordering::Acquire)
     }
@@ -37,7 +65,6 @@ impl Preflight {
     /// is dropped.
     pub(crate) fn run(
         self: &Arc<Self>,
-        store: &Arc<dyn Store>,
         runtime: &Handle,
     ) -> impl Future<Output = Result<(), StoreError>> + use<> {
         let mut latest = self.attempt.lock();
@@ -47,9 +74,9 @@ impl Preflight {
         let mut attempt = latest
             .get_or_insert_with(|| {
                 let (sender, attempt) = watch::channel(None);
-                let (preflight, store) = (self.clone(), store.clone());
+                let preflight = self.clone();
                 task::spawn_on(runtime, async move {
-                    let connected = store.connect().await;
+                    let connected = preflight.prepare_store().await;
                     if connected.is_ok() {
                         preflight.pass();
                     }
@@ -68,5 +95,13 @@ impl Preflight {
                 ))
             })
         }
+    }
+
+    async fn prepare_store(&self) -> Result<(), StoreError> {
+        // The migration comes first, because the checks of `connect` refuse tables that it repairs.
+        if self.migrator.get().is_some() {
+            self.store.migrate().await?;
+        }
+        self.store.connect().await
     }
 }

@@ -1,0 +1,103 @@
+//! Reports a `LockError` to an HTTP client, and its cause to the log.
+//!
+//! The bodies are problem details of RFC 9457. They are constant, so they leak no host, key or customer.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use axum_core::response::{IntoResponse, Response};
+use http::StatusCode;
+use http::header::{CONTENT_TYPE, RETRY_AFTER};
+use tracing::{error, field, info};
+
+use crate::LockError;
+
+/// The problem that stands for all mistakes in the program.
+const MISCONFIGURED: &str = "misconfigured";
+
+/// Whether any lock manager keeps keys out of the log. An error doesn't know its lock manager.
+static HIDES_KEYS: AtomicBool = AtomicBool::new(false);
+
+/// Answers with the error's [status](LockError::http_status) and
+/// [`Retry-After`](LockError::retry_after), as `http::IdempotencyLayer` does. The body is
+/// `application/problem+json`, and shows no key or host.
+///
+/// The cause is logged: as an error if it is a mistake in the program, and otherwise at info level.
+impl IntoResponse for LockError {
+    fn into_response(self) -> Response {
+        let status = self.http_status();
+        let (kind, title) = describe(&self);
+        log_cause(&self, kind);
+
+        let body =
+            format!(r#"{{"type":"urn:distlock:{kind}","title":"{title}","status":{status}}}"#);
+
+        let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let pause = self
+            .retry_after()
+            .map(|pause| [(RETRY_AFTER, pause.as_secs())]);
+        (
+            status,
+            [(CONTENT_TYPE, "application/problem+json")],
+            pause,
+            body,
+        )
+            .into_response()
+    }
+}
+
+/// Makes responses log only the kind of their error, because its text has the key.
+pub(crate) fn hide_keys() {
+    HIDES_KEYS.store(true, Ordering::Relaxed);
+}
+
+fn log_cause(cause: &LockError, problem: &str) {
+    const TEXT: &str = "a request is answered with a lock error";
+
+    let (status, kind) = (cause.http_status(), cause.label());
+    let shows_keys = !HIDES_KEYS.load(Ordering::Relaxed);
+    let error = shows_keys.then(|| field::display(cause));
+
+    // The lock manager has already reported an outage, a loss or a doubt at its proper level.
+    if problem == MISCONFIGURED {
+        error!(target: "distlock", status, kind, error, "{TEXT}");
+    } else {
+        info!(target: "distlock", status, kind, error, "{TEXT}");
+    }
+}
+
+/// Returns the suffix of the problem's `type`, and its title.
+fn describe(error: &LockError) -> (&'static str, &'static str) {
+    match (error.http_status(), error) {
+        (400, _) => ("key-invalid", "An id in the request is empty or too long."),
+        (404, _) => ("unknown-job", "There is no such job."),
+        (409, _) => (
+            "in-progress",
+            "A conflicting request is still running. Try again.",
+        ),
+        (422, _) => (
+            "key-reused",
+            "This id or Idempotency-Key was used for a different request.",
+        ),
+        (503, _) => (
+            "unavailable",
+            "The service is unavailable. Send the same request again.",
+        ),
+        (_, LockError::Lost { .. }) => (
+            "outcome-unknown",
+            "The request was interrupted, and may have been processed.",
+        ),
+        (_, LockError::InDoubt { .. }) => (
+            "in-doubt",
+            "An earlier attempt of this request may have been processed. It is not repeated.",
+        ),
+        (_, LockError::UnreadableResult { .. }) => (
+            "response-not-saved",
+            "The request may have been processed, but its response is not available. It is not \
+             repeated.",
+        ),
+        _ => (
+            MISCONFIGURED,
+            "The request has failed, because the server is misconfigured.",
+        ),
+    }
+}

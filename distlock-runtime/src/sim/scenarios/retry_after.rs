@@ -1,0 +1,85 @@
+//! The pauses that errors recommend to a client.
+
+use tokio::time::sleep;
+
+use super::slow_store::with_slow_store;
+use super::*;
+
+/// Asks the replicas in turn, and pauses as their errors say, until one grants the lock. Returns the
+/// pauses in seconds.
+async fn pauses_until_granted(replicas: &[LockManager]) -> Vec<u64> {
+    let mut pauses = Vec::new();
+    for locks in replicas.iter().cycle() {
+        let Err(error) = locks.lock("k").run(work(ms(0))).await else {
+            break;
+        };
+        let pause = error.retry_after().unwrap();
+        pauses.push(pause.as_secs());
+        sleep(pause).await;
+    }
+    pauses
+}
+
+#[test]
+fn the_pause_grows_with_an_outage_and_ends_with_it() {
+    with_slow_store(async |locks, store| {
+        let replicas = [locks];
+        for _outage in 0..2 {
+            store.pause(true);
+            let recovery = async {
+                sleep(ms(45_000)).await;
+                store.pause(false);
+            };
+            let (pauses, ()) = tokio::join!(pauses_until_granted(&replicas), recovery);
+
+            assert!(pauses.is_sorted() && pauses.len() <= 8, "{pauses:?}");
+            assert_eq!((pauses.first(), pauses.last()), (Some(&1), Some(&10)));
+        }
+    });
+}
+
+#[test]
+fn eight_retries_outlast_a_holder_on_two_replicas() {
+    for is_renewed in [false, true] {
+        scenario(async |holder, store| {
+            let replicas = [manager(&store).await, manager(&store).await];
+            let guard = holder.lock("k").watchdog(is_renewed).acquire().await;
+            let hold = async {
+                sleep(ms(30_000)).await;
+                drop(guard);
+            };
+            let (pauses, ()) = tokio::join!(pauses_until_granted(&replicas), hold);
+
+            assert!(pauses[0] == 1 && pauses.len() <= 8, "{pauses:?}");
+            assert_eq!(pauses.iter().max(), Some(&10));
+        });
+    }
+}
+
+#[test]
+fn a_key_with_many_short_holds_says_one_second() {
+    scenario(async |holder, store| {
+        let other = manager(&store).await;
+        for _ in 0..100 {
+            let guard = holder.lock("k").acquire().await.unwrap();
+            sleep(ms(300)).await;
+
+            let busy = other.lock("k").acquire().await.unwrap_err();
+            assert_eq!(busy.retry_after(), Some(ms(1_000)));
+            guard.release().await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_new_holder_with_another_ttl_says_one_second() {
+    scenario(async |locks, _| {
+        for ttl in [5_000, 600_000] {
+            let key = ttl.to_string();
+            let _guard = locks.lock(&key).ttl(ms(ttl)).acquire().await.unwrap();
+
+            let busy = locks.lock(&key).acquire().await.unwrap_err();
+            assert_eq!(busy.retry_after(), Some(ms(1_000)));
+        }
+    });
+}

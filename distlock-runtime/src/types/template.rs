@@ -1,0 +1,195 @@
+//! Reads a placeholder's value back from a key. It is the inverse of [`KeyBuilder`].
+//!
+//! A value never contains the first character of the literal after it, except percent-encoded. So a key
+//! splits in only one way. The values are then rendered again, and have to give the same key.
+
+use std::any::type_name;
+use std::fmt::Display;
+use std::str::FromStr;
+
+use percent_encoding::percent_decode_str;
+
+use super::key::KeyBuilder;
+
+/// A template, such as `order:<shop>:{id:08}`.
+#[derive(Default)]
+struct Template<'a> {
+    /// The literal before the first placeholder.
+    prefix: String,
+    placeholders: Vec<Placeholder<'a>>,
+}
+
+struct Placeholder<'a> {
+    name: &'a str,
+    /// The format spec, such as `08`. It is empty if there is none.
+    format: &'a str,
+    /// The literal up to the next placeholder.
+    suffix: String,
+}
+
+/// Returns the value that the placeholder `name` had when `template` made `key`.
+pub(super) fn value_in<T: FromStr + Display>(key: &str, template: &str, name: &str) -> Option<T> {
+    let (text, format) = Template::parse(template)?.find(key, name)?;
+    let value: T = text.parse().ok()?;
+
+    // A wrong id would end a doubt in error. For example, `{id:x}` writes 16 as `10`.
+    let is_exact = match format.parse::<u8>().map(usize::from) {
+        _ if type_name::<T>() == type_name::<String>() => true,
+        Ok(width) if format.starts_with('0') => format!("{value:0width$}") == text,
+        _ => format.is_empty() && value.to_string() == text,
+    };
+    is_exact.then_some(value)
+}
+
+impl<'a> Template<'a> {
+    /// Parses the attribute's syntax. Returns `None` if a bracket has no partner.
+    fn parse(mut rest: &'a str) -> Option<Template<'a>> {
+        let mut template = Template::default();
+        while let Some(first) = rest.chars().next() {
+            rest = rest.strip_prefix(first)?;
+            match first {
+                '<' | '>' | '{' | '}' if rest.starts_with(first) => {
+                    template.push_literal(first);
+                    rest = rest.strip_prefix(first)?;
+                }
+                '<' => rest = template.push_placeholder(rest, '<', '>')?,
+                '{' => rest = template.push_placeholder(rest, '{', '}')?,
+                '>' | '}' => return None,
+                _ => template.push_literal(first),
+            }
+        }
+        Some(template)
+    }
+
+    fn push_literal(&mut self, character: char) {
+        match self.placeholders.last_mut() {
+            Some(last) => last.suffix.push(character),
+            None => self.prefix.push(character),
+        }
+    }
+
+    /// Adds the placeholder at the beginning of `text`, and returns what follows its closing bracket.
+    fn push_placeholder(&mut self, text: &'a str, open: char, close: char) -> Option<&'a str> {
+        // The expression may have brackets of its own, as `<order.id::<u8>()>` does.
+        let mut depth = 1;
+        let (inside, rest) = text.split_once(|character| {
+            depth += i32::from(character == open) - i32::from(character == close);
+            depth == 0
+        })?;
+
+        let (name, format) = match inside.rsplit_once(':') {
+            Some((name, format)) if !name.ends_with(':') => (name, format),
+            _ => (inside, ""),
+        };
+        self.placeholders.push(Placeholder {
+            name: name.trim(),
+            format: format.trim(),
+            suffix: String::new(),
+        });
+        Some(rest)
+    }
+
+    /// Returns the decoded text of the placeholder `name` in `key`, and its format.
+    fn find(&self, key: &str, name: &str) -> Option<(String, &'a str)> {
+        let mut rest = key.strip_prefix(&self.prefix)?;
+        let mut rebuilt = KeyBuilder::new().literal(&self.prefix);
+        let mut found = None;
+
+        for placeholder in &self.placeholders {
+            let (encoded, after) = split_value(rest, &placeholder.suffix)?;
+            let text = percent_decode_str(encoded).decode_utf8().ok()?;
+            rest = after;
+
+            rebuilt = match placeholder.suffix.chars().next() {
+                Some(next) => rebuilt.value("", &text, next).literal(&placeholder.suffix),
+                None => rebuilt.last_value("", &text),
+            };
+            if placeholder.name == name {
+                found = Some((text.into_owned(), placeholder.format));
+            }
+        }
+
+        if rebuilt.finish().ok()?.into_key().as_str() != key {
+            return None;
+        }
+        found
+    }
+}
+
+/// Splits `text` into an encoded value, and what follows the literal `suffix` after that value.
+fn split_value<'a>(text: &'a str, suffix: &str) -> Option<(&'a str, &'a str)> {
+    let Some(separator) = suffix.chars().next() else {
+        return Some((text, ""));
+    };
+
+    let mut characters = text.char_indices();
+    loop {
+        let (index, character) = characters.next()?;
+        let (value, mut rest) = text.split_at(index);
+
+        // A literal's leading `%` is doubled. Any other `%` is followed by two hex digits, which
+        // may look like the separator.
+        if rest.starts_with("%%") {
+            rest = rest.strip_prefix('%')?;
+        } else if character == '%' {
+            characters.nth(1);
+            continue;
+        }
+
+        if character == separator {
+            return Some((value, rest.strip_prefix(suffix)?));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn awkward_values_are_read_back() {
+        let values = [
+            "7", "a:b", "50%", "%3A", "%%", "é→", "a\nb", " x ", "2A", "<{}>", "-",
+        ];
+        for separator in [":", "::", "%", "%25", "2", "A-", "→"] {
+            let template = format!("k<<<a>{separator}{{ b.id }}");
+            let next = separator.chars().next().unwrap();
+
+            for (a, b) in values.iter().flat_map(|a| values.map(|b| (*a, b))) {
+                let key = KeyBuilder::new().literal("k<").value("a", a, next);
+                let key = key.literal(separator).last_value("b", b);
+                let key = key.finish().unwrap().into_key();
+
+                let read = |name| value_in::<String>(key.as_str(), &template, name);
+                assert_eq!(read("a").as_deref(), Some(a), "{key} of {template}");
+                assert_eq!(read("b.id").as_deref(), Some(b), "{key} of {template}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_value_that_gives_the_key_is_returned() {
+        for (key, template, expected) in [
+            ("order:7", "order:<id>", Some(7)),
+            ("order:7:refund", "order:{id}:refund", Some(7)),
+            ("order:007", "order:{id:03}", Some(7)),
+            ("x:7", "<shop.name::<u8>()>:<id>", Some(7)),
+            ("order:007", "order:<id>", None),
+            ("order:+7", "order:<id>", None),
+            ("order:%37", "order:<id>", None),
+            ("order:10", "order:{id:x}", None),
+            ("order:7:refund", "order:<id>", None),
+            ("order:7:refunds", "order:<id>:refund", None),
+            ("refund:7", "order:<id>", None),
+            ("order:7", "order:<order>", None),
+            ("order:7", "order:<id", None),
+            ("order:7:", "order:<id>:<payment>", None),
+        ] {
+            assert_eq!(
+                value_in::<u64>(key, template, "id"),
+                expected,
+                "{key} of {template}"
+            );
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! A `LockError` as the response of a handler.
+
+use std::time::Duration;
+
+use axum::body::to_bytes;
+use axum::response::IntoResponse;
+use distlock::{LockError, LockManager, once};
+use tracing::Level;
+
+use crate::events::{listen, seen_with};
+
+type AnyError = Box<dyn std::error::Error + Send + Sync>;
+
+#[once(key = "private-order:<id>")]
+async fn pay(id: u64, cents: u64) -> Result<u64, AnyError> {
+    if cents == 0 {
+        Err("no answer".into())
+    } else {
+        Ok(cents)
+    }
+}
+
+#[once(key = "private-order:<id>")]
+async fn moved_pay(id: u64, cents: u64) -> Result<u64, AnyError> {
+    Ok(cents)
+}
+
+/// Returns the status, the problem's type and `Retry-After`, and checks that the body hides the key
+/// and the owner.
+async fn answer(error: impl Into<AnyError>) -> String {
+    let error = error.into().downcast::<LockError>().unwrap();
+    let (head, body) = (*error).into_response().into_parts();
+    let body = to_bytes(body, 1_000).await.unwrap();
+    let problem: serde_json::Value = serde_json::from_slice(&body).unwrap();
+
+    assert_eq!(head.headers["content-type"], "application/problem+json");
+    assert_eq!(problem["status"], head.status.as_u16());
+    assert!(!problem.to_string().contains("private"), "{problem}");
+
+    let kind = problem["type"].as_str().unwrap();
+    let pause = if head.headers.contains_key("retry-after") {
+        ", retry"
+    } else {
+        ""
+    };
+    format!("{} {kind}{pause}", head.status.as_u16())
+}
+
+#[tokio::test]
+async fn the_response_tells_whether_to_retry() {
+    let locks = LockManager::builder().store(distlock::MemoryStore::new());
+    let locks = locks.owner("private-host").build().await.unwrap();
+    let refusal = async |key| answer(locks.lock(key).acquire().await.unwrap_err()).await;
+
+    let guard = locks.lock("private").acquire().await.unwrap();
+    assert_eq!(
+        refusal("private").await,
+        "409 urn:distlock:in-progress, retry"
+    );
+    assert_eq!(refusal("").await, "400 urn:distlock:key-invalid");
+    drop(guard);
+
+    locks.scope(pay(1, 0)).await.unwrap_err();
+    let in_doubt = locks.scope(pay(1, 0)).await.unwrap_err();
+    assert_eq!(answer(in_doubt).await, "500 urn:distlock:in-doubt");
+
+    locks.shutdown(Duration::ZERO).await;
+    assert_eq!(
+        refusal("private").await,
+        "503 urn:distlock:unavailable, retry"
+    );
+}
+
+#[tokio::test]
+async fn a_moved_function_is_the_mistake_of_the_server() {
+    listen();
+    let locks = LockManager::in_memory();
+
+    // The first order has a result, and the second one is in doubt.
+    for (id, cents) in [(1, 500), (2, 0)] {
+        assert_eq!(locks.scope(pay(id, cents)).await.is_ok(), cents > 0);
+
+        let moved = locks.scope(moved_pay(id, cents)).await.unwrap_err();
+        assert_eq!(answer(moved).await, "500 urn:distlock:misconfigured");
+        let other_amount = locks.scope(pay(id, 9_000)).await.unwrap_err();
+        assert_eq!(answer(other_amount).await, "422 urn:distlock:key-reused");
+    }
+    assert_eq!(seen_with(Level::ERROR, "different_request").len(), 2);
+}

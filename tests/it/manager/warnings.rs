@@ -1,0 +1,51 @@
+//! The log warns of a mistake, and stays quiet about what a program means to do.
+
+use std::time::Duration;
+
+use distlock::LockManager;
+use harness::process::{Child, emit};
+use tracing::Level;
+
+use crate::events::{listen, seen_with, told};
+
+/// Prints the number of warnings after a `scope`, and after `install`.
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn install_in_memory(arguments: &[&str]) {
+    listen();
+    let warnings = || seen_with(Level::WARN, "kept in memory").len();
+    let locks = match arguments {
+        ["memory://"] => LockManager::connect("memory://").await.unwrap(),
+        _ => LockManager::in_memory(),
+    };
+
+    drop(locks.scope(locks.lock("k").acquire()).await.unwrap());
+    let in_scope = warnings();
+    locks.install().unwrap();
+    locks.install().unwrap_err();
+    emit("warnings", format!("{in_scope} {}", warnings()));
+}
+
+#[tokio::test]
+async fn installing_locks_in_memory_warns_once() {
+    for (store, expected) in [("in_memory", "0 1"), ("memory://", "1 1")] {
+        let child = Child::spawn("warnings: install", &[store]).await;
+        assert_eq!(child.event("warnings").await, expected, "{store}");
+    }
+}
+
+#[tokio::test]
+async fn only_an_intended_skip_is_no_warning() {
+    listen();
+    let locks = LockManager::in_memory();
+    let lock = || locks.lock("intended skip");
+    let _held = lock().acquire().await.unwrap();
+
+    for (request, level) in [
+        (lock().wait(Duration::ZERO), Level::DEBUG),
+        (lock().wait(Duration::from_millis(10)), Level::WARN),
+        (lock(), Level::WARN),
+    ] {
+        assert!(request.acquire().await.unwrap_err().is_busy());
+        assert_eq!(told("intended skip", "refused").pop().unwrap().level, level);
+    }
+}
