@@ -1,0 +1,189 @@
+//! A complete service to start from: a payment with its reconciling job, a webhook, a leader,
+//! health checks and a graceful shutdown. Run it with `cargo run -p service`.
+
+mod shop;
+
+use std::env;
+use std::time::Duration;
+
+use axum::extract::{Path, State};
+use axum::http::request::Parts;
+use axum::routing::{get, post};
+use axum::{Extension, Router, middleware};
+use distlock::http::{FinishLayer, IdempotencyLayer};
+use distlock::{Lease, LockError, LockManager, distributed_lock, once, scheduled};
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::shop::{Customer, PayError};
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().init();
+    let sigterm = sigterm()?;
+    let locks = connect()?;
+
+    let address = env::var("ADDRESS").unwrap_or("127.0.0.1:8080".to_owned());
+    let listener = TcpListener::bind(address).await?;
+    tracing::info!("listening on {}", listener.local_addr()?);
+
+    let job = locks.spawn_job(reconcile(locks.clone()));
+    let leader = tokio::spawn(locks.lock("outbox").lead(relay_outbox));
+
+    // If the job or the leader ends, shut down as after SIGTERM, and let the platform restart us.
+    let stop = async {
+        tokio::select! {
+            _ = sigterm => Ok(()),
+            _ = tokio::signal::ctrl_c() => Ok(()),
+            ended = job => anyhow::bail!("the job has ended: {ended:?}"),
+            ended = leader => anyhow::bail!("the leader has ended: {ended:?}"),
+        }
+    };
+    serve(&locks, listener, app(&locks)?, stop).await
+}
+
+/// Connects to `DISTLOCK_URL` in the background, so that the service also starts in an outage.
+fn connect() -> anyhow::Result<LockManager> {
+    let mut builder = LockManager::builder()
+        .env()
+        .ttl(Duration::from_secs(5)) // how long the locks of a crashed replica stay
+        .migrate(true); // creates the tables on PostgreSQL and MySQL
+
+    // A folder excludes no other machine, so only a debug build under `cargo run` falls back to it.
+    let is_set = |name| env::var_os(name).is_some();
+    if cfg!(debug_assertions) && is_set("CARGO") && !is_set("DISTLOCK_URL") && !is_set("ADDRESS") {
+        let folder = env::current_dir()?.join("target").join("locks");
+        builder = builder.url(format!("file://{}", folder.display()));
+    }
+
+    let locks = builder.build_lazy()?;
+    locks.install()?;
+    Ok(locks)
+}
+
+fn app(locks: &LockManager) -> Result<Router, LockError> {
+    let customer = |request: &Parts| Some(request.extensions.get::<Customer>()?.id.to_string());
+    let idempotency = IdempotencyLayer::new(locks.clone(), "api", customer)
+        .wait(Duration::from_secs(6)) // longer than `ttl`, so a retry outlasts a crashed replica
+        .max_hold(Duration::from_secs(120))
+        .check()?;
+    let api = Router::new()
+        .route("/orders/{order}/pay", post(checkout))
+        .route_layer(idempotency)
+        .route_layer(middleware::map_request(shop::authenticate)); // the last layer runs first
+
+    let health = Router::new()
+        .route("/health", get(async || "ok")) // for the liveness and readiness probes
+        .route("/health/store", get(ping_store)) // for your monitoring
+        .with_state(locks.clone());
+
+    Ok(Router::new()
+        .merge(api)
+        .merge(health)
+        .route("/webhook", post(webhook))
+        .layer(FinishLayer::new())) // a request that has begun a charge survives a disconnect
+}
+
+async fn ping_store(State(locks): State<LockManager>) -> Result<(), LockError> {
+    locks.ping().await
+}
+
+async fn checkout(
+    Extension(customer): Extension<Customer>,
+    Path(order): Path<u64>,
+) -> Result<String, PayError> {
+    // Authorize here, because a retry gets the receipt without running `pay`.
+    let cents = shop::price(customer, order).await?;
+    pay(order, cents).await
+}
+
+#[once(
+    key = "order:<order>",
+    ttl = "5s",
+    wait = "6s", // longer than `ttl`, so a retry outlasts a crashed replica
+    max_hold = "1m",
+    recover = shop::find_charge(order),
+    settle = "20s",
+    definite = PayError::Declined,
+)]
+async fn pay(order: u64, cents: u64) -> Result<String, PayError> {
+    shop::charge(order, cents).await
+}
+
+/// Looks for the charges of interrupted payments that nobody has retried.
+#[scheduled(key = "reconcile", every = "1h", max_hold = "30m")]
+async fn reconcile(locks: LockManager) -> Result<(), LockError> {
+    for doubt in locks.doubts("order:").await? {
+        let Some(order) = doubt.key_part("order:<order>", "order") else {
+            tracing::warn!(doubt.key, "this is no payment's key, so it stays in doubt");
+            continue;
+        };
+
+        // One order that fails must not keep the others in doubt.
+        match locks.recover(&doubt, shop::find_charge(order)).await {
+            Ok(outcome) => tracing::info!(doubt.key, ?outcome, "looked for a payment"),
+            Err(error) => tracing::warn!(doubt.key, %error, "the payment stays in doubt"),
+        }
+    }
+    Ok(())
+}
+
+async fn webhook(body: String) -> axum::response::Result<()> {
+    let event = shop::verify_event(&body)?;
+    Ok(handle_event(event).await?)
+}
+
+#[distributed_lock(
+    key = "event:<id>",
+    idempotent = "7days", // longer than the sender keeps retrying
+    wait = "2s",          // answer promptly, also while the store is down
+    max_hold = "1m",
+    on_drop = finish,     // go on if the sender hangs up
+)]
+async fn handle_event(id: String) -> Result<(), LockError> {
+    tracing::info!(id, "handling an event"); // your work
+    Ok(())
+}
+
+/// Runs on the leader. A shutdown lets it finish its current message.
+async fn relay_outbox(lease: Lease) {
+    tracing::info!("this replica leads");
+    loop {
+        tokio::select! {
+            () = lease.stopping() => break,
+            message = shop::next_message() => tracing::info!(message, "relaying"), // your work
+        }
+    }
+}
+
+/// Serves until `stop` completes, and then shuts down within 30 seconds.
+async fn serve<F: Future>(
+    locks: &LockManager,
+    listener: TcpListener,
+    app: Router,
+    stop: F,
+) -> F::Output {
+    let (accepting, closed) = oneshot::channel::<()>();
+    let serving = axum::serve(listener, app).with_graceful_shutdown(async { _ = closed.await });
+    let mut server = JoinSet::from_iter([serving.into_future()]);
+    let outcome = stop.await;
+
+    // Drain the server first, because the requests that it has accepted still need locks.
+    drop(accepting);
+    _ = timeout(Duration::from_secs(5), server.join_next()).await;
+
+    // Now waiting calls get an error, and running functions may finish and send their responses.
+    let grace = Duration::from_secs(20);
+    _ = tokio::join!(locks.shutdown(grace), timeout(grace, server.join_next()));
+    outcome
+}
+
+fn sigterm() -> std::io::Result<impl Future> {
+    #[cfg(unix)]
+    let mut signals = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    #[cfg(windows)]
+    let mut signals = tokio::signal::windows::ctrl_shutdown()?;
+    Ok(async move { signals.recv().await })
+}
