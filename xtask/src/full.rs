@@ -30,6 +30,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("dashboard", dashboard),
     ("load", load),
     ("drill", drill),
+    ("replicas", replicas),
     ("simulation", simulation),
     ("new-seeds", new_seeds),
     ("faulty-stores", faulty_stores),
@@ -211,6 +212,14 @@ fn drill(run: &Run) {
     let build = "cargo build --workspace --all-features --example drill";
     if needs::provide(run, &["quick"]) && run.command("build of the drill", build) {
         run.command("drill", &format!("{} --quick", built("examples/drill")));
+    }
+}
+
+fn replicas(run: &Run) {
+    if needs::provide(run, &["redis", "postgres"]) {
+        let arguments = "--test replicas -- --test-threads 2 --show-output";
+        let line = format!("REPLICAS_FULL=true {ALL_FEATURES} {arguments}");
+        test_selection(run, "replicas", &line);
     }
 }
 

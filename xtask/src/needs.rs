@@ -79,6 +79,11 @@ const NEEDS: &[Need] = &[
         &["redis"],
         Debian(|| exists("/usr/lib/python3/dist-packages/redis")),
     ),
+    (
+        "python3-urllib3",
+        &["redis"],
+        Debian(|| exists("/usr/lib/python3/dist-packages/urllib3")),
+    ),
     ("valkey-server", &["redis"], Conda("9.1", "valkey-server")),
     ("redis-server", &["redis"], Conda("8", "redis-server")),
     (

@@ -52,7 +52,7 @@ const DEPEND_ON_FEATURES: &[&str] = &[
 const LEFT_OUT: &str = "\
 This was the quick tier. It left out:
   PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, TLS, Sentinel, Cluster and Redlock    cargo xtask test <store>
-  all of those, the command, the example service, clock faults, doc tests,
+  all of those, the command, the example services, clock faults, doc tests,
   the longest tests, the macros' shapes and messages, lints, older Rust, other systems
   and released programs                                                                 cargo xtask test all";
 
@@ -199,7 +199,7 @@ impl Phase {
     fn of(program: &Program) -> Phase {
         if program.is_unit || program.name == "year" {
             Phase::Computing
-        } else if ["portable", "service"].contains(&&*program.name) {
+        } else if ["portable", "replicas", "service"].contains(&&*program.name) {
             Phase::ShortLeases
         } else {
             Phase::Servers

@@ -1,0 +1,127 @@
+//! A round-robin load balancer with one request on each connection.
+//!
+//! It tries the next replica only if a replica hasn't read the request, so it never hides a failure
+//! of an accepted request.
+
+use std::io;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::sleep;
+
+const BAD_GATEWAY: &str =
+    "HTTP/1.1 502 Bad Gateway\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+
+#[derive(Default)]
+pub(crate) struct Balancer {
+    pub(crate) url: String,
+    replicas: [String; 2],
+    turn: AtomicUsize,
+    prefers_first: AtomicBool,
+    /// The path and the status of each request so far.
+    access_log: Mutex<Vec<(String, u16)>>,
+}
+
+impl Balancer {
+    /// Serves until the test's runtime ends.
+    pub(crate) async fn start(replicas: [String; 2]) -> Arc<Balancer> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let balancer = Arc::new(Balancer {
+            url: format!("http://{}", listener.local_addr().unwrap()),
+            replicas,
+            ..Balancer::default()
+        });
+
+        let shared = balancer.clone();
+        tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                tokio::spawn(shared.clone().serve(client));
+            }
+        });
+        balancer
+    }
+
+    /// Sends all further requests to the first replica, as long as it listens.
+    pub(crate) fn prefer_first(&self) {
+        self.prefers_first.store(true, Relaxed);
+    }
+
+    /// Returns the statuses of all responses for a path, in order.
+    pub(crate) fn statuses(&self, path: &str) -> Vec<u16> {
+        let log = self.access_log.lock().unwrap();
+        let entries = log.iter().filter(|(logged, _)| logged == path);
+        entries.map(|(_, status)| *status).collect()
+    }
+
+    async fn serve(self: Arc<Self>, mut client: TcpStream) -> io::Result<()> {
+        let request = read_request(&mut client).await?;
+        let response = self.forward(&request).await;
+
+        let path = request.split(' ').nth(1).unwrap().to_owned();
+        let status = response.split(' ').nth(1).unwrap().parse().unwrap();
+        self.access_log.lock().unwrap().push((path, status));
+        client.write_all(response.as_bytes()).await
+    }
+
+    async fn forward(&self, request: &str) -> String {
+        let first = if self.prefers_first.load(Relaxed) {
+            0
+        } else {
+            self.turn.fetch_add(1, Relaxed)
+        };
+
+        // In a rolling restart, the first replica may be back when the second one refuses.
+        for replica in self.replicas.iter().cycle().skip(first % 2).take(3) {
+            match exchange(replica, request).await {
+                Ok(response) if response.is_empty() => break,
+                Ok(response) => return response,
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
+                Err(error) => println!("{replica} hasn't read a request: {error}"),
+            }
+        }
+        BAD_GATEWAY.to_owned()
+    }
+}
+
+/// Reads a request, and adds `connection: close` to it.
+async fn read_request(client: &mut TcpStream) -> io::Result<String> {
+    let mut client = BufReader::new(client);
+    let mut request = String::new();
+    while !request.ends_with("\r\n\r\n") {
+        if client.read_line(&mut request).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+
+    let head = request.to_lowercase();
+    let length = head
+        .lines()
+        .find_map(|line| line.strip_prefix("content-length: "));
+    let length = length.map_or(0, |length| length.parse().unwrap());
+    client.take(length).read_to_string(&mut request).await?;
+    Ok(request.replacen("\r\n", "\r\nconnection: close\r\n", 1))
+}
+
+/// Returns a replica's response, which is empty if the replica has read the request and hung up.
+///
+/// An error means that the replica hasn't read the request, because the kernel resets a connection
+/// that is closed with unread data. That happens in the backlog of a listener that closes.
+async fn exchange(replica: &str, request: &str) -> io::Result<String> {
+    let mut stream = TcpStream::connect(replica).await?;
+    stream.write_all(request.as_bytes()).await?;
+
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    if response.is_empty() {
+        // The server shuts a socket down before it closes it, so a reset may still follow.
+        sleep(Duration::from_millis(250)).await;
+        if let Some(reset) = stream.take_error()? {
+            return Err(reset);
+        }
+    }
+    Ok(response)
+}

@@ -1,0 +1,112 @@
+//! Two replicas in one folder, with their store and their load balancer.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use harness::eventually::eventually;
+use harness::server::free_port;
+use tempfile::TempDir;
+
+use crate::balancer::Balancer;
+use crate::is_full;
+use crate::replica::{self, Replica};
+use crate::store::Store;
+use crate::traffic::client;
+
+pub(crate) struct Deployment {
+    pub(crate) replicas: [Replica; 2],
+    pub(crate) addresses: [String; 2],
+    pub(crate) balancer: Arc<Balancer>,
+    pub(crate) store: Store,
+    folder: TempDir,
+}
+
+impl Deployment {
+    /// Starts both replicas at once, and waits until their readiness probes pass.
+    pub(crate) async fn start(store: Store) -> Deployment {
+        let folder = tempfile::tempdir().unwrap();
+        let addresses = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+        let replicas = tokio::join!(
+            launch(folder.path(), &addresses[0], &store),
+            launch(folder.path(), &addresses[1], &store),
+        );
+
+        Deployment {
+            replicas: replicas.into(),
+            balancer: Balancer::start(addresses.clone()).await,
+            addresses,
+            store,
+            folder,
+        }
+    }
+
+    /// Replaces a replica that has ended.
+    pub(crate) async fn relaunch(&mut self, index: usize) {
+        self.replicas[index] =
+            launch(self.folder.path(), &self.addresses[index], &self.store).await;
+    }
+
+    pub(crate) fn log(&self) -> String {
+        replica::log(self.folder.path())
+    }
+
+    /// Returns how often a replica has become the leader.
+    pub(crate) fn elections(&self) -> usize {
+        self.log().matches("this replica leads").count()
+    }
+
+    /// Waits until the provider has charged an order. It answers the replica a second later.
+    pub(crate) async fn charged(&self, order: u64) {
+        eventually("the charge", async || {
+            self.charges().contains(&receipt(order))
+        })
+        .await;
+    }
+
+    pub(crate) fn assert_no_double_charge(&self) {
+        let mut seen = BTreeSet::new();
+        for charge in self.charges().lines() {
+            assert!(seen.insert(charge.to_owned()), "charged twice: {charge}");
+        }
+        println!("{} orders were charged, each once", seen.len());
+    }
+
+    fn charges(&self) -> String {
+        // The first charge creates the file.
+        fs::read_to_string(self.folder.path().join("target/charges.txt")).unwrap_or_default()
+    }
+}
+
+impl Drop for Deployment {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("the replicas printed:\n{}", self.log());
+        }
+    }
+}
+
+pub(crate) fn receipt(order: u64) -> String {
+    format!("order {order}: 1200 cents\n")
+}
+
+async fn launch(folder: &Path, address: &str, store: &Store) -> Replica {
+    let url = store.url();
+    let mut variables = vec![("ADDRESS", address), ("DISTLOCK_URL", &url)];
+    if !is_full() {
+        // A slow machine must not look like an outage.
+        variables.push(("DISTLOCK_TIMEOUT", "60"));
+    }
+    let replica = Replica::spawn(folder, &variables).await;
+
+    eventually("the readiness probe", async || {
+        let response = client()
+            .get(format!("http://{address}/health"))
+            .send()
+            .await;
+        response.is_ok_and(|response| response.status() == 200)
+    })
+    .await;
+    replica
+}

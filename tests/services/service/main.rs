@@ -1,0 +1,53 @@
+//! Runs `examples/service` as two replicas behind a load balancer, under steady requests.
+//!
+//! `REPLICAS_FULL=true` selects the full form. It has more restarts and a longer outage, and it
+//! asserts time limits, so it needs an idle machine. `--show-output` prints the measurements.
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "a panic is how a test says what broke"
+)]
+
+/// Defines a test on Redis and a test on PostgreSQL for each function.
+macro_rules! on_both_stores {
+    ($($test:ident),+ $(,)?) => {$(
+        mod $test {
+            #[tokio::test]
+            async fn redis() {
+                super::$test(crate::store::Store::redis().await).await;
+            }
+
+            #[tokio::test]
+            async fn postgres() {
+                super::$test(crate::store::Store::postgres().await).await;
+            }
+        }
+    )+};
+}
+
+mod balancer;
+mod clients;
+mod deployment;
+mod replica;
+mod store;
+mod traffic;
+
+mod retries;
+mod shutdown;
+mod startup;
+
+use std::time::Duration;
+
+fn is_full() -> bool {
+    std::env::var("REPLICAS_FULL").is_ok_and(|full| full == "true")
+}
+
+/// Prints a measured time. Only the full form fails if it exceeds the limit.
+fn check_time(what: &str, time: Duration, limit: Duration) {
+    println!("{what}: {time:.1?}");
+    assert!(
+        !is_full() || time <= limit,
+        "{what}: {time:?} exceeds {limit:?}"
+    );
+}

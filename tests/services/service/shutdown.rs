@@ -1,0 +1,113 @@
+//! SIGTERM fails no accepted request, and ends a replica in time.
+
+use std::time::{Duration, Instant};
+
+use harness::eventually::eventually;
+use tokio::net::TcpStream;
+use tokio::time::sleep;
+
+use crate::deployment::Deployment;
+use crate::replica::{OpenRequest, Replica};
+use crate::store::Store;
+use crate::traffic::{FIRST_ORDER, Traffic};
+use crate::{check_time, is_full};
+
+/// The time after which Kubernetes follows SIGTERM with SIGKILL.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+on_both_stores![
+    rolling_restarts_fail_no_request,
+    sigterm_ends_a_replica_in_an_outage,
+    sigterm_ends_a_replica_with_an_endless_stream,
+];
+
+async fn rolling_restarts_fail_no_request(store: Store) {
+    let mut deployment = Deployment::start(store).await;
+    let traffic = Traffic::start(&deployment);
+    eventually("a leader", async || deployment.elections() > 0).await;
+
+    let restarts = if is_full() { 12 } else { 2 };
+    for round in 0..restarts {
+        // A charge takes a second, so after this pause the replica has payments in every phase.
+        sleep(Duration::from_millis(1_200)).await;
+        restart(&mut deployment, round).await;
+    }
+    eventually("a new leader", async || deployment.elections() > 1).await;
+
+    let counts = traffic.stop().await;
+    assert!(
+        counts.keys().all(|(_, status)| *status == 200),
+        "{counts:?}"
+    );
+    assert_eq!(deployment.store.doubts().await, []);
+    deployment.assert_no_double_charge();
+
+    let log = deployment.log();
+    let warnings: Vec<_> = log
+        .lines()
+        .filter(|line| !line.contains(" INFO "))
+        .collect();
+    assert!(warnings.is_empty(), "{warnings:#?}");
+}
+
+/// Restarts a replica that has accepted a request, which asks for its lock only after SIGTERM.
+async fn restart(deployment: &mut Deployment, round: usize) {
+    let index = round % 2;
+    let address = &deployment.addresses[index];
+    let request = OpenRequest::to(address).await;
+
+    let finish_request = async {
+        let is_closed = async || TcpStream::connect(address).await.is_err();
+        eventually("the listener to close", is_closed).await;
+        request.finish(&format!("evt_{round}")).await
+    };
+    let shutdown = terminate(&mut deployment.replicas[index], "shutdown");
+    let ((), response) = tokio::join!(shutdown, finish_request);
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+
+    deployment.relaunch(index).await;
+}
+
+async fn sigterm_ends_a_replica_in_an_outage(store: Store) {
+    let mut deployment = Deployment::start(store).await;
+    let traffic = Traffic::start(&deployment);
+    let _stream = OpenRequest::to(&deployment.addresses[1]).await;
+    deployment.charged(FIRST_ORDER + 10).await;
+
+    deployment.store.kill();
+    let [first, second] = &mut deployment.replicas;
+    tokio::join!(
+        terminate(first, "shutdown in an outage"),
+        terminate(second, "shutdown in an outage, with an endless stream"),
+        traffic.stop(),
+    );
+}
+
+async fn sigterm_ends_a_replica_with_an_endless_stream(store: Store) {
+    let mut deployment = Deployment::start(store).await;
+    let traffic = Traffic::start(&deployment);
+    let _stream = OpenRequest::to(&deployment.addresses[0]).await;
+    deployment.charged(FIRST_ORDER + 10).await;
+
+    terminate(
+        &mut deployment.replicas[0],
+        "shutdown with an endless stream",
+    )
+    .await;
+
+    let counts = traffic.stop().await;
+    assert!(
+        counts.keys().all(|(_, status)| *status == 200),
+        "{counts:?}"
+    );
+    assert_eq!(deployment.store.doubts().await, []);
+}
+
+async fn terminate(replica: &mut Replica, what: &str) {
+    let begin = Instant::now();
+    replica.terminate();
+
+    let status = replica.ended().await;
+    assert!(status.success(), "{what}: {status}");
+    check_time(what, begin.elapsed(), GRACE_PERIOD);
+}

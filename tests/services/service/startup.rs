@@ -1,0 +1,59 @@
+//! The service starts while its store is down, but not without a store's URL.
+
+use std::time::{Duration, Instant};
+
+use harness::eventually::eventually;
+
+use crate::deployment::Deployment;
+use crate::replica::{self, Replica};
+use crate::store::Store;
+use crate::traffic::client;
+use crate::{check_time, clients};
+
+on_both_stores![replicas_start_in_an_outage];
+
+async fn replicas_start_in_an_outage(store: Store) {
+    store.kill();
+    let deployment = Deployment::start(store).await;
+    let payments = clients::start(&deployment);
+    let url = format!("{}/health/store", deployment.balancer.url);
+    let ping = async || client().get(&url).send().await.unwrap().status();
+    assert_eq!(ping().await, 503);
+
+    deployment.store.relaunch().await;
+    let returned = Instant::now();
+    for payment in payments {
+        let paid = payment.paid(&deployment).await;
+        let what = format!("{}, after the store's start", paid.summary);
+        check_time(
+            &what,
+            paid.at.saturating_duration_since(returned),
+            Duration::from_secs(10),
+        );
+    }
+
+    eventually("a healthy store", async || ping().await == 200).await;
+    eventually("a leader", async || deployment.elections() > 0).await;
+    deployment.assert_no_double_charge();
+}
+
+#[tokio::test]
+async fn a_url_is_required_outside_of_cargo_run() {
+    assert_refuses(&[]).await;
+}
+
+#[tokio::test]
+async fn a_url_is_required_with_an_address() {
+    assert_refuses(&[("CARGO", "cargo"), ("ADDRESS", "127.0.0.1:0")]).await;
+}
+
+async fn assert_refuses(variables: &[(&str, &str)]) {
+    let folder = tempfile::tempdir().unwrap();
+    let status = Replica::spawn(folder.path(), variables).await.ended().await;
+
+    let log = replica::log(folder.path());
+    assert!(
+        !status.success() && log.contains("DISTLOCK_URL"),
+        "{status}: {log}"
+    );
+}
