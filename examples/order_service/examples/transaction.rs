@@ -51,8 +51,11 @@ pub(crate) async fn tap_three_times(url: &str) -> Result<[String; 3], Failure> {
         .execute(&database)
         .await?;
 
-    let locks = LockManager::connect(url).await?;
-    locks.migrate().await?;
+    let locks = LockManager::builder()
+        .url(url)
+        .migrate(true)
+        .build()
+        .await?;
 
     // This example has no login. Your scope is the id of the authenticated customer.
     let once = IdempotencyLayer::new(locks.clone(), "api", |_| Some("anonymous".to_owned()));

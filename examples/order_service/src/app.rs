@@ -104,9 +104,7 @@ async fn locks(config: &ServeConfig) -> Result<LockManager, Failure> {
         builder = builder.owner(owner);
     }
 
-    let locks = builder.build().await?;
-    locks.migrate().await?;
-    Ok(locks)
+    Ok(builder.migrate(true).build().await?)
 }
 
 fn warn_of_gaps(config: &ServeConfig) {

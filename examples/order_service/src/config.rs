@@ -32,8 +32,9 @@ pub struct ServeConfig {
     /// `sqlite:FILE` or `postgres://..`.
     #[arg(long, env = "DATABASE_URL", default_value = "sqlite:orders.db")]
     pub database: String,
-    /// The store of the locks, such as `redis://127.0.0.1` or `postgres://..`. It has to keep its
-    /// data over a restart. Default: the folder `orders.db.locks`, for instances on one machine.
+    /// The store of the locks, such as `redis://127.0.0.1?prefix=orders-prod:` or `postgres://..`.
+    /// It has to keep its data over a restart. Default: the folder `orders.db.locks`, for instances
+    /// on one machine.
     #[arg(long, env = "DISTLOCK_URL")]
     pub locks: Option<String>,
     /// The payment provider.
@@ -59,7 +60,7 @@ pub struct ServeConfig {
     /// How often the reconciliation runs, on one of all instances. `24h` means at midnight of UTC.
     #[arg(long, env = "RECONCILE_EVERY", default_value = "24h", value_parser = some_time)]
     pub reconcile_every: Duration,
-    /// The name that others read when this instance holds a lock.
+    /// The name that others read when this instance holds a lock. Give each instance its own.
     #[arg(long, env = "OWNER")]
     pub owner: Option<String>,
 }

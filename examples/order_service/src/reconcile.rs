@@ -70,34 +70,25 @@ pub async fn reconcile(app: &Arc<App>) -> Result<Report, Error> {
     report.compare(paid, app.provider.charges().await?);
 
     for doubt in app.locks.doubts("order:").await? {
-        let Some(order) = order_of(&doubt.key) else {
+        let Some(order) = doubt.key_part::<Uuid>("order:<order>", "order") else {
             tracing::warn!(doubt.key, "this is no payment's key, so it stays in doubt");
             report.unsettled += 1;
             continue;
         };
 
-        match app.recover_payment(&order, &doubt).await {
+        match app.recover_payment(&order.to_string(), &doubt).await {
             Ok(Recovery::Found(_) | Recovery::NotDone) => report.settled += 1,
             Ok(Recovery::TooEarly { .. }) => report.unsettled += 1,
             // A retry or an operator has resolved the order since it was listed.
             Ok(_) => {}
             Err(why) => {
-                tracing::info!(order, error = %why, "not settled yet");
+                tracing::info!(%order, error = %why, "not settled yet");
                 report.unsettled += 1;
             }
         }
     }
 
     Ok(report)
-}
-
-/// Returns the order whose payment has this key.
-fn order_of(key: &str) -> Option<String> {
-    let order: Uuid = key.strip_prefix("order:")?.parse().ok()?;
-
-    // With the same template as `charge_once`, the right id gives the same key again.
-    let rebuilt = distlock::key!("order:<order>").ok()?;
-    (rebuilt.as_str() == key).then(|| order.to_string())
 }
 
 impl Report {

@@ -4,7 +4,6 @@ mod handlers;
 mod read;
 
 use std::future::IntoFuture;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +16,8 @@ use distlock::http::{FinishLayer, IdempotencyLayer};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::Failure;
 use crate::app::{self, App};
@@ -24,14 +25,18 @@ use crate::config::{Protection, ServeConfig};
 use crate::error::Error;
 use crate::{observe, reconcile};
 
+/// The time at shutdown in which accepted requests can still acquire locks.
+const DRAIN: Duration = Duration::from_secs(5);
+
 /// The time that the last payment gets at shutdown to save its outcome.
 const AFTER_THE_LAST_PAYMENT: Duration = Duration::from_secs(5);
 
 /// Serves until SIGINT or SIGTERM. Prints `listening on http://..` first.
 ///
-/// After the signal, the server accepts no more connections. Payments in progress get the
-/// provider's timeout to finish, and requests that wait for a lock get 503. A few seconds after
-/// that timeout, this function returns even if clients are still connected.
+/// After the signal, the server accepts no more connections, and drains for up to five seconds.
+/// Then requests that wait for a lock get 503, and payments in progress get the provider's timeout
+/// to finish. A few seconds after that timeout, this function returns even if clients are still
+/// connected.
 ///
 /// # Errors
 ///
@@ -45,20 +50,19 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
     let app = Arc::new(App::connect(config).await?);
     println!("listening on http://{}", listener.local_addr()?);
 
-    tokio::spawn(reconcile::nightly(app.clone()));
+    app.locks.spawn_job(reconcile::nightly(app.clone()));
 
     let (tell, told) = oneshot::channel::<()>();
     let server = axum::serve(listener, router(app.clone())).with_graceful_shutdown(async move {
         // Dropping the sender starts the shutdown, so an error is expected here.
         let _ = told.await;
     });
-    let mut server = pin!(server.into_future());
-    tokio::select! {
-        outcome = &mut server => return Ok(outcome?),
-        () = told_to_end() => {}
-    }
+    let mut server = JoinSet::from_iter([server.into_future()]);
+    told_to_end().await;
 
+    // Drain the server first, because the requests that it has accepted still need locks.
     drop(tell);
+    _ = timeout(DRAIN, server.join_next()).await;
 
     // The shutdown has a timeout, because a client that sends half a request would block it.
     let patience = app
@@ -66,15 +70,14 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
         .provider_timeout
         .saturating_add(AFTER_THE_LAST_PAYMENT);
     let (outcome, ()) = tokio::join!(
-        tokio::time::timeout(patience, server),
+        timeout(patience, server.join_next()),
         app.locks.shutdown(app.config.provider_timeout)
     );
 
-    let Ok(outcome) = outcome else {
+    if outcome.is_err() {
         tracing::warn!("somebody is still connected");
-        return Ok(());
-    };
-    Ok(outcome?)
+    }
+    Ok(())
 }
 
 /// Returns the router with all routes.

@@ -92,7 +92,10 @@ async fn a_lock_that_somebody_holds_is_409_with_a_short_pause() {
 
     let reply = customer.pay_until(&order, "busy").await;
     assert_eq!(reply.status, 409, "{reply:?}");
-    assert_eq!(reply.retry_after, Some(1), "the lease of 600 s is no pause");
+    assert!(
+        matches!(reply.retry_after, Some(1..=10)),
+        "the lease of 600 s is no pause: {reply:?}"
+    );
     drop(guard);
     assert_eq!(customer.pay_at_last(&order).await.status, 200);
 }

@@ -1,7 +1,8 @@
 //! An instance is killed while the provider is being asked.
 
 use futures_util::future::join_all;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 use crate::harness::{Customer, Kind, Process, World, eventually, is_asked_for};
 
@@ -52,6 +53,37 @@ async fn an_instance_that_is_told_to_end_finishes_its_payment() {
     assert_eq!(other.pay(&order).await.body, reply.body);
 }
 
+#[tokio::test]
+async fn an_accepted_request_gets_its_lock_after_sigterm() {
+    let world = World::new(Kind::Local, "--delay 1ms --failure-rate 0").await;
+    let customer = world.serve("").await;
+    let order = customer.order(1_200).await;
+    let address = customer.service.url.trim_start_matches("http://");
+
+    let body = r#"{"amount": 1200}"#;
+    let head = format!(
+        "POST /orders/{order}/pay HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n\
+         Content-Length: {}\r\nExpect: 100-continue\r\n\r\n",
+        body.len()
+    );
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    stream.write_all(head.as_bytes()).await.unwrap();
+    // The server sends `100 Continue` when the handler begins to read the body.
+    stream.peek(&mut [0]).await.unwrap();
+
+    let mut response = String::new();
+    let finish_request = async {
+        eventually("the listener closes", async || {
+            TcpStream::connect(address).await.err()
+        })
+        .await;
+        stream.write_all(body.as_bytes()).await.unwrap();
+        stream.read_to_string(&mut response).await.unwrap();
+    };
+    tokio::join!(customer.service.terminate(), finish_request);
+    assert!(response.contains("HTTP/1.1 200"), "{response}");
+}
+
 /// A client that never ends its request holds it up no longer than a provider that never ends its
 /// answer.
 #[tokio::test]
@@ -59,7 +91,7 @@ async fn an_instance_that_is_told_to_end_waits_for_no_half_request() {
     let world = World::new(Kind::Local, PROVIDER).await;
     let customer = world.serve("--provider-timeout 100ms").await;
     let address = customer.service.url.trim_start_matches("http://");
-    let mut half = tokio::net::TcpStream::connect(address).await.unwrap();
+    let mut half = TcpStream::connect(address).await.unwrap();
     half.write_all(b"POST /orders HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n")
         .await
         .unwrap();
