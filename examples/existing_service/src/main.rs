@@ -15,7 +15,7 @@ use existing_service::error::respond;
 use existing_service::shop::Shop;
 use existing_service::{after, before};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(io::stderr).init();
@@ -57,11 +57,13 @@ async fn serve_after(listener: TcpListener, redis_url: String) -> Result<(), Box
     let mut sigterm = signal(SignalKind::terminate())?;
     let stop = async move {
         sigterm.recv().await;
+        // Accepted requests still need locks, and the load balancer may send a few more.
+        sleep(Duration::from_secs(5)).await;
         // The workers still run, so their functions can finish. The server stops after this.
         locks.shutdown(Duration::from_secs(20)).await;
     };
     let server = HttpServer::new(app).shutdown_signal(stop);
-    server.listen(listener)?.run().await?;
+    server.shutdown_timeout(1).listen(listener)?.run().await?;
     Ok(())
 }
 

@@ -1,4 +1,6 @@
-//! SIGTERM lets a payment finish whose request has ended.
+//! SIGTERM lets requests drain, and lets a payment finish whose request has ended.
+
+use std::time::Duration;
 
 use harness::eventually::eventually;
 use harness::server::Server;
@@ -6,6 +8,18 @@ use reqwest::StatusCode;
 
 use crate::BARE;
 use crate::replica::{Replica, post};
+
+#[tokio::test]
+async fn a_request_gets_its_lock_just_after_sigterm() {
+    let redis = Server::start().await;
+    let replica = Replica::start("after", &redis, BARE).await;
+
+    replica.terminate();
+    // Nothing shows that the replica has handled the signal, so give it a moment.
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    assert_eq!(post(&replica.url, "/orders/7/ship").await.0, StatusCode::OK);
+    replica.ended().await;
+}
 
 #[tokio::test]
 async fn sigterm_lets_a_detached_payment_finish() {
