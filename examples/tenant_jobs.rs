@@ -26,7 +26,7 @@ async fn main() -> Result<(), Error> {
     follow_table(&locks).await
 }
 
-#[scheduled(key = "report:<tenant>", every = period, due = due, max_hold = "10m")]
+#[scheduled(key = "report:<tenant>", every = period, due = due, ttl = "1m", max_hold = "10m")]
 async fn report(tenant: u64, period: Duration) -> Result<(), Error> {
     // This replica may not know yet that the tenant has left.
     if database::is_active(tenant)? {
@@ -36,14 +36,18 @@ async fn report(tenant: u64, period: Duration) -> Result<(), Error> {
 }
 
 async fn follow_table(locks: &LockManager) -> Result<(), Error> {
-    // A tenant may have left while no replica ran. Listing reads every job, so do it only once.
-    let mut known = HashSet::new();
-    for job in locks.jobs("report:").await? {
-        known.extend(job.key.trim_start_matches("report:").parse::<u64>());
-    }
-
     let mut running = Table::new();
+    let mut known = HashSet::new();
+    let mut has_listed = false;
+
     while locks.sleep(Duration::from_secs(1)).await.is_ok() {
+        // A tenant may have left while no replica ran. Listing reads every job, so do it only once.
+        if !has_listed && let Ok(jobs) = locks.jobs("report:").await {
+            let tenants = jobs.iter().map(|job| job.key.trim_start_matches("report:"));
+            known.extend(tenants.flat_map(str::parse::<u64>));
+            has_listed = true;
+        }
+
         let table = match database::read_table() {
             Ok(table) => table,
             Err(error) => {

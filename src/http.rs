@@ -188,7 +188,7 @@ impl IdempotencyLayer {
 
     /// Turns on [`at_most_once`](Self::at_most_once), and sets which unsaved responses prove that
     /// the handler has had no effect. After these, a retry runs it again. By default they are 4xx,
-    /// except the timeouts 408 and 499.
+    /// except the timeouts 408 and 499, and a [`LockError`] that the handler has returned.
     pub fn definite(
         self,
         is_definite: impl Fn(&response::Parts) -> bool + Send + Sync + 'static,
@@ -310,6 +310,11 @@ fn is_final(response: &response::Parts) -> bool {
 
 /// The default of `definite`: any 4xx but the timeouts 408 and 499.
 fn is_refusal(response: &response::Parts) -> bool {
+    // A handler may pass on an inner lock's error with `?` after it has done a part of its work.
+    if response.extensions.get::<Arc<LockError>>().is_some() {
+        return false;
+    }
+
     response.status.is_client_error() && !matches!(response.status.as_u16(), 408 | 499)
 }
 

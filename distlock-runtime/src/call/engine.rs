@@ -15,6 +15,7 @@
 #[cfg(feature = "idempotent")]
 mod conflicts;
 mod busy_keys;
+mod failure_streak;
 pub(super) mod holders;
 
 use std::any::Any;
@@ -30,6 +31,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use self::busy_keys::BusyKeys;
+use self::failure_streak::FailureStreak;
 use self::holders::Guards;
 use super::acquire::own_transaction::KeptLocks;
 use super::nested::order::LockOrder;
@@ -76,6 +78,7 @@ pub(crate) struct Engine {
     pub(crate) order: LockOrder,
     pub(super) kept_locks: KeptLocks,
     pub(super) busy_keys: BusyKeys,
+    pub(super) failure_streak: FailureStreak,
     #[cfg(feature = "idempotent")]
     conflicts: conflicts::Conflicts,
     /// For the text of each mark in doubt, when this lock manager first read it.
@@ -126,6 +129,7 @@ impl Engine {
             order: LockOrder::default(),
             kept_locks: KeptLocks::default(),
             busy_keys: BusyKeys::default(),
+            failure_streak: FailureStreak::default(),
             #[cfg(feature = "idempotent")]
             conflicts: conflicts::Conflicts::default(),
             #[cfg(feature = "idempotent")]
@@ -184,7 +188,8 @@ impl Engine {
     }
 
     fn outage_pause(&self) -> RetryPause {
-        RetryPause::for_age(self.admission().breaker.outage_age())
+        let outage = self.admission().breaker.outage_age();
+        RetryPause::for_age(outage.max(self.failure_streak.extend()))
     }
 
     pub(crate) fn admission(&self) -> &Arc<Admission> {

@@ -61,8 +61,8 @@ impl Engine {
         request: &Request,
         purpose: Purpose,
     ) -> Result<Option<String>, StoreError> {
-        let _permit = self.admit(request, purpose).await?;
         self.admission().preflight.migrated().await?;
+        let _permit = self.admit(request, purpose).await?;
         self.store.result(value_lock(request)).await
     }
 

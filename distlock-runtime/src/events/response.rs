@@ -2,6 +2,7 @@
 //!
 //! The bodies are problem details of RFC 9457. They are constant, so they leak no host, key or customer.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum_core::response::{IntoResponse, Response};
@@ -19,7 +20,8 @@ static HIDES_KEYS: AtomicBool = AtomicBool::new(false);
 
 /// Answers with the error's [status](LockError::http_status) and
 /// [`Retry-After`](LockError::retry_after), as `http::IdempotencyLayer` does. The body is
-/// `application/problem+json`, and shows no key or host.
+/// `application/problem+json`, and shows no key or host. Middleware finds the error in the
+/// response's extensions, as an `Arc<LockError>`.
 ///
 /// The cause is logged: as an error if it is a mistake in the program, and otherwise at info level.
 impl IntoResponse for LockError {
@@ -35,13 +37,10 @@ impl IntoResponse for LockError {
         let pause = self
             .retry_after()
             .map(|pause| [(RETRY_AFTER, pause.as_secs())]);
-        (
-            status,
-            [(CONTENT_TYPE, "application/problem+json")],
-            pause,
-            body,
-        )
-            .into_response()
+        let content_type = [(CONTENT_TYPE, "application/problem+json")];
+        let mut response = (status, content_type, pause, body).into_response();
+        response.extensions_mut().insert(Arc::new(self));
+        response
     }
 }
 

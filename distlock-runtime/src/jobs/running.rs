@@ -63,7 +63,7 @@ impl LockManager {
     /// [`spawn_job`](Self::spawn_job), because a task of `tokio::spawn` counts only once it has begun.
     ///
     /// A run in progress finishes, and then the job's future returns `Ok(())`. This method doesn't
-    /// wait for that run, so a job can stop itself. The key can be scheduled again at once, also with
+    /// wait for that run, so a job can stop itself. The key can be scheduled again once this has returned, also with
     /// another schedule, and the new job's runs wait for the old one's.
     ///
     /// Other replicas go on. To remove the job for good, call this and then [`forget`](Self::forget) on
@@ -115,17 +115,19 @@ impl LockManager {
         let has_starting_jobs = !self.engine.starting_jobs.is_closed();
         let mut had_job = stop_all();
 
+        // The waits are bounded, because the store may be down, the job's runtime may be blocked, or the
+        // caller may be the very task that polls the job.
+        let deadline = Time::after(PATIENCE);
+
         // A task doesn't tell its key before its first poll. Yielding lets a task begin that the caller
         // has just passed to `tokio::spawn` on its own thread.
         if has_starting_jobs || !had_job {
             tokio::task::yield_now().await;
-            self.engine.starting_jobs.closed().await;
+            let all_begun = self.engine.starting_jobs.closed();
+            let _ = self.engine.until(deadline, all_begun).await;
             had_job |= stop_all();
         }
 
-        // The wait is bounded, because the store may be down, or the caller may be the very task
-        // that polls the job.
-        let deadline = Time::after(PATIENCE);
         for job in self.instances(&key) {
             let _ = self.engine.until(deadline, job.stop.changes_ended()).await;
         }

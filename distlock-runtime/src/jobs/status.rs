@@ -184,7 +184,7 @@ impl LockManager {
             .list_results(prefix, LISTED, PATIENCE)
             .try_concat()
             .await
-            .map_err(|source| LockError::store("list the jobs", source))?;
+            .map_err(|source| self.engine.store_error("list the jobs", 1, source))?;
 
         for key in &mut keys {
             key.truncate(key.trim_end_matches(LISTED).len());

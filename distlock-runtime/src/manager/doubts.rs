@@ -40,7 +40,7 @@ impl LockManager {
         self.engine
             .doubts(prefix, self.operator_timeout())
             .await
-            .map_err(|source| LockError::store("list the keys in doubt", source))
+            .map_err(|source| self.engine.store_error("list the keys in doubt", 1, source))
     }
 
     /// Tells who has left `key` in doubt, and when. Returns `None` if the key has a result, if its
@@ -56,7 +56,10 @@ impl LockManager {
         self.engine
             .doubt(&key, self.operator_timeout())
             .await
-            .map_err(|source| LockError::store(format!("read the mark of `{key}`"), source))
+            .map_err(|source| {
+                self.engine
+                    .store_error(format!("read the mark of `{key}`"), 1, source)
+            })
     }
 
     /// Ends a doubt as the function's `recover` would, but never runs the function. Use it for work

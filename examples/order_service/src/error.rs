@@ -71,9 +71,8 @@ impl Error {
         match self {
             Error::Lock(LockError::Busy { .. }) => "busy",
             Error::Lock(LockError::Lost { .. }) => "lost",
-            Error::Lock(LockError::DifferentRequest { .. }) | Error::DifferentRequest => {
-                "different_request"
-            }
+            Error::Lock(error) if error.http_status() == 422 => "different_request",
+            Error::DifferentRequest => "different_request",
             Error::Lock(LockError::InDoubt { .. }) => "in_doubt",
             Error::Lock(_) => "lock",
             Error::Late => "late",
@@ -124,7 +123,7 @@ impl Error {
             Error::Lock(LockError::InvalidKey { .. }) => {
                 "a value in the request is empty or too long".to_owned()
             }
-            Error::Lock(LockError::DifferentRequest { .. }) => Error::DifferentRequest.to_string(),
+            Error::Lock(error) if error.http_status() == 422 => Error::DifferentRequest.to_string(),
             Error::NoAnswer(_) => "the payment provider didn't answer".to_owned(),
             Error::Lock(_) | Error::Provider(_) | Error::Store(_) | Error::Redis(_) => {
                 "this can't be done at the moment; try again later".to_owned()

@@ -30,7 +30,8 @@ async fn main() -> anyhow::Result<()> {
     tracing::info!("listening on {}", listener.local_addr()?);
 
     let job = locks.spawn_job(reconcile(locks.clone()));
-    let leader = tokio::spawn(locks.lock("outbox").lead(relay_outbox));
+    let outbox = locks.lock("outbox").ttl(Duration::from_secs(30));
+    let leader = tokio::spawn(outbox.lead(relay_outbox));
 
     // If the job or the leader ends, shut down as after SIGTERM, and let the platform restart us.
     let stop = async {
@@ -113,10 +114,11 @@ async fn pay(order: u64, cents: u64) -> Result<String, PayError> {
 }
 
 /// Looks for the charges of interrupted payments that nobody has retried.
-#[scheduled(key = "reconcile", every = "1h", max_hold = "30m")]
+#[scheduled(key = "reconcile", every = "1h", ttl = "1m", max_hold = "30m")]
 async fn reconcile(locks: LockManager) -> Result<(), LockError> {
     for doubt in locks.doubts("order:").await? {
-        let Some(order) = doubt.key_part("order:<order>", "order") else {
+        // As a `String`, the id would also match another function's key, such as `order:4:refund`.
+        let Some(order) = doubt.key_part::<u64>("order:<order>", "order") else {
             tracing::warn!(doubt.key, "this is no payment's key, so it stays in doubt");
             continue;
         };

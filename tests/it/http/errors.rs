@@ -2,9 +2,14 @@
 
 use std::time::Duration;
 
+use axum::Router;
 use axum::body::to_bytes;
+use axum::http::Request;
 use axum::response::IntoResponse;
+use axum::routing::post;
+use distlock::http::IdempotencyLayer;
 use distlock::{LockError, LockManager, once};
+use tower::ServiceExt;
 use tracing::Level;
 
 use crate::events::{listen, seen_with};
@@ -86,4 +91,25 @@ async fn a_moved_function_is_the_mistake_of_the_server() {
         assert_eq!(answer(other_amount).await, "422 urn:distlock:key-reused");
     }
     assert_eq!(seen_with(Level::ERROR, "different_request").len(), 2);
+}
+
+#[tokio::test]
+async fn an_inner_busy_lock_repeats_no_handler_under_at_most_once() {
+    let locks = LockManager::in_memory();
+    let _held = locks.lock("mail").acquire().await.unwrap();
+
+    let layer = IdempotencyLayer::new(locks.clone(), "api", |_| Some("customer".to_owned()));
+    let handler = move || async move { locks.lock("mail").acquire().await.map(drop) };
+    let app = Router::new()
+        .route("/", post(handler))
+        .layer(layer.at_most_once(true));
+
+    // The second request finds its key in doubt.
+    for status in [409, 500] {
+        let request = Request::post("/")
+            .header("Idempotency-Key", "k")
+            .body(String::new());
+        let response = app.clone().oneshot(request.unwrap()).await.unwrap();
+        assert_eq!(response.status(), status);
+    }
 }

@@ -181,6 +181,9 @@ impl Claim {
             .admission()
             .breaker
             .record(&self.acquisition.request.keys, answer.as_ref().err());
+        if answer.is_ok() {
+            self.engine.failure_streak.end();
+        }
 
         let refused = match granted(answer) {
             Ok(grant) => {

@@ -16,9 +16,9 @@ use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::store::Refusal;
 
-/// The longest time between two refused calls that count as one busy period. A client that alternates
+/// The longest time between two errors that count as one problem. A client that alternates
 /// between two replicas is back after two pauses of up to 10 s.
-const MAX_GAP: Duration = Duration::from_secs(25);
+pub(super) const MAX_GAP: Duration = Duration::from_secs(25);
 
 /// The number of busy periods that a lock manager remembers.
 const MAX_PERIODS: usize = 4_096;

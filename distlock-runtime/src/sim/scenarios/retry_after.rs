@@ -39,6 +39,23 @@ fn the_pause_grows_with_an_outage_and_ends_with_it() {
 }
 
 #[test]
+fn the_pause_grows_although_pings_succeed() {
+    scenario(async |locks, store| {
+        let replicas = [locks];
+        store.fail(u32::MAX);
+        let recovery = async {
+            sleep(ms(30_000)).await;
+            store.fail(0);
+        };
+        let (pauses, ()) = tokio::join!(pauses_until_granted(&replicas), recovery);
+        assert!(pauses[0] == 1 && pauses.len() <= 8, "{pauses:?}");
+
+        store.fail(1);
+        assert_eq!(pauses_until_granted(&replicas).await, [1]);
+    });
+}
+
+#[test]
 fn eight_retries_outlast_a_holder_on_two_replicas() {
     for is_renewed in [false, true] {
         scenario(async |holder, store| {
