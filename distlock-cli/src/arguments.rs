@@ -106,7 +106,7 @@ pub(crate) enum Command {
     Status {
         /// With a key, this is the same as `show`
         key: Option<String>,
-        /// Shows the screen again every two seconds
+        /// Shows the screen again every two seconds, or less often if that is slow
         #[arg(long, short)]
         watch: bool,
         /// With a key: also prints the saved result
@@ -122,7 +122,7 @@ pub(crate) enum Command {
         /// Only keys that begin with this text. It is no pattern
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
-        /// Lists them again every two seconds
+        /// Lists them again every two seconds, or less often if that is slow
         #[arg(long, short)]
         watch: bool,
         /// Lists the keys in doubt instead: their work has begun, and has ended without a result
@@ -142,7 +142,7 @@ pub(crate) enum Command {
         /// Also prints the saved result, which may contain personal data
         #[arg(long)]
         result: bool,
-        /// Shows the key again every two seconds
+        /// Shows the key again every two seconds, or less often if that is slow
         #[arg(long, short)]
         watch: bool,
     },

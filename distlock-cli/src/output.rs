@@ -3,13 +3,13 @@
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
 use tabwriter::TabWriter;
 
 use crate::escape::{escaped, printable};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{Failure, Outcome, note};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -65,14 +65,27 @@ impl Output {
 /// printing fails or the arguments are wrong.
 pub(crate) async fn watch(subcommand: impl AsyncFn() -> Outcome) -> Outcome {
     loop {
+        let begin = Instant::now();
         match subcommand().await {
             Err(failure) if failure.is_of_store => _ = failure.report(),
             Err(failure) => return Err(failure),
             Ok(_) => {}
         }
 
-        tokio::time::sleep(WATCH_INTERVAL).await;
+        let pause = pause_after(begin.elapsed());
+        if pause > WATCH_INTERVAL {
+            let pause = brief(pause);
+            note(&format!(
+                "the next round is in {pause}, to limit the load on the store"
+            ));
+        }
+        tokio::time::sleep(pause).await;
     }
+}
+
+/// Returns the pause after a round, so that a watch takes at most a tenth of the server's time.
+fn pause_after(round: Duration) -> Duration {
+    WATCH_INTERVAL.max(round.saturating_mul(9))
 }
 
 /// Writes to standard output. Unlike `print!`, it doesn't panic on a closed pipe.
@@ -159,6 +172,12 @@ pub(crate) fn brief(time: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_slow_round_stretches_the_pause() {
+        let pauses = [1, 200, 5_000].map(|millis| pause_after(Duration::from_millis(millis)));
+        assert_eq!(pauses, [2, 2, 45].map(Duration::from_secs));
+    }
 
     #[test]
     fn a_cell_stays_in_its_column() {

@@ -4,7 +4,7 @@ mod text;
 
 use std::time::SystemTime;
 
-use distlock::{Doubt, JobStatus, LockManager, LockStatus};
+use distlock::{Doubt, JobStatus, LockError, LockManager, LockStatus};
 use serde_json::{Value, json};
 
 use crate::failure::{Failure, NEGATIVE, Outcome};
@@ -15,6 +15,7 @@ use crate::{jobs, locks};
 const LONGEST_HOLDS: usize = 5;
 
 /// What a store has at one moment.
+#[derive(Default)]
 struct Overview {
     /// The number of held locks, and of those that have a waiter.
     held: usize,
@@ -42,33 +43,44 @@ pub(crate) async fn status(target: &Target) -> Outcome {
 
 impl Overview {
     async fn read(locks: &LockManager) -> Result<Overview, Failure> {
-        let (doubts, jobs) = if locks::saves_results(locks) {
-            (locks.doubts("").await?, locks.jobs("").await?)
-        } else {
-            (Vec::new(), Vec::new())
+        let mut overview = Overview::default();
+        let records = async {
+            if locks::saves_results(locks) {
+                tokio::join!(locks.doubts(""), locks.jobs(""))
+            } else {
+                (Ok(Vec::new()), Ok(Vec::new()))
+            }
         };
 
-        let mut overview = Overview {
-            held: 0,
-            contended: 0,
-            longest: Vec::new(),
-            doubts,
-            jobs,
-        };
+        // On Redis, listings that begin together share one scan.
+        let ((doubts, jobs), possible_runs) = tokio::join!(records, overview.count_locks(locks));
+        overview.doubts = doubts?;
+        overview.jobs = jobs?;
 
-        // The list may be huge, so only the longest holds are kept.
-        let mut list = locks.list("");
-        while let Some(lock) = list.next_lock().await? {
-            overview.count(lock);
+        for lock in possible_runs? {
+            if !overview.is_lock_of_run(&lock.key) {
+                overview.count(lock);
+            }
         }
         Ok(overview)
     }
 
-    fn count(&mut self, lock: LockStatus) {
-        if self.is_lock_of_run(&lock.key) {
-            return;
+    /// Counts the locks, except those that may belong to the run of a job. Returns those.
+    async fn count_locks(&mut self, locks: &LockManager) -> Result<Vec<LockStatus>, LockError> {
+        let mut possible_runs = Vec::new();
+        let mut list = locks.list("");
+        while let Some(lock) = list.next_lock().await? {
+            if job_of_run(&lock.key).is_some() {
+                possible_runs.push(lock);
+            } else {
+                self.count(lock);
+            }
         }
+        Ok(possible_runs)
+    }
 
+    /// Counts a lock. The list may be huge, so only the longest holds are kept.
+    fn count(&mut self, lock: LockStatus) {
         self.held += 1;
         self.contended += usize::from(!lock.waiters.is_empty());
 
@@ -81,13 +93,11 @@ impl Overview {
         self.longest.truncate(LONGEST_HOLDS);
     }
 
-    /// Returns whether `key` is `<job>@<due time>`. A run holds that beside the job's own key.
+    /// Returns whether a run holds `key` beside its job's own key.
     fn is_lock_of_run(&self, key: &str) -> bool {
-        key.rsplit_once('@').is_some_and(|(job, due)| {
+        job_of_run(key).is_some_and(|job| {
             let find = |known: &JobStatus| known.key.as_str().cmp(job);
-            due.bytes()
-                .all(|byte| byte.is_ascii_digit() || byte == b'/')
-                && self.jobs.binary_search_by(find).is_ok()
+            self.jobs.binary_search_by(find).is_ok()
         })
     }
 
@@ -118,6 +128,15 @@ impl Overview {
             "jobs": self.jobs.iter().map(jobs::json::job).collect::<Value>(),
         })
     }
+}
+
+/// Returns the job in a key of the form `<job>@<due time>`.
+fn job_of_run(key: &str) -> Option<&str> {
+    let (job, due) = key.rsplit_once('@')?;
+    let is_time = due
+        .bytes()
+        .all(|byte| byte.is_ascii_digit() || byte == b'/');
+    is_time.then_some(job)
 }
 
 /// Returns when the oldest holder of a lock has acquired it.

@@ -1,25 +1,63 @@
-//! Lets a shutdown wait for the batch of a sweep. Otherwise, a service of short-lived processes
-//! might never delete what has expired.
+//! Decides when a process sweeps, which means that it deletes what has expired.
+//!
+//! Only writes leave something to delete, so sweeps follow the writes, and not the number of
+//! processes. A process sweeps at its start, and afterwards when its own writes have earned that. No
+//! process depends on another, and one that only reads or renews doesn't sweep again.
+//!
+//! A shutdown waits for the batch of a sweep. Otherwise, a service of short-lived processes might
+//! never delete what has expired.
 
 use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::sync::{Mutex, Notify};
+use tokio::time::{Instant, timeout};
 
 /// How long after its start a batch may delay a shutdown.
 const MAX_DELAY: Duration = Duration::from_millis(250);
 
-/// A mutex that is held while a batch runs. The batch has the timer, because the caller of a
-/// shutdown may have no runtime.
+/// The number of writes that earn the sweep of one page.
+pub(super) const WRITES_PER_PAGE: usize = 100;
+
+/// The time after which a single write earns a sweep.
+const MAX_REST: Duration = Duration::from_secs(3_600);
+
+/// The sweeps of one store.
 #[derive(Default)]
-pub(super) struct Sweeping(Mutex<()>);
+pub(super) struct Sweeping {
+    /// Held while a batch runs. The batch has the timer, because the caller of a shutdown may have
+    /// no runtime.
+    running: Mutex<()>,
+    /// The number of writes since the last sweep was earned.
+    writes: AtomicUsize,
+    written: Notify,
+}
 
 impl Sweeping {
+    /// Counts writes that may leave something to delete.
+    pub(super) fn count_writes(&self, writes: usize) {
+        self.writes.fetch_add(writes, Ordering::Relaxed);
+        self.written.notify_waiters();
+    }
+
+    /// Waits for a write that earns the next sweep, which costs `writes`. No timer ends this wait,
+    /// because the server may be asleep by then.
+    pub(super) async fn earned(&self, writes: usize) {
+        let begin = Instant::now();
+        loop {
+            self.written.notified().await;
+            if self.writes.load(Ordering::Relaxed) >= writes || begin.elapsed() >= MAX_REST {
+                self.writes.store(0, Ordering::Relaxed);
+                return;
+            }
+        }
+    }
+
     /// Runs a batch to its end.
     pub(super) async fn run<T>(&self, batch: impl Future<Output = T>) -> T {
         let mut batch = pin!(batch);
-        let running = self.0.lock().await;
+        let running = self.running.lock().await;
         if let Ok(output) = timeout(MAX_DELAY, &mut batch).await {
             return output;
         }
@@ -31,16 +69,30 @@ impl Sweeping {
 
     /// Waits until the current batch has ended, or has run for [`MAX_DELAY`].
     pub(super) async fn wait(&self) {
-        drop(self.0.lock().await);
+        drop(self.running.lock().await);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use futures_util::future::join;
-    use tokio::time::{Instant, sleep};
+    use tokio::time::sleep;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_writes_earn_a_sweep() {
+        let sweeping = Sweeping::default();
+        for (rest, writes) in [(MAX_REST / 2, 3), (MAX_REST / 2, 3), (MAX_REST * 2, 1)] {
+            let mut earned = pin!(sweeping.earned(3));
+            assert!(timeout(rest, &mut earned).await.is_err());
+            for write in 1..=writes {
+                sweeping.count_writes(1);
+                assert_eq!(earned.as_mut().now_or_never().is_some(), write == writes);
+            }
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_batch_delays_a_shutdown_up_to_a_limit() {

@@ -12,6 +12,7 @@ use crate::resolver::Name;
 
 tests![
     a_process_follows_its_name(Proxies),
+    an_idle_process_follows_its_name_to_another_cluster(Proxies),
     a_process_stays_while_its_name_swings_to_a_replica(Proxies),
     a_process_finds_the_new_primary_while_its_name_swings(Proxies),
     a_move_to_the_same_server_fails_no_call(Servers, Results),
@@ -89,6 +90,26 @@ async fn a_process_follows_its_name(cx: &Context) {
         assert_eq!(refused(new.other.lock("k")).await, "old");
     })
     .await;
+}
+
+/// Only the nodes of a Redis Cluster are reached by address, and are not watched while idle.
+async fn an_idle_process_follows_its_name_to_another_cluster(cx: &Context) {
+    if !cx.url().starts_with("redis-cluster") {
+        return;
+    }
+
+    let new = cx.on_other_servers().await;
+    let name = Name::new(ADDRESSES[0]);
+    let (url, _proxies) = by_name(&name, &[cx.url(), new.url()]).await;
+    let locks = cx.builder_at(&url).build().await.unwrap();
+    let _successor = hold(new.other.lock("k")).await;
+
+    // No event tells that the process has become idle, or has seen the move.
+    sleep(3 * LOOKUP_PERIOD).await;
+    name.answer(&ADDRESSES[1..2]);
+    until("a lookup", async || name.lookups() > 0).await;
+    sleep(LOOKUP_PERIOD).await;
+    assert_eq!(refused(locks.lock("k")).await, "other");
 }
 
 /// Gives `name` each of `addresses` in turn for 30 s, with lookups of the process in each phase.

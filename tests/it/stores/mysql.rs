@@ -5,6 +5,7 @@ mod client;
 use std::time::{Duration, Instant};
 
 use distlock::{LockManager, Severity};
+use futures_util::future::join_all;
 use harness::certificates::Certificates;
 use harness::eventually::eventually;
 use harness::mysql::Mysql;
@@ -171,7 +172,7 @@ async fn a_sweep_wraps_around_under_ascending_keys() {
     };
     append(0).await;
     append(1).await;
-    let _locks = builder(server.url()).build().await.unwrap();
+    let locks = builder(server.url()).build().await.unwrap();
     let begin = Instant::now();
     for page in 2.. {
         while count(&server, "expires = 1 AND name > 'z'").await > 2 {
@@ -179,6 +180,8 @@ async fn a_sweep_wraps_around_under_ascending_keys() {
                 begin.elapsed() < LONG,
                 "the sweep never returns to the first key"
             );
+            // Writes keep the sweep going through pages without expired rows.
+            join_all((0..20).map(async |key| cycle(&locks, &format!("k{key}")).await)).await;
             // The pause between two polls.
             tokio::time::sleep(Duration::from_millis(100)).await;
             if page > 5 && count(&server, "name = 'a'").await == 0 {

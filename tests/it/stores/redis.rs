@@ -18,6 +18,7 @@ mod fencing;
 mod foreign;
 pub(crate) mod full_memory;
 mod in_doubt;
+mod listings;
 mod managed;
 mod marks;
 #[cfg(feature = "new-servers")]

@@ -9,6 +9,7 @@ use super::Entry;
 use super::fencing::{Base, StoredBase};
 use crate::base::clock::Time;
 use crate::builtin::Result;
+use crate::builtin::sweeping::Sweeping;
 use crate::store::{Finding, Lock, MAX_RESULT_BYTES, Replacement, SavedResult, Unsupported};
 
 /// One page of a list, and the cursor of the next page. The last page has no cursor.
@@ -176,6 +177,9 @@ pub(crate) trait Service: Send + Sync + 'static {
     fn charge(&self, _key: &str, _used: usize) -> Result<usize> {
         Ok(0)
     }
+
+    /// Returns the service's sweeps, for which the store counts its writes.
+    fn sweeping(&self) -> &Sweeping;
 
     /// Does the service's background work, for as long as a lock manager exists.
     fn maintain(&self) -> impl Future<Output = ()> + Send;

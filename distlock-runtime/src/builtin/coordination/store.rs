@@ -233,6 +233,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        self.service.sweeping().count_writes(locks.len());
         concurrently(S::MAX_IN_FLIGHT, locks, answer, |lock| {
             self.release_one(lock)
         })
@@ -260,7 +261,10 @@ impl<S: Service> Store for CoordinatedStore<S> {
         let replacement = Replacement { old, new, keep };
         boxed(async move {
             match self.service.replace_result(&lock, replacement).await? {
-                Replaced::Done => Ok(replacement.done()),
+                Replaced::Done => {
+                    self.service.sweeping().count_writes(1);
+                    Ok(replacement.done())
+                }
                 Replaced::Found(found) => Ok(found),
                 // Only an acquisition can evict the node of a holder that has crashed.
                 Replaced::Contended => boxed(replace_under_lock(self, lock, replacement)).await,

@@ -17,7 +17,7 @@
 //!    applied all earlier transactions. Revoke the lease if it is still empty.
 //!
 //! A process does that for its own leases soon after their grant, and at its shutdown. It does it
-//! for all leases when it starts, and periodically.
+//! for all leases in each sweep.
 //!
 //! # Leases of earlier versions
 //!
@@ -52,7 +52,7 @@ const MAX_PAGE_LEN: i64 = 1_000;
 const MIN_AGE: Duration = Duration::from_secs(2);
 
 /// When a process examines its own lease, counted from the previous try. After that, the lease has a
-/// long-lived key, and is left to the periodic pass.
+/// long-lived key, and is left to the sweeps.
 const OWN_TRIES_SECS: [u64; 4] = [15, 30, 60, 120];
 
 impl Client {

@@ -21,7 +21,7 @@
 //!    number of the current hour.
 //! 2. A lease of more than an hour, or one for results, is *listed*: a key below `%leases/` names
 //!    the hour by which it must have ended.
-//! 3. Each process periodically revokes the listed leases whose hour has come.
+//! 3. Each sweep revokes the listed leases whose hour has come.
 //!
 //! An hour can take too long, but never too short. So no lease is revoked early.
 //!

@@ -24,6 +24,7 @@ use crate::builtin::coordination::{
     Base, Entry, First, Listed, Node, Page, Replaced, Service, StoredBase, View,
 };
 use crate::builtin::net::http2::STREAM_WINDOW;
+use crate::builtin::sweeping::{Sweeping, WRITES_PER_PAGE};
 use crate::store::{
     Cause, Finding, Lock, Replacement, SHORT_RESULT, Save, SavedResult, StoreError, Unsupported,
 };
@@ -31,7 +32,7 @@ use crate::store::{
 /// The limit on the names that one request lists.
 const MAX_PAGE_LEN: i64 = 2_000;
 
-/// The interval at which overdue and empty leases are revoked.
+/// The shortest interval at which overdue and empty leases are revoked.
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
 impl Etcd {
@@ -456,6 +457,10 @@ impl Service for Etcd {
         *self.client.last_unanswered.lock() < since
     }
 
+    fn sweeping(&self) -> &Sweeping {
+        &self.sweeping
+    }
+
     async fn maintain(&self) {
         let mut hour = None;
         loop {
@@ -469,6 +474,7 @@ impl Service for Etcd {
             }
 
             sleep(MAINTENANCE).await;
+            self.sweeping.earned(WRITES_PER_PAGE).await;
         }
     }
 }

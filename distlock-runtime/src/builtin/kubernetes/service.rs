@@ -23,6 +23,7 @@ use crate::builtin::coordination::{
     Base, Container, Entry, EntryState, First, Listed, Node, Page, Replaced, Service, StoredBase,
     View, bare_lock,
 };
+use crate::builtin::sweeping::{Sweeping, WRITES_PER_PAGE};
 use crate::store::{
     Cause, Finding, Lock, LockMode, Replacement, SHORT_RESULT, SavedResult, StoreError, Unsupported,
 };
@@ -30,8 +31,15 @@ use crate::store::{
 /// The name of the Lease with the base of the fencing tokens. No key maps to this name.
 const TOKENS: &str = "distlock-tokens";
 
-/// The interval at which expired Leases are deleted.
+/// The shortest interval at which expired Leases are deleted.
 const MAINTENANCE: Duration = Duration::from_secs(600);
+
+/// The number of Leases that a sweep may read for each write. A list can't begin at a random
+/// Lease, so each sweep reads all.
+const LEASES_PER_WRITE: usize = 4;
+
+/// The most writes that a sweep costs.
+const MAX_WRITES: usize = 100_000;
 
 /// The number of pages that a sweep works on at a time, and its concurrent deletions in each.
 const SWEEP_CONCURRENCY: usize = 4;
@@ -55,6 +63,9 @@ impl Kubernetes {
         match self.view("", create).await {
             // The server checks its quota first, and a replay must work in a full namespace.
             Err(error) if error.is(Cause::Full) => {
+                // Expired Leases may have used up the quota.
+                self.sweeping.count_writes(MAX_WRITES);
+
                 let name = lease.pointer("/metadata/name").and_then(Value::as_str);
                 let path = format!("/{}", name.unwrap_or("-"));
                 match self.call(&path, Call::get(time)).await {
@@ -101,8 +112,8 @@ impl Kubernetes {
     }
 
     /// Deletes the Leases that crashed holders have left, and free Leases whose result has expired.
-    /// The next page is read while the deletions of a page run.
-    async fn delete_expired(&self, time: Duration) -> Result<()> {
+    /// The next page is read while the deletions of a page run. Returns the number of Leases read.
+    async fn delete_expired(&self, time: Duration) -> Result<usize> {
         let selector = &format!("{}%3Ddistlock", lease::LABEL);
         let pages = stream::try_unfold(Some(String::new()), |cursor| async move {
             match cursor {
@@ -110,9 +121,15 @@ impl Kubernetes {
                 None => Ok(None),
             }
         });
+
+        let mut count = 0;
         pages
-            .try_for_each_concurrent(SWEEP_CONCURRENCY, |leases| self.sweep_page(leases, time))
-            .await
+            .try_for_each_concurrent(SWEEP_CONCURRENCY, |leases| {
+                count += leases.len();
+                self.sweep_page(leases, time)
+            })
+            .await?;
+        Ok(count)
     }
 
     /// Deletes the expired Leases of a page. Skips those that are refused, and stops at an outage.
@@ -487,14 +504,21 @@ impl Service for Kubernetes {
         false
     }
 
+    fn sweeping(&self) -> &Sweeping {
+        &self.sweeping
+    }
+
     async fn maintain(&self) {
         loop {
             let sweep = self.delete_expired(MAINTENANCE / 20);
-            if let Err(error) = self.sweeping.run(sweep).await {
+            let leases = self.sweeping.run(sweep).await.unwrap_or_else(|error| {
                 debug!(target: "distlock", %error, "expired Leases were not deleted");
-            }
+                0
+            });
 
             sleep(MAINTENANCE).await;
+            let writes = (leases / LEASES_PER_WRITE).clamp(WRITES_PER_PAGE, MAX_WRITES);
+            self.sweeping.earned(writes).await;
         }
     }
 }

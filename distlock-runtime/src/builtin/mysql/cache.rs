@@ -20,6 +20,10 @@ const MAX_RECORD_BYTES: usize = 1_024;
 /// clock. A lease's allowance for drift covers it.
 const JITTER_MICROS: u64 = 1_000;
 
+/// The age from which a reading of the clock is useless, because the estimate has gained more than
+/// [`JITTER_MICROS`].
+const MAX_READING_AGE_MICROS: u64 = 2_100_000;
+
 #[derive(Default)]
 pub(super) struct Cache {
     /// A reading of the server's clock in microseconds, and the time at which its request was sent.
@@ -30,13 +34,16 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// Predicts a read. Returns `None` without a reading of the clock, or for a long record.
+    /// Predicts a read. Returns `None` without a recent reading of the clock, or for a long record.
     ///
     /// The estimate of the clock errs on the late side, so that no lease ends early: it counts from
     /// before the reading, and runs 0.05 % fast.
     pub(super) fn guess(&self, key: &str) -> Option<Found<u64>> {
         let (reading, sent) = self.clock?;
         let elapsed = u64::try_from(sent.age().as_micros()).ok()?;
+        if elapsed > MAX_READING_AGE_MICROS {
+            return None;
+        }
 
         let record = match self.rows.get(key) {
             Some(row) => Some(row.clone()?),

@@ -4,7 +4,8 @@
 //! at most [`MAX_CONNECTIONS`] batches in flight together, so none waits for another's connection.
 
 use std::pin::pin;
-use std::sync::{Arc, Once};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, select};
@@ -16,12 +17,19 @@ use super::errors::is_refusal;
 use super::servers::Servers;
 use super::url::Address;
 use crate::base::sync::Mutex;
+use crate::base::task;
 use crate::builtin::Result;
 use crate::store::StoreError;
 
 /// The idle time after which a connection is discarded. It is less than the session's
 /// `wait_timeout`.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
+
+/// The interval at which idle connections are closed, and a probe may be due.
+const MAINTENANCE: Duration = Duration::from_secs(2);
+
+/// How often the other hosts are checked for being writable.
+pub(super) const PROBE_PERIOD: Duration = Duration::from_secs(30);
 
 /// The limit on the pool's connections.
 const MAX_CONNECTIONS: usize = 12;
@@ -47,6 +55,8 @@ pub(super) struct Pool {
     /// process that is refused leaves no second handshake unfinished.
     connecting: Semaphore,
     has_logged_in: Once,
+    /// Set from a shutdown until the next request. Pauses the probes, which would reconnect.
+    is_closed: AtomicBool,
     /// The last refused login, which callers get during the backoff.
     refusal: Mutex<Option<(StoreError, Instant)>>,
 }
@@ -61,6 +71,7 @@ impl Pool {
             spare: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             connecting: Semaphore::new(1),
             has_logged_in: Once::new(),
+            is_closed: AtomicBool::new(false),
             refusal: Mutex::default(),
         }
     }
@@ -72,6 +83,8 @@ impl Pool {
     /// Takes an idle connection. If there is none, starts to open one, and takes whichever
     /// connection is available first.
     pub(super) async fn get(self: &Arc<Self>) -> Result<Connection> {
+        self.is_closed.store(false, Ordering::Relaxed);
+
         let mut connecting = None;
         loop {
             // Register before the check, so that a connection that returns in between wakes us.
@@ -131,18 +144,40 @@ impl Pool {
         connection.permit = Some(permit);
         self.put(connection);
 
-        self.has_logged_in
-            .call_once(|| self.connecting.add_permits(MAX_CONNECTING - 1));
+        self.has_logged_in.call_once(|| {
+            self.connecting.add_permits(MAX_CONNECTING - 1);
+            task::spawn(Pool::maintain(Arc::downgrade(&self)));
+        });
         Ok(())
     }
 
-    /// Pops an idle connection. First discards those that are too old, or not to the chosen server.
+    /// Pops an idle connection that is still usable.
     fn take(&self) -> Option<Connection> {
         let mut idle = self.idle.lock();
+        self.prune(&mut idle);
+        idle.pop().map(|(connection, _)| connection)
+    }
+
+    /// Closes the idle connections that are too old, or not to the chosen server.
+    fn prune(&self, idle: &mut Vec<(Connection, Instant)>) {
         idle.retain(|(connection, since)| {
             since.elapsed() < MAX_IDLE_TIME && self.servers.is_chosen(connection)
         });
-        idle.pop().map(|(connection, _)| connection)
+    }
+
+    /// Closes idle connections before the server aborts them, and probes the other hosts. With
+    /// only one server, a probe sends nothing. Returns once the pool is dropped.
+    async fn maintain(pool: Weak<Pool>) {
+        loop {
+            sleep(MAINTENANCE).await;
+            let Some(pool) = pool.upgrade() else { return };
+
+            pool.prune(&mut pool.idle.lock());
+            if !pool.is_closed.load(Ordering::Relaxed) {
+                // A silent host must not delay the next pruning.
+                task::spawn(async move { pool.servers.probe(PROBE_PERIOD).await });
+            }
+        }
     }
 
     /// Adds an idle connection, and wakes the callers that wait for one.
@@ -163,6 +198,7 @@ impl Pool {
 
     /// Closes each connection as it becomes idle, until none is left. The caller sets the timeout.
     pub(super) async fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
         while self.servers.dialer.open.get() > 0 {
             self.clear();
             sleep(Duration::from_millis(1)).await;

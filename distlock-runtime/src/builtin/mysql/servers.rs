@@ -223,7 +223,7 @@ impl Servers {
         let mut probed = self.probed.lock().await;
         let is_recent =
             |time: Option<Instant>, period| time.is_some_and(|time| time.elapsed() < period);
-        // The sweep calls this every two seconds, so this looks up names every four.
+        // The pool calls this every two seconds, so this looks up names every four.
         if is_recent(probed.names, period.min(names::PERIOD / 2)) {
             return;
         }

@@ -17,7 +17,7 @@ use super::cache::Cache;
 use super::connection::Rows;
 use super::diagnose;
 use super::errors::read_only;
-use super::pool::Pool;
+use super::pool::{PROBE_PERIOD, Pool};
 use super::sql::{
     self, Columns, Compose, Guess, MAX_SHORT_BYTES, NOW, Request, literal, select, verbatim,
 };
@@ -33,10 +33,7 @@ use crate::store::{Cause, Finding, StoreError};
 const RIGHTS: &str = "INSERT INTO distlock_records SELECT * FROM distlock_records WHERE 0; \
     UPDATE distlock_records SET stamp = stamp WHERE 0; DELETE FROM distlock_records WHERE 0";
 
-/// How often the other hosts are checked for being writable.
-const PROBE_PERIOD: Duration = Duration::from_secs(30);
-
-/// How long `connect` waits for that check.
+/// How long `connect` waits for the probe of the other hosts.
 const PROBE_WAIT: Duration = Duration::from_millis(250);
 
 /// The [`Backend`] for one key prefix.
@@ -302,17 +299,20 @@ impl Backend for Table {
             return self.scan("held_until >", &from.unwrap_or_default()).await;
         }
 
-        // The sweep calls this regularly, so it also drives the periodic probe.
-        self.probe(PROBE_PERIOD, Duration::ZERO).await;
-
         let query = |sql: String| async move { self.query(&sql).await };
         let known = self.sweep.lock().clone();
-        let position = match known {
+        let mut position = match known {
             Some(position) => position,
             None => Position::random(&self.prefix, query).await?,
         };
 
-        let (keys, end) = self.scan("expires <=", &position.after).await?;
+        let (mut keys, mut end) = self.scan("expires <=", &position.after).await?;
+        // An empty page ends the sweep, and the last few rows say little about the table.
+        if keys.is_empty() && end.is_none() && !position.after.is_empty() {
+            position = Position::default();
+            (keys, end) = self.scan("expires <=", &position.after).await?;
+        }
+
         let next = position.next(end, &self.prefix, query).await?;
         *self.sweep.lock() = Some(next);
         Ok((keys, None))

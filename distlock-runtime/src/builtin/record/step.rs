@@ -29,6 +29,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
+use super::activity::Activity;
 use super::backend::{Backend, Change, Found, damaged};
 use super::format;
 use super::rules::{Now, Record};
@@ -36,6 +37,7 @@ use crate::base::clock::Time;
 use crate::base::erased::{boxed, join_all, sort_by, sort_by_key};
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
+use crate::builtin::sweeping::Sweeping;
 use crate::builtin::wait::waiters::Waiters;
 use crate::store::{Lock, StoreError, is_listed};
 
@@ -73,6 +75,9 @@ type KeyMutexes = Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>;
 pub(super) struct Steps<B> {
     pub(super) backend: B,
     pub(super) waiters: Waiters,
+    pub(super) sweeping: Sweeping,
+    /// Stays empty if the backend is on this machine, and so has no connections.
+    pub(super) activity: Mutex<Activity>,
     mutexes: KeyMutexes,
     /// The tokens with a write that may still arrive, each with the time until which it may.
     unanswered: Mutex<HashMap<String, Time>>,
@@ -86,6 +91,8 @@ impl<B: Backend> Steps<B> {
         Steps {
             backend,
             waiters,
+            sweeping: Sweeping::default(),
+            activity: Mutex::default(),
             mutexes: Mutex::default(),
             unanswered: Mutex::default(),
         }
@@ -296,7 +303,26 @@ impl<B: Backend> Steps<B> {
             }
         }
 
+        self.record_leases(locks, &after);
         Ok(Applied::Done(output))
+    }
+
+    fn record_leases(&self, locks: &[Lock<'_>], records: &[Record]) {
+        if B::MAY_BLOCK {
+            return;
+        }
+
+        let mut activity = self.activity.lock();
+        for (lock, record) in locks.iter().zip(records) {
+            let mut holders = record.holders.iter();
+            activity.record_lease(lock, holders.any(|holder| holder.token == lock.token));
+        }
+    }
+
+    pub(super) fn record_use(&self) {
+        if !B::MAY_BLOCK {
+            self.activity.lock().record_use();
+        }
     }
 
     /// Reads a record. If the clock was set back since the record was written, first writes it back
@@ -347,6 +373,11 @@ impl<B: Backend> Steps<B> {
         old: Option<B::Version>,
         change: Change,
     ) -> Result<bool> {
+        // A write that fails counts, too, because expired records may have filled the backend.
+        if change.record.is_some() && !change.is_renewal {
+            self.sweeping.count_writes(1);
+        }
+
         // A guard, because this future is dropped at the timeout.
         let mut guard = UnansweredGuard(Some(&self.unanswered), lock.token);
         let written = self.backend.put_if(lock.key, old, change).await;

@@ -2,7 +2,8 @@
 //!
 //! Each request is spawned as a task on a thread of the store, where it runs one step (see
 //! `step`). The task has its own timeout, and outlives a cancelled caller. In the background, a
-//! sweep deletes expired records, and heartbeats keep the waiters in their queues.
+//! sweep deletes expired records, heartbeats keep the waiters in their queues, and pings keep a
+//! connection for the renewals.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hasher};
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::join3;
 use futures_util::{FutureExt, TryFutureExt};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -22,14 +23,14 @@ use super::step::{Output, REVOKER, Rule, SWEEPER, Steps};
 use crate::base::erased::{boxed, join_all};
 use crate::base::task::{IoThread, spawn_with_output};
 use crate::builtin::Result;
-use crate::builtin::sweeping::Sweeping;
+use crate::builtin::sweeping::WRITES_PER_PAGE;
 use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::builtin::wait::pace::waiter_timeout;
 use crate::builtin::wait::waiters;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, MarkChange, OnWaitEvent,
     OwnedLock, Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
-    concurrently, is_listed, paged, pages,
+    WILL_QUEUE, concurrently, is_listed, paged, pages,
 };
 use crate::{FencingToken, LockError};
 
@@ -43,8 +44,14 @@ const MAX_BACKGROUND: usize = MAX_IN_FLIGHT / 4;
 /// The number of threads for a backend that may block. One thread would limit the rate of calls.
 const BLOCKING_THREADS: usize = 2;
 
-/// The pause between two pages of a sweep. It is skipped after a page with many expired records.
+/// The shortest pause between two pages of a sweep, unless the first had many expired records.
 const SWEEP_PAUSE: Duration = Duration::from_secs(2);
+
+/// The interval between two pings while a lock is held.
+const PING_PERIOD: Duration = Duration::from_secs(2);
+
+/// About how many round trips a request takes if it has to log in first.
+const LOGIN_ROUND_TRIPS: u32 = 10;
 
 /// The timeout of sweeps and migrations, and the longest time that a step retries after conflicts.
 const LONG_TIMEOUT: Duration = Duration::from_secs(30);
@@ -64,7 +71,6 @@ pub struct RecordStore<B> {
     timers: Option<IoThread>,
     /// Set from a shutdown until the next acquisition. Pauses the sweep, which would reconnect.
     is_disconnected: AtomicBool,
-    sweeping: Sweeping,
 }
 
 impl<B: Backend> RecordStore<B> {
@@ -86,7 +92,6 @@ impl<B: Backend> RecordStore<B> {
             threads,
             timers: B::MAY_BLOCK.then(|| start("distlock-timers")).transpose()?,
             is_disconnected: AtomicBool::new(false),
-            sweeping: Sweeping::default(),
         })
     }
 
@@ -149,7 +154,7 @@ impl<B: Backend> RecordStore<B> {
     async fn erased_step(&self, locks: &[Lock<'_>], rule: Box<Rule>) -> Result<Output> {
         let (key, time) = locks
             .first()
-            .map_or(("", LONG_TIMEOUT), |lock| (lock.key, lock.timeout));
+            .map_or(("", LONG_TIMEOUT), |lock| (lock.key, self.timeout_of(lock)));
         let locks: Vec<_> = locks.iter().map(OwnedLock::new).collect();
 
         // Nothing is sent. The channel closes when this future is dropped, which tells the step
@@ -163,7 +168,20 @@ impl<B: Backend> RecordStore<B> {
                 .run(&locks, deadline, || caller.is_closed(), &*rule)
                 .await
         };
-        self.on_thread_of(key, time, boxed(step)).await
+        let output = self.on_thread_of(key, time, boxed(step)).await;
+        self.steps.record_use();
+        output
+    }
+
+    /// Returns the timeout of a step. After an idle time, that includes the time to connect, unless
+    /// the caller can go on connecting while it waits.
+    fn timeout_of(&self, lock: &Lock<'_>) -> Duration {
+        if B::MAY_BLOCK || lock.next_try == WILL_QUEUE || !self.steps.activity.lock().is_idle() {
+            return lock.timeout;
+        }
+
+        let with_login = lock.timeout.saturating_mul(LOGIN_ROUND_TRIPS);
+        with_login.min(self.connect_timeout).max(lock.timeout)
     }
 
     /// Like [`step`](Self::step), for one lock.
@@ -203,6 +221,50 @@ impl<B: Backend> RecordStore<B> {
             steps.backend.keys(search, from).await
         })
         .await
+    }
+
+    /// Pings the backend while a lock is held. Otherwise, the connections could close between two
+    /// renewals, and a full server would refuse a new one. Never returns.
+    async fn stay_connected(&self) {
+        loop {
+            sleep(PING_PERIOD).await;
+
+            let holds_locks = self.steps.activity.lock().holds_locks();
+            if holds_locks && !self.is_disconnected.load(Ordering::Relaxed) {
+                let lock = Lock {
+                    timeout: LONG_TIMEOUT,
+                    ..Lock::new("", "", Duration::ZERO)
+                };
+                // The renewals report an outage.
+                let _ = self.ping(lock).await;
+            }
+        }
+    }
+
+    /// Sweeps for as long as the pages have expired records, and again when writes have earned it.
+    /// Never returns.
+    async fn keep_sweeping(&self) {
+        let sweeping = &self.steps.sweeping;
+        let mut from = None;
+        loop {
+            while self.is_disconnected.load(Ordering::Relaxed) {
+                sleep(SWEEP_PAUSE).await;
+            }
+
+            let swept = sweeping.run(boxed(self.sweep(from.take()))).await;
+            let deleted;
+            (deleted, from) = swept.unwrap_or_else(|error| {
+                debug!(target: "distlock", %error, "expired records were not searched for");
+                (0, None)
+            });
+
+            if deleted < MAX_BACKGROUND {
+                sleep(SWEEP_PAUSE).await;
+            }
+            if deleted == 0 {
+                sweeping.earned(WRITES_PER_PAGE).await;
+            }
+        }
     }
 
     /// Deletes the expired records of one page. Returns their number, and the cursor of the next
@@ -246,14 +308,16 @@ impl<B: Backend> Store for RecordStore<B> {
 
     fn connect(&self) -> Reply<'_, ()> {
         boxed(self.on_thread(self.connect_timeout, |steps| async move {
-            steps.backend.connect().await
+            let connected = steps.backend.connect().await;
+            steps.record_use();
+            connected
         }))
     }
 
     fn disconnect(&self) -> Boxed<'_, ()> {
         self.is_disconnected.store(true, Ordering::Relaxed);
         boxed(async {
-            self.sweeping.wait().await;
+            self.steps.sweeping.wait().await;
             let close =
                 |steps: Arc<Steps<B>>| async move { steps.backend.disconnect().map(Ok).await };
             // A shutdown goes on after the timeout, even if some connections are still open.
@@ -304,6 +368,10 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
+        if lock.is_standby {
+            return None;
+        }
+
         let ask = move || {
             self.step_one(lock, |record, lock, now| {
                 match record.wait(lock, waiter_timeout(lock) / 4, now) {
@@ -449,31 +517,10 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {
-        let sweeps = async {
-            let mut from = None;
-            loop {
-                while self.is_disconnected.load(Ordering::Relaxed) {
-                    sleep(SWEEP_PAUSE).await;
-                }
-
-                match self.sweeping.run(boxed(self.sweep(from.take()))).await {
-                    Ok((deleted, next)) => {
-                        from = next;
-                        if deleted < MAX_BACKGROUND {
-                            sleep(SWEEP_PAUSE).await;
-                        }
-                    }
-                    Err(error) => {
-                        debug!(target: "distlock", %error, "expired records were not searched for");
-                        sleep(SWEEP_PAUSE).await;
-                    }
-                }
-            }
-        };
-
         boxed(
-            join(
-                boxed(sweeps),
+            join3(
+                boxed(self.keep_sweeping()),
+                boxed(self.stay_connected()),
                 boxed(self.steps.waiters.send_heartbeats(self)),
             )
             .map(drop),

@@ -1,15 +1,19 @@
-//! Tests of a store on a backend that may block.
+//! Tests of the threads and the sweeps of a store.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
 use super::backend::{Backend, Change, Found, Page, Search};
 use super::store::RecordStore;
 use crate::base::clock::unix_micros;
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
+use crate::builtin::sweeping::WRITES_PER_PAGE;
 use crate::store::{Lock, Store};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -66,4 +70,54 @@ async fn a_key_keeps_its_thread() {
     assert!(threads.values().all(|of_key| of_key.len() == 1));
     let all: HashSet<_> = threads.values().flatten().collect();
     assert_eq!(all.len(), 2);
+}
+
+/// Has no records, and reports each search. The first two pages name an expired key.
+#[derive(Debug)]
+struct Searches(mpsc::UnboundedSender<u8>);
+
+impl Backend for Searches {
+    type Version = ();
+    type Cursor = u8;
+
+    async fn get(&self, _: &str) -> Result<Found<()>> {
+        let now = unix_micros();
+        Ok(Found { record: None, now })
+    }
+
+    async fn put_if(&self, _: &str, _: Option<()>, _: Change) -> Result<bool> {
+        Ok(true)
+    }
+
+    async fn keys(&self, _: Search, from: Option<u8>) -> Result<Page<u8>> {
+        let page = from.unwrap_or_default();
+        self.0.send(page).unwrap();
+        let expired = vec!["k".to_owned(); usize::from(page < 2)];
+        Ok((expired, Some(page + 1)))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sweep_follows_expired_records_and_writes() {
+    let (sender, mut pages) = mpsc::unbounded_channel();
+    let store = Arc::new(RecordStore::new(Searches(sender), LONG).unwrap());
+    let sweeper = store.clone();
+    tokio::spawn(async move { sweeper.run_in_background(Arc::new(|_| ())).await });
+    for page in 0..3 {
+        assert_eq!(pages.recv().await, Some(page));
+    }
+
+    let lock = Lock {
+        timeout: LONG,
+        ..Lock::new("k", "token", LONG)
+    };
+    for _ in 0..2 * WRITES_PER_PAGE {
+        store.status(lock).await.unwrap();
+    }
+    assert!(timeout(LONG, pages.recv()).await.is_err());
+
+    for _ in 0..WRITES_PER_PAGE {
+        store.acquire(&[lock]).await.unwrap();
+    }
+    assert_eq!(pages.recv().await, Some(3));
 }

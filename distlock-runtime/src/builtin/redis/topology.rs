@@ -7,3 +7,4 @@ pub(super) mod server;
 pub(super) mod store;
 pub(super) mod part;
 mod list;
+mod scan;

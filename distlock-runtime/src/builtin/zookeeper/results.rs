@@ -2,12 +2,12 @@
 //!
 //! Servers have TTL nodes turned off by default. So the first line of a result says for how many
 //! milliseconds to keep it, counted from the znode's `mtime` by the leader's clock. Readers ignore
-//! an expired result, and a periodic [sweep](Session::sweep) deletes it.
+//! an expired result, and a [sweep](Session::sweep) deletes it.
 //!
 //! A sweep claims a folder by writing [`UNFINISHED`] to it, and empties that data when it is done.
 //! So a process that exits during its sweep keeps the others away only for [`CLAIM`].
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -22,7 +22,7 @@ use crate::base::erased::join_all;
 use crate::builtin::coordination::Replaced;
 use crate::store::{Lock, Replacement, SHORT_RESULT, Save, SavedResult};
 
-/// The interval at which each folder is swept, by whichever process comes first.
+/// The shortest interval at which a folder is swept, by whichever process comes first.
 const SWEEP: Duration = Duration::from_secs(3_600);
 
 /// How long an unfinished sweep keeps other processes from its folder.
@@ -205,17 +205,21 @@ impl Session {
         }
     }
 
-    /// Sweeps the first of these folders that is due.
-    pub(super) async fn sweep(&self, numbers: &[u8]) -> Result<(), Error> {
+    /// Sweeps the first of these folders that is due. Returns whether more is likely to be found:
+    /// it has deleted a result, or has seen the claim of a process that may have died.
+    pub(super) async fn sweep(&self, numbers: &[u8]) -> Result<bool, Error> {
         let folders: Vec<_> = numbers.iter().map(|&it| self.layout.folder(it)).collect();
         let stats = join_all(folders.iter().map(|it| self.client.check_stat(it))).await;
 
+        let mut has_claim = false;
         for (folder, stat) in folders.iter().zip(stats) {
-            if let Some(stat) = stat?.filter(|stat| self.is_due(stat)) {
+            let Some(stat) = stat? else { continue };
+            if self.is_due(&stat) {
                 return self.sweep_folder(folder, stat.version).await;
             }
+            has_claim |= stat.num_children > 0 && stat.data_length > 0;
         }
-        Ok(())
+        Ok(has_claim)
     }
 
     fn is_due(&self, folder: &Stat) -> bool {
@@ -227,8 +231,10 @@ impl Session {
         folder.num_children > 0 && (folder.version == 0 || self.age(folder) >= pause)
     }
 
-    /// Deletes the expired results of a folder, if that still has this `version`.
-    async fn sweep_folder(&self, folder: &str, version: i32) -> Result<(), Error> {
+    /// Deletes the expired results of a folder, if that still has this `version`. Returns whether
+    /// there were any.
+    async fn sweep_folder(&self, folder: &str, version: i32) -> Result<bool, Error> {
+        let has_deleted = &AtomicBool::new(false);
         let client = &self.client;
         let swept = async {
             // Claim the sweep by a compare-and-swap on the folder, which also records its time.
@@ -246,8 +252,11 @@ impl Session {
                     .sweep_result(folder, &name, claim.version, download)
                     .await
                 {
-                    Err(Error::NoNode | Error::NoAuth) => Ok(()),
-                    swept => swept,
+                    Err(Error::NoNode | Error::NoAuth) => Ok::<_, Error>(()),
+                    swept => {
+                        has_deleted.fetch_or(swept?, Ordering::Relaxed);
+                        Ok(())
+                    }
                 }
             };
             let names = stream::iter(names).map(Ok);
@@ -260,20 +269,20 @@ impl Session {
 
         match swept.await {
             // After `BadVersion`, another process has the claim.
-            Ok(_) | Err(Error::BadVersion) => Ok(()),
+            Ok(_) | Err(Error::BadVersion) => Ok(has_deleted.load(Ordering::Relaxed)),
             Err(error) => Err(error),
         }
     }
 
-    /// Deletes a result if it has expired. Fails with `BadVersion` if the folder no longer has the
-    /// version `claim`.
+    /// Deletes a result if it has expired, and returns whether it did. Fails with `BadVersion` if
+    /// the folder no longer has the version `claim`.
     async fn sweep_result(
         &self,
         folder: &str,
         name: &str,
         claim: i32,
         download: &Mutex<()>,
-    ) -> Result<(), Error> {
+    ) -> Result<bool, Error> {
         let path = format!("{folder}/{name}");
         let stat = self.client.check_stat(&path).await?.ok_or(Error::NoNode)?;
 
@@ -286,7 +295,7 @@ impl Session {
 
         let (data, stat) = self.client.get_data(&path).await?;
         if self.decode(&data, &stat).is_some() {
-            return Ok(());
+            return Ok(false);
         }
 
         // Delete only while our claim is the latest. If this process stalls, a later sweep may
@@ -299,7 +308,7 @@ impl Session {
             Err(
                 MultiWriteError::RequestFailed { source } | OperationFailed { index: 0, source },
             ) => Err(source),
-            _ => Ok(()),
+            deleted => Ok(deleted.is_ok()),
         }
     }
 }

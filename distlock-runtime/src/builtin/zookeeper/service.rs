@@ -29,7 +29,7 @@ use crate::builtin::coordination::{
 };
 use crate::builtin::downloads::Downloads;
 use crate::builtin::net::link::{Connection, Link, Task};
-use crate::builtin::sweeping::Sweeping;
+use crate::builtin::sweeping::{Sweeping, WRITES_PER_PAGE};
 use crate::store::{Finding, Lock, Replacement, SavedResult, StoreError, Unsupported};
 
 /// The limit on the total length of a session's paths. The end of a session is one transaction with
@@ -39,12 +39,11 @@ const MAX_SESSION_BYTES: usize = 512 << 10;
 /// The limit on the data of one znode. A longer request makes the server close the connection.
 const MAX_RECORD_BYTES: usize = 1_000_000;
 
-/// The pause between the sweeps of two folders of results.
+/// The shortest pause between the sweeps of two folders of results.
 const SWEEP_PAUSE: Duration = Duration::from_secs(5);
 
-/// The number of folders among which a new process looks for one that is due. The process may not
-/// live to look again.
-const FIRST_FOLDERS: usize = 16;
+/// The number of folders among which a sweep looks for one that is due.
+const FOLDERS: usize = 16;
 
 /// How long a shutdown waits for the end of the session.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -112,24 +111,27 @@ impl ZooKeeper {
         }
     }
 
-    /// Deletes expired results, one folder after the other from a random start. Never returns.
+    /// Sweeps random folders for as long as they have expired results, and again when writes have
+    /// earned it. Never returns.
     async fn sweep(&self) {
-        let mut numbers = (0..=u8::MAX).cycle().skip(fastrand::usize(..256));
-        let mut count = FIRST_FOLDERS;
         loop {
-            let folders: Vec<_> = numbers.clone().take(count).collect();
+            let numbers = (0..=u8::MAX).cycle().skip(fastrand::usize(..256));
+            let folders: Vec<_> = numbers.take(FOLDERS).collect();
             let sweep = async {
-                if let Ok(connection) = self.link.get_within(SWEEP_PAUSE).await
-                    && let Err(error) = connection.sweep(&folders).await
-                {
+                let Ok(connection) = self.link.get_within(SWEEP_PAUSE).await else {
+                    return false;
+                };
+                connection.sweep(&folders).await.unwrap_or_else(|error| {
                     debug!(target: "distlock", %error, "expired results were not deleted");
-                }
+                    false
+                })
             };
-            self.sweeping.run(sweep).await;
+            let has_more = self.sweeping.run(sweep).await;
 
-            numbers.next();
-            count = 1;
             sleep(SWEEP_PAUSE).await;
+            if !has_more {
+                self.sweeping.earned(WRITES_PER_PAGE).await;
+            }
         }
     }
 }
@@ -442,6 +444,10 @@ impl Service for ZooKeeper {
         } else {
             Err(StoreError::permanent(full))
         }
+    }
+
+    fn sweeping(&self) -> &Sweeping {
+        &self.sweeping
     }
 
     async fn maintain(&self) {

@@ -438,6 +438,27 @@ async fn lone_writes_are_prepared_where_the_server_allows_that() {
     }
 }
 
+/// A holder can't rely on a new connection, because the server may be full by then.
+#[tokio::test]
+async fn only_a_holder_keeps_a_connection() {
+    let server = Mysql::start("").await;
+    let holder = connect(&server.url()).await;
+    let guard = hold(holder.lock("held").ttl(10 * LONG)).await;
+    let proxy = Proxy::start_before(server.address(), free_port()).await;
+    let idle = connect(&server.url_at(&proxy.address())).await;
+    cycle(&idle, "k").await;
+
+    server.run("ALTER USER app ACCOUNT LOCK").await;
+    eventually("the idle connections to close", async || {
+        proxy.open_connections() == 0
+    })
+    .await;
+    guard.release().await.unwrap();
+
+    server.run("ALTER USER app ACCOUNT UNLOCK").await;
+    release(hold(idle.lock("k")).await).await;
+}
+
 #[tokio::test]
 async fn calls_queue_at_the_connection_limit() {
     let server = Mysql::start("").await;

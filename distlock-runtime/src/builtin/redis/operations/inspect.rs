@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redis::from_redis_value_ref;
+use redis::{Value, from_redis_value_ref};
 
 use crate::builtin::Result;
 use crate::builtin::redis::protocol::command::Command;
@@ -15,6 +15,8 @@ use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, StoreError, 
 
 /// The `COUNT` of `SCAN`: about how many keys one call examines.
 const COUNT: u64 = 1_000;
+
+const FILTERED_SCAN: &str = include_str!("../protocol/scripts/scan.lua");
 
 /// Holders or waiters, each with its mode, its value and its remaining milliseconds.
 type Callers = Vec<(String, Vec<u8>, i64)>;
@@ -66,29 +68,67 @@ impl Connection {
         Ok(status)
     }
 
-    /// Runs one `SCAN`. Returns the next cursor, which is 0 at the end, and the keys found.
+    /// Runs one `SCAN`. Returns the next cursor, which is 0 at the end, and the keys for each
+    /// pattern. Several patterns must all be within [`Pattern::shared_glob`].
     pub(crate) async fn scan(
         &self,
-        pattern: Pattern<'_>,
+        patterns: &[Pattern<'_>],
         cursor: u64,
         timeout: Duration,
-    ) -> Result<(u64, Vec<String>)> {
-        let Identity { prefix, layout, .. } = self.identity();
-        let scan = Command::new("SCAN")
-            .number(cursor)
-            .arg("MATCH")
-            .arg(&pattern.glob(*layout, prefix))
-            .arg("COUNT")
-            .number(COUNT);
-
-        let reply = self.request(&scan, timeout).await?;
+    ) -> Result<(u64, Vec<Vec<String>>)> {
+        let reply = self.send_scan(patterns, cursor, timeout).await?;
         let (next, found): (u64, Vec<Vec<u8>>) =
             from_redis_value_ref(&reply).map_err(|_| self.unexpected(&reply))?;
 
-        let key = |name: &Vec<u8>| {
-            pattern.key_in(*layout, str::from_utf8(name).ok()?.strip_prefix(prefix)?)
+        let Identity { prefix, layout, .. } = self.identity();
+        let keys = |pattern: &Pattern<'_>| {
+            let key = |name: &Vec<u8>| {
+                pattern.key_in(*layout, str::from_utf8(name).ok()?.strip_prefix(prefix)?)
+            };
+            found.iter().filter_map(key).collect()
         };
-        Ok((next, found.iter().filter_map(key).collect()))
+        Ok((next, patterns.iter().map(keys).collect()))
+    }
+
+    async fn send_scan(
+        &self,
+        patterns: &[Pattern<'_>],
+        cursor: u64,
+        timeout: Duration,
+    ) -> Result<Value> {
+        let Identity { prefix, layout, .. } = self.identity();
+        let has_locks = patterns.iter().any(|pattern| pattern.suffix.is_none());
+        let glob = match patterns {
+            [pattern] => pattern.glob(*layout, prefix),
+            _ => Pattern::shared_glob(*layout, prefix, has_locks),
+        };
+
+        // A bare lock can have any name, and a proxy would run the script on only one shard.
+        let setup = &self.endpoint.setup;
+        let can_filter = self.link.capabilities.has_scripts
+            && !self.identity().is_bare()
+            && (setup.in_cluster || setup.has_one_shard());
+        if can_filter && has_locks && patterns.len() > 1 {
+            let script = Command::new("EVAL")
+                .arg(FILTERED_SCAN)
+                .number(0)
+                .number(cursor)
+                .arg(&glob)
+                .number(COUNT);
+            match self.request(&script, timeout).await {
+                // Not every server lets a script scan.
+                Err(error) if !error.is_unanswered() => {}
+                reply => return reply,
+            }
+        }
+
+        let scan = Command::new("SCAN")
+            .number(cursor)
+            .arg("MATCH")
+            .arg(&glob)
+            .arg("COUNT")
+            .number(COUNT);
+        self.request(&scan, timeout).await
     }
 }
 

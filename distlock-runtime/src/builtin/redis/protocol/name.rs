@@ -148,26 +148,36 @@ impl Pattern<'_> {
         }
     }
 
-    /// Returns the key in a name that [`glob`](Self::glob) has matched. `name` lacks the store's
-    /// prefix. Returns `None` if the name isn't one of the selected ones after all.
+    /// Returns one glob for all of distlock's own records, and for all locks if `has_locks`.
+    pub(crate) fn shared_glob(layout: KeyLayout, store_prefix: &str, has_locks: bool) -> String {
+        let store_prefix = literal(store_prefix);
+        match layout {
+            _ if !has_locks => format!("{store_prefix}*distlock.*{RESULT}"),
+            KeyLayout::Tagged => format!("{store_prefix}{{*"),
+            KeyLayout::Bare => format!("{store_prefix}*"),
+        }
+    }
+
+    /// Returns the key in a name, if it is one of the selected ones. `name` lacks the store's
+    /// prefix.
     pub(crate) fn key_in(self, layout: KeyLayout, name: &str) -> Option<String> {
         let name = match self.suffix {
             Some(_) => name.strip_suffix(RESULT)?,
             None => name,
         };
 
-        match (layout, self.suffix) {
-            (KeyLayout::Tagged, _) => {
-                Some(decode_hash_tag(name.strip_prefix('{')?.strip_suffix('}')?))
-            }
-            (KeyLayout::Bare, None) if name.starts_with(BARE_HELPERS) => None,
-            (KeyLayout::Bare, None) => Some(name.to_owned()),
+        let key = match (layout, self.suffix) {
+            (KeyLayout::Tagged, _) => decode_hash_tag(name.strip_prefix('{')?.strip_suffix('}')?),
+            (KeyLayout::Bare, None) if name.starts_with(BARE_HELPERS) => return None,
+            (KeyLayout::Bare, None) => name.to_owned(),
             (KeyLayout::Bare, Some(_)) => {
-                // The glob's first `*` may also have matched a `}` in the key.
-                let (_, key) = name.split_once('}')?;
-                key.starts_with(self.prefix).then(|| key.to_owned())
+                let (_, key) = name.strip_prefix(BARE_HELPERS)?.split_once('}')?;
+                key.to_owned()
             }
-        }
+        };
+
+        let suffix = self.suffix.unwrap_or_default();
+        (key.starts_with(self.prefix) && key.ends_with(suffix)).then_some(key)
     }
 }
 

@@ -29,7 +29,7 @@ use crate::base::sync::Mutex;
 use crate::base::task::TaskSet;
 use crate::builtin::Result;
 use crate::builtin::redis::operations::acquire::AcquireKind;
-use crate::builtin::redis::transport::connection::{Connection, time_to_connect};
+use crate::builtin::redis::transport::connection::{Connection, time_to_connect, timeout_of};
 use crate::builtin::redis::transport::pool::Pool;
 use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::builtin::wait::waiters::AcquireReply;
@@ -47,6 +47,16 @@ impl Cluster {
         all: for<'a> fn(&'a Server, &'a [Lock<'a>], Answer<'a, T>) -> Boxed<'a, ()>,
         one: for<'a> fn(&'a Cluster, &'a Lock<'a>) -> Boxed<'a, Result<T>>,
     ) {
+        // The map goes stale between the renewals of a long ttl, and each lock would be sent alone.
+        if locks.len() > 1
+            && let Err(error) = self.refresh_if_stale(timeout_of(locks)).await
+        {
+            for index in 0..locks.len() {
+                answer(index, Err(error.clone()));
+            }
+            return;
+        }
+
         let parts = self.by_node(locks).into_iter().map(async |(node, part)| {
             let alone = match node {
                 Some(node) => {

@@ -37,8 +37,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, TryFutureExt};
 
 use self::node::Node;
 use self::placement::Placements;
@@ -46,11 +46,13 @@ use self::quorum::{AcquireVotes, Tally, Verdict, Votes};
 use self::request::{Request, by_lock};
 use self::round::Round;
 use super::list::{about, list};
+use super::scan::Scans;
 use super::server::{Redundancy, Server};
 use super::store::MAX_IN_FLIGHT;
 use crate::FencingToken;
 use crate::base::erased::boxed;
 use crate::builtin::Result;
+use crate::builtin::redis::protocol::name::Pattern;
 use crate::builtin::redis::protocol::scripts::{REVOKE, STATUS};
 use crate::builtin::redis::transport::client::Setup;
 use crate::store::{
@@ -319,7 +321,21 @@ impl Store for Redlock {
             .iter()
             .map(|node| node.server.pool.clone())
             .collect();
-        list(pools, (self.nodes.len() - 1) / 2, prefix, timeout, status)
+
+        let pages = boxed(async move {
+            let servers = boxed(async { Ok(pools) });
+            let spare = (self.nodes.len() - 1) / 2;
+            let pattern = Pattern {
+                prefix,
+                suffix: None,
+            };
+            // Redlock has no results, and so no other listings to share a scan with.
+            let scan = Scans::default()
+                .begin(servers, spare, pattern, timeout)
+                .await?;
+            Ok(list(scan, status))
+        });
+        Box::pin(pages.try_flatten_stream())
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {

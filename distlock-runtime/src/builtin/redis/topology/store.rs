@@ -13,8 +13,9 @@ use std::time::Duration;
 use futures_util::future::{join, join3};
 use futures_util::{FutureExt, TryFutureExt};
 
-use super::list::{about, list, list_keys};
+use super::list::{about, list};
 use super::part::Part;
+use super::scan::{Scan, Scans};
 use super::server::Servers;
 use crate::FencingToken;
 use crate::base::erased::{boxed, join_all};
@@ -28,7 +29,7 @@ use crate::builtin::redis::transport::client::Setup;
 use crate::builtin::wait::waiters::{AcquireReply, Waiters};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages,
-    Released, Renewed, Replacement, Shard, Store, StoreError, Unsupported,
+    Released, Renewed, Replacement, Shard, Store, StoreError, Unsupported, pages,
 };
 
 /// The most acquisitions in flight per server. A server handles this many pipelined requests within
@@ -41,6 +42,7 @@ pub(crate) struct RedisStore<S> {
     setup: Arc<Setup>,
     unanswered: Unanswered,
     waiters: Waiters,
+    scans: Scans,
 }
 
 impl<S: Servers> fmt::Debug for RedisStore<S> {
@@ -55,6 +57,7 @@ impl<S: Servers> RedisStore<S> {
             servers,
             unanswered: Unanswered::new(),
             waiters: Waiters::default(),
+            scans: Scans::default(),
             setup,
         }
     }
@@ -202,6 +205,18 @@ impl<S: Servers> RedisStore<S> {
         .at(index))
     }
 
+    /// Begins a scan for locks, or for the results whose keys end with `suffix`.
+    fn scan<'a>(
+        &'a self,
+        prefix: &'a str,
+        suffix: Option<&'a str>,
+        timeout: Duration,
+    ) -> Boxed<'a, Result<Scan<'a>>> {
+        let servers = boxed(self.servers.pools());
+        let pattern = Pattern { prefix, suffix };
+        boxed(self.scans.begin(servers, 0, pattern, timeout))
+    }
+
     /// Runs `STATUS` or `REVOKE`.
     async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus> {
         self.servers
@@ -305,6 +320,10 @@ impl<S: Servers> Store for RedisStore<S> {
         lock: Lock<'a>,
         report: OnWaitEvent<'a>,
     ) -> Option<Boxed<'a, Result<Acquired>>> {
+        if lock.is_standby {
+            return None;
+        }
+
         // A queue hands the lock from waiter to waiter, so the key would never be free for the
         // programs that share it.
         if self.setup.identity.is_bare() {
@@ -404,8 +423,8 @@ impl<S: Servers> Store for RedisStore<S> {
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         let status =
             move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
-        let pages = boxed(self.servers.pools())
-            .map_ok(move |pools| list(pools, 0, prefix, timeout, status));
+        let scan = self.scan(prefix, None, timeout);
+        let pages = scan.map_ok(move |scan| list(scan, status));
         Box::pin(pages.try_flatten_stream())
     }
 
@@ -415,16 +434,8 @@ impl<S: Servers> Store for RedisStore<S> {
         suffix: &'a str,
         timeout: Duration,
     ) -> Pages<'a, String> {
-        let pages = boxed(self.servers.pools()).map_ok(move |pools| {
-            list_keys(
-                pools,
-                Pattern {
-                    prefix,
-                    suffix: Some(suffix),
-                },
-                timeout,
-            )
-        });
+        let scan = self.scan(prefix, Some(suffix), timeout);
+        let pages = scan.map_ok(|scan| pages(scan, Scan::next_page));
         Box::pin(pages.try_flatten_stream())
     }
 

@@ -46,6 +46,20 @@ async fn a_lease_survives(#[values(Fall::Killed, Fall::Frozen, Fall::Commanded)]
 }
 
 #[tokio::test]
+async fn the_first_call_after_an_idle_time_finds_the_successor() {
+    let cluster = partial(1).await;
+    let (key, manager) = (cluster.key_at(0).await, connect(&cluster.url()).await);
+    cycle(&manager, &key).await;
+    cluster.replicated(0).await;
+    // Until the lock manager has stopped refreshing its view, and no longer trusts it.
+    sleep(Duration::from_secs(16)).await;
+
+    let successor = fall(&cluster, Fall::Frozen).await;
+    let _guard = hold(manager.lock(&key)).await;
+    assert!(successor.exists(&redis_key(&key)).await);
+}
+
+#[tokio::test]
 async fn a_frozen_node_costs_only_its_own_locks() {
     let cluster = partial(0).await;
     let (keys, manager) = (spread(&cluster).await, impatient(&cluster.url()).await);

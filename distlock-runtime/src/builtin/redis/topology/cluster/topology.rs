@@ -21,6 +21,7 @@ mod discovery;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use redis::ConnectionInfo;
@@ -63,6 +64,8 @@ pub(crate) struct Cluster {
     takeover: Mutex<()>,
     /// Wakes the background task for an early refresh.
     wakeup: Notify,
+    /// The number of periods of the background task since the last request.
+    idle_periods: AtomicU32,
 }
 
 /// The nodes and slots, as of the last refresh.
@@ -102,6 +105,7 @@ impl Cluster {
             refreshing: Mutex::default(),
             takeover: Mutex::default(),
             wakeup: Notify::new(),
+            idle_periods: AtomicU32::new(0),
         }
     }
 
@@ -111,6 +115,8 @@ impl Cluster {
 
     /// Returns the owner of a slot, unless it is unknown or the map is stale.
     pub(super) fn trusted_owner(&self, slot: u16) -> Option<Arc<Server>> {
+        self.record_use();
+
         let state = self.state.read();
         let owner = state.owner(slot)?;
         if state.updated.age() < MAX_AGE {
@@ -188,6 +194,18 @@ impl Cluster {
         state
             .nodes
             .retain(|_, node| now.saturating_since(node.seen) < FORGET_AFTER);
+    }
+
+    /// Keeps the background task refreshing.
+    fn record_use(&self) {
+        // Most requests only read, so that their threads don't contend for the cache line.
+        if self.idle_periods.load(Ordering::Relaxed) > 0 {
+            self.idle_periods.store(0, Ordering::Relaxed);
+        }
+    }
+
+    fn is_stale(&self) -> bool {
+        self.updated().age() >= MAX_AGE
     }
 
     fn updated(&self) -> Time {

@@ -2,7 +2,8 @@
 //!
 //! A background task refreshes every [`PERIOD`] from [`SAMPLE`] random nodes, and soon after a
 //! failure from all nodes. A request refreshes by itself if the owner of its slot is unknown or
-//! stale. Concurrent callers share one refresh.
+//! stale. Concurrent callers share one refresh. The background task rests while there are no
+//! requests, so the first request after that finds the map stale.
 //!
 //! # Steps
 //!
@@ -13,10 +14,12 @@
 //! 4. Merge the views into the topology.
 //!
 //! The nodes know each other by address, so a seed's host name may move to another cluster
-//! unnoticed. The background task therefore also queries the seeds that are names.
+//! unnoticed. The background task therefore also queries the seeds that are names. So does the
+//! refresh of a stale map.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{join, select_ok};
@@ -37,6 +40,10 @@ use crate::store::StoreError;
 /// The interval between background refreshes.
 const PERIOD: Duration = Duration::from_secs(1);
 
+/// The number of periods without a request after which the background task rests. They outlast the
+/// pause between two renewals of the default ttl.
+const MAX_IDLE_PERIODS: u32 = 12;
+
 /// The interval between two queries of the seeds that are names.
 const SEED_PERIOD: Duration = Duration::from_secs(2);
 
@@ -52,6 +59,7 @@ const MAX_WAIT: Duration = Duration::from_millis(500);
 impl Cluster {
     /// Refreshes from all nodes, unless a refresh has just run.
     pub(crate) async fn discover(&self) -> Result<()> {
+        self.record_use();
         boxed(self.refresh(usize::MAX, MIN_INTERVAL, self.connect_timeout())).await
     }
 
@@ -71,8 +79,18 @@ impl Cluster {
         })
     }
 
+    /// Refreshes within `timeout` if the map is stale.
+    pub(crate) async fn refresh_if_stale(&self, timeout: Duration) -> Result<()> {
+        self.record_use();
+        if self.is_stale() {
+            boxed(self.refresh_all(MIN_INTERVAL, timeout)).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the first owner of slots that replies.
     pub(crate) async fn answering(&self) -> Result<Arc<Server>> {
+        self.record_use();
         let owners = self.owners();
         if owners.is_empty() {
             return Err(StoreError::transient(format!(
@@ -91,6 +109,9 @@ impl Cluster {
     pub(crate) async fn lost(&self, node: &Arc<Server>) {
         loop {
             tokio::time::sleep(PERIOD).await;
+            // A waiter may send nothing for long, and relies on the subscription.
+            self.record_use();
+
             let has_slots = self.owners().iter().any(|owner| Arc::ptr_eq(owner, node));
             if !has_slots || node.topology(PERIOD).await.is_err() {
                 return;
@@ -109,26 +130,65 @@ impl Cluster {
 
     /// Adopts another cluster if all seeds that reply belong to it, as new processes do.
     async fn follow_seeds(&self) {
-        while self.seeds.iter().any(|seed| names::may_move(&seed.name)) {
+        while self.has_named_seeds() {
             tokio::time::sleep(SEED_PERIOD).await;
+            if self.is_idle() && self.is_stale() {
+                continue;
+            }
 
             let begin = Time::now();
             let (all, _) = query(self.seed_nodes(), self.connect_timeout()).await;
 
             let _turn = self.refreshing.lock().await;
-            let ids = self.state.read().ids.clone();
-            if of_one_cluster(all.clone(), &ids).is_empty() {
-                let views = of_one_cluster(all, &BTreeSet::new());
-                if has_claims(&views) {
-                    self.merge(&views, /* is_new */ true, begin);
-                }
-            }
+            self.adopt_if_other(all, begin);
         }
+    }
+
+    /// Adopts the cluster in the seeds' views, if none of them describes ours. Returns whether it
+    /// did.
+    fn adopt_if_other(&self, all: Vec<View>, begin: Time) -> bool {
+        let ids = self.state.read().ids.clone();
+        if !of_one_cluster(all.clone(), &ids).is_empty() {
+            return false;
+        }
+
+        let views = of_one_cluster(all, &BTreeSet::new());
+        if has_claims(&views) {
+            self.merge(&views, /* is_new */ true, begin);
+        }
+        has_claims(&views)
+    }
+
+    /// Returns the seeds' views if their names may have moved while the background task rested.
+    async fn views_of_unwatched_seeds(&self, within: Duration) -> Vec<View> {
+        if !self.is_stale() || !self.has_named_seeds() || self.state.read().ids.is_empty() {
+            return Vec::new();
+        }
+
+        // Silent seeds must not fail the request.
+        let limit = PERIOD.min(within / 2);
+        let replies = timeout(limit, boxed(query(self.seed_nodes(), within))).await;
+        replies.map(|(views, _)| views).unwrap_or_default()
+    }
+
+    fn has_named_seeds(&self) -> bool {
+        self.seeds.iter().any(|seed| names::may_move(&seed.name))
+    }
+
+    fn is_idle(&self) -> bool {
+        self.idle_periods.load(Ordering::Relaxed) >= MAX_IDLE_PERIODS
     }
 
     async fn refresh_periodically(&self) {
         loop {
             let is_urgent = timeout(PERIOD, self.wakeup.notified()).await.is_ok();
+            if !is_urgent {
+                if self.is_idle() {
+                    continue;
+                }
+                self.idle_periods.fetch_add(1, Ordering::Relaxed);
+            }
+
             if is_urgent {
                 tokio::time::sleep(MIN_INTERVAL.saturating_sub(self.updated().age())).await;
             } else if self.updated().age() < PERIOD * 3 / 4 {
@@ -182,7 +242,15 @@ impl Cluster {
         }
 
         let begin = Time::now();
-        let (views, _) = query(self.sample(max_nodes), within).await;
+        let ((views, _), of_seeds) = join(
+            boxed(query(self.sample(max_nodes), within)),
+            boxed(self.views_of_unwatched_seeds(within)),
+        )
+        .await;
+        if !of_seeds.is_empty() && self.adopt_if_other(of_seeds, begin) {
+            return Ok(());
+        }
+
         let ids = self.state.read().ids.clone();
         let mut views = of_one_cluster(views, &ids);
         let mut is_new = false;

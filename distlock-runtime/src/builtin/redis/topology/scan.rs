@@ -1,0 +1,229 @@
+//! Scans for keys, on one server after the other. A `SCAN` costs the whole database whatever it
+//! matches, so listings that begin together share their requests.
+//!
+//! # Data
+//!
+//! The listings of a [`Group`] each have their own position, and an inbox of keys. A listing whose
+//! inbox is empty waits for its turn, and scans for all listings that are at its position.
+//!
+//! # Invariants
+//!
+//! - A listing gets only the replies to requests that were sent after it began.
+//! - No listing depends on another. One with a full inbox is left behind, and later goes on from its
+//!   own position. One that isn't polled during its turn delays the others once, by [`MAX_WAIT`].
+
+use std::collections::HashSet;
+use std::mem::take;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use tokio::task::yield_now;
+use tokio::time::timeout;
+
+use crate::base::erased::boxed;
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::builtin::redis::protocol::name::Pattern;
+use crate::builtin::redis::transport::pool::Pool;
+use crate::store::{Reply, is_listed};
+
+/// The number of unread keys from which a listing is left behind.
+const MAX_INBOX_LEN: usize = 10_000;
+
+/// The longest wait for a turn. After that, a listing takes no more turns, and just scans.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+
+/// The latest group of a store.
+#[derive(Default)]
+pub(super) struct Scans(Mutex<Weak<Group>>);
+
+/// Listings that have begun together.
+#[derive(Default)]
+struct Group {
+    /// Set before the first request. From then on, new listings form another group.
+    servers: OnceLock<Vec<Arc<Pool>>>,
+    members: Mutex<Vec<Weak<Member>>>,
+    turn: tokio::sync::Mutex<()>,
+}
+
+/// The part of a listing that its group shares.
+struct Member {
+    suffix: Option<String>,
+    progress: Mutex<Progress>,
+}
+
+#[derive(Default)]
+struct Progress {
+    position: Position,
+    inbox: Vec<String>,
+}
+
+/// The index of a server, and the `SCAN` cursor there.
+#[derive(Clone, Copy, Default, PartialEq)]
+struct Position {
+    server: usize,
+    cursor: u64,
+}
+
+/// The scan of one listing.
+pub(super) struct Scan<'a> {
+    group: Arc<Group>,
+    member: Arc<Member>,
+    prefix: &'a str,
+    timeout: Duration,
+    takes_turns: bool,
+    /// The number of further servers that may fail.
+    spare: usize,
+    /// The keys returned so far. `SCAN` may repeat a key, and several servers may have it.
+    seen: HashSet<String>,
+}
+
+impl Scans {
+    /// Begins a scan of `servers`, of which `spare` may fail.
+    pub(super) async fn begin<'a>(
+        &self,
+        servers: Reply<'_, Vec<Arc<Pool>>>,
+        spare: usize,
+        pattern: Pattern<'a>,
+        timeout: Duration,
+    ) -> Result<Scan<'a>> {
+        let group = self.group_for(pattern);
+        let member = Arc::new(Member {
+            suffix: pattern.suffix.map(str::to_owned),
+            progress: Mutex::default(),
+        });
+        group.add(&member);
+
+        // Let the other listings of this task join.
+        yield_now().await;
+        let servers = servers.await?;
+        group.servers.get_or_init(|| servers);
+
+        Ok(Scan {
+            group,
+            member,
+            prefix: pattern.prefix,
+            timeout,
+            takes_turns: true,
+            spare,
+            seen: HashSet::new(),
+        })
+    }
+
+    fn group_for(&self, pattern: Pattern<'_>) -> Arc<Group> {
+        let can_share = pattern.prefix.is_empty() && pattern.suffix.is_none_or(is_listed);
+        if !can_share {
+            return Arc::default();
+        }
+
+        let mut latest = self.0.lock();
+        let open = latest.upgrade().filter(|it| it.servers.get().is_none());
+        let group = open.unwrap_or_default();
+        *latest = Arc::downgrade(&group);
+        group
+    }
+}
+
+impl Group {
+    fn add(&self, member: &Arc<Member>) {
+        let mut members = self.members.lock();
+        members.retain(|member| member.strong_count() > 0);
+        members.push(Arc::downgrade(member));
+    }
+
+    /// Returns the listings that want the page at `position`.
+    fn members_at(&self, position: Position) -> Vec<Arc<Member>> {
+        let wants_page = |member: &Arc<Member>| {
+            let progress = member.progress.lock();
+            progress.position == position && progress.inbox.len() < MAX_INBOX_LEN
+        };
+        let members = self.members.lock();
+        members
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(wants_page)
+            .collect()
+    }
+}
+
+impl Member {
+    /// Takes the reply for the page at `position`, unless another listing has delivered that.
+    fn deliver(&self, position: Position, cursor: u64, keys: Vec<String>) {
+        let mut progress = self.progress.lock();
+        if progress.position == position {
+            let server = position.server + usize::from(cursor == 0);
+            progress.position = Position { server, cursor };
+            progress.inbox.extend(keys);
+        }
+    }
+}
+
+impl Scan<'_> {
+    pub(super) fn servers(&self) -> &[Arc<Pool>] {
+        self.group.servers.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// Runs at most one `SCAN`. Returns the new keys, and the scan unless this was its last page.
+    pub(super) async fn next_page(mut self) -> Result<(Vec<String>, Option<Self>)> {
+        let group = self.group.clone();
+        let mut turn = group.turn.try_lock().ok();
+        if turn.is_none() && self.takes_turns && self.wanted().is_some() {
+            turn = timeout(MAX_WAIT, group.turn.lock()).await.ok();
+            self.takes_turns = turn.is_some();
+        }
+
+        if let Some((server, position)) = self.wanted()
+            && let Err(error) = boxed(self.scan(&server, position)).await
+        {
+            self.spare = self.spare.checked_sub(1).ok_or(error)?;
+            self.member.deliver(position, 0, Vec::new());
+        }
+        drop(turn);
+
+        let (mut keys, position) = {
+            let mut progress = self.member.progress.lock();
+            (take(&mut progress.inbox), progress.position)
+        };
+        keys.retain(|key| self.seen.insert(key.clone()));
+        Ok((
+            keys,
+            (position.server < self.servers().len()).then_some(self),
+        ))
+    }
+
+    /// Returns the next page to scan, unless there are unread keys.
+    fn wanted(&self) -> Option<(Arc<Pool>, Position)> {
+        let Progress { position, inbox } = &*self.member.progress.lock();
+        let server = self.servers().get(position.server)?;
+        inbox.is_empty().then(|| (server.clone(), *position))
+    }
+
+    /// Scans one page for all listings that want it.
+    async fn scan(&self, server: &Arc<Pool>, position: Position) -> Result<()> {
+        let members = self.group.members_at(position);
+        let mut patterns = Vec::new();
+        for member in &members {
+            patterns.push(Pattern {
+                prefix: self.prefix,
+                suffix: member.suffix.as_deref(),
+            });
+        }
+
+        let scan = || async {
+            let connection = server.get(server.connector.connect_timeout()).await?;
+            connection
+                .scan(&patterns, position.cursor, self.timeout)
+                .await
+        };
+        let (cursor, keys) = match scan().await {
+            // The server may have closed an idle connection.
+            Err(error) if error.is_interrupted() => scan().await?,
+            found => found?,
+        };
+
+        for (member, keys) in members.iter().zip(keys) {
+            member.deliver(position, cursor, keys);
+        }
+        Ok(())
+    }
+}

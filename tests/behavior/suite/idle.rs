@@ -1,0 +1,69 @@
+//! A lock manager without locks, waiters and jobs lets its server sleep.
+
+use super::*;
+
+tests![an_idle_manager_is_silent_until_its_next_call(Proxies)];
+
+/// Longer than the interval of any poll, and than the backoff of a reconnect.
+const SILENCE: Duration = Duration::from_secs(6);
+
+async fn an_idle_manager_is_silent_until_its_next_call(cx: &Context) {
+    hand_over(cx).await;
+    if cx.has(Capability::Results) {
+        pay(cx.locks.lock("paid"), returns(1)).await.unwrap();
+    }
+
+    // A ZooKeeper session needs heartbeats, and sentinels keep asking their servers.
+    let url = cx.url();
+    if url.starts_with("zookeeper") || url.contains("sentinel") {
+        return;
+    }
+
+    // A subscription outlasts its last waiter by some seconds, so there may be a second try.
+    until("closed connections to stay closed", async || {
+        let before = until_silent(cx).await;
+        for proxy in cx.servers().proxies() {
+            proxy.reset();
+        }
+        // No event tells that nothing happens.
+        sleep(SILENCE).await;
+        activity(cx) == before
+    })
+    .await;
+
+    under(cx.locks.lock("next"), yield_now()).await;
+    hand_over(cx).await;
+}
+
+/// Passes a lock from the other process to a waiter.
+async fn hand_over(cx: &Context) {
+    let holder = hold(cx.other.lock("k")).await;
+    let next = waiter(cx.locks.lock("k")).await;
+    if cx.has(Capability::Queue) {
+        cx.until_waiters("k", 1).await;
+    }
+    holder.release().await.unwrap();
+    next.await.unwrap().release().await.unwrap();
+}
+
+/// Waits until the [`activity`] has stayed the same for [`SILENCE`], and returns it.
+async fn until_silent(cx: &Context) -> u64 {
+    let (mut last, mut changed) = (activity(cx), Instant::now());
+    until("the lock managers to fall silent", async || {
+        let now = activity(cx);
+        if now != last {
+            (last, changed) = (now, Instant::now());
+        }
+        changed.elapsed() > SILENCE
+    })
+    .await;
+    last
+}
+
+/// Returns the sum of all requests and connections so far.
+fn activity(cx: &Context) -> u64 {
+    let proxies = cx.servers().proxies().into_iter();
+    proxies
+        .map(|proxy| proxy.traffic().requests + proxy.connections())
+        .sum()
+}

@@ -1,0 +1,108 @@
+//! Listings that begin together share a scan.
+
+use distlock::KeyLayout;
+use futures_util::{FutureExt, TryStreamExt};
+
+use super::*;
+
+const MARK: &str = "%distlock.mark";
+const JOB: &str = "%distlock.job";
+
+/// Saves 20,000 results whose keys end with `suffix`, which is encoded.
+async fn fill(server: &Server, suffix: &str) {
+    let script = "for i = 1, 20000 do redis.call('SET', 'lock:{'..i..ARGV[1]..'}:result', 1) end";
+    server
+        .query::<()>(cmd("EVAL").arg(script).arg(0).arg(suffix))
+        .await
+        .unwrap();
+}
+
+async fn results(manager: &LockManager, suffix: &str) -> Vec<String> {
+    let store = manager.store();
+    store
+        .list_results("", suffix, LONG)
+        .try_concat()
+        .await
+        .unwrap()
+}
+
+async fn save(manager: &LockManager, key: &str) {
+    let mut lock = distlock::store::Lock::new(key, "", FOR_EVER);
+    lock.timeout = LONG;
+    manager
+        .store()
+        .replace_result(lock, None, "1", FOR_EVER)
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn three_listings_cost_one_scan_and_download_no_results() {
+    let server = Server::start().await;
+    fill(&server, "").await;
+    let manager = connect(&server.url()).await;
+    manager.jobs("").await.unwrap();
+    let scans = async || server.calls().await["scan"];
+    let bytes = || statistic(&server, "total_net_output_bytes");
+    let one = scans().await;
+
+    // A listing scans by itself after a stall of the machine, so there are several tries.
+    eventually("a shared scan", async || {
+        let before = (scans().await, bytes().await);
+        tokio::try_join!(
+            manager.doubts(""),
+            manager.jobs(""),
+            manager.list("").into_vec()
+        )
+        .unwrap();
+        scans().await - before.0 <= one + 1 && bytes().await - before.1 < 50_000
+    })
+    .await;
+}
+
+#[rstest]
+#[tokio::test]
+async fn each_listing_gets_its_own_keys(
+    #[values(KeyLayout::Tagged, KeyLayout::Bare)] layout: KeyLayout,
+) {
+    let server = Server::start().await;
+    let manager = builder(server.url())
+        .prefix("app:")
+        .keys(layout)
+        .build()
+        .await
+        .unwrap();
+    fill(&server, "").await;
+    let _held = hold(manager.lock("{held}:result")).await;
+    let (mark, job) = (format!("a}}{MARK}"), format!("b{JOB}"));
+    for key in [&mark, &job, "distlock.mark"] {
+        save(&manager, key).await;
+    }
+
+    let records = async || tokio::join!(results(&manager, MARK), results(&manager, JOB));
+    let (beside_locks, locks) = tokio::join!(records(), manager.list("").into_vec());
+    assert_eq!(beside_locks, (vec![mark], vec![job]));
+    assert_eq!(records().await, beside_locks);
+    let keys: Vec<_> = locks.unwrap().into_iter().map(|lock| lock.key).collect();
+    assert_eq!(keys, ["{held}:result"]);
+}
+
+#[rstest]
+#[tokio::test]
+async fn a_stalled_or_dropped_listing_harms_no_other(#[values(false, true)] is_dropped: bool) {
+    let server = Server::start().await;
+    fill(&server, "%25distlock.job").await;
+    let manager = connect(&server.url()).await;
+
+    // The first poll joins the group, and the second sends a request.
+    let [mut stalled, mut other] = [JOB; 2].map(|suffix| Box::pin(results(&manager, suffix)));
+    assert!(stalled.as_mut().now_or_never().is_none());
+    assert!(other.as_mut().now_or_never().is_none());
+    assert!(stalled.as_mut().now_or_never().is_none());
+    let stalled = (!is_dropped).then_some(stalled);
+
+    assert_eq!(soon("the other listing", other).await.len(), 20_000);
+    if let Some(stalled) = stalled {
+        assert_eq!(stalled.await.len(), 20_000);
+    }
+}
