@@ -5,6 +5,9 @@ use harness::runtime::runtime;
 
 use crate::{Failure, cpu};
 
+/// Returns the id of the process that starts the others.
+pub(crate) const POSTMASTER: &str = "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)";
+
 pub(crate) struct Database {
     server: Postgres,
     /// The process that starts the others.
@@ -15,10 +18,7 @@ impl Database {
     pub(crate) fn start() -> Result<Database, Failure> {
         // A commit waits for the disk, as in production.
         let server = runtime().block_on(Postgres::options().setting("fsync", "on").start());
-        let process = number(
-            &server,
-            "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)",
-        )?;
+        let process = number(&server, POSTMASTER)?;
         Ok(Database { server, process })
     }
 

@@ -1,4 +1,4 @@
-//! A TCP forwarder before a server. It delays packets, or counts requests.
+//! A TCP forwarder before a server. It delays packets, or counts traffic.
 //!
 //! `tc netem` would be the real delay, but many kernels come without it, and it takes the rights of
 //! root. What is delayed here are packets in a queue: each goes on at its own time, so that no
@@ -13,6 +13,9 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 static REQUESTS: AtomicUsize = AtomicUsize::new(0);
+static BYTES: AtomicUsize = AtomicUsize::new(0);
+/// Two for each open connection.
+static DIRECTIONS: AtomicUsize = AtomicUsize::new(0);
 
 /// A Redis command is an array of strings, so it begins with this.
 pub(crate) const REDIS: Effect = Effect::Count(b"\r\n*");
@@ -32,6 +35,16 @@ pub(crate) enum Effect {
 
 pub(crate) fn requests() -> usize {
     REQUESTS.load(Ordering::Relaxed)
+}
+
+/// Returns the bytes so far, of both directions.
+pub(crate) fn bytes() -> usize {
+    BYTES.load(Ordering::Relaxed)
+}
+
+/// Returns the number of open connections.
+pub(crate) fn connections() -> usize {
+    DIRECTIONS.load(Ordering::Relaxed) / 2
 }
 
 /// Takes a server's address, and returns the forwarder's.
@@ -108,6 +121,11 @@ fn counted(
 }
 
 fn send(mut to: TcpStream, mut packets: impl Iterator<Item = Vec<u8>>) {
-    let _ = packets.try_for_each(|packet| to.write_all(&packet));
+    DIRECTIONS.fetch_add(1, Ordering::Relaxed);
+    let _ = packets.try_for_each(|packet| {
+        BYTES.fetch_add(packet.len(), Ordering::Relaxed);
+        to.write_all(&packet)
+    });
+    DIRECTIONS.fetch_sub(1, Ordering::Relaxed);
     let _ = to.shutdown(Shutdown::Both);
 }

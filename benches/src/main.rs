@@ -57,7 +57,7 @@ fn main() -> ExitCode {
         }
         (contender.serve)(urls);
     }
-    if let [role, scenario, case] = arguments.as_slice()
+    if let [role, scenario, case, ..] = arguments.as_slice()
         && role == resilience::ROLE
     {
         resilience::play(scenario, case);

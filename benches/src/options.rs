@@ -9,7 +9,8 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
   --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, apart, network,
                      contended, held, redlock, frozen, postgres, postgresheld;
                      for resilience.md: outage, overload, waiters, poolers, transactions, cleaning;
-                     for recipes.md: recipes, someheld, etcdheld; for operations.md: lists, leaders, jobs, jobload, idle;
+                     for recipes.md: recipes, someheld, etcdheld; for operations.md: lists, leaders, jobs, jobload;
+                     for fleet.md: fleet, or one table of it, such as fleet/standby; backup (ten minutes, or one with --quick);
                      for records.md: records, hot, growth; for options.md: roundtrip, ratelimit;
                      for marks.md: marks, trips, bytes; for builds.md: builds;
                      weight, without any other option: what distlock adds to a build and a binary
@@ -43,7 +44,7 @@ impl Options {
                     let is_workload = Workload::ALL
                         .iter()
                         .any(|workload| workload.name() == *name);
-                    if !is_workload && !scenarios.contains(&name.as_str()) {
+                    if !is_workload && !scenarios.iter().any(|scenario| selects(name, scenario)) {
                         return Err(format!("there is no workload `{name}`\n\n{HELP}"));
                     }
                     options.only.push(name.clone());
@@ -62,15 +63,20 @@ impl Options {
             .filter(|workload| self.only.is_empty() || self.only.contains(&workload.name()))
     }
 
-    /// Scenarios have no quick form.
+    /// A quick run has only the scenarios that it names.
     pub(crate) fn has(&self, scenario: &str) -> bool {
-        self.only.is_empty() && !self.quick || self.only.iter().any(|name| name == scenario)
+        self.only.is_empty() && !self.quick || self.only.iter().any(|name| selects(name, scenario))
     }
 
     /// A partial run must not take the place of a full one unasked.
     pub(crate) fn writes(&self) -> bool {
         self.write || !self.quick && self.only.is_empty()
     }
+}
+
+/// Returns whether `name` is that of the scenario, or of its group.
+fn selects(name: &str, scenario: &str) -> bool {
+    name == scenario || scenario.split('/').next() == Some(name)
 }
 
 #[cfg(test)]

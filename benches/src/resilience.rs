@@ -3,11 +3,12 @@
 
 mod builds;
 mod cleaning;
+mod fleet;
 mod floor;
-mod idle;
 mod jobs;
 mod lease_by_hand;
 mod marks;
+mod meter;
 mod operations;
 mod outage;
 mod overload;
@@ -21,7 +22,8 @@ mod transactions;
 mod waiters;
 
 use std::fmt::Write;
-use std::process::{Command, Stdio};
+use std::io;
+use std::process::{Child, Command, Output, Stdio};
 
 use futures_util::future::LocalBoxFuture;
 
@@ -40,7 +42,7 @@ This page measures outages and overload. Unless a section says otherwise, calls 
 Redis has `appendonly yes`, and PostgreSQL `fsync = on`. Each row is one run of a release build.";
 
 /// Each page with its file and its introduction.
-const PAGES: [(&str, &str, &[Scenario]); 7] = [
+const PAGES: [(&str, &str, &[Scenario]); 8] = [
     (
         "resilience.md",
         RESILIENCE,
@@ -72,7 +74,18 @@ const PAGES: [(&str, &str, &[Scenario]); 7] = [
             jobs::SCENARIO,
             jobs::START_UP,
             jobs::OVERLOAD,
-            idle::SCENARIO,
+        ],
+    ),
+    (
+        "fleet.md",
+        fleet::ABOUT,
+        &[
+            fleet::REPLICAS,
+            fleet::STANDBY,
+            jobs::TRAFFIC,
+            fleet::SWEEP,
+            fleet::LISTINGS,
+            fleet::BACKUP,
         ],
     ),
     (
@@ -93,6 +106,8 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
 }
 
 pub(crate) struct Scenario {
+    /// A name like `fleet/sweep` is that of a group's member. Those count rather than time, so
+    /// their cases run side by side.
     pub(crate) name: &'static str,
     title: &'static str,
     about: &'static str,
@@ -135,12 +150,7 @@ fn run_page(
     );
     for scenario in scenarios {
         let mut lines = vec![row("", scenario.columns.iter().copied())];
-        for case in scenario.cases {
-            eprintln!("{}: {case} ..", scenario.name);
-            let output = Command::new(std::env::current_exe()?)
-                .args([ROLE, scenario.name, case])
-                .stderr(Stdio::inherit())
-                .output()?;
+        for (case, output) in scenario.cases.iter().zip(run_cases(scenario, options)?) {
             let cells = if output.status.success() {
                 String::from_utf8(output.stdout)?
             } else {
@@ -162,6 +172,36 @@ fn run_page(
         write_report(file, &page)?;
     }
     Ok(failed)
+}
+
+fn run_cases(scenario: &Scenario, options: &Options) -> io::Result<Vec<Output>> {
+    let children = scenario.cases.iter().map(|case| {
+        eprintln!("{}: {case} ..", scenario.name);
+        Command::new(std::env::current_exe()?)
+            .args([ROLE, scenario.name, case])
+            .args(options.quick.then_some("--quick"))
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .spawn()
+    });
+
+    if scenario.name.contains('/') {
+        let running = children.collect::<io::Result<Vec<_>>>()?;
+        running.into_iter().map(Child::wait_with_output).collect()
+    } else {
+        children.map(|child| child?.wait_with_output()).collect()
+    }
+}
+
+/// Returns whether this process should run the short form of its case.
+fn is_quick() -> bool {
+    std::env::args().any(|argument| argument == "--quick")
+}
+
+/// Returns the numbers in the name of a case.
+fn numbers(case: &str) -> Vec<usize> {
+    let words = case.split([' ', ',']);
+    words.filter_map(|word| word.parse().ok()).collect()
 }
 
 fn row<'a>(name: &'a str, cells: impl Iterator<Item = &'a str>) -> Vec<String> {

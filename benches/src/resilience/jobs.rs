@@ -3,6 +3,7 @@
 mod by_hand;
 mod overload;
 mod start_up;
+mod traffic;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,8 +21,9 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 pub(super) use self::overload::OVERLOAD;
 pub(super) use self::start_up::START_UP;
-use super::Scenario;
+pub(super) use self::traffic::TRAFFIC;
 use super::service::{Store, seconds};
+use super::{Scenario, is_quick, numbers};
 use crate::statistics::Spread;
 
 pub(super) const SCENARIO: Scenario = Scenario {
@@ -118,18 +120,13 @@ impl<S: Subscriber> Layer<S> for Registered {
     }
 }
 
-/// Returns the numbers in the name of a case.
-fn numbers(case: &str) -> Vec<usize> {
-    let words = case.split([' ', ',']);
-    words.filter_map(|word| word.parse().ok()).collect()
-}
-
 async fn run(case: &str) -> String {
     let [jobs, replicas] = numbers(case)[..] else {
         panic!("`{case}` doesn't name its jobs and replicas");
     };
     let (period, rounds) = match jobs {
         ..=200 => (seconds(4), 5),
+        201..=2_000 if is_quick() => (seconds(4), 5),
         201..=2_000 => (seconds(10), 5),
         _ => (seconds(40), 2),
     };

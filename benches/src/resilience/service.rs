@@ -125,6 +125,18 @@ pub(super) async fn connect(url: String) -> LockManager {
     locks
 }
 
+/// Starts lock managers, one after the other, on a store that needs no migration.
+pub(super) async fn replicas(url: &str, count: usize) -> Vec<LockManager> {
+    let mut replicas = Vec::new();
+    for number in 0..count {
+        let builder = LockManager::builder()
+            .url(url)
+            .owner(format!("web-{number}/3121"));
+        replicas.push(builder.build().await.unwrap());
+    }
+    replicas
+}
+
 /// Pays an order that nobody else wants.
 pub(super) async fn pay_any(work: Duration) -> Result<u64, LockError> {
     pay(fastrand::u64(..), work).await

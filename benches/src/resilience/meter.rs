@@ -1,0 +1,113 @@
+//! A Redis or a PostgreSQL that counts what its clients cost it.
+
+use harness::postgres::Postgres;
+use harness::server::Server;
+
+use super::service::Store;
+use crate::forwarder;
+
+/// Unlike `pg_stat_database`, this view has a statement's buffers as soon as the statement ends.
+const BUFFERS: &str = "SELECT coalesce(sum(shared_blks_hit + shared_blks_read), 0) \
+                       FROM pg_stat_statements WHERE query NOT LIKE '%pg_stat_statements%'";
+
+pub(super) struct Meter {
+    store: Store,
+    /// The URL for clients, which leads through a forwarder.
+    pub(super) url: String,
+}
+
+pub(super) struct Cost {
+    pub(super) requests: usize,
+    /// Only on Redis.
+    commands: Option<usize>,
+    /// Only on PostgreSQL.
+    pub(super) buffers: Option<usize>,
+    bytes: usize,
+}
+
+impl Meter {
+    /// Starts the store that a case names first. It doesn't wait for the disk.
+    pub(super) async fn start(case: &str) -> Meter {
+        let (store, effect) = if case.starts_with("Redis") {
+            (Store::Redis(Server::start().await), forwarder::REDIS)
+        } else {
+            let options =
+                Postgres::options().setting("shared_preload_libraries", "pg_stat_statements");
+            let server = options.start().await;
+            server.run("CREATE EXTENSION pg_stat_statements").await;
+            server.run(&distlock::postgres::migration("public")).await;
+            (Store::Postgres(server), forwarder::POSTGRES)
+        };
+        let url = store.url_at(&forwarder::before(store.address(), effect));
+        Meter { store, url }
+    }
+
+    pub(super) async fn run(&self, sql: &str) {
+        let Store::Postgres(server) = &self.store else {
+            panic!("only PostgreSQL runs SQL");
+        };
+        server.run(sql).await;
+    }
+
+    /// Returns what all clients have cost while `work` ran.
+    pub(super) async fn cost_of(&self, work: impl Future<Output = ()>) -> Cost {
+        match &self.store {
+            Store::Postgres(server) => {
+                let before = number(server, BUFFERS).await;
+                let traffic = traffic_of(work).await;
+                let buffers = Some(number(server, BUFFERS).await - before);
+                Cost { buffers, ..traffic }
+            }
+            store => {
+                let client = redis::Client::open(store.url_at(&store.address())).unwrap();
+                let mut connection = client.get_connection().unwrap();
+                let before = commands(&mut connection);
+                let traffic = traffic_of(work).await;
+                // The first `INFO` is a command, too.
+                let commands = Some(commands(&mut connection) - before - 1);
+                Cost {
+                    commands,
+                    ..traffic
+                }
+            }
+        }
+    }
+}
+
+impl Cost {
+    /// Returns requests, commands, buffers and bytes, each divided by `runs`.
+    pub(super) fn cells(&self, runs: usize) -> String {
+        let decimals = usize::from(runs > 1);
+        let share = |count: usize| format!("{:.decimals$}", count as f64 / runs as f64);
+        [
+            Some(self.requests),
+            self.commands,
+            self.buffers,
+            Some(self.bytes),
+        ]
+        .map(|count| count.map_or("-".to_owned(), share))
+        .join(" | ")
+    }
+}
+
+async fn traffic_of(work: impl Future<Output = ()>) -> Cost {
+    let (requests, bytes) = (forwarder::requests(), forwarder::bytes());
+    work.await;
+    Cost {
+        requests: forwarder::requests() - requests,
+        commands: None,
+        buffers: None,
+        bytes: forwarder::bytes() - bytes,
+    }
+}
+
+fn commands(connection: &mut redis::Connection) -> usize {
+    let info: redis::InfoDict = redis::cmd("INFO").arg("stats").query(connection).unwrap();
+    info.get("total_commands_processed").unwrap()
+}
+
+/// Runs a query that returns one number.
+pub(super) async fn number(server: &Postgres, sql: &str) -> usize {
+    let value = server.query(sql).await.remove(0).remove(0);
+    value.unwrap().parse().unwrap()
+}
