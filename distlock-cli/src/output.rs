@@ -67,7 +67,12 @@ pub(crate) async fn watch(subcommand: impl AsyncFn() -> Outcome) -> Outcome {
     loop {
         let begin = Instant::now();
         match subcommand().await {
-            Err(failure) if failure.is_of_store => _ = failure.report(),
+            // A timeout is no load, and the operator wants to see the end of an outage soon.
+            Err(failure) if failure.is_of_store => {
+                let _ = failure.report();
+                tokio::time::sleep(WATCH_INTERVAL).await;
+                continue;
+            }
             Err(failure) => return Err(failure),
             Ok(_) => {}
         }

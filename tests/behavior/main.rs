@@ -107,6 +107,8 @@ const SAMPLE: &[&str] = &[
     "doubts::only_doubts_are_listed",
     "jobs::a_failed_run_is_recorded",
     "jobs::triggers_and_pauses_reach_the_replicas",
+    "standby::sends_one_request_a_second",
+    "standby::takes_over_twice_in_a_row",
     "names::a_process_follows_its_name",
     "needs::no_work_starts_that_cannot_end",
     "bystanders::impatient_calls_harm_no_others",

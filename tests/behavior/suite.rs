@@ -73,7 +73,9 @@ mod bystanders;
 mod status;
 mod revoke;
 mod aging;
+mod idle;
 pub(crate) mod leader;
+mod standby;
 pub(crate) mod jobs;
 #[cfg(feature = "all-stores")]
 pub(crate) mod command;
@@ -109,7 +111,9 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         status::TESTS,
         revoke::TESTS,
         aging::TESTS,
+        idle::TESTS,
         leader::TESTS,
+        standby::TESTS,
         jobs::TESTS,
         #[cfg(feature = "all-stores")]
         command::TESTS,

@@ -11,4 +11,6 @@ mod mysql;
 mod coordination;
 #[cfg(feature = "redis")]
 mod batches;
+#[cfg(feature = "redis")]
+mod fleet;
 mod clock_steps;

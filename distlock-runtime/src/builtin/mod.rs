@@ -24,6 +24,7 @@ pub(crate) mod wait;
 mod net;
 mod downloads;
 mod expiring_map;
+mod leases;
 mod sweeping;
 #[cfg(fuzzing)]
 pub mod fuzz;

@@ -14,9 +14,9 @@ mod queries;
 mod errors;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU8;
 
-use tokio::sync::Notify;
-
+use self::background::cleaning::Cleaning;
 use self::background::transaction_watch::TransactionWatch;
 use self::connecting::target::Target;
 use self::connecting::url::Parameters;
@@ -29,9 +29,9 @@ pub use self::setup::migrate::migration;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Schema, Tls};
 use super::config::StoreConfig;
 use super::expiring_map::ExpiringMap;
-use super::sweeping::Sweeping;
 use super::wait::waiters::Waiters;
 use crate::LockError;
+use crate::builtin::leases::Leases;
 use crate::store::Store;
 use crate::types::error::invalid;
 
@@ -43,9 +43,10 @@ struct PostgresStore {
     waiters: Waiters,
     transaction_watch: TransactionWatch,
     checks: Checks,
-    /// Starts a round of cleaning at once.
-    cleaning_is_due: Notify,
-    sweeping: Sweeping,
+    cleaning: Cleaning,
+    leases: Leases,
+    /// How many of the next acquisitions expect a key that has a row.
+    inserts_to_skip: AtomicU8,
     /// The locks with an acquisition that got no reply, and may still reach the server. Their
     /// release leaves a tombstone, which refuses the late request.
     unanswered: ExpiringMap<()>,
@@ -102,8 +103,9 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         waiters,
         transaction_watch: TransactionWatch::default(),
         checks: Checks::new(chosen.is_none()),
-        cleaning_is_due: Notify::new(),
-        sweeping: Sweeping::default(),
+        cleaning: Cleaning::default(),
+        leases: Leases::default(),
+        inserts_to_skip: AtomicU8::new(0),
         unanswered: ExpiringMap::new(),
     }))
 }

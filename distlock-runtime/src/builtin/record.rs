@@ -84,7 +84,6 @@
 pub(super) mod rules;
 pub(super) mod format;
 pub(super) mod backend;
-mod activity;
 mod step;
 #[cfg(test)]
 mod tests;

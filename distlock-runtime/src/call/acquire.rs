@@ -3,6 +3,7 @@
 mod wait_all;
 mod wait;
 mod attempts;
+mod standby;
 mod front;
 mod acquiring;
 mod result_poll;

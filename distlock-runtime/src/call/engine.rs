@@ -77,6 +77,8 @@ pub(crate) struct Engine {
     pub(super) guards: Arc<Guards>,
     pub(crate) order: LockOrder,
     pub(super) kept_locks: KeptLocks,
+    /// The key and the end of each leader's term that has just ended.
+    pub(crate) ended_terms: crate::base::sync::Mutex<Vec<(String, Time)>>,
     pub(super) busy_keys: BusyKeys,
     pub(super) failure_streak: FailureStreak,
     #[cfg(feature = "idempotent")]
@@ -128,6 +130,7 @@ impl Engine {
             guards: Arc::default(),
             order: LockOrder::default(),
             kept_locks: KeptLocks::default(),
+            ended_terms: crate::base::sync::Mutex::default(),
             busy_keys: BusyKeys::default(),
             failure_streak: FailureStreak::default(),
             #[cfg(feature = "idempotent")]

@@ -106,10 +106,12 @@ impl Engine {
     }
 
     /// Replaces the value under the first key of `request`, if it is the expected one.
+    /// `old_tail` is that value's tail, if no other value of the key can end with it.
     pub(crate) async fn replace_value(
         &self,
         request: &Arc<Request>,
         Replacement { old, new, keep }: Replacement<'_>,
+        old_tail: Option<&str>,
         purpose: Purpose,
     ) -> Result<Swap, StoreError> {
         let _permit = self.admit(request, purpose).await?;
@@ -127,6 +129,7 @@ impl Engine {
         let locks = acquisition.locks(request.settings.command_timeout);
         let lock = Lock {
             is_of_holder: matches!(purpose, Purpose::Progress | Purpose::Deletion),
+            result_tail: old_tail,
             ..*locks.first().ok_or_else(key_is_busy)?
         };
         let found = self.store.replace_result(lock, old, new, keep).await;

@@ -21,6 +21,7 @@ use serde_json::Value;
 
 use super::limiter::{Permit, Priority};
 use super::run::{JobOutcome, MAX_ERROR_CHARS, Run, RunId, SkipReason};
+use super::schedule::FailedOn;
 use super::start::{Decision, StartKind};
 use super::state::{State, Wait};
 use super::time::{Millis, Seconds};
@@ -45,6 +46,13 @@ pub(super) const MAX_END_DELAY: Duration = Duration::from_secs(1);
 /// How long a call waits for the job's lock before it begins to mark triggers as taken.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
+/// The time in which a standby has surely noticed a free lock. A run that can't be this late waits in
+/// the store's queue instead.
+const STANDBY_DELAY: Duration = Duration::from_secs(2);
+
+/// How long a standby waits for the job's lock before it checks that the earlier run still goes on.
+const MAX_STANDBY_WAIT: Duration = Duration::from_secs(300);
+
 /// The outcome of a run, as this replica has learned it.
 pub(super) struct Ended {
     pub(super) run: Run,
@@ -56,7 +64,7 @@ pub(super) struct Ended {
 pub(super) enum Source {
     /// It has run the job's function, and has recorded the outcome in the state.
     OwnRun,
-    /// The state has the outcome: this replica has decided or read it there.
+    /// The state has the outcome: this replica has decided, read or inferred it there.
     State,
     /// It has found the result of another replica's call, and hasn't seen the state since.
     Result,
@@ -91,14 +99,23 @@ enum Stage {
     Started(Box<Run>, Time),
 }
 
+/// What a call does if another replica has the outer lock.
+#[derive(Clone, Copy)]
+enum IfHeld {
+    Leave,
+    /// It waits in the store's queue, because the run should be over.
+    Queue,
+    /// It waits as a standby, because the run may take hours.
+    StandBy,
+}
+
 /// The state of one call.
 pub(super) struct Attempt<'a> {
     job: &'a Job,
     id: RunId,
     /// When the waits for the locks end.
     deadline: Time,
-    /// Whether the call waits for the outer lock. Otherwise it leaves if another replica has that.
-    waits: bool,
+    if_held: IfHeld,
     stage: Mutex<Stage>,
     /// The permit of the step in progress: first of the start, and then of the end.
     permit: Mutex<Permit>,
@@ -109,8 +126,21 @@ impl Attempt<'_> {
     /// `wait`.
     pub(super) fn first(job: &Job, id: RunId, wait: Duration, permit: Permit) -> Attempt<'_> {
         Attempt {
-            waits: false,
+            if_held: IfHeld::Leave,
             permit: Mutex::new(permit),
+            ..Attempt::waiting(job, id, wait)
+        }
+    }
+
+    /// Prepares a call that waits out another replica's run for `wait`, and takes it over after a crash.
+    pub(super) fn standby(job: &Job, id: RunId, wait: Duration) -> Attempt<'_> {
+        let if_held = if job.tolerates_standby(id) {
+            IfHeld::StandBy
+        } else {
+            IfHeld::Queue
+        };
+        Attempt {
+            if_held,
             ..Attempt::waiting(job, id, wait)
         }
     }
@@ -121,7 +151,7 @@ impl Attempt<'_> {
             job,
             id,
             deadline: Time::after(wait),
-            waits: true,
+            if_held: IfHeld::Queue,
             stage: Mutex::new(Stage::Acquiring),
             permit: Mutex::default(),
         }
@@ -207,11 +237,38 @@ impl Attempt<'_> {
             .with(Options::quiet)
             .fencing_token(false)
             .on_lost(OnLost::Finish);
-        if self.waits {
-            request.wait(self.deadline.remaining().clamp(MIN_WAIT, Options::MAX_WAIT))
-        } else {
-            request.wait(Duration::ZERO).retry(0)
+        let wait = self.deadline.remaining().clamp(MIN_WAIT, Options::MAX_WAIT);
+        match self.if_held {
+            IfHeld::Leave => request.wait(Duration::ZERO).retry(0),
+            IfHeld::Queue => request.wait(wait),
+            IfHeld::StandBy => request.wait(wait).with(Options::standby),
         }
+    }
+
+    /// Returns the request for the job's lock.
+    fn inner_lock(&self, mut wait: Duration) -> LockRequest {
+        let Attempt { job, id, .. } = *self;
+        // The outcome is saved without waiting for this release.
+        let mut request = job.own_lock().release(Release::Background);
+
+        // Only an earlier run is waited out as a standby. Among ordinary calls that share the job's
+        // keys, a run needs its place in the queue.
+        let is_behind_run = |state: &State| state.running.as_ref().is_some_and(|run| run.id != id);
+        if job.state.with_latest(is_behind_run) == Some(true)
+            && job.keys.len() == 1
+            && job.tolerates_standby(id)
+        {
+            request = request.with(Options::standby);
+
+            // Such calls may have taken the lock after that run. So give up while there is time to
+            // read the state, and to come back.
+            if wait > 2 * STANDBY_DELAY {
+                wait = wait.saturating_sub(STANDBY_DELAY).min(MAX_STANDBY_WAIT);
+                request = request.with(Options::quiet);
+            }
+        }
+
+        request.wait(wait.clamp(MIN_WAIT, Options::MAX_WAIT))
     }
 
     /// Takes the job's lock and runs the job, or skips it. An `Err` saves no outcome, so another
@@ -234,11 +291,7 @@ impl Attempt<'_> {
         };
 
         let wait = self.deadline.remaining().min(time_to_start);
-        // The outcome is saved without waiting for this release.
-        let request = job.own_lock().release(Release::Background);
-        let call = request
-            .wait(wait.clamp(MIN_WAIT, Options::MAX_WAIT))
-            .run(run);
+        let call = self.inner_lock(wait).run(run);
 
         let ended = match select(pin!(self.stopped(&outer)), pin!(call)).await {
             Either::Left(_) => Err(interruption(&outer).into()),
@@ -474,6 +527,24 @@ impl Attempt<'_> {
 
     fn has_started(&self) -> bool {
         matches!(*self.stage.lock(), Stage::Started(..))
+    }
+}
+
+impl Job {
+    /// Returns whether a replica may learn [`STANDBY_DELAY`] late that it can go on with the run `id`.
+    fn tolerates_standby(&self, id: RunId) -> bool {
+        let RunId::Due { due, attempt } = id else {
+            return true;
+        };
+
+        // After a failure, this replica has to try before the one that has failed.
+        let pause = self
+            .schedule
+            .pause_after(due, attempt, FailedOn::ThisReplica);
+        let has_quick_retry = attempt < self.schedule.attempts && pause < STANDBY_DELAY;
+
+        let time_to_start = self.last_start(id, StartKind::First).since(due);
+        time_to_start > STANDBY_DELAY && !has_quick_retry
     }
 }
 

@@ -12,7 +12,8 @@
 //! | `jobs%distlock.triggers` | The jobs that an operator has changed lately (`triggers`) |
 //!
 //! A run takes six requests. It acquires and releases two locks, and writes the state at its start
-//! and at its end. Each further replica adds two (`outcome`). The jobs of a lock manager take turns
+//! and at its end. If another replica had the last run, it reads the state first.
+//! Each further replica adds two requests, or three after a failure (`outcome`). The jobs of a lock manager take turns
 //! for these requests (`limiter`).
 //!
 //! # Invariants

@@ -4,10 +4,11 @@
 //!    next run that starts reports it as skipped.
 //! 2. Make the call for the run (`attempt`). If another run has to end first, make the call for
 //!    that one, and then come back.
-//! 3. If another replica has the run, leave, and read the state a little later. Most runs have
-//!    ended by then, so a further replica costs two requests. A job with long runs skips this.
-//! 4. If the run hasn't ended, make the call again, and wait for its lock. After a crash, that takes
-//!    the run over.
+//! 3. If another replica has the run, leave, and read its outcome a little later. Most runs have
+//!    ended by then, so a further replica costs two requests. A job with long runs skips this. The
+//!    state is read only if it can't be inferred from the outcome.
+//! 4. If the run hasn't ended, make the call again, and wait for its lock as a standby. After a
+//!    crash, that takes the run over.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use super::run::{Run, RunId, SkipReason};
 use super::schedule::FailedOn;
 use super::start::StartKind;
 use super::state::{State, Wait};
-use super::time::Seconds;
+use super::time::{Millis, Seconds};
+use super::value::SharedValue;
 use super::{Job, JobRun, Work};
 use crate::LockError;
 use crate::base::clock::Time;
@@ -48,7 +50,7 @@ impl Job {
         let mut is_elsewhere = false;
         loop {
             let attempt = if is_elsewhere {
-                Attempt::waiting(self, id, time_left())
+                Attempt::standby(self, id, time_left())
             } else if let Some(permit) = self.turn_to_start(id, time_left()).await? {
                 Attempt::first(self, id, time_left(), permit)
             } else {
@@ -83,6 +85,11 @@ impl Job {
             }
 
             if time_left().is_zero() {
+                // The next due time has to know if this run goes on, to wait for it as a standby.
+                let knows_run = self.state.with_latest(|state| state.find(id).is_some());
+                if is_elsewhere && knows_run != Some(true) {
+                    let _ = boxed(self.refresh_state()).await;
+                }
                 return Ok(None);
             }
         }
@@ -179,7 +186,7 @@ impl Job {
         self.ttl.max(MAX_LOOK_DELAY)
     }
 
-    /// Reads the state once another replica's run has probably ended, and returns its outcome if it
+    /// Looks once another replica's run has probably ended, and returns its outcome if it
     /// has one. Gives up after `time`.
     pub(super) async fn look_later(
         &self,
@@ -201,6 +208,12 @@ impl Job {
             return Ok(None);
         };
 
+        if let Some(run) = boxed(self.read_outcome(id)).await
+            && self.infer_state(&run)
+        {
+            return Ok(Some(run));
+        }
+
         let outcome = |state: &State| {
             // `take_triggers` may have consumed the wake-up of a trigger that still waits.
             if state.trigger.is_some() {
@@ -211,6 +224,30 @@ impl Job {
 
         // After an error, the call that waits for the run's lock finds the outcome.
         Ok(boxed(self.look(outcome)).await.ok().flatten())
+    }
+
+    /// Reads the saved outcome of a run, if that can spare this replica a read of the state.
+    async fn read_outcome(&self, id: RunId) -> Option<Run> {
+        let may_infer = |state: &State| state.may_infer(&self.schedule, id, Millis::now());
+        if !self.state.with_latest(may_infer)? {
+            return None;
+        }
+
+        let saved = SharedValue::new(&self.locks, id.key(&self.name), Duration::ZERO).ok()?;
+        Some(Run::parse_outcome(id, &saved.read().await.ok()?.value))
+    }
+
+    /// Updates the state and the gauges by another replica's run. Returns `false` if that takes a read.
+    pub(super) fn infer_state(&self, run: &Run) -> bool {
+        let is_inferred = self.state.infer(&self.schedule, run);
+        if is_inferred {
+            self.set_gauges(Wait::None);
+        }
+        is_inferred
+    }
+
+    async fn refresh_state(&self) -> Result<(), LockError> {
+        self.look(|_| ()).await
     }
 
     /// Returns how long the job's last run has taken, as far as this replica knows.

@@ -312,7 +312,7 @@ impl Job {
                 self.keep_listed().await;
             }
             if run.outcome != JobOutcome::Failed || attempt == self.schedule.attempts {
-                if source == Source::Result {
+                if source == Source::Result && !self.infer_state(&run) {
                     // Read the state: it sets the gauges, and saves the next start a conflict.
                     self.look_later(id, time_left()).await?;
                 }

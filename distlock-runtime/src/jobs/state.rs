@@ -12,6 +12,7 @@ mod format;
 mod stored;
 mod schedules;
 mod restore;
+mod infer;
 mod health;
 
 use std::collections::BTreeMap;
@@ -77,6 +78,8 @@ pub(super) struct State {
     pub(super) history: Vec<Run>,
     /// The entries that the current change has added to the history. They aren't saved.
     added: Vec<Run>,
+    /// How many of the latest runs a replica has [inferred](State::after_success). It isn't saved.
+    inferred: usize,
     /// The members that a later version has written.
     unknown: serde_json::Map<String, serde_json::Value>,
 }

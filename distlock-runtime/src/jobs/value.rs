@@ -18,7 +18,7 @@ use crate::base::sync::Mutex;
 use crate::base::task;
 use crate::call::{Purpose, Retry, Swap, member};
 use crate::request::{Identity, Request};
-use crate::store::{Cause, Replacement, StoreError, key_is_busy};
+use crate::store::{Cause, Replacement, StoreError, key_is_busy, result_tail};
 use crate::types::options::Options;
 use crate::{LockError, LockManager, Release};
 
@@ -67,6 +67,13 @@ pub(super) struct Seen<T> {
     pub(super) value: T,
 }
 
+impl<T> Seen<T> {
+    /// Wraps a value that was inferred, and not read.
+    pub(super) fn inferred(value: T) -> Seen<T> {
+        Seen { text: None, value }
+    }
+}
+
 /// Access to one value.
 pub(super) struct SharedValue<T> {
     locks: LockManager,
@@ -108,6 +115,11 @@ impl<T: Format> SharedValue<T> {
     /// Returns what the last request has seen, without a request.
     pub(super) fn seen(&self) -> Option<Arc<Seen<T>>> {
         self.seen.lock().clone()
+    }
+
+    /// Makes the next change begin with a read, because another process has written since.
+    pub(super) fn mark_stale(&self) {
+        *self.seen.lock() = None;
     }
 
     pub(super) async fn read(&self) -> Result<Arc<Seen<T>>, LockError> {
@@ -219,7 +231,8 @@ impl<T: Format> SharedValue<T> {
         };
 
         let engine = &self.locks.engine;
-        let replace = || engine.replace_value(&self.request, replacement, purpose);
+        let old_tail = replacement.old.and_then(unique_tail);
+        let replace = || engine.replace_value(&self.request, replacement, old_tail, purpose);
         let swap = match self.retry(replace).await {
             Err(error) if error.is(Cause::NotImplemented) => {
                 return boxed(self.delete_and_save(old, replacement)).await;
@@ -305,6 +318,14 @@ fn record_of(value: &impl Format, old_length: usize) -> String {
     member(&mut json, "token", Some(task::uuid().to_string()));
     json.push(b'}');
     String::from_utf8(json).unwrap_or_default()
+}
+
+/// Returns the tail of a record that ends with its random token. The store can compare that in place of
+/// the whole record, which halves the size of a write.
+fn unique_tail(record: &str) -> Option<&str> {
+    let tail = result_tail(record)?;
+    let is_token = tail.is_ascii() && record.strip_suffix(tail)?.ends_with(r#""token""#);
+    is_token.then_some(tail)
 }
 
 /// Returns the value in the text of a result record.

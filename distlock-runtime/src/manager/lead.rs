@@ -1,6 +1,6 @@
 //! Leader election: the leader is the holder of a lock.
 //!
-//! A campaign is an ordinary call that waits for the lock without a deadline, and runs the task
+//! A campaign is a call that waits for the lock as a standby, without a deadline, and runs the task
 //! while it holds the lock. After a lost lock or a store error, the candidate pauses and campaigns
 //! again. The loop ends when the task returns with its lease intact, or at a shutdown.
 
@@ -19,6 +19,9 @@ use crate::{Lease, LockError, LostReason};
 /// limits the load on a store that returns errors.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// The pause between a term and a new call of `lead`. It covers the release, and a standby's next read.
+const STEP_DOWN_PAUSE: Duration = Duration::from_millis(1_500);
+
 impl LockRequest {
     /// Campaigns for leadership, and runs `task` for each term. Of all processes that call this
     /// with the same key, one leads.
@@ -29,8 +32,9 @@ impl LockRequest {
     /// **without the lock**, also after the deadline of a shutdown. [`Lease::stopping`] returns on
     /// the loss, and the output of that term is dropped.
     ///
-    /// When the task returns, also with an `Err`, the lock goes to the next candidate at once, and
-    /// this returns its output. Have the task return after [`Lease::stopping`], so that it can
+    /// When the task returns, also with an `Err`, the next candidate gets the lock within about a
+    /// second, and this returns the output. If you call this again at once, it lets the others go first for
+    /// 1.5 seconds. Have the task return after [`Lease::stopping`], so that it can
     /// clean up during a [shutdown](crate::LockManager::shutdown), also under further locks. A
     /// shutdown that finds no task running, or has to stop it at its deadline, gives `None`.
     ///
@@ -73,6 +77,20 @@ impl LockRequest {
         let options = self.options.leading()?;
         engine.watchdog.ensure_not_forked()?;
 
+        // Standbys have no place in a queue, so a leader that has stepped down would overtake them.
+        let key = self.keys.first().cloned().unwrap_or_default();
+        let last_term = engine
+            .ended_terms
+            .lock()
+            .iter()
+            .rfind(|term| term.0 == key)
+            .cloned();
+        if let Some((_, end)) = last_term {
+            engine
+                .until(end.saturating_add(STEP_DOWN_PAUSE), engine.closing())
+                .await?;
+        }
+
         while !engine.is_closing() {
             let request = LockRequest {
                 engine: engine.clone(),
@@ -90,7 +108,13 @@ impl LockRequest {
 
             let campaign = run(
                 of_prepared(Ok(prepared)),
-                async { Ok(task(lease()).await) },
+                async {
+                    let _term = Term {
+                        engine: &engine,
+                        key: &key,
+                    };
+                    Ok(task(lease()).await)
+                },
                 by_outcome(),
             );
             match until_shutdown(&engine, &cell, pin!(campaign)).await {
@@ -111,6 +135,20 @@ impl LockRequest {
         }
 
         Ok(None)
+    }
+}
+
+/// Records the end of a leader's term when it is dropped.
+struct Term<'a> {
+    engine: &'a Engine,
+    key: &'a str,
+}
+
+impl Drop for Term<'_> {
+    fn drop(&mut self) {
+        let mut ended = self.engine.ended_terms.lock();
+        ended.retain(|(_, end)| end.age() < STEP_DOWN_PAUSE);
+        ended.push((self.key.to_owned(), Time::now()));
     }
 }
 

@@ -80,6 +80,7 @@ impl StoreWait {
                 settings.mode,
                 settings.ttl,
                 settings.fencing_token,
+                settings.is_standby,
                 settings.idempotent.is_some(),
             )
         };

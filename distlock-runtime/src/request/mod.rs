@@ -130,6 +130,7 @@ impl Request {
             owner: &self.owner,
             timeout,
             fenced: self.settings.fencing_token,
+            is_standby: self.settings.is_standby,
             idempotent: self.result_key() == Some(key),
             ..Lock::new(key.as_str(), token, self.settings.ttl)
         }

@@ -7,6 +7,7 @@ mod older;
 mod operating;
 mod order;
 mod removal;
+mod standbys;
 mod start_up;
 mod status;
 mod takeover;

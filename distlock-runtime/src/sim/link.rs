@@ -290,6 +290,10 @@ impl Store for Link {
         lock: Lock<'a>,
         report: OnWaitEvent<'a>,
     ) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+        if lock.is_standby {
+            return None;
+        }
+
         Some(Box::pin(async move {
             loop {
                 report(WaitEvent::Asking);

@@ -55,6 +55,11 @@ impl Refusal {
         }
     }
 
+    /// Creates a refusal for a caller that doesn't need the holder's name.
+    pub(crate) fn by_another_caller(remaining: Duration) -> Refusal {
+        Refusal::by("another caller", remaining)
+    }
+
     /// Creates a refusal that names one of several holders, and counts the others.
     pub(crate) fn by_several(holder: &str, others: usize, remaining: Duration) -> Refusal {
         match others {

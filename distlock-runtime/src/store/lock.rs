@@ -51,7 +51,8 @@ pub struct Lock<'a> {
     /// The change of a mark that the store may make with this acquisition or release.
     pub(crate) mark: Option<&'a Arc<MarkChange>>,
     /// The [tail](result_tail) of the result that [`Store::forget`](super::Store::forget) means. A
-    /// built-in store deletes no other result. `None` means any.
+    /// built-in store deletes no other result. `None` means any. For a replacement, see
+    /// [`tail_of`](Self::tail_of).
     pub(crate) result_tail: Option<&'a str>,
     /// Whether the lock is held only to replace its key's result.
     #[cfg_attr(
@@ -70,6 +71,12 @@ pub struct Lock<'a> {
     /// processes go first. Otherwise this process would always be the first to ask again.
     #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
     pub(crate) was_ours: bool,
+    /// Whether the caller is a standby. If a place in the queue needs frequent heartbeats,
+    /// [`Store::wait`](super::Store::wait) returns `None`, so that the standby polls.
+    pub(crate) is_standby: bool,
+    /// Whether the lock is probably still held, and no request can have set it with this token. A store
+    /// may then refuse it after a cheap read that neither names the holder nor looks for a result.
+    pub(crate) expects_refusal: bool,
 }
 
 /// The [`Lock::next_try`] of a caller that waits in the store's queue if it is refused.
@@ -121,12 +128,21 @@ impl<'a> Lock<'a> {
             is_of_holder: false,
             allows_any_order: false,
             was_ours: false,
+            is_standby: false,
+            expects_refusal: false,
         }
     }
 
     /// Returns whether [`Store::forget`](super::Store::forget) may delete `result`.
     pub(crate) fn may_forget(&self, result: &str) -> bool {
         self.result_tail.is_none() || self.result_tail == result_tail(result)
+    }
+
+    /// Returns the tail of `old`, the result that a replacement expects, if a store may compare only
+    /// that. A wrapper may have changed the result, and then its tail proves nothing.
+    pub(crate) fn tail_of(&self, old: Option<&str>) -> Option<&'a str> {
+        self.result_tail
+            .filter(|tail| old.and_then(result_tail) == Some(tail))
     }
 
     /// Returns the part of the pause before the next try that a reservation covers: at most a

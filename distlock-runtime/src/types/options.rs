@@ -56,6 +56,8 @@ pub struct Options {
     transaction: Option<NonZeroUsize>,
     /// Whether the call is a campaign of `LockRequest::lead`.
     leads: bool,
+    /// Whether the call waits as a standby. See [`Settings::is_standby`].
+    is_standby: bool,
     /// Whether refusals, long waits and long holds are normal for the call, and aren't reported.
     is_quiet: bool,
     /// Whether a job makes the call for its own bookkeeping. Such a call is in no trace.
@@ -143,6 +145,7 @@ impl Options {
             is_stacked: false,
             transaction: None,
             leads: false,
+            is_standby: false,
             is_quiet: false,
             is_bookkeeping: false,
             job: None,
@@ -283,6 +286,14 @@ impl Options {
         self.is_quiet
     }
 
+    /// Makes the call wait as a standby.
+    pub(crate) const fn standby(self) -> Options {
+        Options {
+            is_standby: true,
+            ..self
+        }
+    }
+
     /// Returns whether the call has asked neither to wait nor to retry, and so expects a busy lock.
     pub(crate) fn skips_if_busy(&self) -> bool {
         self.wait == Some(Duration::ZERO) && self.retry.unwrap_or(0) == 0
@@ -323,7 +334,7 @@ impl Options {
             _ => {
                 return Ok(Options {
                     leads: true,
-                    ..self.quiet()
+                    ..self.quiet().standby()
                 });
             }
         };
@@ -543,6 +554,7 @@ impl Options {
             keep_doubt: self.keep_doubt,
             settle: self.settle,
             leads: self.leads,
+            is_standby: self.is_standby,
             transaction: self.transaction,
             command_timeout: defaults.command_timeout.min(ttl / 3),
         })

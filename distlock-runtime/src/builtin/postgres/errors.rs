@@ -147,7 +147,9 @@ fn classify(reply: &DbError, address: &str) -> StoreError {
 
     match *code {
         // The server ends our connection. It may have done so after the request.
-        SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN => StoreError::interrupted(text),
+        SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN | SqlState::IDLE_SESSION_TIMEOUT => {
+            StoreError::interrupted(text)
+        }
         // pgbouncer has one code for all its errors.
         SqlState::PROTOCOL_VIOLATION if message.contains("authentication failed") => {
             StoreError::permanent(text)

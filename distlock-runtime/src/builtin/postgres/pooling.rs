@@ -1,5 +1,6 @@
 //! Shares the connections among requests and Tokio runtimes, and merges concurrent requests.
 
+pub(super) mod watchdog;
 pub(super) mod group_commit;
 pub(super) mod forward;
 pub(super) mod pools;

@@ -16,9 +16,8 @@ use std::sync::Arc;
 use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
-use self::placeholders::{
-    ReleaseArguments, fill, for_batch, is_comment, with_answer, with_release,
-};
+pub(super) use self::placeholders::fill;
+use self::placeholders::{ReleaseArguments, for_batch, is_comment, with_answer, with_release};
 use crate::builtin::Result;
 use crate::store::SHORT_RESULT;
 
@@ -38,7 +37,7 @@ const ACQUIRE_COLUMNS: &str = "key text, token text, owner text, ttl bigint, ide
 const RELEASE_COLUMNS: &str = "key text, token text, result text, keep bigint, unanswered boolean";
 
 /// The number of queries that a connection may prepare.
-pub(crate) const PREPARED: usize = 26;
+pub(crate) const PREPARED: usize = 30;
 
 /// The values for the parameters of a query.
 pub(crate) type Values<'a> = &'a [&'a (dyn ToSql + Sync)];
@@ -53,6 +52,9 @@ pub(crate) struct Query {
     /// each time, so that its plan follows the size of the tables.
     pub(crate) index: Option<usize>,
     pub(crate) text: String,
+    /// An equivalent of `text` that is slower to run, but faster to plan. It is sent behind a
+    /// pooler, where each request is planned.
+    pub(crate) pooler_text: Option<String>,
     pub(crate) types: &'static [Type],
     /// The form of this query for a batch. It returns one row for each member, with its
     /// `ordinality`.
@@ -67,6 +69,7 @@ impl Query {
         Query {
             index: None,
             text: expand_sql(sql, schema),
+            pooler_text: None,
             types,
             batched: None,
             saves_results: false,
@@ -117,17 +120,24 @@ pub(crate) fn quoted(text: &str, quote: char) -> String {
 pub(crate) struct Queries {
     /// The fast path for a free exclusive lock.
     pub(crate) acquire: Query,
+    /// Like `acquire`, for a call that isn't idempotent. It is faster for a new key, and slower for
+    /// one that has a row.
+    pub(crate) acquire_plain: Query,
     /// Like `acquire`, and also creates the mark of a call with `at_most_once`.
     pub(crate) acquire_marking: Query,
     /// The general acquisition, which can also queue the caller.
     pub(crate) ask: Query,
     /// Like `ask`, with a fast path for one reader or permit. The two share their batches.
     pub(crate) ask_share: Query,
+    /// The read by which a standby polls.
+    pub(crate) busy_for: Query,
     pub(crate) renew: Query,
     /// Renews one lock, and saves its result.
     pub(crate) renew_saving: Query,
     /// Releases one exclusive lock without a result.
     pub(crate) release: Query,
+    /// Like `release`, but faster for a lock without waiters, and slower for one with them.
+    pub(crate) release_plain: Query,
     /// Releases one lock, and saves its result. It has batches of its own, since only these have to
     /// wait for a flush.
     pub(crate) release_saving: Query,
@@ -171,9 +181,12 @@ impl Queries {
         };
         let unprepared = |sql, types| Query::new(sql, schema, types);
         let ask = builder.ask();
+        let acquire = builder.acquire();
+        let release = builder.release("SELECT <release>", include_str!("sql/batch_release.sql"));
 
         Queries {
-            acquire: builder.acquire(),
+            acquire_plain: builder.plain(include_str!("sql/acquire_plain.sql"), &acquire),
+            acquire,
             acquire_marking: builder.acquire_marking(),
             ask_share: Query {
                 batched: ask.batched.clone(),
@@ -185,7 +198,8 @@ impl Queries {
                 &[TEXTS, TEXTS, NUMBERS, FLAG],
             ),
             renew_saving: builder.renew_saving(),
-            release: builder.release("SELECT <release>", include_str!("sql/batch_release.sql")),
+            release_plain: builder.plain(include_str!("sql/release_plain.sql"), &release),
+            release,
             release_saving: builder.release_saving(),
             release_unmarking: builder.release_unmarking(),
             release_share: builder.release(
@@ -210,8 +224,12 @@ impl Queries {
             ),
             status: unprepared(include_str!("sql/status.sql"), &[TEXTS]),
             keys: unprepared(include_str!("sql/keys.sql"), &[TEXT, TEXT]),
-            result_keys: unprepared(include_str!("sql/result_keys.sql"), &[TEXT, TEXT, TEXT]),
+            result_keys: unprepared(
+                include_str!("sql/result_keys.sql"),
+                &[TEXT, TEXT, TEXT, FLAG],
+            ),
             replace: builder.replace(),
+            busy_for: builder.busy_for(),
             replace_held: unprepared(include_str!("sql/replace_held.sql"), REPLACE).saving(),
             revoke: unprepared(include_str!("sql/revoke.sql"), &[TEXT, TEXTS]),
         }
@@ -339,13 +357,37 @@ impl Builder<'_> {
         self.prepared(sql, &[TEXT, TEXT])
     }
 
+    fn busy_for(&mut self) -> Query {
+        let template = include_str!("sql/batch_busy_for.sql");
+        let member = "SELECT $1 AS key, $2 AS max_holders, 1 AS ordinality";
+        Query {
+            batched: Some(self.batch(template, "key text, max_holders bigint")),
+            ..self.prepared(&fill(template, "<members>", member), &[TEXT, NUMBER])
+        }
+    }
+
     fn replace(&mut self) -> Query {
         let template = include_str!("sql/batch_replace.sql");
         // A lone request is a batch of one row, so that one file has the rule for both.
-        let member = "SELECT $1 AS key, $2 AS old, $3 AS new, $4 AS keep, 1 AS ordinality";
+        let member =
+            "SELECT $1 AS key, $2 AS old, $3 AS new, $4 AS keep, $5 AS is_tail, 1 AS ordinality";
+        let columns = "key text, old text, new text, keep bigint, is_tail boolean";
         Query {
-            batched: Some(self.batch(template, "key text, old text, new text, keep bigint")),
-            ..self.prepared(&fill(template, "<members>", member), REPLACE)
+            batched: Some(self.batch(template, columns)),
+            ..self.prepared(
+                &fill(template, "<members>", member),
+                &[TEXT, TEXT, TEXT, NUMBER, FLAG],
+            )
+        }
+    }
+
+    /// Makes a variant of `query` that tries plain SQL before it calls the function.
+    fn plain(&mut self, sql: &str, query: &Query) -> Query {
+        let sql = with_release(sql, &ReleaseArguments::PARAMETERS);
+        Query {
+            pooler_text: Some(query.text.clone()),
+            batched: query.batched.clone(),
+            ..self.prepared(&sql, query.types)
         }
     }
 

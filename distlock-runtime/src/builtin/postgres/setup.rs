@@ -3,4 +3,5 @@
 pub(super) mod checks;
 pub(super) mod diagnose;
 pub(super) mod migrate;
+pub(super) mod index;
 pub(super) mod catalog;

@@ -21,14 +21,15 @@ use std::collections::HashMap;
 use std::fmt;
 use std::slice::from_ref;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join5;
 use futures_util::{FutureExt, TryFutureExt};
 use serde_json::{Value, json};
+use tokio_postgres::Row;
 
 use super::PostgresStore;
-use super::background::cleaning;
 use super::background::notifications::subscribe;
 use super::pooling::batch::MAX_BATCH_LEN;
 use super::pooling::pools::Purpose;
@@ -36,6 +37,7 @@ use super::queries::owner;
 use super::queries::rows::{MaybeRow, column};
 use super::queries::{Query, Rows, Values};
 use super::setup::diagnose::diagnose;
+use super::setup::index;
 use super::setup::migrate::migrate;
 use crate::FencingToken;
 use crate::base::erased::boxed;
@@ -50,6 +52,9 @@ use crate::store::{
     Pages, Refusal, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
     WILL_QUEUE, key_is_busy, paged, pages,
 };
+
+/// How many acquisitions call the function at once, after a plain `INSERT` has found a row.
+const SKIPPED_INSERTS: u8 = 16;
 
 impl PostgresStore {
     /// Sends a query that is safe to repeat, outside any batch.
@@ -69,6 +74,11 @@ impl PostgresStore {
         member: impl Fn() -> Value,
         time: Duration,
     ) -> Rows {
+        self.cleaning.note_use();
+        if !locks.is_empty() {
+            self.pools.connect_watchdog().await?;
+        }
+
         let mut guard = UnansweredGuard {
             unanswered: &self.unanswered,
             locks,
@@ -113,9 +123,12 @@ impl PostgresStore {
                     "idempotent": idempotent,
                 })
             };
-            return self
-                .query_for(locks, &self.queries.acquire, values, member, timeout)
-                .await;
+            let query = self.acquire_query(lock);
+            let rows = self
+                .query_for(locks, query, values, member, timeout)
+                .await?;
+            self.note_reused_key(&rows);
+            return Ok(rows);
         };
 
         let keep = millis(mark.keep);
@@ -147,6 +160,45 @@ impl PostgresStore {
         .await
     }
 
+    /// Returns the rest of the lease that keeps the caller from a lock, or `None` if the lock may be free.
+    async fn busy_for(&self, lock: &Lock<'_>) -> Result<Option<Duration>> {
+        let max_holders = i64::try_from(lock.mode.max_holders()).unwrap_or(i64::MAX);
+        let values: Values<'_> = &[&lock.key, &max_holders];
+        let member = || json!({ "key": lock.key, "max_holders": max_holders });
+        let rows = self
+            .query_for(&[], &self.queries.busy_for, values, member, lock.timeout)
+            .await?;
+
+        let remaining = MaybeRow(rows.first()).get::<i64>("remaining")?;
+        Ok(remaining.map(|millis| Duration::from_millis(millis.unsigned_abs())))
+    }
+
+    /// Chooses between two equivalent statements, by whether the key is likely to be new.
+    fn acquire_query(&self, lock: &Lock<'_>) -> &Query {
+        let to_skip = self.inserts_to_skip.load(Ordering::Relaxed);
+        if to_skip == 0 && !lock.idempotent {
+            return &self.queries.acquire_plain;
+        }
+
+        self.inserts_to_skip
+            .store(to_skip.saturating_sub(1), Ordering::Relaxed);
+        &self.queries.acquire
+    }
+
+    fn note_reused_key(&self, rows: &[Row]) {
+        // Only the reply of `acquire_plain.sql` has this column.
+        if let [row] = rows
+            && row
+                .columns()
+                .iter()
+                .any(|column| column.name() == "had_row")
+            && matches!(row.try_get("had_row"), Ok(true))
+        {
+            self.inserts_to_skip
+                .store(SKIPPED_INSERTS, Ordering::Relaxed);
+        }
+    }
+
     /// Compares and swaps a result, by group commit.
     async fn replace(
         &self,
@@ -155,8 +207,12 @@ impl PostgresStore {
     ) -> Result<Option<String>> {
         let Replacement { old, new, keep } = replacement;
         let keep = millis(keep);
-        let values: Values<'_> = &[&lock.key, &old, &new, &keep];
-        let member = || json!({ "key": lock.key, "old": old, "new": new, "keep": keep });
+        let tail = lock.tail_of(old);
+        let expected = tail.or(old);
+        let is_tail = tail.is_some();
+
+        let values: Values<'_> = &[&lock.key, &expected, &new, &keep, &is_tail];
+        let member = || json!({ "key": lock.key, "old": expected, "new": new, "keep": keep, "is_tail": is_tail });
         let rows = self
             .query_for(&[], &self.queries.replace, values, member, lock.timeout)
             .await?;
@@ -262,6 +318,7 @@ impl PostgresStore {
         polls: bool,
     ) -> Result<waiters::AcquireReply> {
         if let Some(fence) = row.get("fence")? {
+            self.leases.insert(locks);
             let contended = row.get("contended")?.unwrap_or_default();
             return Ok(waiters::AcquireReply::Granted(Grant {
                 fencing_token: fencing_token(fence, lock),
@@ -436,6 +493,7 @@ impl Store for PostgresStore {
     fn migrate(&self) -> Reply<'_, ()> {
         boxed(async {
             migrate(&self.pools, &self.schema).await?;
+            boxed(index::add(&self.pools, &self.schema)).await;
             self.checks.run(&self.pools, &self.schema).await
         })
     }
@@ -446,7 +504,7 @@ impl Store for PostgresStore {
             // Only the watchdog also runs the checks.
             if task::is_watchdog() {
                 self.checks.run(&self.pools, &self.schema).await?;
-                self.cleaning_is_due.notify_one();
+                self.cleaning.start();
             }
             Ok(())
         })
@@ -454,7 +512,7 @@ impl Store for PostgresStore {
 
     fn disconnect(&self) -> Boxed<'_, ()> {
         boxed(async {
-            self.sweeping.wait().await;
+            self.cleaning.stop().await;
             self.pools.close().await;
         })
     }
@@ -479,15 +537,25 @@ impl Store for PostgresStore {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         boxed(async move {
             if let [lock] = locks
+                && lock.expects_refusal
+                && let Some(remaining) = boxed(self.busy_for(lock)).await?
+            {
+                return Ok(Acquired::Refused(Refusal::by_another_caller(remaining)));
+            }
+
+            if let [lock] = locks
                 && !lock.mode.is_shared()
             {
                 let rows = self.acquire_free(lock).await?;
                 let row = MaybeRow(rows.first());
-                if let Some(result) = self.result_in(&row, lock).await? {
+                if lock.idempotent
+                    && let Some(result) = self.result_in(&row, lock).await?
+                {
                     return Ok(Acquired::Done(result));
                 }
 
                 if let Some(fence) = row.get("fence")? {
+                    self.leases.insert(locks);
                     if let Some(mark) = lock.mark
                         && row.get("is_marked")? == Some(true)
                     {
@@ -503,8 +571,7 @@ impl Store for PostgresStore {
                 // not if the lock is unanswered: a late request of this same call may have had the
                 // row locked just now.
                 if lock.next_try == WILL_QUEUE && !self.has_unanswered(locks) {
-                    return Ok(Acquired::Refused(Refusal::by(
-                        "another caller",
+                    return Ok(Acquired::Refused(Refusal::by_another_caller(
                         Duration::ZERO,
                     )));
                 }
@@ -515,6 +582,10 @@ impl Store for PostgresStore {
     }
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
+        if lock.is_standby {
+            return None;
+        }
+
         Some(boxed(async move {
             let waiter = self.transaction_watch.waiter(&lock);
             let ask = || {
@@ -620,16 +691,21 @@ impl Store for PostgresStore {
         suffix: &'a str,
         timeout: Duration,
     ) -> Pages<'a, String> {
-        pages(String::new(), move |cursor| async move {
+        pages(None, move |next: Option<(String, bool)>| async move {
+            let (cursor, is_indexed) = if let Some(next) = next {
+                next
+            } else {
+                let covers = index::covers(&self.pools, &self.schema, suffix, timeout);
+                (String::new(), covers.await?)
+            };
+
+            let values: Values<'_> = &[&cursor, &prefix, &suffix, &is_indexed];
             let rows = self
-                .query(
-                    &self.queries.result_keys,
-                    &[&cursor, &prefix, &suffix],
-                    timeout,
-                )
+                .query(&self.queries.result_keys, values, timeout)
                 .await?;
             let row = MaybeRow(rows.first());
-            Ok((row.get("keys")?.unwrap_or_default(), row.get("cursor")?))
+            let next = row.get("cursor")?.map(|cursor| Some((cursor, is_indexed)));
+            Ok((row.get("keys")?.unwrap_or_default(), next))
         })
     }
 
@@ -643,12 +719,7 @@ impl Store for PostgresStore {
 
     fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {
         let subscription = self.waiters.wakeups.keep(|| subscribe(&self.pools));
-        let cleaning = cleaning::run(
-            &self.pools,
-            &self.schema,
-            &self.cleaning_is_due,
-            &self.sweeping,
-        );
+        let cleaning = self.cleaning.run(&self.pools, &self.schema);
         let ended = &self.queries.transactions_ended;
         let watch = self
             .transaction_watch
@@ -659,7 +730,7 @@ impl Store for PostgresStore {
                 watch,
                 self.waiters.send_heartbeats(self),
                 cleaning,
-                self.pools.stay_connected(),
+                self.pools.stay_connected(&self.leases),
             )
             .map(drop),
         )

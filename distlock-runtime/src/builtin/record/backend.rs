@@ -84,8 +84,9 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         ready(())
     }
 
-    /// Checks that the backend takes writes, to find the end of an outage. By default, this reads a
-    /// key.
+    /// Checks that the backend takes writes, to find the end of an outage. Unless the backend
+    /// [may block](Self::MAY_BLOCK), this also runs every 2 s while a lock is held, to keep a connection
+    /// for the renewals. By default, this reads a key.
     fn ping(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
         async { self.get("ping").await.map(drop) }
     }

@@ -29,7 +29,6 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
-use super::activity::Activity;
 use super::backend::{Backend, Change, Found, damaged};
 use super::format;
 use super::rules::{Now, Record};
@@ -37,9 +36,13 @@ use crate::base::clock::Time;
 use crate::base::erased::{boxed, join_all, sort_by, sort_by_key};
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
+use crate::builtin::leases::Leases;
 use crate::builtin::sweeping::Sweeping;
 use crate::builtin::wait::waiters::Waiters;
 use crate::store::{Lock, StoreError, is_listed};
+
+/// The time without a step after which a backend may have closed its connections.
+const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
 
 /// How long a record is kept for its last fencing token. Tokens keep rising if the clock is set
 /// back by less than this.
@@ -77,7 +80,9 @@ pub(super) struct Steps<B> {
     pub(super) waiters: Waiters,
     pub(super) sweeping: Sweeping,
     /// Stays empty if the backend is on this machine, and so has no connections.
-    pub(super) activity: Mutex<Activity>,
+    pub(super) leases: Leases,
+    /// When the last step or connect has ended.
+    last_use: Mutex<Option<Time>>,
     mutexes: KeyMutexes,
     /// The tokens with a write that may still arrive, each with the time until which it may.
     unanswered: Mutex<HashMap<String, Time>>,
@@ -92,7 +97,8 @@ impl<B: Backend> Steps<B> {
             backend,
             waiters,
             sweeping: Sweeping::default(),
-            activity: Mutex::default(),
+            leases: Leases::default(),
+            last_use: Mutex::default(),
             mutexes: Mutex::default(),
             unanswered: Mutex::default(),
         }
@@ -312,16 +318,25 @@ impl<B: Backend> Steps<B> {
             return;
         }
 
-        let mut activity = self.activity.lock();
         for (lock, record) in locks.iter().zip(records) {
             let mut holders = record.holders.iter();
-            activity.record_lease(lock, holders.any(|holder| holder.token == lock.token));
+            if holders.any(|holder| holder.token == lock.token) {
+                self.leases.insert(&[*lock]);
+            } else {
+                self.leases.remove(&[*lock]);
+            }
         }
+    }
+
+    /// Returns whether the backend may have closed its connections.
+    pub(super) fn is_idle(&self) -> bool {
+        let last_use = *self.last_use.lock();
+        last_use.is_some_and(|time| time.age() > MIN_IDLE_TIME) && !self.leases.any()
     }
 
     pub(super) fn record_use(&self) {
         if !B::MAY_BLOCK {
-            self.activity.lock().record_use();
+            *self.last_use.lock() = Some(Time::now());
         }
     }
 

@@ -176,7 +176,7 @@ impl<B: Backend> RecordStore<B> {
     /// Returns the timeout of a step. After an idle time, that includes the time to connect, unless
     /// the caller can go on connecting while it waits.
     fn timeout_of(&self, lock: &Lock<'_>) -> Duration {
-        if B::MAY_BLOCK || lock.next_try == WILL_QUEUE || !self.steps.activity.lock().is_idle() {
+        if B::MAY_BLOCK || lock.next_try == WILL_QUEUE || !self.steps.is_idle() {
             return lock.timeout;
         }
 
@@ -229,7 +229,7 @@ impl<B: Backend> RecordStore<B> {
         loop {
             sleep(PING_PERIOD).await;
 
-            let holds_locks = self.steps.activity.lock().holds_locks();
+            let holds_locks = self.steps.leases.any();
             if holds_locks && !self.is_disconnected.load(Ordering::Relaxed) {
                 let lock = Lock {
                     timeout: LONG_TIMEOUT,
@@ -336,10 +336,9 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
-        boxed(self.on_thread(
-            lock.timeout,
-            |steps| async move { steps.backend.ping().await },
-        ))
+        boxed(self.on_thread(self.timeout_of(&lock), |steps| async move {
+            steps.backend.ping().await
+        }))
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {

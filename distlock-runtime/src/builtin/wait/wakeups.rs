@@ -1,14 +1,18 @@
 //! Routes a server's notifications to the waiters, by their tokens.
 //!
-//! A store has one subscription for all its waiters, which begins when the first caller is refused.
+//! A store has one subscription for all its waiters, which begins when the first caller is refused,
+//! and ends some seconds after the last waiter has left.
+//!
 //! Each waiter has a [`Notify`], which keeps a notification that arrives during a request. A waiter
 //! that misses a notification finds the free lock with its next request or heartbeat.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::future::select;
 use tokio::sync::Notify;
 use tracing::{debug, warn};
 
@@ -22,11 +26,16 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The backoff after a permanent error.
 const LONG_PAUSE: Duration = Duration::from_secs(10);
 
+/// A subscription ends once no caller has waited for a whole interval of this length.
+const IDLE_CHECK: Duration = Duration::from_secs(4);
+
 /// The waiters of a store, and the state of its subscription.
 #[derive(Default)]
 pub(crate) struct Wakeups {
     by_token: Mutex<HashMap<String, Arc<Notify>>>,
-    /// Whether any caller has waited yet. Until then, the store needs no subscription.
+    /// Counts the calls of [`need`](Self::need), so that a short wait between two checks is seen.
+    waits: AtomicUsize,
+    /// Whether the store needs a subscription.
     needed: AtomicBool,
     /// Wakes [`keep`](Self::keep) when `needed` is set.
     begin: Notify,
@@ -50,16 +59,22 @@ impl Wakeups {
         }
     }
 
-    /// Starts the subscription, unless it has been started before.
+    /// Starts the subscription, unless it is running.
     pub(crate) fn need(&self) {
+        self.waits.fetch_add(1, Ordering::Relaxed);
         if !self.needed.load(Ordering::Relaxed) && !self.needed.swap(true, Ordering::Relaxed) {
             self.begin.notify_one();
         }
     }
 
+    /// Returns whether a caller has waited in the last seconds.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn is_needed(&self) -> bool {
+        self.needed.load(Ordering::Relaxed)
+    }
+
     /// Lets the subscription end without a warning, and begin again for the next waiter. Returns
     /// `false` if there still are waiters.
-    #[cfg(feature = "postgres")]
     pub(crate) fn pause(&self) -> bool {
         let waiters = self.by_token.lock();
         if waiters.is_empty() {
@@ -68,8 +83,8 @@ impl Wakeups {
         waiters.is_empty()
     }
 
-    /// Keeps the store subscribed, from the first call of [`need`](Self::need) on. `subscribe` runs
-    /// one subscription until it fails. Never returns.
+    /// Keeps the store subscribed while callers [`need`](Self::need) it. `subscribe` runs one
+    /// subscription until it fails or is dropped. Never returns.
     pub(crate) async fn keep<F: Future<Output = StoreError>>(&self, subscribe: impl Fn() -> F) {
         loop {
             while !self.needed.load(Ordering::Relaxed) {
@@ -79,9 +94,27 @@ impl Wakeups {
             // Another lock manager that shares the store may wait there, too, and may outlive ours.
             self.begin.notify_one();
 
+            select(pin!(self.until_idle()), pin!(self.resubscribe(&subscribe))).await;
+        }
+    }
+
+    /// Waits until no caller has waited for [`IDLE_CHECK`], and then pauses the subscription.
+    async fn until_idle(&self) {
+        loop {
+            let waits = self.waits.load(Ordering::Relaxed);
+            tokio::time::sleep(IDLE_CHECK).await;
+            if waits == self.waits.load(Ordering::Relaxed) && self.pause() {
+                return;
+            }
+        }
+    }
+
+    /// Subscribes again after each failure, until the subscription is paused.
+    async fn resubscribe<F: Future<Output = StoreError>>(&self, subscribe: impl Fn() -> F) {
+        while self.needed.load(Ordering::Relaxed) {
             let error = subscribe().await;
             if !self.needed.load(Ordering::Relaxed) {
-                continue;
+                return;
             }
 
             if self.failed.swap(true, Ordering::Relaxed) {
@@ -177,9 +210,35 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+    use crate::base::gauge::Gauge;
 
-    #[test]
-    fn each_lock_manager_of_a_shared_store_subscribes() {
+    #[tokio::test(start_paused = true)]
+    async fn a_subscription_lasts_while_callers_wait() {
+        let (wakeups, open) = (Wakeups::default(), Gauge::default());
+        let mut task = pin!(wakeups.keep(|| async {
+            let _open = open.count();
+            pending().await
+        }));
+        let mut open_after = async |time| {
+            tokio::time::timeout(time, &mut task).await.unwrap_err();
+            open.get()
+        };
+
+        for _ in 0..2 {
+            let waiter = wakeups.register("token");
+            wakeups.need();
+            assert_eq!(open_after(10 * IDLE_CHECK).await, 1, "one long wait");
+            drop(waiter);
+            for _ in 0..10 {
+                wakeups.need();
+                assert_eq!(open_after(IDLE_CHECK / 2).await, 1, "short waits");
+            }
+            assert_eq!(open_after(2 * IDLE_CHECK).await, 0);
+        }
+    }
+
+    #[tokio::test]
+    async fn each_lock_manager_of_a_shared_store_subscribes() {
         let wakeups = Wakeups::default();
         let subscriptions = Cell::new(0);
         let subscribe = || {

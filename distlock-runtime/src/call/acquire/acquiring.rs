@@ -62,6 +62,7 @@ impl<'a> Acquiring<'a> {
             engine: call.engine.clone(),
             acquisition: acquisition.clone(),
             is_unsettled: false,
+            expects_refusal: false,
             first_write: None,
         };
 

@@ -34,6 +34,8 @@ pub(in crate::call) struct Claim {
     pub(in crate::call) acquisition: Acquisition,
     /// Whether a request may have set a lock that no lease is responsible for.
     pub(in crate::call) is_unsettled: bool,
+    /// See [`Lock::expects_refusal`](crate::store::Lock).
+    pub(in crate::call) expects_refusal: bool,
     /// The mark that the first request with this token has carried.
     pub(in crate::call) first_write: Option<Box<FirstWrite>>,
 }
@@ -173,6 +175,7 @@ impl Claim {
         let mut locks = self.acquisition.locks(timeout);
         for lock in &mut *locks {
             lock.next_try = next_try;
+            lock.expects_refusal = self.expects_refusal;
             lock.mark = mark.as_ref();
         }
 

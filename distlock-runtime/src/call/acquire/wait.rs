@@ -9,6 +9,8 @@
 //!                                                    polling (Claim) ──────── granted ────┘
 //! ```
 //!
+//! Most stores offer a standby no queue, so it polls, too (`standby.rs`).
+//!
 //! A timeout, a shutdown or a saved result ends the wait. If nobody polls the caller at the front,
 //! the others move to a new queue.
 //!
@@ -190,9 +192,15 @@ impl Acquiring<'_> {
                 }
                 None => {
                     ended.forget();
-                    // The store has no queue, so it can't tell whether other processes wait. Assume
-                    // that they do.
-                    return Ok((boxed(self.poll_store(queue)).await?, true));
+                    let polling = if request.settings.is_standby {
+                        boxed(self.stand_by(queue))
+                    } else {
+                        boxed(self.poll_store(queue))
+                    };
+
+                    // Without a queue, nobody can tell whether other processes wait. Assume that
+                    // they do.
+                    return Ok((polling.await?, true));
                 }
             };
 

@@ -177,7 +177,7 @@ impl MarkSlot {
         };
         let replacing = self
             .engine
-            .replace_value(self.request(), replacement, purpose);
+            .replace_value(self.request(), replacement, None, purpose);
         let swap = replacing.await?;
 
         if let Some(old) = old.filter(|old| *old != new.text) {

@@ -64,6 +64,7 @@ impl Format for State {
             success: parse_run(&take("success")),
             history: history.filter_map(parse_run).collect(),
             added: Vec::new(),
+            inferred: 0,
             unknown: members,
         };
 

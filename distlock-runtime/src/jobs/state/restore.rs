@@ -3,7 +3,8 @@
 //!
 //! Such a state may show a run as in progress that has ended long ago. It would be repeated after
 //! later runs. But a replica still has the last state that it has seen, and each write counts up
-//! `writes`. So it notices the loss, and writes back what it knows.
+//! `writes`. So it notices the loss, and writes back what it knows. An [inferred](super::infer) run
+//! has no count, so there the replica notices that the run itself is missing.
 
 use super::{HISTORY, State};
 use crate::jobs::run::Run;
@@ -19,7 +20,15 @@ pub(in crate::jobs) enum Repair {
 impl State {
     /// Restores what this state lacks of `known`, the last one that the replica has seen.
     pub(super) fn repair(&mut self, known: &State) -> Option<Repair> {
-        if !self.is_older_than(known) {
+        // A run's replica saves the outcome before it records it here, so this needn't be a loss.
+        let is_running = |run: &&Run| self.running.as_ref().is_some_and(|own| own.id == run.id);
+        if let Some(run) = known.inferred_run().filter(is_running) {
+            self.record(run);
+            self.done = self.done.max(known.done);
+        }
+
+        let lacks_inferred_run = known.inferred_run().is_some_and(|run| !self.is_past(run));
+        if !self.is_older_than(known) && !lacks_inferred_run {
             return None;
         }
 
@@ -44,6 +53,7 @@ impl State {
     /// Adds what `later` has, and keeps what others have written since the loss.
     fn restore(&mut self, later: &State) {
         let stored = std::mem::replace(self, later.clone());
+        self.inferred = 0;
 
         let is_open = |run: &Run| !later.is_past(run) && !stored.is_past(run);
         let mut running = stored.running.iter().chain(&later.running);

@@ -8,8 +8,9 @@ use serde_json::Value;
 use super::{Repair, State};
 use crate::base::sync::Mutex;
 use crate::call::Purpose;
+use crate::jobs::Schedule;
 use crate::jobs::run::Run;
-use crate::jobs::time::Seconds;
+use crate::jobs::time::{Millis, Seconds};
 use crate::jobs::value::{Seen, SharedValue};
 use crate::{LockError, LockManager};
 
@@ -63,6 +64,19 @@ impl StateRecord {
     pub(in crate::jobs) fn with_latest<T>(&self, look: impl FnOnce(&State) -> T) -> Option<T> {
         let latest = self.latest.lock().clone()?;
         Some(look(&latest.value))
+    }
+
+    /// Applies the outcome of another replica's run to the latest state, without a request. Returns
+    /// `false` if the state has to be read instead.
+    pub(in crate::jobs) fn infer(&self, schedule: &Schedule, run: &Run) -> bool {
+        let after = self.with_latest(|state| state.after_success(schedule, run, Millis::now()));
+        let Some(after) = after.flatten() else {
+            return false;
+        };
+
+        *self.latest.lock() = Some(Arc::new(Seen::inferred(after)));
+        self.state.mark_stale();
+        true
     }
 
     /// Changes the state, as [`SharedValue::change`] does.

@@ -23,8 +23,14 @@ fn a_run_takes_six_requests_and_two_for_each_further_replica() {
             // Until the first run, a replica hasn't seen the registrations of the later ones.
             world.requests_until(90 * SECOND).await;
             let requests = world.requests_until(270 * SECOND).await;
-            assert_eq!(requests, 3 * (6 + 2 * (replicas - 1)));
-            assert_eq!(world.runs().len(), 4);
+
+            // A replica that has only inferred the last run reads the state before its own.
+            let runs = world.runs();
+            let changes = runs
+                .windows(2)
+                .filter(|pair| pair[0].replica != pair[1].replica);
+            assert_eq!(requests, 3 * (6 + 2 * (replicas - 1)) + changes.count());
+            assert_eq!(runs.len(), 4);
         });
     }
 }

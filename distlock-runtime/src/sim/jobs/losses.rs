@@ -7,13 +7,13 @@ use super::traps::{hourly, script};
 use super::*;
 
 impl World {
-    async fn snapshot(&self) -> Value {
+    pub(super) async fn snapshot(&self) -> Value {
         let read = async |locks| get_or_save(&locks, "job@status", Value::Null).await;
         self.operate(read).await
     }
 
     /// Puts the state back, and loses the outcome of the run of minute 60.
-    async fn go_back_to(&self, snapshot: Value) {
+    pub(super) async fn go_back_to(&self, snapshot: Value) {
         let restore = async |locks: LockManager| {
             let outcome = format!("job@{}", (BEGINNING + HOUR).as_secs());
             for key in ["job@status", &outcome] {

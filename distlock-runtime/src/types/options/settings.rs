@@ -76,6 +76,9 @@ pub(crate) struct Settings {
     pub(crate) settle: Option<Duration>,
     /// Whether the call is a campaign of `LockRequest::lead`.
     pub(crate) leads: bool,
+    /// Whether the call only waits to take over from a leader or a job's run. That may take for ever,
+    /// and needs no FIFO order.
+    pub(crate) is_standby: bool,
     /// The address of the transaction that the function borrows from its caller.
     pub(crate) transaction: Option<NonZeroUsize>,
     /// The timeout of a request. It is at most a third of the ttl, so that a lost reply leaves time

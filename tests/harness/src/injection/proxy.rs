@@ -237,6 +237,27 @@ impl Proxy {
     pub fn connections(&self) -> u64 {
         self.link.connections.load(Ordering::Relaxed)
     }
+
+    /// Returns what has passed this link so far.
+    pub fn traffic(&self) -> Traffic {
+        *self.link.traffic.lock().unwrap()
+    }
+}
+
+/// The data that has passed a proxy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Traffic {
+    /// The packets to the server.
+    pub requests: u64,
+    /// The bytes in both directions.
+    pub bytes: u64,
+}
+
+impl Traffic {
+    fn count(&mut self, way: Way, bytes: usize) {
+        self.requests += u64::from(way == Way::Requests);
+        self.bytes += bytes as u64;
+    }
 }
 
 impl Drop for Proxy {

@@ -1,26 +1,32 @@
 //! Deletes expired rows in the background. The statements are in `sql/clean_*.sql` rather than in
 //! the schema, so changing them needs no migration.
 //!
-//! A *round* makes one pass through each of the three tables, in batches along an index. The
-//! statements skip locked rows, so several processes can clean at once. Batches shrink on a slow
-//! server, and pauses between them leave the connection to other requests.
+//! A *sweep* passes through one table, in batches along an index, and skips locked rows. Batches
+//! shrink on a slow server, and pauses between them leave the connection to other requests.
+//!
+//! All processes share one cursor for each table, which a batch compares and swaps in its own
+//! transaction (`sql/sweep.sql`). So no batch runs twice, and any process can continue the sweep of
+//! one that has ended. In a *round*, a process works on the sweeps that are due.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::select;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_postgres::error::SqlState;
 use tracing::warn;
 
 use crate::builtin::Result;
 use crate::builtin::postgres::errors::has_code;
 use crate::builtin::postgres::pooling::pools::{Pools, Purpose};
-use crate::builtin::postgres::queries::rows::{MaybeRow, column};
-use crate::builtin::postgres::queries::{NUMBER, Query, TEXT, in_schema};
+use crate::builtin::postgres::queries::rows::MaybeRow;
+use crate::builtin::postgres::queries::{NUMBER, Query, TEXT, fill};
 use crate::builtin::sweeping::Sweeping;
 
-/// The average time between two rounds.
+/// The minimum time between two sweeps of a table, and between two rounds of a process.
 const PERIOD: Duration = Duration::from_secs(600);
 
 /// The maximum number of rows in a batch. Calls for their keys wait for the batch.
@@ -33,124 +39,186 @@ const SLOW_BATCH: Duration = Duration::from_millis(250);
 /// The timeout of one statement.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs a round periodically, and whenever `due` is notified. The store notifies it at the start,
-/// because a process may not live for a whole period.
-pub(crate) async fn run(pools: &Arc<Pools>, schema: &str, due: &Notify, sweeping: &Sweeping) {
-    loop {
-        let _ = timeout(PERIOD.mul_f64(0.5 + fastrand::f64()), due.notified()).await;
+/// The first pause after another process has taken a batch. It doubles each time.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
 
-        // Missing tables need no warning here, since each call reports them.
-        if let Err(error) = round(pools, schema, sweeping).await
-            && !has_code(&error, &SqlState::UNDEFINED_TABLE)
-        {
-            warn!(
-                target: "distlock", %error,
-                "can't delete expired rows, so the tables of distlock grow"
-            );
-        }
+/// Decides when a store cleans.
+#[derive(Default)]
+pub(crate) struct Cleaning {
+    started: Notify,
+    used: Notify,
+    /// Ends the current round at its next pause.
+    is_stopped: AtomicBool,
+    sweeping: Sweeping,
+}
+
+impl Cleaning {
+    /// Starts a round at once, because a process may not live for a whole period.
+    pub(crate) fn start(&self) {
+        self.is_stopped.store(false, Ordering::Relaxed);
+        self.started.notify_one();
     }
-}
 
-/// Cleans all tables, one batch of each in turn, so that a short-lived process cleans some of each.
-/// An error in one table doesn't stop the others.
-async fn round(pools: &Arc<Pools>, schema: &str, sweeping: &Sweeping) -> Result<()> {
-    let mut result = Ok(());
-
-    // A shutdown waits for the first turn, or a short-lived process might never delete anything.
-    let first = async {
-        let mut sweeps = begin(pools, schema).await?;
-        let pause = turn(pools, &mut sweeps, &mut result).await;
-        Result::<_>::Ok((sweeps, pause))
-    };
-    let (mut sweeps, mut pause) = sweeping.run(first).await?;
-
-    while !sweeps.is_empty() {
-        sleep(pause).await;
-        pause = turn(pools, &mut sweeps, &mut result).await;
+    /// Starts a round if the last one is a period ago. A timer alone would wake a sleeping server.
+    pub(crate) fn note_use(&self) {
+        self.used.notify_waiters();
     }
-    result
-}
 
-/// Returns a sweep for each table. The order is random, because a process may exit after any batch.
-async fn begin(pools: &Arc<Pools>, schema: &str) -> Result<Vec<Sweep>> {
-    let sweep = |sql, cursor| Sweep {
-        query: Query::new(sql, schema, &[TEXT, NUMBER]),
-        cursor,
-        limit: MAX_ROWS,
-        wraps: false,
-    };
+    /// Ends the current round, and waits briefly for its first turn.
+    pub(crate) async fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
+        self.sweeping.wait().await;
+    }
 
-    // Start at a random lock. From the first key on, short-lived processes might all scan the same
-    // live rows.
-    let random_key = Query::new(include_str!("../sql/random_key.sql"), schema, &[TEXT]);
-    let start = pools
-        .query(
-            Purpose::Other,
-            &random_key,
-            &[&in_schema("public.distlock_locks", schema)],
-            TIMEOUT,
-        )
-        .await?;
+    /// Runs the rounds. Never returns.
+    pub(crate) async fn run(&self, pools: &Arc<Pools>, schema: &str) {
+        loop {
+            self.until_due().await;
 
-    let mut sweeps = vec![
-        sweep(include_str!("../sql/clean_results.sql"), None),
-        sweep(include_str!("../sql/clean_callers.sql"), None),
-        Sweep {
-            wraps: !start.is_empty(),
-            ..sweep(
-                include_str!("../sql/clean_locks.sql"),
-                column(&start)?.pop(),
-            )
-        },
-    ];
-    fastrand::shuffle(&mut sweeps);
-    Ok(sweeps)
-}
-
-/// Cleans one batch of each table, and returns the pause before the next turn. Removes the sweeps
-/// that have ended, and stores their error in `result`.
-async fn turn(pools: &Arc<Pools>, sweeps: &mut Vec<Sweep>, result: &mut Result<()>) -> Duration {
-    let mut pauses = Duration::ZERO;
-    for mut sweep in std::mem::take(sweeps) {
-        let mut batch = sweep.next_batch(pools).await;
-
-        // The rest of a table may be a few rows, so the first rows belong to the same turn.
-        if matches!(batch, Ok(None)) && std::mem::take(&mut sweep.wraps) {
-            batch = sweep.next_batch(pools).await;
-        }
-
-        match batch {
-            Ok(Some(pause)) => {
-                pauses += pause;
-                sweeps.push(sweep);
+            // Missing tables need no warning here, since each call reports them.
+            if let Err(error) = self.round(pools, schema).await
+                && !has_code(&error, &SqlState::UNDEFINED_TABLE)
+            {
+                warn!(
+                    target: "distlock", %error,
+                    "can't delete expired rows, so the tables of distlock grow"
+                );
             }
-            Ok(None) => {}
-            Err(error) => *result = Err(error),
         }
     }
-    pauses
+
+    async fn until_due(&self) {
+        let used = async {
+            sleep(PERIOD.mul_f64(1.0 + fastrand::f64() / 10.0)).await;
+            self.used.notified().await;
+            // Another lock manager that shares the store may have shut down.
+            self.is_stopped.store(false, Ordering::Relaxed);
+        };
+        select(pin!(self.started.notified()), pin!(used)).await;
+    }
+
+    /// Cleans one batch of each table in turn, so that a short-lived process cleans some of each.
+    async fn round(&self, pools: &Arc<Pools>, schema: &str) -> Result<()> {
+        let mut backoff = MIN_BACKOFF;
+        loop {
+            // A shutdown waits for the first turn, or a short-lived process might delete nothing.
+            let first = async {
+                let mut sweeps = Sweeps::due(pools, schema).await?;
+                let pause = sweeps.turn(pools).await;
+                Result::<_>::Ok((sweeps, pause))
+            };
+            let (mut sweeps, mut pause) = self.sweeping.run(first).await?;
+
+            while !sweeps.running.is_empty() && self.continues_after(pause).await {
+                pause = sweeps.turn(pools).await;
+            }
+            sweeps.result?;
+
+            // The process that has taken a sweep may exit before the end, so look again.
+            if !sweeps.is_any_taken || backoff > PERIOD || !self.continues_after(backoff).await {
+                return Ok(());
+            }
+            backoff *= 2;
+        }
+    }
+
+    async fn continues_after(&self, pause: Duration) -> bool {
+        sleep(pause).await;
+        !self.is_stopped.load(Ordering::Relaxed)
+    }
+}
+
+/// The sweeps that this process works on.
+struct Sweeps {
+    running: Vec<Sweep>,
+    /// Whether another process has continued one of them.
+    is_any_taken: bool,
+    /// The last error. An error in one table doesn't stop the others.
+    result: Result<()>,
+}
+
+impl Sweeps {
+    /// Reads the sweeps that are unfinished, or have ended a period ago.
+    async fn due(pools: &Arc<Pools>, schema: &str) -> Result<Sweeps> {
+        // A time far in the future means that the server's clock was set back.
+        let period = format!("interval '{} s'", PERIOD.as_secs());
+        let is_due =
+            format!("(owner <> '' OR expires NOT BETWEEN now() - {period} AND now() + {period})");
+        let query = |sql: &str, types| Query::new(&fill(sql, "<is_due>", &is_due), schema, types);
+
+        let due = query(include_str!("../sql/sweeps_due.sql"), &[]);
+        let mut running = Vec::new();
+        for row in pools.query(Purpose::Other, &due, &[], TIMEOUT).await? {
+            let row = MaybeRow(Some(&row));
+            let name: String = row.get("name")?.unwrap_or_default();
+            let batch = match name.as_str() {
+                "callers" => include_str!("../sql/clean_callers.sql"),
+                "locks" => include_str!("../sql/clean_locks.sql"),
+                "results" => include_str!("../sql/clean_results.sql"),
+                _ => continue,
+            };
+            let sql = fill(include_str!("../sql/sweep.sql"), "<batch>", batch);
+            running.push(Sweep {
+                name,
+                query: query(&sql, &[TEXT, NUMBER, TEXT]),
+                cursor: row.get("cursor")?,
+                limit: MAX_ROWS,
+            });
+        }
+
+        // The order is random, because a process may exit after any batch.
+        fastrand::shuffle(&mut running);
+        Ok(Sweeps {
+            running,
+            is_any_taken: false,
+            result: Ok(()),
+        })
+    }
+
+    /// Cleans one batch of each table, and returns the pause before the next turn.
+    async fn turn(&mut self, pools: &Arc<Pools>) -> Duration {
+        let mut pauses = Duration::ZERO;
+        for mut sweep in std::mem::take(&mut self.running) {
+            match sweep.next_batch(pools).await {
+                Ok(Progress::ContinueAfter(pause)) => {
+                    pauses += pause;
+                    self.running.push(sweep);
+                }
+                Ok(Progress::Finished) => {}
+                Ok(Progress::Taken) => self.is_any_taken = true,
+                Err(error) => self.result = Err(error),
+            }
+        }
+        pauses
+    }
 }
 
 /// A pass through one table, along an index.
 struct Sweep {
+    name: String,
     query: Query,
     /// The position of the next batch, or `None` for the first row.
     cursor: Option<String>,
     /// The current batch size.
     limit: i64,
-    /// Whether the pass began in the middle, and has to continue from the first row.
-    wraps: bool,
+}
+
+/// The state of a sweep after a batch.
+enum Progress {
+    ContinueAfter(Duration),
+    Finished,
+    /// Another process has taken the batch.
+    Taken,
 }
 
 impl Sweep {
-    /// Cleans one batch. Returns the pause before the next, or `None` at the end of the table.
-    async fn next_batch(&mut self, pools: &Arc<Pools>) -> Result<Option<Duration>> {
+    async fn next_batch(&mut self, pools: &Arc<Pools>) -> Result<Progress> {
         let begin = Instant::now();
         let rows = match pools
             .query(
                 Purpose::Other,
                 &self.query,
-                &[&self.cursor, &self.limit],
+                &[&self.cursor, &self.limit, &self.name],
                 TIMEOUT,
             )
             .await
@@ -158,18 +226,19 @@ impl Sweep {
             // The statement has timed out, so retry with a much smaller batch.
             Err(error) if self.limit > 1 && has_code(&error, &SqlState::QUERY_CANCELED) => {
                 self.limit = (self.limit / 10).max(1);
-                return Ok(Some(Duration::ZERO));
+                return Ok(Progress::ContinueAfter(Duration::ZERO));
             }
             rows => rows?,
         };
-        let row = MaybeRow(rows.first());
-
-        // A short batch means that the end of the table is reached.
-        if row.get("seen")? < Some(self.limit) {
-            self.cursor = None;
-            return Ok(None);
+        if rows.is_empty() {
+            return Ok(Progress::Taken);
         }
+
+        let row = MaybeRow(rows.first());
         self.cursor = row.get("cursor")?;
+        if self.cursor.is_none() {
+            return Ok(Progress::Finished);
+        }
 
         if begin.elapsed() > SLOW_BATCH && self.limit > MAX_ROWS / 10 {
             self.limit /= 2;
@@ -181,6 +250,24 @@ impl Sweep {
         } else {
             1
         };
-        Ok(Some(begin.elapsed() * factor))
+        Ok(Progress::ContinueAfter(begin.elapsed() * factor))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_use_after_the_period_starts_a_round() {
+        let cleaning = Cleaning::default();
+        let mut due = pin!(cleaning.until_due());
+        for idle in [PERIOD / 2, 100 * PERIOD] {
+            timeout(idle, &mut due).await.unwrap_err();
+            cleaning.note_use();
+        }
+        timeout(Duration::ZERO, due).await.unwrap();
     }
 }

@@ -31,7 +31,9 @@ async fn listen(pools: &Pools) -> Result<Infallible, StoreError> {
     // Connect the pool first, so that renewals have a connection before the listener takes one.
     if !pools.get(Purpose::Other).await?.is_direct() {
         // A pooler would deliver the notifications to other clients, which don't expect them.
-        info!(target: "distlock", "there is a pooler before PostgreSQL, so waiting callers poll");
+        pools.pooler_notice.call_once(|| {
+            info!(target: "distlock", "there is a pooler before PostgreSQL, so waiting callers poll");
+        });
         return pending().await;
     }
 

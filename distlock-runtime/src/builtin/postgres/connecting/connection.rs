@@ -316,7 +316,8 @@ impl Connection {
                 .copied()
                 .zip(query.types.iter().cloned())
                 .collect();
-            return self.client.query_typed(&query.text, &typed).await;
+            let text = query.pooler_text.as_ref().unwrap_or(&query.text);
+            return self.client.query_typed(text, &typed).await;
         };
 
         let prepare = || self.client.prepare_typed(&query.text, query.types);

@@ -169,6 +169,13 @@ impl Pool {
         *self.backoff.lock() = Time::after(time);
     }
 
+    /// Returns whether a connection is open. Drops the idle ones that the server has closed.
+    pub(crate) fn is_connected(&self) -> bool {
+        let mut idle = self.idle.lock();
+        idle.retain(|(open, _)| !open.connection.is_closed());
+        self.established.get() > 0
+    }
+
     pub(crate) fn is_connecting(&self) -> bool {
         self.connections.get() > self.established.get()
     }

@@ -15,7 +15,7 @@
 //! The watchdog's pool reserves one slot for renewals, so that other requests can't starve them.
 
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -23,7 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::pool::{IDLE_CHECK, Pool, Pooled, Tracked};
+use super::pool::{Pool, Pooled, Tracked};
 use super::runtimes::Runtimes;
 use crate::base::erased::boxed;
 use crate::base::task::spawn_with_output;
@@ -52,9 +52,11 @@ pub(crate) struct Pools {
     pub(crate) target: Arc<Target>,
     /// The `pool_size`.
     pub(crate) size: usize,
-    runtimes: Runtimes,
+    pub(super) runtimes: Runtimes,
     /// Tells the notification listener to close its connection. Waiters then poll.
     pub(crate) evict_listener: watch::Sender<()>,
+    /// Logs that there is a pooler, only for the first subscription.
+    pub(crate) pooler_notice: Once,
 }
 
 /// The priority of a request for a connection.
@@ -72,6 +74,7 @@ impl Pools {
             size,
             runtimes: Runtimes::new(size),
             evict_listener: watch::Sender::default(),
+            pooler_notice: Once::new(),
         }
     }
 
@@ -326,18 +329,6 @@ impl Pools {
             "all connections to {} are busy: the server is slow, or `pool_size` too small",
             self.target.address()
         ))
-    }
-
-    /// Reconnects whenever the watchdog's pool is empty, before other clients can take the server's
-    /// last connection. Runs on the watchdog, and never returns.
-    pub(crate) async fn stay_connected(&self) {
-        loop {
-            sleep(2 * IDLE_CHECK).await;
-            if self.pool().is_ok_and(|pool| pool.connections.get() == 0) {
-                // After a failure, the pool is still empty, so the next round tries again.
-                let _ = self.get(Purpose::Renewal).await;
-            }
-        }
     }
 
     /// Opens a connection in a task, which outlives a cancelled caller. If the connect fails,

@@ -146,6 +146,18 @@ impl Runtimes {
         is_freeing && !is_needy_retired
     }
 
+    /// Returns the watchdogs' pools that have no open connection. A store has several watchdogs if
+    /// lock managers share it.
+    pub(crate) fn disconnected_watchdogs(&self) -> Vec<Arc<Pool>> {
+        let entries = self.entries.read();
+        entries
+            .iter()
+            .filter(|entry| matches!(entry.kind, RuntimeKind::Watchdog))
+            .filter_map(|entry| entry.pool.upgrade())
+            .filter(|pool| !pool.is_connected())
+            .collect()
+    }
+
     /// Returns the pools of all runtimes that haven't ended.
     pub(crate) fn all(&self) -> Vec<Arc<Pool>> {
         let entries = self.entries.read();

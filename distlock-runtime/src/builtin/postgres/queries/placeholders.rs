@@ -85,7 +85,7 @@ pub(super) fn with_answer(sql: &str, longest: impl Display) -> String {
 }
 
 /// Replaces a placeholder with `text`, except in comments.
-pub(super) fn fill(sql: &str, placeholder: &str, text: &str) -> String {
+pub(crate) fn fill(sql: &str, placeholder: &str, text: &str) -> String {
     let mut filled = String::new();
     for line in sql.split_inclusive('\n') {
         // A comment may explain the placeholder. A text of several lines would break out of it.

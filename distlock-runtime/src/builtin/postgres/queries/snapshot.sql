@@ -45,6 +45,54 @@ WITH members AS (
 SELECT fence, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, ordinality
 FROM answers;
 
+-- acquire_plain
+-- Parameters: text, text, text, int8, bool. Prepared.
+WITH created AS (
+    INSERT INTO "public".distlock_locks (key, token, owner, expires, fence) VALUES ($1, $2, $3, clock_timestamp() + $4 * interval '1 ms', "public".distlock_fence(0))
+    ON CONFLICT DO NOTHING
+    RETURNING fence
+)
+SELECT coalesce((TABLE created), ("public".distlock_acquire_free($1, $2, $3, $4, $5)).fence) AS fence, (TABLE created) IS NULL AS had_row;
+
+-- acquire_plain, behind a pooler
+SELECT fence, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes
+FROM "public".distlock_acquire_free($1, $2, $3, $4, $5);
+
+-- acquire_plain, for a batch
+-- Parameters: text, int8. Prepared.
+WITH members AS (
+    SELECT *, CASE WHEN idempotent THEN "public".distlock_result(key) END AS result
+    FROM (
+        SELECT *
+        FROM ROWS FROM (json_to_recordset($1::json) AS (key text, token text, owner text, ttl bigint, idempotent boolean)) WITH ORDINALITY member
+        ORDER BY 1, ordinality
+    ) m
+), created AS (
+    INSERT INTO "public".distlock_locks (key, token, owner, expires, fence)
+    SELECT key, token, owner, clock_timestamp() + ttl * interval '1 ms', "public".distlock_fence(0)
+    FROM members
+    WHERE CASE WHEN result IS NULL THEN true END
+    ON CONFLICT DO NOTHING
+    RETURNING key, token, fence
+), tried AS (
+    SELECT *
+    FROM members
+    LEFT JOIN created USING (key, token)
+), answers AS (
+    SELECT fence, result, ordinality
+    FROM tried
+    WHERE fence IS NOT NULL OR result IS NOT NULL
+    UNION ALL
+    SELECT answer.*, m.ordinality
+    FROM (SELECT *
+        FROM tried
+        WHERE fence IS NULL
+        AND result IS NULL
+        ORDER BY key, ordinality) m, LATERAL "public".distlock_acquire_free(m.key, m.token, m.owner, m.ttl, m.idempotent) answer
+)
+SELECT fence, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, ordinality
+FROM answers;
+
 -- acquire_marking
 -- Parameters: text, text, text, int8, bool, text, text, int8. Prepared.
 WITH answer AS (SELECT *
@@ -113,6 +161,53 @@ AND ordinality = ANY (ARRAY(
         WHERE mark_key = ANY (ARRAY(TABLE marked))
     )) AS is_marked
 FROM answers;
+
+-- release_plain
+-- Parameters: text, text, text, int8, bool. Prepared.
+WITH ended AS (
+    UPDATE "public".distlock_locks SET expires = '-infinity'
+    WHERE key = $1
+    AND token = $2
+    AND expires > clock_timestamp()
+    AND CASE WHEN NOT has_callers THEN NOT $5 END
+    RETURNING set_config('synchronous_commit', 'off', true) IS NOT NULL
+)
+SELECT coalesce((TABLE ended), CASE WHEN "public".distlock_release($1, $2, $3, $4, $5) THEN true
+    ELSE "public".distlock_release($1, $2 || '.revoked', $3, $4, false) END);
+
+-- release_plain, behind a pooler
+SELECT CASE WHEN "public".distlock_release($1, $2, $3, $4, $5) THEN true
+ELSE "public".distlock_release($1, $2 || '.revoked', $3, $4, false) END;
+
+-- release_plain, for a batch
+-- Parameters: text, int8. Prepared.
+WITH members AS (
+    SELECT *
+    FROM ROWS FROM (json_to_recordset($1::json) AS (key text, token text, result text, keep bigint, unanswered boolean)) WITH ORDINALITY member
+    ORDER BY 1, ordinality
+), ended AS (
+    UPDATE "public".distlock_locks SET expires = '-infinity'
+    WHERE ctid = ANY (ARRAY(
+            SELECT l.ctid
+            FROM members m, LATERAL (
+                SELECT l.ctid, l.token, l.expires, l.has_callers
+                FROM "public".distlock_locks l
+                WHERE l.key = m.key OFFSET 0 FOR NO KEY UPDATE
+            ) l
+            WHERE CASE WHEN NOT m.unanswered THEN l.token = m.token
+            AND l.expires > clock_timestamp()
+            AND NOT l.has_callers END))
+    RETURNING key, token
+)
+SELECT CASE WHEN NOT unanswered
+AND (key, token) IN (SELECT *
+    FROM ended) THEN true
+ELSE CASE WHEN "public".distlock_release(key, token, result, keep, unanswered) THEN true
+ELSE "public".distlock_release(key, token || '.revoked', result, keep, false) END END, ordinality
+FROM members
+WHERE (SELECT count(*)
+    FROM ended) >= 0
+AND (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL;
 
 -- ask
 -- Parameters: text[], text[], text, int4, int8, text[], bool, int8. Prepared.
@@ -597,18 +692,27 @@ FROM (
 ) batch;
 
 -- result_keys
--- Parameters: text, text, text. Planned each time.
+-- Parameters: text, text, text, bool. Planned each time.
 /*NO LOAD BALANCE*/
 SELECT array_agg(key) FILTER (WHERE starts_with(key, $2)
     AND right(key, length($3)) = $3) AS keys, CASE WHEN count(*) = 1000 THEN max(key) END AS cursor
-FROM (SELECT key
-    FROM "public".distlock_results
-    WHERE key > $1
-    ORDER BY key LIMIT 1000) batch;
+FROM (
+    (SELECT key
+        FROM "public".distlock_results
+        WHERE $4
+        AND key > $1
+        AND strpos(key, '%distlock.') > 0
+        ORDER BY key LIMIT 1000)
+    UNION ALL (SELECT key
+        FROM "public".distlock_results
+        WHERE NOT $4
+        AND key > $1
+        ORDER BY key LIMIT 1000)
+) batch;
 
 -- replace
--- Parameters: text, text, text, int8. Prepared.
-WITH members AS (SELECT $1 AS key, $2 AS old, $3 AS new, $4 AS keep, 1 AS ordinality), free AS (
+-- Parameters: text, text, text, int8, bool. Prepared.
+WITH members AS (SELECT $1 AS key, $2 AS old, $3 AS new, $4 AS keep, $5 AS is_tail, 1 AS ordinality), free AS (
     INSERT INTO "public".distlock_locks AS l (key)
     SELECT DISTINCT key
     FROM members
@@ -644,8 +748,9 @@ WITH members AS (SELECT $1 AS key, $2 AS old, $3 AS new, $4 AS keep, 1 AS ordina
             FROM tried
             WHERE keep > 0))
     AND r.key = t.key
-    AND r.result = t.old
     AND r.expires > clock_timestamp()
+    AND t.old = CASE WHEN t.is_tail THEN right(r.result, 40)
+    ELSE r.result END
     RETURNING r.key
 ), deleted AS (
     DELETE FROM "public".distlock_results r USING tried t
@@ -653,8 +758,9 @@ WITH members AS (SELECT $1 AS key, $2 AS old, $3 AS new, $4 AS keep, 1 AS ordina
             FROM tried
             WHERE keep = 0))
     AND r.key = t.key
-    AND r.result = t.old
     AND r.expires > clock_timestamp()
+    AND t.old = CASE WHEN t.is_tail THEN right(r.result, 40)
+    ELSE r.result END
     RETURNING r.key
 ), answers AS (
     SELECT key, ordinality, ordinality = ANY (ARRAY(
@@ -676,7 +782,7 @@ FROM (
 -- Parameters: text, int8. Prepared.
 WITH members AS (
     SELECT *
-    FROM ROWS FROM (json_to_recordset($1::json) AS (key text, old text, new text, keep bigint)) WITH ORDINALITY member
+    FROM ROWS FROM (json_to_recordset($1::json) AS (key text, old text, new text, keep bigint, is_tail boolean)) WITH ORDINALITY member
     ORDER BY 1, ordinality
 ), free AS (
     INSERT INTO "public".distlock_locks AS l (key)
@@ -714,8 +820,9 @@ WITH members AS (
             FROM tried
             WHERE keep > 0))
     AND r.key = t.key
-    AND r.result = t.old
     AND r.expires > clock_timestamp()
+    AND t.old = CASE WHEN t.is_tail THEN right(r.result, 40)
+    ELSE r.result END
     RETURNING r.key
 ), deleted AS (
     DELETE FROM "public".distlock_results r USING tried t
@@ -723,8 +830,9 @@ WITH members AS (
             FROM tried
             WHERE keep = 0))
     AND r.key = t.key
-    AND r.result = t.old
     AND r.expires > clock_timestamp()
+    AND t.old = CASE WHEN t.is_tail THEN right(r.result, 40)
+    ELSE r.result END
     RETURNING r.key
 ), answers AS (
     SELECT key, ordinality, ordinality = ANY (ARRAY(
@@ -789,3 +897,37 @@ FROM exclusive
 UNION ALL
 SELECT token
 FROM shares;
+
+-- busy_for
+-- Parameters: text, int8. Prepared.
+/*NO LOAD BALANCE*/
+SELECT ceil(1000 * date_part('epoch', coalesce(
+            (SELECT l.expires
+                FROM "public".distlock_locks l
+                WHERE l.key = m.key
+                AND l.expires > now()), (SELECT min(c.expires)
+                FROM "public".distlock_callers c
+                WHERE c.key = m.key
+                AND c.state = 'holds'
+                AND c.expires > now() HAVING count(*) >= m.max_holders)
+        ) - now()))::bigint AS remaining, ordinality
+FROM (SELECT $1 AS key, $2 AS max_holders, 1 AS ordinality) m;
+
+-- busy_for, for a batch
+-- Parameters: text, int8. Prepared.
+/*NO LOAD BALANCE*/
+SELECT ceil(1000 * date_part('epoch', coalesce(
+            (SELECT l.expires
+                FROM "public".distlock_locks l
+                WHERE l.key = m.key
+                AND l.expires > now()), (SELECT min(c.expires)
+                FROM "public".distlock_callers c
+                WHERE c.key = m.key
+                AND c.state = 'holds'
+                AND c.expires > now() HAVING count(*) >= m.max_holders)
+        ) - now()))::bigint AS remaining, ordinality
+FROM (
+    SELECT *
+    FROM ROWS FROM (json_to_recordset($1::json) AS (key text, max_holders bigint)) WITH ORDINALITY member
+    ORDER BY 1, ordinality
+) m;

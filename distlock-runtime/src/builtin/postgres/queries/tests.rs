@@ -44,6 +44,10 @@ fn the_snapshot_has_the_statements_that_are_sent() {
     let mut parts = vec![format!("{HEADER} {REGENERATE}\n")];
     for (name, query) in named(Queries::new("public")) {
         parts.push(describe(name, &query));
+        if let Some(text) = &query.pooler_text {
+            let text = with_line_breaks(text);
+            parts.push(format!("-- {name}, behind a pooler\n{text};\n"));
+        }
         if let Some(batched) = &query.batched {
             parts.push(describe(&format!("{name}, for a batch"), batched));
         }
@@ -70,7 +74,7 @@ fn each_prepared_statement_has_a_slot_of_its_own() {
         slots.extend(query.index.map(|index| (index, query.text)));
     }
     slots.sort();
-    // `ask` and `ask_share` have the same batched form.
+    // Some queries share their batched form, such as `ask` and `ask_share`.
     slots.dedup();
     let indexes: Vec<_> = slots.iter().map(|(index, _)| *index).collect();
     assert_eq!(indexes, (0..PREPARED).collect::<Vec<_>>());
@@ -86,9 +90,11 @@ fn named(queries: Queries) -> Vec<(&'static str, Query)> {
         }};
     }
     fields! {
-        acquire acquire_marking ask ask_share renew renew_saving release release_saving
+        acquire acquire_plain acquire_marking release_plain
+        ask ask_share renew renew_saving release release_saving
         release_unmarking release_share release_several fence result download transactions_ended
         forget poll blocked heartbeat status keys result_keys replace replace_held revoke
+        busy_for
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio_postgres::config::SslMode;
 
 use super::catalog::{Catalog, Functions};
-use super::checks;
+use super::{checks, index};
 use crate::builtin::Result;
 use crate::builtin::net::tls::Trust;
 use crate::builtin::postgres::connecting::limits::Limits;
@@ -87,6 +87,7 @@ async fn of_server(pools: &Arc<Pools>, schema: &str, time: Duration) -> Result<V
 
     // The pool may have only one connection.
     drop(connection);
+    findings.extend(index::diagnose(pools, schema, time).await?);
 
     let (exposure, unchecked) = checks::inspect(pools, schema).await?;
     let exposure = MaybeRow(exposure.as_ref());

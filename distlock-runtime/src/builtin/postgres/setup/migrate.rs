@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio_postgres::error::SqlState;
 
 use super::catalog::{BEYOND_REPAIR, Catalog, Functions, SCHEMA, VERSION};
+use super::index;
 use crate::builtin::Result;
 use crate::builtin::postgres::errors::{db_error, has_code};
 use crate::builtin::postgres::pooling::pools::{Pools, Purpose};
@@ -30,7 +31,8 @@ const LOCK: &str =
 /// keep migrations of their own.
 ///
 /// The SQL may run again, also while locks are held.
-/// [`LockManager::migrate`](crate::LockManager::migrate) does the same.
+/// [`LockManager::migrate`](crate::LockManager::migrate) does the same. It also adds the index for
+/// `doubts` and `jobs` to a table that has results already, which would block writes in a transaction.
 #[must_use]
 pub fn migration(schema: &str) -> String {
     let name = quoted(schema, '"');
@@ -50,7 +52,10 @@ END $$;\n\n"
     };
 
     let tables = in_schema(SCHEMA, schema);
-    format!("{create}{tables}\nCOMMENT ON TABLE {name}.distlock_locks IS 'distlock {VERSION}';\n")
+    let index = index::create_if_small(schema, 0);
+    format!(
+        "{create}{tables}\n{index}\n\nCOMMENT ON TABLE {name}.distlock_locks IS 'distlock {VERSION}';\n"
+    )
 }
 
 /// Creates the missing objects, and replaces functions that differ. Needs no privileges if the
@@ -92,9 +97,10 @@ async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<()
         format!("CREATE SCHEMA {};", quoted(schema, '"'))
     };
     let repairs = in_schema(&catalog.repairs(functions)?.join(";\n"), schema);
+    let index = index::create_if_small(schema, 0);
 
     connection
-        .run(&format!("{create} {repairs}; COMMIT"), TIMEOUT)
+        .run(&format!("{create} {repairs};\n{index} COMMIT"), TIMEOUT)
         .await?;
     connection.is_in_transaction = false;
     Ok(())

@@ -1,4 +1,5 @@
 -- Replaces the result of each member's key with `new` if it is `old`. A `keep` of 0 deletes it.
+-- With `is_tail`, `old` has only the last 40 characters of the expected result.
 --
 -- Returns for each member whether it `is_replaced`, and otherwise the `result` that was found.
 --
@@ -25,12 +26,14 @@ WITH members AS (<members>), free AS (
 ), updated AS (
     UPDATE public.distlock_results r SET result = t.new, expires = t.until FROM tried t
     WHERE r.key = ANY (ARRAY(SELECT key FROM tried WHERE keep > 0))
-        AND r.key = t.key AND r.result = t.old AND r.expires > clock_timestamp()
+        AND r.key = t.key AND r.expires > clock_timestamp()
+        AND t.old = CASE WHEN t.is_tail THEN right(r.result, 40) ELSE r.result END
     RETURNING r.key
 ), deleted AS (
     DELETE FROM public.distlock_results r USING tried t
     WHERE r.key = ANY (ARRAY(SELECT key FROM tried WHERE keep = 0))
-        AND r.key = t.key AND r.result = t.old AND r.expires > clock_timestamp()
+        AND r.key = t.key AND r.expires > clock_timestamp()
+        AND t.old = CASE WHEN t.is_tail THEN right(r.result, 40) ELSE r.result END
     RETURNING r.key
 ), answers AS (
     SELECT key, ordinality, ordinality = ANY (ARRAY(

@@ -7,12 +7,13 @@
 -- the last key, because a pass could otherwise follow ascending keys for ever. The scan may pass it, but
 -- later keys don't count as `seen`. With a second bound, the planner might sort the whole range.
 --
--- Returns the number of rows `seen` and `deleted`, and the `cursor` of the next batch.
-WITH pass AS (
+-- This is a part of `sweep.sql`.
+-- Its `outcome` has the number of rows `seen` and `deleted`, and the `cursor` of the next batch.
+pass AS (
     SELECT coalesce($1::json ->> 1, (SELECT max(key) FROM public.distlock_locks)) AS last
 ), batch AS (
     SELECT ctid, key FROM public.distlock_locks
-    WHERE key > coalesce($1::json ->> 0, '') ORDER BY key LIMIT $2
+    WHERE key > coalesce($1::json ->> 0, '') AND EXISTS (TABLE claim) ORDER BY key LIMIT $2
 ), deleted AS (
     DELETE FROM public.distlock_locks l WHERE l.ctid = ANY (ARRAY(
         SELECT e.ctid FROM public.distlock_locks e
@@ -21,7 +22,8 @@ WITH pass AS (
             AND NOT EXISTS (SELECT FROM public.distlock_callers c WHERE c.key = e.key OFFSET 0)
         FOR UPDATE SKIP LOCKED))
     RETURNING 1
+), outcome AS (
+    SELECT count(*) FILTER (WHERE key <= (SELECT last FROM pass)) AS seen,
+        (SELECT count(*) FROM deleted) AS deleted,
+        json_build_array(max(key), (SELECT last FROM pass))::text AS cursor FROM batch
 )
-SELECT count(*) FILTER (WHERE key <= (SELECT last FROM pass)) AS seen,
-    (SELECT count(*) FROM deleted) AS deleted,
-    json_build_array(max(key), (SELECT last FROM pass))::text AS cursor FROM batch

@@ -38,6 +38,9 @@ use crate::types::options::COMMAND_TIMEOUT;
 impl PostgresStore {
     /// Renews the locks without a result in one statement, and then each lock with a result.
     pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
+        self.leases.extend(locks);
+        self.cleaning.note_use();
+
         let (saving, plain): (Vec<_>, Vec<_>) = locks
             .iter()
             .enumerate()
@@ -265,6 +268,7 @@ impl PostgresStore {
                 .iter()
                 .map(|lock| self.release_together(from_ref(lock), answer)),
         );
+        self.leases.remove(locks);
         join(saved, boxed(self.release_together(&plain, answer))).await;
     }
 
@@ -350,7 +354,9 @@ impl PostgresStore {
             Some(_) if mark.is_some() => (&self.queries.release_unmarking, unmarking),
             Some(_) => (&self.queries.release_saving, plain),
             None if lock.mode.is_shared() => (&self.queries.release_share, plain),
-            None => (&self.queries.release, plain),
+            // If our own callers have waited lately, this lock probably has waiters, too.
+            None if self.waiters.wakeups.is_needed() => (&self.queries.release, plain),
+            None => (&self.queries.release_plain, plain),
         };
 
         let member = || {

@@ -24,7 +24,7 @@ use crate::builtin::redis::protocol::scripts::{
 use crate::builtin::redis::protocol::value::{OTHER_PROGRAM, is_bare_lock, is_value_of, owner};
 use crate::builtin::redis::transport::connection::{Connection, since, timeout_of};
 use crate::builtin::wait::waiters::AcquireReply;
-use crate::store::{Boxed, Grant, HolderKind, Lock, Refusal, StoreError, WILL_QUEUE};
+use crate::store::{Boxed, Grant, HolderKind, Lock, LockMode, Refusal, StoreError, WILL_QUEUE};
 use crate::types::options::Options;
 
 /// The status of an acquiring script that has refused the lock.
@@ -68,6 +68,17 @@ impl Connection {
         locks: &[Lock<'_>],
         kind: AcquireKind,
     ) -> Result<AcquireReply> {
+        if let [lock] = locks
+            && lock.expects_refusal
+            && let Some(remaining) = boxed(self.busy_for(lock)).await?
+        {
+            let refusal = Refusal::by_another_caller(remaining);
+            return Ok(AcquireReply::Refused {
+                refusal,
+                ahead: None,
+            });
+        }
+
         // A plain `SET` also serves a retry if there are no scripts: `query_holder` then recognizes
         // our own value.
         let may_set = kind == AcquireKind::First
@@ -80,6 +91,31 @@ impl Connection {
             [lock] => boxed(self.acquire_by_script(lock, kind)).await,
             _ => boxed(self.acquire_all(locks)).await,
         }
+    }
+
+    /// Reads with one command whether a lock is busy. Returns the rest of the lease, which is zero if it
+    /// is unknown, or `None` if the lock may be free.
+    async fn busy_for(&self, lock: &Lock<'_>) -> Result<Option<Duration>> {
+        let command = if lock.mode.is_shared() {
+            "ZCARD"
+        } else {
+            "PTTL"
+        };
+        let read = Command::new(command).name(&self.identity().name_of(lock), "");
+        let number = match self.send(&read, lock.timeout).await {
+            Ok(Value::Int(number)) => number,
+            Ok(other) => return Err(self.unexpected(&other)),
+            // A share is wanted, and the lock is held exclusively.
+            Err(error) if is_wrong_type(&error) => return Ok(Some(Duration::ZERO)),
+            Err(error) => return Err(self.explain(error)),
+        };
+
+        Ok(match lock.mode {
+            LockMode::Exclusive => number.try_into().ok().map(Duration::from_millis),
+            // The set has a counter beside its holders.
+            LockMode::Permits(permits) if number > permits.into() => Some(Duration::ZERO),
+            LockMode::Permits(_) | LockMode::Read => None,
+        })
     }
 
     /// Acquires a lock by a plain `SET`, which costs as much as in hand-written code.
@@ -97,7 +133,7 @@ impl Connection {
             Ok(Value::Okay) => Ok(AcquireReply::Granted(Grant::default())),
             // The caller joins the queue next, so it doesn't need the holder's name.
             Ok(Value::Nil) if lock.next_try == WILL_QUEUE => Ok(AcquireReply::Refused {
-                refusal: Refusal::by("another caller", Duration::ZERO),
+                refusal: Refusal::by_another_caller(Duration::ZERO),
                 ahead: None,
             }),
             // Box the slow path to keep the future small.

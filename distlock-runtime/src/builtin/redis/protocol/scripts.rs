@@ -303,9 +303,10 @@ pub(crate) fn replace(
         .lock_and_result(lock, identity)
         .arg(replacement.new)
         .number(keep);
-    match replacement.old {
-        Some(old) => command.arg(old),
-        None => command,
+    match (lock.tail_of(replacement.old), replacement.old) {
+        (Some(tail), _) => command.arg(tail).number(1),
+        (None, Some(old)) => command.arg(old),
+        (None, None) => command,
     }
 }
 

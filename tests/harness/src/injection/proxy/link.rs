@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::{Trip, Way};
+use super::{Traffic, Trip, Way};
 use crate::runtime::on_runtime;
 use crate::waiting::eventually::soon;
 
@@ -26,6 +26,7 @@ pub(super) struct Link {
     /// Whether a command was passed on after [`Trip::Late`].
     pub(super) delivered: watch::Sender<bool>,
     pub(super) connections: AtomicU64,
+    pub(super) traffic: Mutex<Traffic>,
     /// Each open connection has a clone.
     pub(super) open: Arc<()>,
     /// Until when the bandwidth of each direction is used up.
@@ -108,6 +109,7 @@ impl Link {
             tripped: watch::Sender::default(),
             delivered: watch::Sender::default(),
             connections: AtomicU64::default(),
+            traffic: Mutex::default(),
             open: Arc::default(),
             busy: Mutex::new([Instant::now(); 2]),
             branches: Mutex::default(),
@@ -197,6 +199,7 @@ impl Link {
             if data.is_empty() {
                 return Ok(End::Closed);
             }
+            self.traffic.lock().unwrap().count(way, length);
             let (mut delay, mut is_late) = (self.transfer_time(way, length), false);
             if way == Way::Replies {
                 delay += std::mem::take(&mut *late.lock().unwrap());

@@ -5,11 +5,13 @@
 -- ARGV[1]  the new result
 -- ARGV[2]  for how many milliseconds to keep it, or 0 to delete the result
 -- ARGV[3]  the expected result, or nothing if there should be none
+-- ARGV[4]  1 if ARGV[3] has only the last 40 bytes of the expected result, else nothing
 --
 -- Returns  1 if it was replaced, 0 if somebody holds the lock, else the result or nothing
 
 local found = redis.call('GET', KEYS[2])
-if found ~= (ARGV[3] or false) then
+local compared = found and ARGV[4] and string.sub(found, -40) or found
+if compared ~= (ARGV[3] or false) then
   return found
 end
 if redis.call('PTTL', KEYS[1]) ~= -2 then

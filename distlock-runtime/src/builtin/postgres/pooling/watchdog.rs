@@ -1,0 +1,47 @@
+//! Keeps the watchdog connected while locks are held, because a renewal that had to connect might
+//! find the server full. Without locks, a closed connection stays closed, so the server can sleep.
+
+use std::sync::Arc;
+
+use tokio::time::sleep;
+
+use super::pool::IDLE_CHECK;
+use super::pools::{Pools, Purpose};
+use crate::base::erased::boxed;
+use crate::builtin::Result;
+use crate::builtin::leases::Leases;
+use crate::builtin::net::link::Task;
+
+impl Pools {
+    /// Connects the watchdog if it has no connection. Each acquisition does this first, so that no
+    /// work starts whose lock can't be renewed.
+    pub(crate) async fn connect_watchdog(self: &Arc<Self>) -> Result<()> {
+        for pool in self.runtimes.disconnected_watchdogs() {
+            // In a task, because a caller whose runtime is blocked would keep the watchdog's slot.
+            let pools = self.clone();
+            let connect = async move { pools.get(Purpose::Other).await.map(drop) };
+            let task = pool.runtime.spawn(boxed(connect));
+            let _cancel_on_drop = Task::of(&task);
+
+            // A watchdog that has ended needs no connection.
+            task.await.unwrap_or(Ok(()))?;
+        }
+        Ok(())
+    }
+
+    /// Reconnects while there are `leases`, before other clients can take the server's last
+    /// connection. Runs on the watchdog, and never returns.
+    pub(crate) async fn stay_connected(&self, leases: &Leases) {
+        loop {
+            sleep(2 * IDLE_CHECK).await;
+            if leases.any()
+                && let Ok(pool) = self.pool()
+                && !pool.is_connected()
+                && !pool.is_connecting()
+            {
+                // After a failure, the pool is still empty, so the next round tries again.
+                let _ = self.get(Purpose::Renewal).await;
+            }
+        }
+    }
+}

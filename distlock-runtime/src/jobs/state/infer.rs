@@ -1,0 +1,59 @@
+//! Infers the state from the outcome of another replica's run.
+//!
+//! A replica needs the state for its gauges, and to restore lost writes. With its history, the state is
+//! ten times as large as an outcome, and every replica would read it after every run. But an ordinary
+//! success changes it in a known way, so a replica applies that change to its own copy.
+//!
+//! No run starts by an inferred state: each decision reads the store.
+
+use super::{HISTORY, State};
+use crate::jobs::Schedule;
+use crate::jobs::run::{JobOutcome, Run, RunId};
+use crate::jobs::time::Millis;
+
+impl State {
+    /// Returns whether a success of the run `id` would explain all that has happened since this state.
+    pub(in crate::jobs) fn may_infer(&self, schedule: &Schedule, id: RunId, now: Millis) -> bool {
+        let RunId::Due { due, attempt: 1 } = id else {
+            return false;
+        };
+
+        let is_next = schedule.next(self.done) == Some(due) && self.reached <= due;
+        let is_ordinary = self.running.as_ref().is_none_or(|run| run.id == id)
+            && self.trigger.is_none()
+            && self.pause_at(now).is_none()
+            && self.schedules.len() == 1;
+
+        // An occasional read finds the changes that no outcome shows, such as a new deployment's.
+        is_next && is_ordinary && self.inferred < HISTORY
+    }
+
+    /// Returns the state after another replica's `run`, or `None` if the state has to be read.
+    pub(super) fn after_success(
+        &self,
+        schedule: &Schedule,
+        run: &Run,
+        now: Millis,
+    ) -> Option<State> {
+        // The oldest versions of distlock save no start, and record their runs in another way.
+        let is_success = run.outcome == JobOutcome::Succeeded && run.start.is_some();
+        if !is_success || !self.may_infer(schedule, run.id, now) {
+            return None;
+        }
+
+        let mut state = self.clone();
+        state.started = run.id.due_time()?;
+        state.end(schedule, run, now.seconds());
+        state.added.clear();
+        state.inferred += 1;
+        Some(state)
+    }
+
+    /// Returns the last run that was inferred, if this state is an inferred one.
+    pub(super) fn inferred_run(&self) -> Option<&Run> {
+        if self.inferred == 0 {
+            return None;
+        }
+        self.history.last()
+    }
+}

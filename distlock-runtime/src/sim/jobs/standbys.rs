@@ -1,0 +1,112 @@
+//! When a standby takes over, and what it knows of the runs that it hasn't read in the state.
+
+use super::traps::{hourly, script};
+use super::*;
+
+/// The candidate and the start of each term.
+type Terms = Arc<Mutex<Vec<(usize, Duration)>>>;
+
+/// Starts a process that campaigns again and again, and steps down after `term`.
+async fn candidate(world: &World, name: usize, term: Duration, terms: &Terms) -> Replica {
+    let replica = world.process(name, 0).await;
+    let (locks, terms) = (replica.locks.clone(), terms.clone());
+    let task = move |lease: crate::Lease| {
+        terms.lock().unwrap().push((name, age()));
+        async move { _ = tokio::time::timeout(term, lease.stopping()).await }
+    };
+
+    replica
+        .process
+        .spawn(async move { while locks.lock("leader").lead(&task).await.unwrap().is_some() {} });
+    replica
+}
+
+#[test]
+fn the_next_leader_follows_two_shutdowns_and_a_crash() {
+    script(async |world| {
+        let (terms, mut replicas) = (Terms::default(), Vec::new());
+        for name in 0..4 {
+            replicas.push(candidate(&world, name, HOUR, &terms).await);
+        }
+        let leader = || &replicas[terms.lock().unwrap().last().unwrap().0];
+        sleep(MINUTE).await;
+
+        for expected in [2, 3] {
+            leader().shut_down(SECOND).await;
+            sleep(SECOND).await;
+            assert_eq!(terms.lock().unwrap().len(), expected);
+        }
+
+        // The lease has begun with the term, and hasn't been renewed yet.
+        leader().process.crash();
+        sleep(MINUTE).await;
+        let [.., (_, crashed), (_, next)] = terms.lock().unwrap()[..] else {
+            panic!("too few terms")
+        };
+        assert!(
+            next.abs_diff(crashed + 30 * SECOND) < SECOND / 5,
+            "{crashed:?}, {next:?}"
+        );
+    });
+}
+
+#[test]
+fn a_leader_that_steps_down_lets_the_standby_go_first() {
+    script(async |world| {
+        let terms = Terms::default();
+        for name in 0..2 {
+            candidate(&world, name, 5 * SECOND, &terms).await;
+        }
+        sleep(MINUTE).await;
+
+        let terms = terms.lock().unwrap();
+        let alternates = terms.windows(2).all(|pair| pair[0].0 != pair[1].0);
+        assert!(terms.len() >= 10 && alternates, "{terms:?}");
+    });
+}
+
+#[test]
+fn a_replica_that_has_run_nothing_restores_lost_runs() {
+    // The snapshot is from between two runs, or from the middle of the first or of the last one.
+    for minute in [70, 61, 241] {
+        script(async |world| {
+            // The replica whose clock is ahead gets each run.
+            let job = (hourly(), 2 * MINUTE);
+            let runner = world.start(0, 2, job, || Ok(())).await;
+            world.join(1, hourly(), 2 * MINUTE).await;
+
+            until(minute * MINUTE).await;
+            let snapshot = world.snapshot().await;
+            until(250 * MINUTE).await;
+            runner.process.crash();
+            world.go_back_to(snapshot).await;
+
+            assert_eq!(world.dues_at(305).await, [60, 120, 180, 240, 300]);
+            let expected = [60, 120, 180, 240, 300].map(|minute| (minute, Succeeded));
+            assert_eq!(world.history().await, expected);
+        });
+    }
+}
+
+#[test]
+fn a_full_queue_does_not_starve_the_run_after_a_long_one() {
+    script(async |world| {
+        for name in 0..2 {
+            world
+                .join(name, Schedule::every(5 * MINUTE), 6 * MINUTE)
+                .await;
+        }
+
+        // From the end of the first run on, one of these callers always waits for the job's lock.
+        until(6 * MINUTE).await;
+        for name in 2..5 {
+            let Replica { process, locks } = world.process(name, 0).await;
+            process.spawn(async move {
+                while let Ok(_guard) = locks.lock("job").wait(HOUR).acquire().await {
+                    sleep(SECOND / 5).await;
+                }
+            });
+        }
+        assert_eq!(world.dues_at(16).await, [5, 10]);
+    });
+}

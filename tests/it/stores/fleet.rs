@@ -1,0 +1,174 @@
+//! What standbys and the runs of a job cost Redis and PostgreSQL.
+
+use std::future::pending;
+use std::time::{Duration, Instant};
+
+use distlock::{LockError, LockManager, Schedule};
+use harness::eventually::{eventually, soon};
+use harness::proxy::{Proxy, Trip};
+use harness::server::Server;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::calls::hold;
+use crate::fixture::{builder, connect};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The time in which commands are counted.
+const WINDOW: Duration = Duration::from_secs(3);
+
+#[tokio::test]
+async fn a_standby_sends_redis_under_two_commands_a_second() {
+    let server = Server::start().await;
+    let locks = connect(&server.url()).await;
+    let bare = connect(&format!("{}?keys=bare&prefix=bare:", server.url())).await;
+    let requests = || {
+        [
+            locks.lock("key-plain"),
+            locks.lock("key-fenced").fencing_token(true),
+            locks.lock("key-permit").permits(1),
+            bare.lock("key-bare"),
+        ]
+    };
+
+    let mut leaders = Vec::new();
+    for (leader, standby) in requests().into_iter().zip(requests()) {
+        leaders.push(hold(leader).await);
+        tokio::spawn(standby.lead(|_| pending::<()>()));
+    }
+
+    // The run never ends, so at each later due time one replica waits for the job's lock, and
+    // another one for that replica.
+    for _ in 0..3 {
+        let replica = builder(server.url())
+            .trigger_poll(None)
+            .build()
+            .await
+            .unwrap();
+        let endless = |_| pending::<Result<(), LockError>>();
+        replica.spawn_job(
+            replica
+                .lock("key-job")
+                .schedule(Schedule::every(8 * SECOND), endless),
+        );
+    }
+
+    eventually("a window in which all standbys only read", async || {
+        let (begin, monitor) = (Instant::now(), server.monitor().await);
+        sleep(WINDOW).await;
+
+        let lines = monitor.lines_with(&["key-"]).await;
+        let allowed = 1..=2 * begin.elapsed().as_secs();
+        let count = |key: &str| lines.iter().filter(|line| line.contains(key)).count() as u64;
+        let keys = [
+            "key-plain",
+            "key-fenced",
+            "key-permit",
+            "key-bare",
+            "key-job@",
+            "key-job}",
+        ];
+        keys.into_iter().all(|key| allowed.contains(&count(key)))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_lost_reply_does_not_make_a_standby_wait_for_its_own_lock() {
+    let server = Server::start().await;
+    let proxy = Proxy::start(&server).await;
+    let (leader, locks) = (connect(&server.url()).await, connect(&proxy.url()).await);
+    let guard = hold(leader.lock("k")).await;
+
+    let monitor = server.monitor().await;
+    let standby = tokio::spawn(locks.lock("k").lead(async |_| ()));
+    eventually("some reads", async || monitor.count(&["PTTL"]).await > 3).await;
+
+    proxy.arm("EVAL", 0, Trip::LoseReply(Duration::ZERO));
+    guard.release().await.unwrap();
+    proxy.tripped(1).await;
+    assert_eq!(
+        soon("the next term", standby).await.unwrap().unwrap(),
+        Some(())
+    );
+}
+
+#[tokio::test]
+async fn a_run_moves_few_bytes_on_redis() {
+    let server = Server::start().await;
+    let proxy = Proxy::start(&server).await;
+    assert_few_bytes(&proxy, &proxy.url()).await;
+}
+
+#[cfg(feature = "postgres")]
+#[tokio::test]
+async fn a_run_moves_few_bytes_on_postgres() {
+    let server = harness::postgres::Postgres::start().await;
+    let proxy = Proxy::before_postgres(&server).await;
+    assert_few_bytes(&proxy, &server.url_at(&proxy.address())).await;
+}
+
+/// Runs a job on four replicas until its history is full, and then counts the bytes of three runs.
+async fn assert_few_bytes(proxy: &Proxy, url: &str) {
+    let runs = watch::Sender::new(0);
+    for _ in 0..4 {
+        let replica = builder(url)
+            .owner("web-1/3121")
+            .trigger_poll(None)
+            .migrate(true);
+        let replica: LockManager = replica.build().await.unwrap();
+        let runs = runs.clone();
+        let count = move |_| {
+            runs.send_modify(|runs| *runs += 1);
+            async { Ok::<_, LockError>(()) }
+        };
+        replica.spawn_job(replica.lock("job").schedule(Schedule::every(SECOND), count));
+    }
+
+    let await_runs = async |further: u64| {
+        let goal = *runs.borrow() + further;
+        eventually("further runs", async || *runs.borrow() >= goal).await;
+    };
+    for _ in 0..20 {
+        await_runs(1).await;
+    }
+
+    // A slow machine makes replicas miss due times, and then they have to read the state.
+    eventually("three runs within the budget", async || {
+        let before = proxy.traffic().bytes;
+        await_runs(3).await;
+
+        let bytes = (proxy.traffic().bytes - before) / 3;
+        println!("{bytes} bytes a run");
+        bytes <= 10_000 + 3 * 2_000
+    })
+    .await;
+}
+
+/// Each write and each row lock takes a transaction id, and leaves a row version for an open snapshot.
+#[cfg(feature = "postgres")]
+#[tokio::test]
+async fn a_standby_writes_nothing_to_postgres() {
+    let server = harness::postgres::Postgres::start().await;
+    let locks = connect(&server.url()).await;
+    let _leaders = [
+        hold(locks.lock("one")).await,
+        hold(locks.lock("two").permits(1)).await,
+    ];
+    for standby in [locks.lock("one"), locks.lock("two").permits(1)] {
+        tokio::spawn(standby.lead(|_| pending::<()>()));
+    }
+
+    let next_id = async || {
+        server
+            .query("SELECT txid_snapshot_xmax(txid_current_snapshot())")
+            .await
+    };
+    eventually("a window without a write", async || {
+        let before = next_id().await;
+        sleep(WINDOW).await;
+        next_id().await == before
+    })
+    .await;
+}
