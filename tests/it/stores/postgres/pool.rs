@@ -20,7 +20,7 @@ use crate::calls::{SHORT, cycle, hold};
 use crate::fixture::{LONG, builder};
 
 /// Returns the URL of a new user with a connection limit, and its name.
-async fn limited(database: &Database, limit: i32) -> (String, String) {
+pub(super) async fn limited(database: &Database, limit: i32) -> (String, String) {
     let role = format!("limited_{}", fastrand::u64(..));
     database.run(&distlock::postgres::migration("public")).await;
     database
@@ -34,7 +34,7 @@ async fn limited(database: &Database, limit: i32) -> (String, String) {
     )
 }
 
-async fn connections(database: &Database, role: &str) -> usize {
+pub(super) async fn connections(database: &Database, role: &str) -> usize {
     database
         .query(&format!(
             "SELECT FROM pg_stat_activity WHERE usename = '{role}'"

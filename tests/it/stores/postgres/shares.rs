@@ -36,7 +36,8 @@ async fn a_grant_waits_for_the_disk_and_a_release_does_not() {
         .run(
             "CREATE TABLE commits (change text); \
              CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
-                 INSERT INTO commits VALUES (TG_OP || ' ' || current_setting('synchronous_commit')); \
+                 INSERT INTO commits SELECT TG_OP || ' ' || current_setting('synchronous_commit') \
+                     WHERE coalesce(NEW.key, OLD.key) <> ''; \
                  RETURN NULL; END $$; \
              CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT OR DELETE ON distlock_callers \
                  DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()",

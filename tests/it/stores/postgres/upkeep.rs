@@ -1,13 +1,14 @@
 //! Cleaning, and the warnings about the place of the tables.
 
 use distlock::postgres::migration;
+use futures_util::future::join_all;
 use harness::eventually::eventually;
 use harness::postgres::Database;
 use tracing::Level;
 
 use super::{client, locks};
 use crate::events::{listen, seen_with};
-use crate::fixture::builder;
+use crate::fixture::{LONG, builder};
 
 /// Each table has 2,500 expired rows beside those that must stay.
 async fn littered() -> Database {
@@ -25,7 +26,7 @@ async fn littered() -> Database {
 
 async fn until_left(database: &Database, expected: &str) {
     let left = "SELECT string_agg(key, ' ' ORDER BY key) FROM (SELECT key FROM distlock_locks
-        UNION ALL SELECT key FROM distlock_results UNION ALL SELECT key FROM distlock_callers) rows";
+        UNION ALL SELECT key FROM distlock_results UNION ALL SELECT key FROM distlock_callers WHERE state <> 'sweeps') rows";
     eventually("the cleaning", async || {
         database.query(left).await[0][0].as_deref() == Some(expected)
     })
@@ -71,8 +72,7 @@ async fn a_statement_timeout_makes_the_batches_smaller() {
 async fn a_round_ends_under_ascending_keys() {
     let database = Database::create().await;
     database.run(&migration("public")).await;
-    // Each batch appends as many live rows as it has scanned. Only a pass that wraps around reaches
-    // the first key.
+    // Each batch appends as many live rows as it has scanned.
     let rows = "CREATE SEQUENCE keys START 1000000;
         INSERT INTO distlock_locks (key, expires) SELECT nextval('keys'), 'infinity' FROM generate_series(1, 30000);
         CREATE FUNCTION append() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -85,9 +85,93 @@ async fn a_round_ends_under_ascending_keys() {
     let _locks = builder(database.url()).build().await.unwrap();
     eventually("the cleaning", async || {
         let first = "SELECT FROM distlock_locks WHERE key = '0'";
-        database.query(first).await.is_empty()
+        database.query(first).await.is_empty() && is_swept(&database).await
     })
     .await;
+}
+
+async fn is_swept(database: &Database) -> bool {
+    let finished = "SELECT FROM distlock_callers WHERE state = 'sweeps' AND owner = ''
+        AND expires BETWEEN now() - interval '10 min' AND clock_timestamp()";
+    database.query(finished).await.len() == 3
+}
+
+/// The table is analyzed, or the planner would expect few rows, and sort them all for each batch.
+async fn with_live_locks() -> Database {
+    let database = Database::create().await;
+    database.run(&migration("public")).await;
+    let rows = "INSERT INTO distlock_locks (key, expires) SELECT generate_series(1, 5500), 'infinity'; ANALYZE distlock_locks";
+    database.run(rows).await;
+    database
+}
+
+#[tokio::test]
+async fn a_fleet_reads_each_row_once() {
+    let database = with_live_locks().await;
+    let start = async |_| builder(database.url()).build().await.unwrap();
+    for _ in 0..2 {
+        let fleet = join_all((0..6).map(start)).await;
+        eventually("the sweep", async || is_swept(&database).await).await;
+        join_all(fleet.iter().map(|locks| locks.shutdown(LONG))).await;
+    }
+
+    // A session counts its reads when it ends.
+    let sessions = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'distlock'";
+    eventually("the sessions to end", async || {
+        database.query(sessions).await.is_empty()
+    })
+    .await;
+    let read = async || {
+        let sql = "SELECT idx_tup_read FROM pg_stat_user_indexes WHERE relname = 'distlock_locks'";
+        database.query(sql).await[0][0]
+            .as_ref()
+            .unwrap()
+            .parse::<u32>()
+            .unwrap()
+    };
+    eventually("the counts", async || read().await >= 5_500).await;
+    let read = read().await;
+    assert!(read < 11_000, "{read} rows were read");
+}
+
+#[tokio::test]
+async fn short_lived_processes_continue_a_sweep() {
+    let database = with_live_locks().await;
+    // The first sweep, the next period's, and one after the server's clock was set back.
+    for shift in ["0 s", "-11 min", "1 day"] {
+        let change = format!(
+            "INSERT INTO distlock_locks (key) VALUES ('old');
+            UPDATE distlock_callers SET expires = expires + interval '{shift}'"
+        );
+        database.run(&change).await;
+        eventually("the sweep", async || {
+            let locks = builder(database.pooled_url()).build().await.unwrap();
+            locks.shutdown(LONG).await;
+            is_swept(&database).await
+        })
+        .await;
+        let old = "SELECT FROM distlock_locks WHERE key = 'old'";
+        assert!(database.query(old).await.is_empty(), "{shift}");
+    }
+}
+
+#[tokio::test]
+async fn a_sweep_goes_on_after_its_sweeper_has_died() {
+    let database = littered().await;
+    database
+        .run("INSERT INTO distlock_callers VALUES ('', 'locks', '', 0, 'sweeps', 0, '-infinity')")
+        .await;
+    let sweeper = client(&database.url()).await;
+    let batch = "BEGIN; UPDATE distlock_callers SET expires = now() WHERE key = ''";
+    sweeper.batch_execute(batch).await.unwrap();
+
+    let _locks = builder(database.url()).build().await.unwrap();
+    eventually("the other tables", async || {
+        database.query("SELECT FROM distlock_results").await.len() == 1
+    })
+    .await;
+    drop(sweeper);
+    until_left(&database, "held recent result shared shared").await;
 }
 
 #[tokio::test]

@@ -116,3 +116,21 @@ async fn waiters_survive(#[values("closed connections", "a restart without data"
     assert!(join_all(waiters).await.iter().all(Result::is_ok));
     nothing_is_left(&server).await;
 }
+
+#[tokio::test]
+async fn the_subscription_ends_after_the_last_waiter() {
+    let server = Server::start().await;
+    let locks = connect(&server.url()).await;
+    let is_subscribed = async || {
+        let channels: Vec<String> = server.query(cmd("PUBSUB").arg("CHANNELS")).await.unwrap();
+        !channels.is_empty()
+    };
+    let _holder = locks.lock("k").acquire().await.unwrap();
+
+    let first = waiter(&locks);
+    eventually("the subscription", is_subscribed).await;
+    first.abort();
+    eventually("its end", async || !is_subscribed().await).await;
+    let _second = waiter(&locks);
+    eventually("the next subscription", is_subscribed).await;
+}

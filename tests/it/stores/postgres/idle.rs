@@ -1,0 +1,93 @@
+//! An idle lock manager lets its server sleep, and is ready for its next call.
+
+use std::time::Duration;
+
+use harness::eventually::eventually;
+use harness::postgres::{Database, Postgres};
+use harness::proxy::Proxy;
+use tokio::time::{sleep, timeout};
+
+use super::locks;
+use super::pool::{connections, limited};
+use crate::calls::{SHORT, cycle, hold};
+use crate::fixture::LONG;
+
+async fn close_all(database: &Database, role: &str) {
+    let close =
+        format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}'");
+    eventually("the connections to close", async || {
+        database.query(&close).await.is_empty()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_idle_manager_stops_listening_and_reopens_nothing() {
+    let server = Postgres::start().await;
+    let proxy = Proxy::before_postgres(&server).await;
+    let locks = locks(&server.url_at(&proxy.address())).await;
+    let listeners = "SELECT FROM pg_stat_activity WHERE query = 'LISTEN distlock'";
+    let listens = async || !server.query(listeners).await.is_empty();
+    let contend = async || {
+        let holder = locks.lock("k").acquire().await.unwrap();
+        let waiter = tokio::spawn(locks.lock("k").wait(LONG).acquire());
+        eventually("a listener", listens).await;
+        holder.release().await.unwrap();
+        waiter.await.unwrap().unwrap().release().await.unwrap();
+    };
+
+    contend().await;
+    eventually("two connections", async || {
+        proxy.open_connections() <= 2 && !listens().await
+    })
+    .await;
+
+    let opened = proxy.connections();
+    // A crash could undo the last release.
+    server.run("CHECKPOINT").await;
+    server.restart().await;
+    // A watchdog with a lock would reconnect within this time.
+    sleep(Duration::from_secs(7)).await;
+    assert_eq!(proxy.connections(), opened);
+    contend().await;
+}
+
+#[tokio::test]
+async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_server() {
+    let database = Database::create().await;
+    let (url, role) = limited(&database, -1).await;
+    let locks = locks(&url).await;
+    let limit = async |limit: i32| {
+        database
+            .run(&format!("ALTER ROLE {role} CONNECTION LIMIT {limit}"))
+            .await
+    };
+    cycle(&locks, "k").await;
+    close_all(&database, &role).await;
+
+    limit(1).await;
+    let error = locks.lock("unrenewable").acquire().await.unwrap_err();
+    assert!(error.to_string().contains("two connections"), "{error}");
+
+    limit(-1).await;
+    close_all(&database, &role).await;
+    let guard = hold(locks.lock("k").ttl(SHORT)).await;
+    limit(0).await;
+    timeout(SHORT, guard.lease().lost()).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_holder_reconnects_long_before_its_renewal() {
+    let database = Database::create().await;
+    let (url, role) = limited(&database, -1).await;
+    let locks = locks(&url).await;
+    let _guard = hold(locks.lock("k")).await;
+    // The first time, the cleaning may be what reconnects.
+    for _ in 0..2 {
+        close_all(&database, &role).await;
+        eventually("a connection", async || {
+            connections(&database, &role).await > 0
+        })
+        .await;
+    }
+}

@@ -1,0 +1,115 @@
+//! The index for `doubts` and `jobs`, and how it gets into a database that is in use.
+
+use distlock::postgres::migration;
+use distlock::{LockError, LockManager};
+use futures_util::TryStreamExt;
+use futures_util::future::join_all;
+use harness::eventually::{eventually, soon};
+use harness::postgres::Database;
+
+use super::pool::limited;
+use super::{client, locks};
+use crate::fixture::{LONG, builder};
+
+const BUILDS: &str = "FROM pg_stat_progress_create_index
+    WHERE datname = current_database() AND phase = 'waiting for old snapshots'";
+
+/// Has 1,500 marks among 30,000 results, and no index.
+async fn unindexed() -> Database {
+    let database = Database::create().await;
+    database.run(&migration("public")).await;
+    let rows = "DROP INDEX distlock_results_listed;
+        INSERT INTO distlock_results SELECT n || CASE n % 20 WHEN 0 THEN '%distlock.mark' ELSE '' END, '', 'infinity'
+        FROM generate_series(1, 30000) n";
+    database.run(rows).await;
+    database
+}
+
+async fn is_indexed(database: &Database) -> bool {
+    let valid = "SELECT FROM pg_index WHERE indexrelid = to_regclass('distlock_results_listed') AND indisvalid";
+    !database.query(valid).await.is_empty()
+}
+
+/// Lists all marks, and returns the number of pages.
+async fn pages(locks: &LockManager) -> usize {
+    let store = locks.store();
+    let pages = store.list_results("", "%distlock.mark", LONG);
+    let pages: Vec<_> = pages.try_collect().await.unwrap();
+    assert_eq!(pages.concat().len(), 1_500);
+    pages.len()
+}
+
+#[tokio::test]
+async fn replicas_start_and_save_while_a_backup_delays_the_index() {
+    let database = unindexed().await;
+    let backup = client(&database.url()).await;
+    let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM distlock_results LIMIT 1";
+    backup.batch_execute(snapshot).await.unwrap();
+
+    let start = async |_| builder(database.url()).migrate(true).build().await.unwrap();
+    let replicas = soon("the starts", join_all((0..4).map(start))).await;
+    let locks = &replicas[0];
+    let builds = format!("SELECT {BUILDS}");
+    eventually("the build", async || {
+        database.query(&builds).await.len() == 1
+    })
+    .await;
+    let payment = locks.lock("k").idempotent(LONG);
+    payment.run(async { Ok::<_, LockError>(1) }).await.unwrap();
+    assert!(pages(locks).await >= 30, "an invalid index doesn't count");
+
+    // The next migration replaces the invalid index of an interrupted build.
+    database
+        .run(&format!("SELECT pg_terminate_backend(pid) {BUILDS}"))
+        .await;
+    let advisory = "SELECT FROM pg_locks JOIN pg_database d ON d.oid = database
+        WHERE locktype = 'advisory' AND datname = current_database()";
+    eventually("the build to end", async || {
+        database.query(advisory).await.is_empty()
+    })
+    .await;
+    soon("the migration", locks.migrate()).await.unwrap();
+    backup.batch_execute("COMMIT").await.unwrap();
+    eventually("the index", async || is_indexed(&database).await).await;
+    assert_eq!(pages(locks).await, 2);
+
+    // A session counts its scans when it ends.
+    locks.shutdown(LONG).await;
+    let used = "SELECT FROM pg_stat_user_indexes WHERE indexrelname = 'distlock_results_listed' AND idx_scan >= 2";
+    eventually("scans of the index", async || {
+        !database.query(used).await.is_empty()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_migration_that_cannot_build_the_index_succeeds() {
+    let database = unindexed().await;
+    database
+        .run(&format!("BEGIN; {} COMMIT", migration("public")))
+        .await;
+    let not_the_owner = limited(&database, -1).await.0;
+    for url in [&not_the_owner, &database.pooled_url()] {
+        let locks = locks(url).await;
+        assert!(pages(&locks).await >= 30);
+        let findings = locks.store().diagnose(LONG).await;
+        assert!(format!("{findings:?}").contains("distlock_results_listed"));
+    }
+
+    database.run("REVOKE SELECT ON pg_index FROM PUBLIC").await;
+    pages(&builder(not_the_owner).build().await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_small_table_is_indexed_behind_a_pooler() {
+    let database = Database::create().await;
+    let locks = locks(&database.pooled_url()).await;
+    let old = "DROP INDEX distlock_results_listed; INSERT INTO distlock_results VALUES ('k', '', 'infinity')";
+    database.run(old).await;
+    // The cleaning may be using the table.
+    eventually("the index", async || {
+        locks.migrate().await.unwrap();
+        is_indexed(&database).await
+    })
+    .await;
+}
