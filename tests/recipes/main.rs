@@ -3,6 +3,10 @@
 //! A page shows only what its reader should copy. A module here includes that code with `sample!`,
 //! and adds the fakes and the assertions. It imports nothing that the sample should import itself.
 #![allow(
+    clippy::useless_conversion,
+    reason = "a sample also fits a function with its own error type"
+)]
+#![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,

@@ -27,13 +27,16 @@ impl Acquiring<'_> {
     /// Polls until the lock is granted, or the deadline has passed.
     pub(super) async fn stand_by(&mut self, queue: &LocalQueue) -> Result<Lease, NoLock> {
         let request = self.request();
+        // Use a new token: the watchdog may still be releasing the token of the first attempt.
+        self.claim.replace(Acquisition::new(request.clone()));
+
         // When the holder's lease ends, as far as the store has told.
         let mut expiry = Time::now();
 
         loop {
             // An earlier request may have set the lock, and a read would take that for another
             // caller's. So its token is released.
-            if !self.claim.expects_refusal {
+            if self.claim.is_unsettled {
                 self.claim.replace(Acquisition::new(request.clone()));
             }
 
@@ -62,8 +65,7 @@ impl Acquiring<'_> {
 
             // A read of a shared lock may only count its holders, and so miss that one has expired.
             let may_miss_expiry = request.settings.mode.is_shared() && Time::now() >= expiry;
-            let is_held_by_other = matches!(refused, Refused::Held(_)) && !self.claim.is_unsettled;
-            self.claim.expects_refusal = is_held_by_other && !may_miss_expiry;
+            self.claim.expects_refusal = matches!(refused, Refused::Held(_)) && !may_miss_expiry;
         }
     }
 }

@@ -24,10 +24,12 @@ fn a_run_takes_six_requests_and_two_for_each_further_replica() {
             world.requests_until(90 * SECOND).await;
             let requests = world.requests_until(270 * SECOND).await;
 
-            // A replica that has only inferred the last run reads the state before its own.
+            // A replica that has only inferred the last run reads the state before its own. Nobody
+            // infers the first run.
             let runs = world.runs();
             let changes = runs
                 .windows(2)
+                .skip(1)
                 .filter(|pair| pair[0].replica != pair[1].replica);
             assert_eq!(requests, 3 * (6 + 2 * (replicas - 1)) + changes.count());
             assert_eq!(runs.len(), 4);

@@ -95,7 +95,7 @@ impl Connection {
 
     /// Reads with one command whether a lock is busy. Returns the rest of the lease, which is zero if it
     /// is unknown, or `None` if the lock may be free.
-    async fn busy_for(&self, lock: &Lock<'_>) -> Result<Option<Duration>> {
+    pub(crate) async fn busy_for(&self, lock: &Lock<'_>) -> Result<Option<Duration>> {
         let command = if lock.mode.is_shared() {
             "ZCARD"
         } else {

@@ -56,8 +56,8 @@ use crate::builtin::redis::protocol::name::Pattern;
 use crate::builtin::redis::protocol::scripts::{REVOKE, STATUS};
 use crate::builtin::redis::transport::client::Setup;
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Pages, Refusal,
-    Released, Renewed, Shard, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, OwnedLock, Pages,
+    Refusal, Released, Renewed, Shard, Store, StoreError, Unsupported,
 };
 
 /// The time that `connect` waits for the other servers once a majority is connected.
@@ -151,6 +151,13 @@ impl Store for Redlock {
     /// Acquires all locks on a majority of the servers. Each server grants all of them, or none.
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired>> {
         boxed(async move {
+            if let [lock] = locks
+                && lock.expects_refusal
+                && let Some(remaining) = boxed(self.busy_for(lock)).await
+            {
+                return Ok(Acquired::Refused(Refusal::by_another_caller(remaining)));
+            }
+
             let requests = Request::begin(&self.placements, locks);
             let ask = |node, ready| rpc::acquire(node, requests.clone(), ready);
             let mut round = Round::begin(&self.nodes, |_| true, ask);
@@ -354,6 +361,23 @@ impl Store for Redlock {
 }
 
 impl Redlock {
+    /// Returns the rest of the lease if a majority has the lock. Unlike a refused attempt, this read
+    /// needs no rollback on the servers that answer late.
+    async fn busy_for(&self, lock: &Lock<'_>) -> Option<Duration> {
+        let read = |node, _| rpc::busy_for(node, OwnedLock::new(lock));
+        let mut round = Round::begin(&self.nodes, |_| true, read);
+
+        let mut count = self.votes();
+        while count.verdict() == Verdict::Open && round.is_waiting() {
+            let (node, remaining) = round.next().await?;
+            count.add(node, Ok(remaining.is_some()));
+            if count.verdict() == Verdict::Yes {
+                return remaining;
+            }
+        }
+        None
+    }
+
     pub(crate) fn new(servers: Vec<Server>, setup: Arc<Setup>) -> Redlock {
         let placements = Placements::new(servers.len());
         let nodes = servers

@@ -4,6 +4,7 @@
 //! reply also counts if the caller has stopped waiting.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::node::Node;
 use super::placement::LockValue;
@@ -17,7 +18,7 @@ use crate::builtin::redis::protocol::outcomes::Freed;
 use crate::builtin::redis::protocol::scripts::FREE;
 use crate::builtin::redis::topology::server::Servers;
 use crate::builtin::wait::waiters::AcquireReply;
-use crate::store::{Lock, Renewed, StoreError};
+use crate::store::{Lock, OwnedLock, Renewed, StoreError};
 
 type Requests = Arc<[Request]>;
 
@@ -29,6 +30,17 @@ pub(super) async fn connect(node: Arc<Node>) -> Result<()> {
         Err(error) => node.log_failure(error),
     }
     connected
+}
+
+/// Returns the rest of the lease on the server, or `None` if the lock may be free there.
+pub(super) async fn busy_for(node: Arc<Node>, lock: OwnedLock) -> Option<Duration> {
+    let lock = lock.get();
+    let connection = node.server.pool.get(lock.timeout).await.ok()?;
+
+    let call = node.track(lock.timeout);
+    let answer = connection.busy_for(&lock).await;
+    call.finish(&answer);
+    answer.ok()?
 }
 
 /// Acquires all locks, or none. If values of earlier attempts may exist on the server, the script
