@@ -24,7 +24,6 @@ use crate::base::sync::Mutex;
 pub(crate) const WATCHDOG: &str = "distlock-watchdog";
 
 /// Returns whether the current thread is a watchdog's.
-#[cfg(feature = "postgres")]
 pub(crate) fn is_watchdog() -> bool {
     thread::current().name() == Some(WATCHDOG)
 }

@@ -10,7 +10,7 @@ use harness::server::Server;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::calls::hold;
+use crate::calls::{SHORT, cycle, hold};
 use crate::fixture::{builder, connect};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -92,6 +92,32 @@ async fn a_lost_reply_does_not_make_a_standby_wait_for_its_own_lock() {
         soon("the next term", standby).await.unwrap().unwrap(),
         Some(())
     );
+}
+
+#[tokio::test]
+async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_redis() {
+    let server = Server::start().await;
+    let proxy = Proxy::start(&server).await;
+    let locks = connect(&proxy.url()).await;
+    proxy.reset();
+    eventually("closed connections", async || proxy.open_connections() == 0).await;
+
+    // On a slow machine, the watchdog notices the reset only after the first calls.
+    eventually("both connections", async || {
+        cycle(&locks, "k").await;
+        proxy.open_connections() == 2
+    })
+    .await;
+
+    let guard = hold(locks.lock("k").ttl(SHORT)).await;
+    let mut operator = redis::Client::open(server.url()).unwrap();
+    redis::cmd("CONFIG")
+        .arg(&["SET", "maxclients", "1"])
+        .exec(&mut operator)
+        .unwrap();
+    tokio::time::timeout(SHORT, guard.lease().lost())
+        .await
+        .unwrap_err();
 }
 
 #[tokio::test]

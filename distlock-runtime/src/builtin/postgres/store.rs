@@ -31,6 +31,7 @@ use tokio_postgres::Row;
 
 use super::PostgresStore;
 use super::background::notifications::subscribe;
+use super::errors::is_connection_limit;
 use super::pooling::batch::MAX_BATCH_LEN;
 use super::pooling::pools::Purpose;
 use super::queries::owner;
@@ -93,6 +94,10 @@ impl PostgresStore {
                 .query_once(query, values, &member, time)
                 .await
                 .map_err(StoreError::after_unanswered);
+        }
+
+        if rows.as_ref().is_err_and(is_connection_limit) {
+            self.pools.yield_connections(&self.leases);
         }
 
         if !rows.as_ref().is_err_and(StoreError::is_unanswered) {
@@ -212,7 +217,11 @@ impl PostgresStore {
         let is_tail = tail.is_some();
 
         let values: Values<'_> = &[&lock.key, &expected, &new, &keep, &is_tail];
-        let member = || json!({ "key": lock.key, "old": expected, "new": new, "keep": keep, "is_tail": is_tail });
+        let member = || {
+            json!({
+                "key": lock.key, "old": expected, "new": new, "keep": keep, "is_tail": is_tail,
+            })
+        };
         let rows = self
             .query_for(&[], &self.queries.replace, values, member, lock.timeout)
             .await?;

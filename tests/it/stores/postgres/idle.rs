@@ -60,7 +60,7 @@ async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_server() {
     let limit = async |limit: i32| {
         database
             .run(&format!("ALTER ROLE {role} CONNECTION LIMIT {limit}"))
-            .await
+            .await;
     };
     cycle(&locks, "k").await;
     close_all(&database, &role).await;

@@ -29,6 +29,18 @@ impl Pools {
         Ok(())
     }
 
+    /// Closes the idle connections after the server has refused one that a call needs. Processes that
+    /// wake together could otherwise each keep one of the two that they need, and block each other.
+    pub(crate) fn yield_connections(&self, leases: &Leases) {
+        if leases.any() {
+            return;
+        }
+
+        for pool in self.runtimes.all() {
+            pool.close_idle();
+        }
+    }
+
     /// Reconnects while there are `leases`, before other clients can take the server's last
     /// connection. Runs on the watchdog, and never returns.
     pub(crate) async fn stay_connected(&self, leases: &Leases) {

@@ -491,6 +491,9 @@ impl Servers for Server {
         kind: AcquireKind,
         sent_on: &mut Option<Arc<Connection>>,
     ) -> Result<AcquireReply> {
+        let timeout = time_to_connect(locks, self.connect_timeout());
+        self.pool.reconnect_watchdog(timeout).await?;
+
         match &self.replicas {
             None => self.acquire_unconfirmed(locks, kind, sent_on).await,
             Some(replicas) => self.acquire_confirmed(replicas, locks, kind, sent_on).await,

@@ -20,6 +20,7 @@ use super::connector::Connector;
 use crate::base::clock::MAX_TIMER;
 use crate::base::erased::boxed;
 use crate::base::sync::RwLock;
+use crate::base::task;
 use crate::builtin::Result;
 use crate::builtin::net::reconnect::{Reconnect, runtime};
 use crate::builtin::redis::protocol::errors::not_connected_within;
@@ -37,6 +38,8 @@ struct Slot {
     /// not remove the winner's slot.
     number: u64,
     id: runtime::Id,
+    /// The runtime, if it is a watchdog's.
+    watchdog: Option<Handle>,
     attempt: Reconnect<Connection>,
     /// The task that watches for failovers, and removes the slot when its runtime shuts down.
     watcher: AbortHandle,
@@ -68,8 +71,24 @@ impl Pool {
         match self.with_attempt(Reconnect::connection) {
             Some(connection) => Ok(connection),
             // Box the slow path to keep the future small.
-            None => boxed(self.connect(timeout)).await,
+            None => boxed(self.connect(runtime()?, timeout)).await,
         }
+    }
+
+    /// Reopens the watchdog's connection if it was closed, as it may be after an idle time. Otherwise
+    /// work could start on the server's last connection, and its lock couldn't be renewed.
+    pub(crate) async fn reconnect_watchdog(self: &Arc<Self>, timeout: Duration) -> Result<()> {
+        let if_disconnected = |slot: &Slot| {
+            let runtime = slot.watchdog.as_ref()?;
+            slot.attempt.connection().is_none().then(|| runtime.clone())
+        };
+        let Some(watchdog) = self.slots.read().iter().find_map(if_disconnected) else {
+            return Ok(());
+        };
+
+        // The caller's own connection was probably closed, too, so both handshakes run together.
+        self.begin();
+        boxed(self.connect(watchdog, timeout)).await.map(drop)
     }
 
     /// Returns `true` if the current runtime has a usable connection.
@@ -100,14 +119,18 @@ impl Pool {
     }
 
     /// Waits for an attempt to connect. This is the slow path of [`get`](Self::get).
-    async fn connect(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>> {
+    async fn connect(
+        self: &Arc<Self>,
+        runtime: Handle,
+        timeout: Duration,
+    ) -> Result<Arc<Connection>> {
         let address = &self.connector.endpoint.address;
         let ended = || {
             StoreError::transient(format!(
                 "the runtime ended while it was connecting to {address}"
             ))
         };
-        let mut attempt = self.join_attempt(&runtime()?).ok_or_else(ended)?;
+        let mut attempt = self.join_attempt(&runtime).ok_or_else(ended)?;
 
         // The attempt applies the connect timeout itself, and knows whether the server is silent or
         // just slow.
@@ -179,6 +202,7 @@ impl Slot {
         Slot {
             number,
             id: runtime.id(),
+            watchdog: task::is_watchdog().then(|| runtime.clone()),
             attempt: Reconnect::new(),
             watcher: watcher.abort_handle(),
         }
