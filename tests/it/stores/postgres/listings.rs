@@ -83,6 +83,32 @@ async fn replicas_start_and_save_while_a_backup_delays_the_index() {
 }
 
 #[tokio::test]
+async fn a_migration_leaves_the_build_of_an_operator_alone() {
+    let database = unindexed().await;
+    let (backup, operator) = (client(&database.url()).await, client(&database.url()).await);
+    let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM distlock_results LIMIT 1";
+    backup.batch_execute(snapshot).await.unwrap();
+
+    let create = "CREATE INDEX CONCURRENTLY distlock_results_listed ON distlock_results (key)
+        WHERE strpos(key, '%distlock.') > 0";
+    let build = tokio::spawn(async move { operator.batch_execute(create).await });
+    let builds = format!("SELECT {BUILDS}");
+    eventually("the build", async || {
+        !database.query(&builds).await.is_empty()
+    })
+    .await;
+
+    let _migrated = locks(&database.url()).await;
+    let drops = "SELECT FROM pg_stat_activity
+        WHERE datname = current_database() AND query LIKE 'DROP INDEX CONCURRENTLY%'";
+    assert!(database.query(drops).await.is_empty());
+
+    backup.batch_execute("COMMIT").await.unwrap();
+    soon("the index", build).await.unwrap().unwrap();
+    assert!(is_indexed(&database).await);
+}
+
+#[tokio::test]
 async fn a_migration_that_cannot_build_the_index_succeeds() {
     let database = unindexed().await;
     database
