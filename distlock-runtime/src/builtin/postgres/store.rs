@@ -76,6 +76,7 @@ impl PostgresStore {
         time: Duration,
     ) -> Rows {
         self.cleaning.note_use();
+        self.pools.stop_yielding();
         if !locks.is_empty() {
             self.pools.connect_watchdog().await?;
         }

@@ -69,14 +69,10 @@ async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_server() {
     let error = locks.lock("unrenewable").acquire().await.unwrap_err();
     assert!(error.to_string().contains("two connections"), "{error}");
 
-    // Another replica may need just that connection. On a slow machine, the cleaning reopens it.
+    // Another replica may need just that connection, also after a ping has reopened it.
+    eventually("a ping", async || locks.ping().await.is_ok()).await;
     eventually("the lone connection to close", async || {
-        if connections(&database, &role).await == 0 {
-            return true;
-        }
-        locks.lock("unrenewable").acquire().await.unwrap_err();
-        sleep(Duration::from_secs(1)).await;
-        false
+        connections(&database, &role).await == 0
     })
     .await;
 

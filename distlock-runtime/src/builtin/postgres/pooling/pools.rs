@@ -15,6 +15,7 @@
 //! The watchdog's pool reserves one slot for renewals, so that other requests can't starve them.
 
 use std::pin::pin;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -57,6 +58,8 @@ pub(crate) struct Pools {
     pub(crate) evict_listener: watch::Sender<()>,
     /// Logs that there is a pooler, only for the first subscription.
     pub(crate) pooler_notice: Once,
+    /// Whether the latest call has failed at the server's connection limit.
+    pub(super) is_yielding: AtomicBool,
 }
 
 /// The priority of a request for a connection.
@@ -75,6 +78,7 @@ impl Pools {
             runtimes: Runtimes::new(size),
             evict_listener: watch::Sender::default(),
             pooler_notice: Once::new(),
+            is_yielding: AtomicBool::new(false),
         }
     }
 

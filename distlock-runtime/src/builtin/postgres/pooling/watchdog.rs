@@ -2,6 +2,7 @@
 //! find the server full. Without locks, a closed connection stays closed, so the server can sleep.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tokio::time::sleep;
 
@@ -36,6 +37,16 @@ impl Pools {
             return;
         }
 
+        self.is_yielding.store(true, Ordering::Relaxed);
+        self.close_idle();
+    }
+
+    /// Keeps idle connections again, because a new request needs them.
+    pub(crate) fn stop_yielding(&self) {
+        self.is_yielding.store(false, Ordering::Relaxed);
+    }
+
+    fn close_idle(&self) {
         for pool in self.runtimes.all() {
             pool.close_idle();
         }
@@ -46,7 +57,14 @@ impl Pools {
     pub(crate) async fn stay_connected(&self, leases: &Leases) {
         loop {
             sleep(2 * IDLE_CHECK).await;
-            if leases.any()
+
+            // The circuit breaker's ping reopens the connection that a failed call has given up.
+            let holds_locks = leases.any();
+            if !holds_locks && self.is_yielding.load(Ordering::Relaxed) {
+                self.close_idle();
+            }
+
+            if holds_locks
                 && let Ok(pool) = self.pool()
                 && !pool.is_connected()
                 && !pool.is_connecting()
