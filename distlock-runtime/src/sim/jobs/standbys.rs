@@ -67,8 +67,9 @@ fn a_leader_that_steps_down_lets_the_standby_go_first() {
 
 #[test]
 fn a_replica_that_has_run_nothing_restores_lost_runs() {
-    // The snapshot is from between two runs, or from the middle of the first or of the last one.
-    for minute in [70, 61, 241] {
+    // The snapshot is from between two runs, or from the middle of one. From the second run on,
+    // it has more writes than the replica has read, so only a missing run shows the loss.
+    for minute in [70, 61, 130, 121, 241] {
         script(async |world| {
             // The replica whose clock is ahead gets each run.
             let job = (hourly(), 2 * MINUTE);
