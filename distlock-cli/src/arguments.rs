@@ -331,6 +331,11 @@ pub(crate) struct Program {
     /// short
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10s")]
     pub(crate) kill_after: Duration,
+    /// On the first SIGTERM, lets a running command finish, and counts it by its exit code. A second
+    /// signal is forwarded. The command gets no controlling terminal. Under systemd, set
+    /// `KillMode=mixed` and a long `TimeoutStopSec`
+    #[arg(long)]
+    pub(crate) drain: bool,
     /// The program and its arguments. No shell reads them. Options of distlock stand before it
     #[arg(trailing_var_arg = true, required = true)]
     pub(crate) command: Vec<OsString>,

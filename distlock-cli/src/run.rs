@@ -13,12 +13,13 @@
 //! Under `run`, the command and the witness share the process group of `distlock`, so prompts,
 //! Ctrl-C and Ctrl-Z work as under `flock`. The supervisor moves to a session of its own, where no
 //! signal to that group can pause or kill it. It can do so only just after it has started the
-//! command.
+//! command. Under `schedule`, and with `--drain`, the command leads a process group of its own.
 //!
 //! # Who signals whom
 //!
 //! - `distlock` forwards the signals that it receives to the supervisor. It also sends each new
-//!   deadline, and the request to stop, over a socket.
+//!   deadline, and the request to stop, over a socket. With `--drain`, it doesn't forward the first
+//!   SIGTERM (drain.rs).
 //! - The supervisor forwards a signal to the work, unless the witness shows that the work has
 //!   received it directly. It sends SIGTERM when it is asked to stop, and SIGKILL at the deadline.
 //! - `distlock` signals the work itself only if the supervisor was killed.
@@ -44,6 +45,7 @@ mod job;
 mod schedule;
 pub(crate) mod supervisor;
 mod descendants;
+mod drain;
 mod signals;
 
 use std::cell::{Cell, OnceCell};
@@ -58,6 +60,7 @@ use distlock::{
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
+use self::drain::Drain;
 use self::job::{Exit, Job, Phase};
 pub(crate) use self::schedule::schedule;
 use self::signals::{Interruption, Signals, code_of, end_by, exit_code};
@@ -75,6 +78,7 @@ struct Invocation<'a> {
     locks: &'a LockManager,
     run: &'a Run,
     phase: Cell<Phase>,
+    drain: Drain,
     /// The signal that ended the command or the wait, or a forwarded SIGINT, which the command may
     /// turn into exit code 130. If the exit code matches this signal, `distlock` ends by it, too.
     signal: Cell<Option<i32>>,
@@ -98,6 +102,7 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
         locks: &locks,
         run: &run,
         phase: Cell::new(Phase::Waiting),
+        drain: Drain::new(&run.program),
         signal: Cell::new(None),
         is_interrupted: Cell::new(false),
     };
@@ -158,8 +163,10 @@ impl Invocation<'_> {
     async fn forward(&self, signals: &mut Signals) -> Outcome {
         loop {
             let signal = signals.next().await;
+            let is_intercepted = self.drain.intercept(signal, self.phase.get());
+
             match self.phase.get() {
-                Phase::Running(supervisor) => {
+                Phase::Running(supervisor) if !is_intercepted => {
                     let _ = kill_process(supervisor, signal);
                     if signal == Signal::INT && self.signal.get().is_none() {
                         self.signal.set(Some(libc::SIGINT));
@@ -170,7 +177,7 @@ impl Invocation<'_> {
                     return Ok(exit_code(signal.as_raw()));
                 }
                 Phase::Ended if signal == Signal::INT => self.is_interrupted.set(true),
-                Phase::Waiting | Phase::Ended => {}
+                Phase::Waiting | Phase::Running(_) | Phase::Ended => {}
             }
         }
     }
@@ -183,7 +190,9 @@ impl Invocation<'_> {
             if signal == Signal::INT {
                 self.is_interrupted.set(true);
             }
-            if has_result && signal != Signal::WINCH {
+
+            let is_intercepted = self.drain.intercept(signal, self.phase.get());
+            if has_result && signal != Signal::WINCH && !is_intercepted {
                 return;
             }
         }

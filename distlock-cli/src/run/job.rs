@@ -80,7 +80,12 @@ impl Job<'_> {
         // orphans become children of this process.
         let children = signal(SignalKind::child())?;
         let descendants = Descendants::adopt();
-        let signals = Signals::listen()?;
+        let mut signals = Signals::listen()?;
+        if self.program.drain {
+            // The first SIGTERM is no interruption, and the supervisor reports a second one.
+            signals.remove(Signal::TERM);
+        }
+
         let mut pauses = PauseDetector {
             threshold: self.program.ttl / 3,
             last_sample: now(),
@@ -91,10 +96,11 @@ impl Job<'_> {
         self.lease.ensure_held()?;
 
         // A scheduled command gets its own process group, so its `kill 0` can't end `distlock`.
+        // With `--drain`, that keeps a SIGTERM to the group of `distlock` from the command.
         let start = Start {
             command: self.program.command.clone(),
             deadline,
-            has_own_group: self.due.is_some(),
+            has_own_group: self.due.is_some() || self.program.drain,
         };
         let mut supervisor = Supervisor::start(&start, &self.variables())
             .map_err(|error| Failure::new(format!("the supervisor can't start: {error}")))?;

@@ -1,6 +1,9 @@
 //! The subcommand `schedule`: runs the command at each due time, until a signal ends `distlock`.
 //!
 //! The library decides which machine runs a due time. Each run is a [`Job`], as under `run`.
+//!
+//! The library counts a run that fails during a shutdown as interrupted. So a terminating signal
+//! starts the shutdown at once, while a drain starts it only after the run.
 
 use std::cell::Cell;
 use std::ffi::OsStr;
@@ -11,18 +14,29 @@ use std::{env, fs};
 
 use distlock::{JobRun, LockError, LockManagerBuilder, OnLost, Schedule};
 use rustix::fs::{Access, access};
-use rustix::process::{getpid, kill_process};
+use rustix::process::{Signal, getpid, kill_process};
 use tokio::signal::unix::{self, SignalKind};
+use tokio::sync::Notify;
 
 use super::descendants::reap;
+use super::drain::Drain;
 use super::job::{Exit, Job, Phase};
 use super::signals::{ENDING, Signals, code_of};
-use crate::arguments::{self, Interval, Store, unquoted};
-use crate::failure::{Outcome, note};
+use crate::arguments::{self, Interval, Program, Store, unquoted};
+use crate::failure::{Failure, Outcome, note};
 
 /// The deadline of the shutdown, in effect none. A running command has received the signal, and
 /// decides how long it needs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The state that the handling of signals shares with the runs, within one task.
+struct Replica<'a> {
+    program: &'a Program,
+    phase: Cell<Phase>,
+    drain: Drain,
+    /// Starts the shutdown of the lock manager.
+    shutdown: Notify,
+}
 
 /// Runs the subcommand, and returns its exit code.
 pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> Outcome {
@@ -52,7 +66,12 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
 
     let mut signals = Signals::listen()?;
     let mut children = unix::signal(SignalKind::child())?;
-    let phase = Cell::new(Phase::Waiting);
+    let replica = Replica {
+        program: &arguments.program,
+        phase: Cell::new(Phase::Waiting),
+        drain: Drain::new(&arguments.program),
+        shutdown: Notify::new(),
+    };
 
     // `Job` stops the command after a loss. Cancelling its future would skip the wait for that.
     let request = locks
@@ -60,31 +79,26 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         .ttl(arguments.program.ttl)
         .on_lost(OnLost::Finish)
         .fencing_token(true);
-    let mut schedule = pin!(request.schedule(times, |due| run(&arguments, due, &phase)));
+    let mut schedule = pin!(request.schedule(times, |run| replica.run(run)));
 
-    // The shutdown starts with the first poll of this future, after a terminating signal.
-    let mut shutdown = pin!(locks.shutdown(SHUTDOWN_TIMEOUT));
-    let mut is_ending = false;
+    let mut shutdown = pin!(async {
+        replica.shutdown.notified().await;
+        locks.shutdown(SHUTDOWN_TIMEOUT).await;
+    });
     loop {
         // The signal and the shutdown come first, so that a command that the signal ends counts as
         // interrupted, and not as failed.
-        let signal = tokio::select! {
+        tokio::select! {
             biased;
-            () = &mut shutdown, if is_ending => return Ok(0),
-            signal = signals.next() => signal,
+            () = &mut shutdown => return Ok(0),
+            signal = signals.next() => replica.handle(signal),
             ended = &mut schedule => break ended?,
             // A run's daemons become children of this process. During a run, `Job` reaps them.
             _ = children.recv() => {
-                if !matches!(phase.get(), Phase::Running(_)) {
+                if !matches!(replica.phase.get(), Phase::Running(_)) {
                     reap(getpid());
                 }
-                continue;
             }
-        };
-
-        is_ending |= ENDING.contains(&signal);
-        if let Phase::Running(supervisor) = phase.get() {
-            let _ = kill_process(supervisor, signal);
         }
     }
 
@@ -155,51 +169,93 @@ fn is_executable(program: &OsStr) -> bool {
     })
 }
 
-/// Runs the command for one due time. Restarts it if it was stopped for late renewals and the lease
-/// has survived.
-async fn run(
-    arguments: &arguments::Schedule,
-    run: JobRun,
-    phase: &Cell<Phase>,
-) -> Result<(), String> {
-    let job = Job {
-        program: &arguments.program,
-        lease: &run.lease,
-        due: Some(run.due),
-    };
+impl Replica<'_> {
+    /// Forwards a signal to a running command, and starts the shutdown if the signal asks for that.
+    fn handle(&self, signal: Signal) {
+        let phase = self.phase.get();
+        let is_intercepted = self.drain.intercept(signal, phase);
 
-    loop {
-        let failure = match job.run(phase).await {
-            Ok(Exit { status, .. }) if !status.success() => {
-                return Err(format!("the command exited with {}", code_of(status)));
+        if let Phase::Running(supervisor) = phase {
+            if is_intercepted {
+                return;
             }
-            Ok(Exit {
-                interruption: None, ..
-            }) => return Ok(()),
-            Ok(Exit {
-                interruption: Some(interruption),
-                ..
-            }) => {
-                note(&format!(
-                    "{interruption}, so its exit code 0 isn't saved as a success"
-                ));
-                return Err(interruption.to_string());
-            }
-            Err(failure) if failure.is_lost() => failure.into_text(),
-            Err(failure) => return Err(failure.into_text()),
+            let _ = kill_process(supervisor, signal);
+        }
+
+        if ENDING.contains(&signal) {
+            self.shutdown.notify_one();
+        }
+    }
+
+    /// Runs the command for one due time. Restarts it if it was stopped for late renewals and the
+    /// lease has survived.
+    async fn run(&self, run: JobRun) -> Result<(), String> {
+        let job = Job {
+            program: self.program,
+            lease: &run.lease,
+            due: Some(run.due),
         };
 
-        note(&format!(
-            "{failure}; it will run again, unless it is skipped"
-        ));
+        loop {
+            let failure = match self.execute(&job).await {
+                Ok(Exit { status, .. }) if !status.success() => {
+                    return Err(format!("the command exited with {}", code_of(status)));
+                }
+                Ok(Exit {
+                    interruption: None, ..
+                }) => return Ok(()),
+                Ok(Exit {
+                    interruption: Some(interruption),
+                    ..
+                }) => {
+                    note(&format!(
+                        "{interruption}, so its exit code 0 isn't saved as a success"
+                    ));
+                    return Err(interruption.to_string());
+                }
+                Err(failure) if failure.is_lost() => failure.into_text(),
+                Err(failure) => return Err(failure.into_text()),
+            };
 
-        // The lease is about to end, and then any machine repeats the run. But a late renewal may
-        // still succeed.
-        if tokio::time::timeout(arguments.program.ttl / 3, run.lease.stopping())
-            .await
-            .is_ok()
-        {
-            return Err(failure);
+            note(&format!(
+                "{failure}; it will run again, unless it is skipped"
+            ));
+
+            // The lease is about to end, and then any machine repeats the run. But a late renewal may
+            // still succeed.
+            if tokio::time::timeout(self.program.ttl / 3, run.lease.stopping())
+                .await
+                .is_ok()
+            {
+                return Err(failure);
+            }
         }
+    }
+
+    /// Runs the command once, unless a drain has begun. Starts the shutdown if one begins meanwhile.
+    async fn execute(&self, job: &Job<'_>) -> Result<Exit, Failure> {
+        // The signal may have arrived while the store recorded the start. Another machine takes over.
+        if self.drain.has_begun() {
+            job.lease.stopping().await;
+            return Err(LockError::ShuttingDown.into());
+        }
+
+        let ended = job.run(&self.phase).await;
+        if !self.drain.has_begun() {
+            return ended;
+        }
+
+        // The shutdown begins when this task next waits. A finished run returns before that, and so
+        // counts by its exit code. An unfinished run has to return during the shutdown.
+        self.shutdown.notify_one();
+        let is_unfinished = match &ended {
+            Ok(exit) => exit.interruption.is_some(),
+            Err(failure) => failure.is_lost(),
+        };
+        if is_unfinished {
+            job.lease.stopping().await;
+        }
+
+        ended
     }
 }

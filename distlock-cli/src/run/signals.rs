@@ -5,6 +5,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 use std::{fmt, io, mem, ptr};
 
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
@@ -25,6 +26,9 @@ pub(super) const FORWARDED: [Signal; 8] = [
 /// The signals that ask a program to terminate.
 pub(super) const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 
+/// The time that a signal's sender gets to reach the other processes.
+pub(super) const SETTLE_TIME: Duration = Duration::from_millis(100);
+
 /// The exit code of `timeout` after it has stopped its command.
 pub(super) const TIMED_OUT: u8 = 124;
 
@@ -37,9 +41,11 @@ pub(super) struct Interruption {
 }
 
 impl Interruption {
-    /// Returns `None` for any other signal. That includes SIGHUP, which may only ask for a reload.
+    /// Returns `None` for a signal that isn't in [`ENDING`]. SIGHUP counts, because a request to
+    /// reload looks the same as a closed terminal.
     pub(super) fn of(number: i32) -> Option<Interruption> {
         let name = match number {
+            libc::SIGHUP => "SIGHUP",
             libc::SIGINT => "SIGINT",
             libc::SIGQUIT => "SIGQUIT",
             libc::SIGTERM => "SIGTERM",
@@ -78,6 +84,11 @@ impl Signals {
             streams,
             interruption: None,
         })
+    }
+
+    /// Removes `signal` from this stream. Its handler stays installed.
+    pub(super) fn remove(&mut self, signal: Signal) {
+        self.streams.retain(|(other, _)| *other != signal);
     }
 
     /// Waits for the next signal. This is cancel safe.

@@ -8,15 +8,17 @@ use harness::proxy::{Proxy, Trip, Way};
 use super::*;
 
 /// A signal kills the running step. The trap lets the script go on, and exit with 0.
-const TIDY: &str = "ulimit -c 0; trap : EXIT INT QUIT TERM; sh -c 'echo; exec sleep 600'; true";
+pub(super) const TIDY: &str =
+    "ulimit -c 0; trap : EXIT HUP INT QUIT TERM; sh -c 'echo; exec sleep 600'; true";
 
-const INTERRUPTIONS: [(Signal, &str); 3] = [
+const INTERRUPTIONS: [(Signal, &str); 4] = [
+    (Signal::HUP, "SIGHUP"),
     (Signal::INT, "SIGINT"),
     (Signal::QUIT, "SIGQUIT"),
     (Signal::TERM, "SIGTERM"),
 ];
 
-const IDEMPOTENT: &str = "--ttl 1h --idempotent 1h";
+pub(super) const IDEMPOTENT: &str = "--ttl 1h --idempotent 1h";
 
 const SCHEDULE: &str = "schedule job --every 1s --ttl 1h sh -c";
 
@@ -146,17 +148,56 @@ async fn a_run_that_saves_nothing_keeps_its_exit_code_and_is_silent() {
 }
 
 #[tokio::test]
-async fn a_reload_is_no_interruption() {
+async fn a_user_defined_signal_is_no_interruption() {
     let server = Server::start().await;
-    let text = "trap 'exit 0' HUP USR1; echo; while :; do sleep 0.1; done";
-    for (reload, key) in [(Signal::HUP, "hup"), (Signal::USR1, "usr1")] {
-        let (child, _) = script(&server.url(), &format!("{key} {IDEMPOTENT}"), text).await;
+    let text = "trap 'exit 0' USR1; echo; while :; do sleep 0.1; done";
+    let (child, _) = script(&server.url(), &format!("k {IDEMPOTENT}"), text).await;
 
-        signal(&child, reload);
+    signal(&child, Signal::USR1);
 
-        assert_eq!(ended(child).await.code, Some(0), "{key}");
-        assert!(is_done(&server, key).await, "{key}");
+    assert_eq!(ended(child).await.code, Some(0));
+    assert!(is_done(&server, "k").await);
+}
+
+#[tokio::test]
+async fn a_reload_stops_neither_the_command_nor_its_daemon() {
+    let server = Server::start().await;
+    let text = "trap 'echo reloaded' HUP; trap 'exit 0' USR1; \
+                setsid sh -c 'echo $$; exec sleep 600 >/dev/null 2>&1' & \
+                while :; do sleep 0.1; done";
+    let (mut child, daemon) = script(&server.url(), "k --ttl 1h", text).await;
+
+    for _ in 0..2 {
+        signal(&child, Signal::HUP);
+        assert_eq!(next_line(&mut child).await, "reloaded");
     }
+    signal(&child, Signal::USR1);
+
+    assert_eq!(ended(child).await.code, Some(0));
+    assert_ne!(state(&daemon), 'Z', "the daemon was stopped");
+    kill_process(
+        Pid::from_raw(daemon.parse().unwrap()).unwrap(),
+        Signal::KILL,
+    )
+    .unwrap();
+}
+
+#[tokio::test]
+async fn a_hang_up_under_nohup_is_no_interruption() {
+    let server = Server::start().await;
+    let line = format!(
+        "--url {} --timeout 60 run k {IDEMPOTENT} sh -c",
+        server.url()
+    );
+    let mut nohup = Command::new("nohup");
+    nohup.arg(BINARY).args(line.split(' ')).arg("kill -HUP 0");
+    nohup
+        .process_group(0)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+
+    assert_eq!(output(&mut nohup).await.code, Some(0));
+    assert!(is_done(&server, "k").await);
 }
 
 #[tokio::test]
@@ -201,19 +242,6 @@ async fn a_scheduled_run_is_left_to_the_next_machine() {
     }
 }
 
-#[tokio::test]
-async fn a_scheduled_run_that_survives_a_hang_up_succeeds() {
-    let server = Server::start().await;
-    let text = "trap 'exit 0' HUP; echo; while :; do sleep 0.1; done";
-    let mut child = distlock(&server.url(), SCHEDULE).arg(text).spawn().unwrap();
-    next_line(&mut child).await;
-
-    signal(&child, Signal::HUP);
-
-    assert_eq!(ended(child).await.code, Some(0));
-    assert_eq!(outcomes(&server).await, [JobOutcome::Succeeded]);
-}
-
 /// The signal arrives while the store records the start, so the command never gets it.
 #[tokio::test]
 async fn a_scheduled_run_that_starts_during_the_shutdown_succeeds() {
@@ -233,14 +261,14 @@ async fn a_scheduled_run_that_starts_during_the_shutdown_succeeds() {
 }
 
 /// Returns whether a further run with this key skips its command.
-async fn is_done(server: &Server, key: &str) -> bool {
+pub(super) async fn is_done(server: &Server, key: &str) -> bool {
     let line = format!("run {key} {IDEMPOTENT} echo ran");
     let again = output(&mut distlock(&server.url(), &line)).await;
     assert_eq!(again.code, Some(0), "{}", again.stderr);
     again.stdout.is_empty()
 }
 
-async fn outcomes(server: &Server) -> Vec<JobOutcome> {
+pub(super) async fn outcomes(server: &Server) -> Vec<JobOutcome> {
     let locks = LockManager::connect(server.url()).await.unwrap();
     let job = locks.job_status("job").await.unwrap().unwrap();
     job.history.iter().map(|run| run.outcome).collect()

@@ -10,6 +10,7 @@
 )]
 
 mod doctor;
+mod drain;
 mod folders;
 mod input;
 mod interrupted;

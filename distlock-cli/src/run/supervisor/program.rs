@@ -28,7 +28,7 @@ use rustix::process::{Pid, Signal, WaitId, getpid, kill_process, kill_process_gr
 use super::shell::Shell;
 use super::{Report, Start};
 use crate::run::descendants::{Descendants, Process, has_child, reap};
-use crate::run::signals::{ENDING, Interruption, TIMED_OUT, code_of, exit_code, pass_on_sigpipe};
+use crate::run::signals::{ENDING, TIMED_OUT, code_of, exit_code, pass_on_sigpipe};
 
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
@@ -150,7 +150,8 @@ impl Program {
 
     /// Records that `signal` has arrived for the command, before it is forwarded.
     pub(super) fn record(&self, signal: Signal) {
-        if Interruption::of(signal.as_raw()).is_some() {
+        // SIGHUP may only ask for a reload, so it neither stops daemons nor changes the exit code.
+        if ENDING.contains(&signal) && signal != Signal::HUP {
             self.was_interrupted.set(true);
 
             // The command has succeeded, but its background processes are interrupted. The caller

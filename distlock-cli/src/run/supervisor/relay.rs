@@ -32,7 +32,7 @@ use tokio::time::timeout;
 
 use super::program::Program;
 use super::shell::Shell;
-use crate::run::signals::{FORWARDED, Interruption, Signals};
+use crate::run::signals::{FORWARDED, Interruption, SETTLE_TIME, Signals};
 
 /// The witness's script. It prints the number of each signal, and echoes each line of input. A
 /// signal makes `read` fail, so the loop ends only at the line `.`, or when `echo` fails on a closed
@@ -41,9 +41,6 @@ const WITNESS: &str = concat!(
     r#"for s; do trap "echo $s" "$s"; done; "#,
     r#"while read -r line; echo "$line"; do case $line in .) exit; esac; done"#
 );
-
-/// The time that a sender gets to reach the other processes.
-const SETTLE_TIME: Duration = Duration::from_millis(100);
 
 /// The time within which a signal to the witness and a signal to the supervisor count as one.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(1);

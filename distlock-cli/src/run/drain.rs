@@ -1,0 +1,60 @@
+//! The option `--drain`: decides which SIGTERM is kept from the command.
+
+use std::cell::Cell;
+use std::time::Instant;
+
+use rustix::process::Signal;
+
+use super::job::Phase;
+use super::signals::SETTLE_TIME;
+use crate::arguments::Program;
+use crate::failure::note;
+
+/// The state of the drain, which the futures of one task share.
+pub(super) struct Drain(Cell<State>);
+
+#[derive(Clone, Copy)]
+enum State {
+    /// The option isn't set, or SIGINT or SIGQUIT has already asked the command to end.
+    Off,
+    /// The next SIGTERM begins the drain.
+    Ready,
+    /// The first SIGTERM has arrived at this time.
+    Begun(Instant),
+}
+
+impl Drain {
+    pub(super) fn new(program: &Program) -> Drain {
+        let state = if program.drain {
+            State::Ready
+        } else {
+            State::Off
+        };
+        Drain(Cell::new(state))
+    }
+
+    /// Records a signal that `distlock` has received. Returns whether it is the first SIGTERM, which
+    /// must not cut the work short.
+    pub(super) fn intercept(&self, signal: Signal, phase: Phase) -> bool {
+        match (self.0.get(), signal) {
+            (State::Ready, Signal::TERM) => {
+                self.0.set(State::Begun(Instant::now()));
+                if matches!(phase, Phase::Running(_)) {
+                    note("got SIGTERM, and lets the command finish; a second signal is forwarded");
+                }
+                true
+            }
+            // `timeout` signals its child and then its process group, so one request arrives twice.
+            (State::Begun(first), Signal::TERM) => first.elapsed() < SETTLE_TIME,
+            (State::Ready, Signal::INT | Signal::QUIT) => {
+                self.0.set(State::Off);
+                false
+            }
+            _ => false,
+        }
+    }
+
+    pub(super) fn has_begun(&self) -> bool {
+        matches!(self.0.get(), State::Begun(_))
+    }
+}

@@ -1,0 +1,194 @@
+//! With `--drain`, the first SIGTERM lets a run finish.
+//!
+//! A script with `cat` runs until its input is closed, which `ended` does.
+
+use std::time::Duration;
+
+use distlock::{JobOutcome, LockManager};
+use harness::proxy::{Proxy, Trip};
+
+use super::interrupted::{IDEMPOTENT, TIDY, is_done, outcomes};
+use super::*;
+
+const SCHEDULE: &str = "schedule job --drain --every 1s --attempts 3";
+
+#[tokio::test]
+async fn a_drained_run_counts_by_its_exit_code() {
+    let server = Server::start().await;
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    for code in [0, 3] {
+        let key = format!("exit:{code}");
+        let options = format!("{key} {IDEMPOTENT} --drain --at-most-once --definite 3");
+        let (mut child, _) =
+            script(&server.url(), &options, &format!("echo; cat; exit {code}")).await;
+
+        drain(&mut child).await;
+
+        assert_eq!(ended(child).await.code, Some(code));
+        assert!(locks.doubt(&key).await.unwrap().is_none(), "{key}");
+        assert_eq!(is_done(&server, &key).await, code == 0, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn a_drained_scheduled_run_counts_by_its_exit_code_and_is_the_last() {
+    for (exit, outcome) in [(0, JobOutcome::Succeeded), (3, JobOutcome::Failed)] {
+        let server = Server::start().await;
+        // The sleep outlasts `--kill-after`, and the job is due again at its end.
+        let text = format!("cat; sleep 1; echo finished; exit {exit}");
+        let (mut child, _) = scheduled(&server, "--ttl 1h --kill-after 0", &text).await;
+
+        drain(&mut child).await;
+
+        let Ended { code, stdout, .. } = ended(child).await;
+        assert_eq!((code, stdout.as_str()), (Some(0), "finished\n"));
+        assert_eq!(outcomes(&server).await, [outcome]);
+    }
+}
+
+#[tokio::test]
+async fn a_second_signal_interrupts_the_run() {
+    let server = Server::start().await;
+    for second in [Signal::TERM, Signal::INT, Signal::HUP] {
+        let key = second.as_raw().to_string();
+        let (mut child, _) =
+            script(&server.url(), &format!("{key} {IDEMPOTENT} --drain"), TIDY).await;
+        drain(&mut child).await;
+
+        signal_again(&child, second).await;
+
+        assert_eq!(ended(child).await.code, Some(0), "{second:?}");
+        assert!(!is_done(&server, &key).await, "{second:?}");
+    }
+}
+
+#[tokio::test]
+async fn ctrl_c_is_forwarded_and_makes_sigterm_a_second_signal() {
+    let text = "trap 'echo INT' INT; echo; while :; do sleep 0.1; done";
+    let (mut child, _) = script(MEMORY, "k --drain", text).await;
+
+    kill_process_group(pid(&child), Signal::INT).unwrap();
+    assert_eq!(next_line(&mut child).await, "INT");
+
+    signal(&child, Signal::TERM);
+    assert_eq!(ended(child).await.signal, Some(Signal::TERM));
+}
+
+#[tokio::test]
+async fn a_scheduled_run_that_is_cut_short_is_left_to_the_next_machine() {
+    for cause in ["a second signal", "KillMode=control-group"] {
+        let server = Server::start().await;
+        let (mut child, due) = scheduled(&server, "--ttl 1h", "exec sleep 600").await;
+        let supervisor = supervisor(&child).await;
+        drain(&mut child).await;
+
+        if cause == "a second signal" {
+            signal_again(&child, Signal::TERM).await;
+        } else {
+            for id in children(supervisor) {
+                kill_process(id, Signal::TERM).unwrap();
+            }
+        }
+
+        assert_eq!(ended(child).await.code, Some(0), "{cause}");
+        assert!(
+            !outcomes(&server).await.contains(&JobOutcome::Failed),
+            "{cause}"
+        );
+        let (_next, repeated) = scheduled(&server, "--ttl 1h", "cat").await;
+        assert_eq!(repeated, due, "{cause}");
+    }
+}
+
+#[tokio::test]
+async fn a_run_that_loses_its_lock_during_the_drain_is_stopped_and_not_restarted() {
+    let server = Server::start().await;
+    let (mut child, _) = scheduled(&server, "--ttl 8", "exec sleep 600").await;
+    drain(&mut child).await;
+
+    output(&mut distlock(&server.url(), "revoke job")).await;
+
+    let Ended { code, stdout, .. } = ended(child).await;
+    assert_eq!((code, stdout.as_str()), (Some(0), ""));
+    assert!(!outcomes(&server).await.contains(&JobOutcome::Failed));
+}
+
+#[tokio::test]
+async fn the_wait_for_the_lock_ends_at_once() {
+    let server = Server::start().await;
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let _held = locks.lock("k").acquire().await.unwrap();
+    let waiter = distlock(&server.url(), "run k --drain --wait 1h true")
+        .spawn()
+        .unwrap();
+    eventually("the waiter", async || {
+        !locks.status("k").await.unwrap().waiters.is_empty()
+    })
+    .await;
+
+    signal(&waiter, Signal::TERM);
+
+    assert_eq!(ended(waiter).await.signal, Some(Signal::TERM));
+}
+
+#[tokio::test]
+async fn the_wait_for_a_due_time_ends_at_once() {
+    let mut child = distlock(MEMORY, "schedule job --drain --cron @yearly true")
+        .spawn()
+        .unwrap();
+    until_note(&mut child, "next_due").await;
+
+    signal(&child, Signal::TERM);
+
+    assert_eq!(ended(child).await.code, Some(0));
+}
+
+#[tokio::test]
+async fn a_run_whose_start_is_being_recorded_does_not_start() {
+    let server = Server::start().await;
+    let proxy = Proxy::start(&server).await;
+    // Nothing releases a late reply, so the delay is the time that this test has for its signal.
+    proxy.arm("running", 0, Trip::LateReply(Duration::from_secs(5)));
+    let child = distlock(&proxy.url(), &format!("{SCHEDULE} --ttl 1h echo ran"))
+        .spawn()
+        .unwrap();
+    proxy.tripped(1).await;
+
+    signal(&child, Signal::TERM);
+
+    let Ended { code, stdout, .. } = ended(child).await;
+    assert_eq!((code, stdout.as_str()), (Some(0), ""));
+    assert!(!outcomes(&server).await.contains(&JobOutcome::Failed));
+}
+
+/// Schedules a script, and returns the due time when its first run has started.
+async fn scheduled(server: &Server, options: &str, script: &str) -> (Child, String) {
+    let mut child = distlock(&server.url(), &format!("{SCHEDULE} {options} sh -c"))
+        .arg(format!("echo $DISTLOCK_DUE; {script}"))
+        .spawn()
+        .unwrap();
+    let due = next_line(&mut child).await;
+    (child, due)
+}
+
+/// Sends SIGTERM to the process group of `distlock`, and waits until the drain has begun.
+async fn drain(child: &mut Child) {
+    kill_process_group(pid(child), Signal::TERM).unwrap();
+    until_note(child, "lets the command finish").await;
+}
+
+async fn signal_again(child: &Child, second: Signal) {
+    // An earlier SIGTERM would count as a duplicate of the first.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    signal(child, second);
+}
+
+async fn until_note(child: &mut Child, text: &str) {
+    let mut notes = BufReader::new(child.stderr.as_mut().unwrap()).lines();
+    while let Some(note) = soon(text, notes.next_line()).await.unwrap() {
+        if note.contains(text) {
+            return;
+        }
+    }
+    panic!("`distlock` has ended without saying `{text}`");
+}
