@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
 use crate::events::{listen, seen_with};
@@ -56,7 +56,7 @@ impl World {
     }
 
     async fn stop(&self, replica: usize) -> bool {
-        self.replicas[replica].stop_job(&self.key).await
+        in_time(self.replicas[replica].stop_job(&self.key)).await
     }
 
     fn runs(&self) -> Vec<u64> {
@@ -70,6 +70,13 @@ impl World {
     }
 }
 
+/// Awaits `future` with a deadline. A job that misses its stop would otherwise run for ever.
+async fn in_time<F: Future>(future: F) -> F::Output {
+    timeout(10 * MINUTE, future)
+        .await
+        .expect("it ends within ten minutes of virtual time")
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_run_finishes_beside_the_job_with_the_new_schedule() {
     let world = World::new("stopping:changed");
@@ -80,7 +87,7 @@ async fn a_run_finishes_beside_the_job_with_the_new_schedule() {
     assert!(world.stop(0).await && !world.stop(0).await);
     world.start(0, 30 * MINUTE);
     assert_eq!(world.runs(), [1]);
-    old.await.unwrap().unwrap();
+    in_time(old).await.unwrap().unwrap();
 
     for _ in 0..31 {
         let status = world.replicas[1].job_status(&world.key).await;
@@ -105,7 +112,7 @@ async fn a_job_stops_and_forgets_itself() {
 
     let world = World::new("stopping:itself");
     let job = tokio::spawn(job(world.replicas[0].clone(), world.runs.clone()));
-    job.await.unwrap().unwrap();
+    in_time(job).await.unwrap().unwrap();
 
     assert_eq!(world.runs(), [1]);
     assert_eq!(
@@ -128,7 +135,7 @@ async fn a_job_that_waits_for_a_lock_ends_at_once() {
     let begin = Instant::now();
     for (replica, job) in [(1, second), (0, first)] {
         assert!(world.stop(replica).await);
-        job.await.unwrap().unwrap();
+        in_time(job).await.unwrap().unwrap();
     }
 
     assert!(begin.elapsed() < SECOND && world.runs().is_empty());
@@ -171,12 +178,16 @@ async fn remove(order: [usize; 4], times: [Duration; 3]) {
     for step in order {
         match step {
             0 | 1 => assert!(world.stop(step).await),
-            _ => _ = world.replicas[step - 2].forget(&key).await.unwrap(),
+            _ => {
+                _ = in_time(world.replicas[step - 2].forget(&key))
+                    .await
+                    .unwrap()
+            }
         }
         sleep(pause).await;
     }
     for job in jobs {
-        job.await.unwrap().unwrap();
+        in_time(job).await.unwrap().unwrap();
     }
 
     let runs = world.runs();
@@ -214,10 +225,13 @@ async fn an_aborted_run_and_a_wrong_schedule_name_the_job() {
     let job = world.start(0, MINUTE);
     sleep(65 * SECOND).await;
     job.abort();
-    job.await.unwrap_err();
+    in_time(job).await.unwrap_err();
     assert!(seen_with(Level::WARN, &world.key)[0].contains("end a job with `stop_job`"));
 
-    world.start(0, Duration::ZERO).await.unwrap().unwrap_err();
+    in_time(world.start(0, Duration::ZERO))
+        .await
+        .unwrap()
+        .unwrap_err();
     assert!(seen_with(Level::ERROR, &world.key)[0].contains("job can't be scheduled"));
 }
 
@@ -243,5 +257,5 @@ async fn a_job_is_stopped_right_after_its_spawn() {
     let job = world.start(0, MINUTE);
 
     assert!(world.stop(0).await);
-    job.await.unwrap().unwrap();
+    in_time(job).await.unwrap().unwrap();
 }
