@@ -31,6 +31,29 @@ async fn a_call_on_an_ended_runtime_blocks_nobody() {
     cycle(&manager, "k").await;
 }
 
+/// Two lock managers share a store, and one ends while its watchdog is connecting.
+#[tokio::test]
+async fn the_end_of_another_watchdog_fails_no_call() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    cycle(&manager, "k").await;
+
+    // Nobody drives this runtime, so its attempt to connect lasts until the runtime ends.
+    let store = manager.store();
+    let thread = std::thread::Builder::new().name("distlock-watchdog".to_owned());
+    let thread = thread.spawn(move || {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        assert!(runtime.block_on(async { store.connect().now_or_never().is_none() }));
+        runtime
+    });
+    let watchdog = thread.unwrap().join().unwrap();
+
+    let mut call = Box::pin(manager.lock("k").retry(0).acquire());
+    assert!(call.as_mut().now_or_never().is_none());
+    watchdog.shutdown_background();
+    call.await.unwrap().release().await.unwrap();
+}
+
 #[tokio::test]
 async fn a_call_dropped_on_an_idle_runtime_is_released() {
     let (server, link, manager) = proxied().await;

@@ -71,7 +71,7 @@ impl Pool {
         match self.with_attempt(Reconnect::connection) {
             Some(connection) => Ok(connection),
             // Box the slow path to keep the future small.
-            None => boxed(self.connect(runtime()?, timeout)).await,
+            None => boxed(self.connect(timeout)).await,
         }
     }
 
@@ -82,13 +82,21 @@ impl Pool {
             let runtime = slot.watchdog.as_ref()?;
             slot.attempt.connection().is_none().then(|| runtime.clone())
         };
-        let Some(watchdog) = self.slots.read().iter().find_map(if_disconnected) else {
-            return Ok(());
-        };
+        let watchdogs: Vec<_> = self
+            .slots
+            .read()
+            .iter()
+            .filter_map(if_disconnected)
+            .collect();
 
-        // The caller's own connection was probably closed, too, so both handshakes run together.
-        self.begin();
-        boxed(self.connect(watchdog, timeout)).await.map(drop)
+        for watchdog in watchdogs {
+            // The caller's own connection was probably closed, too, so both handshakes run together.
+            self.begin();
+
+            // Lock managers may share a store. One whose watchdog ends meanwhile needs no connection.
+            boxed(self.connect_on(watchdog, timeout)).await?;
+        }
+        Ok(())
     }
 
     /// Returns `true` if the current runtime has a usable connection.
@@ -119,18 +127,26 @@ impl Pool {
     }
 
     /// Waits for an attempt to connect. This is the slow path of [`get`](Self::get).
-    async fn connect(
-        self: &Arc<Self>,
-        runtime: Handle,
-        timeout: Duration,
-    ) -> Result<Arc<Connection>> {
-        let address = &self.connector.endpoint.address;
-        let ended = || {
+    async fn connect(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>> {
+        let connection = self.connect_on(runtime()?, timeout).await?;
+
+        connection.ok_or_else(|| {
+            let address = &self.connector.endpoint.address;
             StoreError::transient(format!(
                 "the runtime ended while it was connecting to {address}"
             ))
+        })
+    }
+
+    /// Waits for the connection of `runtime`. Returns `None` if that runtime ends first.
+    async fn connect_on(
+        self: &Arc<Self>,
+        runtime: Handle,
+        timeout: Duration,
+    ) -> Result<Option<Arc<Connection>>> {
+        let Some(mut attempt) = self.join_attempt(&runtime) else {
+            return Ok(None);
         };
-        let mut attempt = self.join_attempt(&runtime).ok_or_else(ended)?;
 
         // The attempt applies the connect timeout itself, and knows whether the server is silent or
         // just slow.
@@ -140,9 +156,12 @@ impl Pool {
             MAX_TIMER
         };
         match tokio::time::timeout(limit, attempt.wait_for(Option::is_some)).await {
-            Ok(Ok(outcome)) => outcome.clone().ok_or_else(ended)?,
-            Ok(Err(_)) => Err(ended()),
-            Err(_) => Err(not_connected_within(timeout, address)),
+            Ok(Ok(outcome)) => outcome.clone().transpose(),
+            Ok(Err(_)) => Ok(None),
+            Err(_) => Err(not_connected_within(
+                timeout,
+                &self.connector.endpoint.address,
+            )),
         }
     }
 
