@@ -58,7 +58,7 @@ impl Gated<'_> {
     //         } {
     //             let __distlock_found = find_charge(id).await?;
     //             if let Some(__distlock_found) = __distlock_found {
-    //                 return Ok(__distlock_found);
+    //                 if __distlock_gate0.accept_found() { return Ok(__distlock_found); }
     //             }
     //         }
     //         if let Err(__distlock_error) = __distlock_gate0.open() { REFUSE }
@@ -109,7 +109,7 @@ impl Gated<'_> {
         let (before, recover) = options
             .recover
             .as_ref()
-            .map(|recover| self.recover(recover, spec, &source))
+            .map(|recover| self.recover(recover, spec, &source, &gate))
             .unzip();
         let finishing = (self.may_detach && recover.is_some())
             .then(|| quote_mixed!(.finishing(&__distlock_start)));
@@ -170,7 +170,13 @@ impl Gated<'_> {
 
     /// Returns the statements that bind the variables that `recover` uses, and those that call it
     /// once.
-    fn recover(&self, recover: &Expr, spec: &Spec, source: &Ident) -> (TokenStream, TokenStream) {
+    fn recover(
+        &self,
+        recover: &Expr,
+        spec: &Spec,
+        source: &Ident,
+        gate: &Ident,
+    ) -> (TokenStream, TokenStream) {
         let place = Span::mixed_site().located_at(recover.span());
         let private = private(&spec.krate, place);
 
@@ -196,7 +202,9 @@ impl Gated<'_> {
         let ask = quote_spanned! {place=>
             let __distlock_found: #private::Result<#private::Option<_>, _> = #answer;
             if let #private::Option::Some(__distlock_found) = __distlock_found? {
-                return #private::Result::Ok(__distlock_found);
+                if #gate.accept_found() {
+                    return #private::Result::Ok(__distlock_found);
+                }
             }
         };
         (before, ask)

@@ -14,7 +14,8 @@
 //! time. A *definite* error is one by which the application proves that there was no effect.
 //!
 //! A mark is *checked* once `LockManager::recover` has found no effect (`recovery.rs`). It is then
-//! no doubt any more, but a call that has its own `recover` asks that once before it runs.
+//! no doubt any more, but a call that has its own `recover` asks that once before it runs. Only
+//! the mark's own request gets what that finds.
 //!
 //! # Steps
 //!

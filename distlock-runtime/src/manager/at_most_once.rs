@@ -200,6 +200,7 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
             while gate.needs_recovery().await? {
                 if let Some(recover) = &mut self.recover
                     && let Some(found) = recover().await.map_err(Failed::Work)?
+                    && gate.accept_found()
                 {
                     return Ok(found);
                 }

@@ -204,6 +204,53 @@ fn recover_allows_a_retry_that_finds_nothing_either() {
     });
 }
 
+/// The order has a result, the mark of an ended attempt, or that of a crashed one.
+#[test]
+fn another_amount_gets_no_receipt() {
+    for body in [
+        Body::Charges,
+        Body::TimesOutAfterCharge,
+        Body::CrashesAfterCharge,
+    ] {
+        sweep(LateMark::MayStay, async |world| {
+            if body == Body::Charges {
+                world.expect_receipt(Payer::Waits, 1).await?;
+            } else {
+                world.leave_in_doubt(body).await?;
+            }
+
+            expect("the other amount", world.pay_other_amount().await?, None)?;
+            world.expect_receipt(Payer::Recovers, 1).await?;
+            Ok(1)
+        });
+    }
+}
+
+#[test]
+fn another_amount_gets_no_receipt_after_a_lookup() {
+    for recovery in [Recovery::NotDone, Recovery::Found(1)] {
+        sweep(LateMark::MayStay, async |world| {
+            let doubt = world.leave_in_doubt(Body::TimesOutAfterCharge).await?;
+            recover(world, &doubt, recovery.clone()).await?;
+
+            expect("the other amount", world.pay_other_amount().await?, None)?;
+            world.expect_receipt(Payer::Recovers, 1).await?;
+            Ok(1)
+        });
+    }
+}
+
+#[test]
+fn another_amount_is_charged_if_the_first_was_not() {
+    sweep(LateMark::MayStay, async |world| {
+        let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
+        recover(world, &doubt, Recovery::NotDone).await?;
+
+        expect("the other amount", world.pay_other_amount().await?, Some(1))?;
+        Ok(1)
+    });
+}
+
 /// The operator gives up, but a request of the command may still change the mark.
 #[test]
 fn a_retry_recovers_after_a_failed_lookup() {

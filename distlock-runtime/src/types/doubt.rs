@@ -65,7 +65,8 @@ pub enum Recovery<T> {
     /// The work was done. Its result is saved, and later calls get it.
     Found(T),
     /// The look-up has found nothing, so the doubt has ended. The next call runs the function,
-    /// unless its own `recover` finds a result.
+    /// unless its own `recover` finds a result. A call with other parameters doesn't get that result,
+    /// but [`LockError::DifferentRequest`](crate::LockError::DifferentRequest).
     NotDone,
     /// The look-up has found nothing, but it began before `settle` had passed. The doubt stays.
     TooEarly {

@@ -339,7 +339,13 @@ impl StoredMark {
         let mut text = match self.text.rsplit_once(TAIL) {
             // The author of the mark still recognizes the text, and can write it again if it runs on.
             Some((head, _)) if self.has_tail => head.as_bytes().to_vec(),
-            _ => br#"{"mark":1"#.to_vec(),
+            // The identity tells which request may have the result that a later look-up finds.
+            _ => {
+                let record = SavedCall::parse(&self.text);
+                let mut head = record.map(|record| record.identity()).unwrap_or_default();
+                member(&mut head, "mark", Some(1));
+                head
+            }
         };
         member(&mut text, "ttl", Some(0));
         member(&mut text, "keep", Some(keep.as_millis()));
@@ -389,4 +395,22 @@ impl StoredMark {
 
 fn get<T: DeserializeOwned>(record: Option<&SavedCall<'_>>, name: &str) -> Option<T> {
     record?.get(name).ok()?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reopened_mark_keeps_its_request_when_it_is_checked() {
+        let resolved = r#"{"fingerprint":"ab","format":2,"function":"pay","token":"t"}"#;
+        let resolved = SavedCall::parse(resolved).unwrap();
+        let reopened = Write::reopened(&resolved, CLEARED_KEEP).text;
+
+        let checked = StoredMark::parse(reopened).unwrap().checked().text;
+        assert_eq!(
+            SavedCall::parse(&checked).unwrap().identity(),
+            resolved.identity()
+        );
+    }
 }

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! while gate.needs_recovery().await? {
-//!     if let Some(found) = RECOVER.await? {
+//!     if let Some(found) = RECOVER.await? && gate.accept_found() {
 //!         return Ok(found);
 //!     }
 //! }
@@ -74,6 +74,8 @@ struct Question {
     left: Duration,
     /// When `left` was measured.
     at: Time,
+    /// Set if `recover` has found the result of another request. The call then fails with this error.
+    refusal: Option<LockError>,
 }
 
 impl Gate {
@@ -147,11 +149,15 @@ impl Gate {
 
     /// Implements `needs_recovery` for an attempt without a mark.
     async fn ask(&mut self) -> Result<bool, LockError> {
-        let answered = self.asked.take();
+        let mut answered = self.asked.take();
         let attempt = self.attempt()?;
         attempt.state.lock().is_recovering = false;
 
         let deciding = async {
+            if let Some(refusal) = answered.as_mut().and_then(|it| it.refusal.take()) {
+                return Err(refusal);
+            }
+
             // After a final `None`, a call without a caller still goes on to clear the mark. An
             // earlier `None` has proved nothing, so there is nothing to finish.
             if answered.as_ref().is_some_and(|it| !it.left.is_zero()) {
@@ -181,6 +187,20 @@ impl Gate {
         attempt.state.lock().is_recovering = asked.is_some();
         self.asked = asked;
         Ok(self.asked.is_some())
+    }
+
+    /// Returns whether the call may return what `recover` has just found. If that belongs to another
+    /// request, this returns `false`, and the next `needs_recovery` fails.
+    pub fn accept_found(&mut self) -> bool {
+        let (Subject::Attempt(attempt), Some(question)) = (&self.subject, &mut self.asked) else {
+            return true;
+        };
+
+        // Any other mark was compared with the call before `recover` was asked.
+        if question.earlier.mark.is_checked {
+            question.refusal = settle_for(attempt, &question.earlier).err();
+        }
+        question.refusal.is_none()
     }
 
     /// Records that the body starts now.
@@ -363,7 +383,7 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Quest
 
     let left = if earlier.mark.is_checked {
         // `settle` has passed. The attempt is believed to have had no effect, so a call with other
-        // parameters may go on, too.
+        // parameters may go on, too. `accept_found` refuses it if that belief turns out wrong.
         Duration::ZERO
     } else {
         earlier.until_over_for(settle_for(attempt, &earlier)?)
@@ -373,7 +393,12 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Quest
     attempt
         .lease
         .set_doubt(earlier.mark.doubt(attempt.lease.key(), earlier.expires));
-    Ok(Box::new(Question { earlier, left, at }))
+    Ok(Box::new(Question {
+        earlier,
+        left,
+        at,
+        refusal: None,
+    }))
 }
 
 /// Returns the call's `settle`. Fails if the call can't end the doubt that `earlier` stands for.
@@ -410,7 +435,9 @@ fn settle_for(attempt: &MarkedAttempt, earlier: &DatedMark) -> Result<Duration, 
 /// passed.
 async fn pause(
     attempt: &MarkedAttempt,
-    Question { earlier, left, at }: &Question,
+    Question {
+        earlier, left, at, ..
+    }: &Question,
 ) -> Result<(), LockError> {
     let now = Time::now();
     let settled = at.saturating_add(*left);

@@ -20,6 +20,10 @@ pub(super) const MARK: &str = "order%distlock.mark";
 pub(super) const TTL: Duration = Duration::from_secs(3);
 pub(super) const SETTLE: Duration = Duration::from_secs(1);
 
+/// The amount of an ordinary payment, and that of another request for the same order.
+const CENTS: u32 = 500;
+const OTHER_CENTS: u32 = 9_000;
+
 /// A time that outlasts each retry in the background, each lock and each cleared mark.
 const QUIET: Duration = Duration::from_secs(120);
 
@@ -163,6 +167,19 @@ impl World {
 
     /// Makes a payment. Returns its receipt, or `None` after an error of its body.
     pub(super) async fn pay(&self, payer: Payer, body: Body) -> Checked<Option<u32>> {
+        Self::receipt(self.call(payer, body, CENTS).await)
+    }
+
+    /// Pays another amount for the order. Returns its receipt, or `None` if it is refused as another
+    /// request.
+    pub(super) async fn pay_other_amount(&self) -> Checked<Option<u32>> {
+        match self.call(Payer::Recovers, Body::Charges, OTHER_CENTS).await {
+            Err(PayError::Lock(LockError::DifferentRequest { .. })) => Ok(None),
+            paid => Self::receipt(paid),
+        }
+    }
+
+    async fn call(&self, payer: Payer, body: Body, cents: u32) -> Result<u32, PayError> {
         let paid = self.in_process(async |locks| {
             // Each renewal multiplies the cases, so a slow body gets only a few.
             let ttl = if body == Body::ChargesSlowly {
@@ -178,6 +195,7 @@ impl World {
             };
             let mut request = request
                 .idempotent(Duration::from_secs(86_400))
+                .fingerprint(&cents)
                 .at_most_once()
                 .definite(|error| matches!(error, PayError::Declined));
             if matches!(payer, Payer::Recovers) {
@@ -185,8 +203,11 @@ impl World {
             }
             request.run(self.run_body(body)).await
         });
+        paid.await
+    }
 
-        match paid.await {
+    fn receipt(paid: Result<u32, PayError>) -> Checked<Option<u32>> {
+        match paid {
             Ok(receipt) => Ok(Some(receipt)),
             Err(PayError::Declined | PayError::Timeout) => Ok(None),
             Err(PayError::Lock(LockError::InDoubt { .. })) => {

@@ -160,3 +160,32 @@ mod texts {
         }
     }
 }
+
+#[once(key = "order:<order>", skip(locks, provider), recover = provider.find(order), settle = "20s", manager = locks)]
+async fn pay_amount(
+    locks: &LockManager,
+    provider: &Provider,
+    order: u64,
+    cents: u64,
+) -> Result<String, LockError> {
+    provider.charge(order).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_missed_charge_pays_for_no_other_amount() {
+    let (locks, provider) = (start().await.1, Provider::default());
+    let pay = |cents| pay_amount(&locks, &provider, 4, cents);
+    pay(500).await.unwrap_err();
+    sleep(60 * SECOND).await;
+
+    let doubt = locks.doubt("order:4").await.unwrap().unwrap();
+    let missed = locks.recover(&doubt, provider.find(5)).await.unwrap();
+    assert_eq!(missed, distlock::Recovery::NotDone);
+
+    let refusal = pay(9_000).await.unwrap_err();
+    assert!(matches!(refusal, LockError::DifferentRequest { .. }));
+    assert!(refusal.to_string().contains("`cents`"), "{refusal}");
+
+    assert_eq!(pay(500).await.unwrap(), "receipt of 4");
+    assert_eq!(provider.charges("4"), 1);
+}
