@@ -91,6 +91,9 @@ pub(crate) struct Engine {
     /// Whether `stop_job` has stopped a job, so that a new schedule may come without a deployment.
     #[cfg(feature = "idempotent")]
     pub(crate) has_stopped_a_job: AtomicBool,
+    /// The functions of this lock manager's jobs, and those of other programs that it has warned of.
+    #[cfg(feature = "idempotent")]
+    pub(crate) known_job_functions: crate::base::sync::Mutex<std::collections::BTreeSet<String>>,
     /// A wait group: each task of `spawn_job` holds a receiver until its first poll has ended.
     #[cfg(feature = "idempotent")]
     pub(crate) starting_jobs: tokio::sync::watch::Sender<()>,
@@ -140,6 +143,8 @@ impl Engine {
             blocking_thread: OnceLock::new(),
             #[cfg(feature = "idempotent")]
             has_stopped_a_job: AtomicBool::new(false),
+            #[cfg(feature = "idempotent")]
+            known_job_functions: crate::base::sync::Mutex::default(),
             #[cfg(feature = "idempotent")]
             starting_jobs: tokio::sync::watch::Sender::new(()),
             is_closing: AtomicBool::new(false),

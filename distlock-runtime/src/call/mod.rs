@@ -58,11 +58,11 @@ pub(crate) use self::run::lifecycle::{LeaseCell, Lifecycle, Prepared, lifecycle,
 pub use self::run::started::Started;
 pub(crate) use self::run::started::Tracked;
 pub(crate) use self::run::{finishers, run};
-#[cfg(feature = "idempotent")]
-pub(crate) use self::saved::member;
 #[cfg(all(feature = "postgres", feature = "idempotent"))]
 pub(crate) use self::saved::write as saved_text;
 #[cfg(feature = "idempotent")]
 pub use self::saved::{Argument, Plain, Returned, Savable};
+#[cfg(feature = "idempotent")]
+pub(crate) use self::saved::{member, source_path};
 #[cfg(feature = "idempotent")]
 pub(crate) use self::values::{Purpose, Retry, Swap};

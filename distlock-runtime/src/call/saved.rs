@@ -24,6 +24,7 @@ pub(super) use self::format::{
     Difference, SavedCall, identity_members, to_json, tombstone, why_unreadable,
 };
 pub(super) use self::function::is_same_source;
+pub(crate) use self::function::source_path;
 pub use self::parameters::Argument;
 use super::outcome::Saving;
 use crate::request::ResultType;

@@ -82,6 +82,20 @@ impl JobLog {
             key = self.key, advice, "{problem}");
     }
 
+    /// Warns that the function `other` of another program has the job's key, too.
+    pub(crate) fn shared_key(&self, own: &str, other: &str) {
+        let problem = format!(
+            "`{}` and `{}` of another program have the same job key, so they take each other's runs",
+            OneLine(own),
+            OneLine(other)
+        );
+        self.advise(
+            &problem,
+            "give each service its own `prefix`, or each job its own key; if this is one job that \
+             you have moved or renamed, the warning ends with the deployment",
+        );
+    }
+
     pub(crate) fn clock_was_set_back(&self, seconds: u64) {
         let problem = format!(
             "the clock was set back by {seconds} s or more, and the job goes on from the new time"

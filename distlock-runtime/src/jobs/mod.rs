@@ -65,7 +65,7 @@ use self::time::{Millis, Seconds};
 use self::triggers::{Announcements, Subscription};
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
-use crate::call::Purpose;
+use crate::call::{Purpose, source_path};
 use crate::events::{self, HAS_METRICS, JobLog, LoggedRun};
 use crate::manager::scope;
 use crate::request::Identity;
@@ -112,7 +112,7 @@ impl LockRequest {
     /// an interruption.
     ///
     /// With `lock_all`, the first key names the job, and its runs hold all keys. If two jobs have
-    /// one key, only one runs at a due time of both, and a process that has both warns. Between due
+    /// one key, only one runs at a due time of both, and distlock warns. Between due
     /// times, the jobs of a lock manager share one request a second, to learn of triggers. The builder's
     /// [`trigger_poll`](crate::LockManagerBuilder::trigger_poll) changes that. If more jobs are due
     /// than a replica can start, they take turns, and the rest is skipped.
@@ -226,6 +226,8 @@ struct Job {
     log: JobLog,
     /// The function that the span of each run names.
     traced_as: &'static str,
+    /// The same function as the job's state names it.
+    function: String,
 }
 
 impl Job {
@@ -264,6 +266,7 @@ impl Job {
             listed: Mutex::default(),
             log: JobLog::new(options.job(), &name, locks.engine.shown_keys),
             traced_as,
+            function: source_path(traced_as),
             locks,
             name,
             keys,
@@ -318,6 +321,8 @@ impl Job {
     ) -> Result<T, LockError> {
         let _in_flight = self.stop.begin_change();
         let change = |state: &mut State| {
+            self.warn_of_other_program(state);
+
             let start_within = state.start_within;
             let output = change(state)?;
             if self.stop.is_stopped() {

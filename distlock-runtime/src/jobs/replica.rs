@@ -137,6 +137,7 @@ impl Job {
             }
 
             state.register(&self.schedule, start, era(), trigger_poll);
+            state.function = Some(self.function.clone());
             let missed = state.missed_due_time(&self.schedule, start);
             Ok((missed, state.started, state.next_in_line().is_some()))
         };

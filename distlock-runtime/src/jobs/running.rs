@@ -1,5 +1,5 @@
 //! The registry of the jobs in this process. `stop_job` finds a job here, and a job that starts is
-//! checked against the others.
+//! checked against the others. Only a job's state shows that another program has the same key.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -9,6 +9,7 @@ use std::sync::{Arc, LazyLock};
 use tokio::task::JoinHandle;
 
 use super::Job;
+use super::state::State;
 use super::status::PATIENCE;
 use super::stop::StopSignal;
 use crate::base::clock::Time;
@@ -143,6 +144,28 @@ impl LockManager {
     }
 }
 
+impl Job {
+    /// Warns if the job's `state` names a function that this lock manager has never scheduled. Each
+    /// such function gets one warning, however many keys it shares.
+    ///
+    /// Each start overwrites the function in the state, so a moved one is soon forgotten.
+    pub(super) fn warn_of_other_program(&self, state: &State) {
+        let Some(other) = &state.function else {
+            return;
+        };
+        // The key of a removed job is free for another program.
+        if *other == self.function || !state.is_job() {
+            return;
+        }
+
+        let known = &self.locks.engine.known_job_functions;
+        let is_new = known.lock().insert(other.clone());
+        if is_new {
+            self.log.shared_key(&self.function, other);
+        }
+    }
+}
+
 /// Keeps a job in the registry until this is dropped.
 pub(super) struct RunningGuard<'a>(&'a Job);
 
@@ -162,6 +185,9 @@ impl RunningGuard<'_> {
             stop: job.stop.clone(),
         });
         drop(running);
+
+        let known = &job.locks.engine.known_job_functions;
+        known.lock().insert(job.function.clone());
 
         if has_duplicate {
             job.log.advise(

@@ -57,6 +57,7 @@ impl Job {
         }
 
         state.start(&self.schedule, run.clone(), now.seconds());
+        state.function = Some(self.function.clone());
         Decision::Start
     }
 

@@ -50,6 +50,9 @@ pub(super) struct State {
     /// The schedule of the replica that has last started. Older versions don't write it. It is
     /// empty from the job's removal until a replica starts with the job again.
     deployed: String,
+    /// The function of the replica that has last started, or has last begun a run. Older versions leave
+    /// it as it is.
+    pub(super) function: Option<String>,
     /// The `start_within` of `schedule`.
     pub(super) start_within: Option<Duration>,
     /// How often the replica that has last started polls for triggers. `None` if it doesn't.

@@ -33,7 +33,7 @@ pub use self::parameter::{InFingerprint, Parameter, Unserializable};
 #[cfg(feature = "idempotent")]
 pub use self::scheduled::{
     JobArgument, JobError, JobFunctions, JobOutput, JobResult, Owned, every, job_functions,
-    job_or_else, schedule,
+    job_or_else, name_job, schedule,
 };
 pub use self::warnings::*;
 #[cfg(feature = "idempotent")]

@@ -162,6 +162,12 @@ pub fn every(period: Duration) -> Result<Schedule, LockError> {
     Ok(Schedule::every(period))
 }
 
+/// Names the function of a job. The command `distlock` passes its program, because all its jobs
+/// have the same closure.
+pub fn name_job(request: LockRequest, function: &'static str) -> LockRequest {
+    request.with(|options| options.in_job(function))
+}
+
 /// Runs the body at each due time.
 pub async fn schedule<F: Future, G>(
     call: Call,

@@ -78,7 +78,12 @@ fn without_ownership(path: &str) -> String {
 
 /// Returns whether two paths are the same function, perhaps with other generic arguments.
 pub(crate) fn is_same_source(one: &str, other: &str) -> bool {
-    one == other || without_arguments(&normalize(one)) == without_arguments(&normalize(other))
+    one == other || source_path(one) == source_path(other)
+}
+
+/// Returns a function's path without its generic arguments, in a form that no compiler changes.
+pub(crate) fn source_path(path: &str) -> String {
+    without_arguments(&normalize(path))
 }
 
 /// Removes the generic arguments from a path. The brackets of `<Shop as Pay>::pay` follow no name,

@@ -49,6 +49,7 @@ impl Format for State {
         let mut state = State {
             schedules: current.into_iter().chain(known).collect(),
             deployed: take("deployed").as_str().unwrap_or_default().to_owned(),
+            function: take("function").as_str().map(str::to_owned),
             schedule,
             start_within: take("start_within").as_u64().map(Duration::from_secs),
             trigger_poll: Some(trigger_poll.unwrap_or(TRIGGER_POLL)).filter(|it| !it.is_zero()),
@@ -84,6 +85,7 @@ impl Format for State {
         member(object, "schedules", Some(Schedules(self)));
         let deployed = Some(&self.deployed).filter(|text| !text.is_empty());
         member(object, "deployed", deployed);
+        member(object, "function", self.function.as_ref());
 
         member(
             object,

@@ -1,0 +1,118 @@
+//! The warning about two programs that have the same job key, on virtual time.
+
+use tokio::time::sleep;
+
+use super::*;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+#[scheduled(key = key, every = "1m")]
+async fn clean_invoices(key: &'static str) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[scheduled(key = key, every = "1m")]
+async fn clean_carts(key: &'static str) -> Result<(), LockError> {
+    Ok(())
+}
+
+/// Returns the lock managers of some processes that share a store.
+fn processes<const N: usize>() -> [LockManager; N] {
+    events::listen();
+    follow_tokio_clock(UNIX_EPOCH + 500_000 * HOUR + Duration::from_secs(30));
+
+    let store = TestStore::new();
+    [(); N].map(|()| {
+        LockManager::builder()
+            .store(store.clone())
+            .build_lazy()
+            .unwrap()
+    })
+}
+
+/// Lets the jobs run for an hour, and returns all warnings about `key`.
+async fn warnings(key: &str) -> Vec<String> {
+    sleep(HOUR).await;
+    events::seen_with(Level::WARN, key)
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_program_warns_once_and_goes_on() {
+    let [billing, shop] = processes();
+    let jobs = ["shared-job:1", "shared-job:2"].map(|key| {
+        [
+            billing.spawn_job(clean_invoices(key)),
+            shop.spawn_job(clean_carts(key)),
+        ]
+    });
+
+    let warnings = warnings("shared-job:").await;
+    assert_eq!(warnings.len(), 2, "{warnings:#?}");
+    for expected in ["clean_invoices", "clean_carts", "`prefix`"] {
+        assert!(
+            warnings.iter().all(|text| text.contains(expected)),
+            "{warnings:#?}"
+        );
+    }
+    assert!(jobs.iter().flatten().all(|job| !job.is_finished()));
+}
+
+/// The second program has started last, but the first one has run since.
+#[tokio::test(start_paused = true)]
+async fn a_restarted_program_warns_again() {
+    let [billing, shop, restarted] = processes();
+    billing.spawn_job(clean_invoices("restarted-job"));
+    shop.spawn_job(clean_carts("restarted-job"));
+    sleep(HOUR).await;
+    shop.shutdown(HOUR).await;
+    assert_eq!(warnings("restarted-job").await.len(), 2);
+
+    restarted.spawn_job(clean_carts("restarted-job"));
+    assert_eq!(warnings("restarted-job").await.len(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replicas_are_quiet_whatever_their_type_arguments() {
+    fn start<T: 'static>(locks: &LockManager) {
+        let work = |_| async { Ok::<_, LockError>(()) };
+        locks.spawn_job(
+            locks
+                .lock("replicated-job")
+                .schedule(Schedule::every(HOUR / 60), work),
+        );
+    }
+
+    let [first, second, third] = processes();
+    start::<u8>(&first);
+    start::<u8>(&second);
+    start::<String>(&third);
+    assert_eq!(warnings("replicated-job").await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_moved_function_warns_in_one_deployment() {
+    let [old, new, later] = processes();
+    old.spawn_job(clean_invoices("moved-job"));
+    sleep(HOUR).await;
+    old.shutdown(HOUR).await;
+
+    new.spawn_job(clean_carts("moved-job"));
+    later.spawn_job(clean_carts("moved-job"));
+    assert_eq!(warnings("moved-job").await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopped_or_removed_job_passes_its_key_on_quietly() {
+    let [billing, shop] = processes();
+    billing.spawn_job(clean_carts("replaced-job"));
+    sleep(HOUR).await;
+
+    billing.stop_job("replaced-job").await;
+    billing.spawn_job(clean_invoices("replaced-job"));
+    sleep(HOUR).await;
+
+    billing.stop_job("replaced-job").await;
+    billing.forget("replaced-job").await.unwrap();
+    shop.spawn_job(clean_carts("replaced-job"));
+    assert_eq!(warnings("replaced-job").await, [""; 0]);
+}
