@@ -14,3 +14,4 @@ mod batches;
 #[cfg(feature = "redis")]
 mod fleet;
 mod clock_steps;
+mod custom_backend;

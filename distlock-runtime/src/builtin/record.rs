@@ -78,12 +78,14 @@
 //   the same rules under a mutex.
 // - `format` converts a record to and from text.
 // - `backend` has the trait of the key-value store, which knows nothing of locks.
+// - `order` runs the steps of a key one after the other.
 // - `step` is the read-modify-write loop.
 // - `store` implements `Store` with steps, and deletes expired records.
 
 pub(super) mod rules;
 pub(super) mod format;
 pub(super) mod backend;
+mod order;
 mod step;
 #[cfg(test)]
 mod tests;

@@ -14,6 +14,13 @@
 //! So usually one batch is in flight while the next one fills, and a lone request waits for no
 //! timer. Further batches overlap only if there is a backlog, or if a connection is slow or dead.
 //!
+//! # Silent connections
+//!
+//! A batch on a silent connection keeps its slot, so a few of them would stall the batcher. Closing
+//! connections after a short timeout would flood a slow server with logins instead. So an overdue
+//! batch has the pool try a new connection. If that one logs in and reads before the batch has its
+//! reply, the batch is given up, and the idle connections are closed, too.
+//!
 //! # Invariants
 //!
 //! - All members of a batch get the same reply or error. Each caller picks its own part from the
@@ -24,13 +31,13 @@
 //! - A connection returns to the pool only after a successful reply. Otherwise it is closed, which
 //!   rolls back an open transaction.
 //! - Only a repeatable batch is ever resent, and only if a reused connection turns out to be
-//!   closed.
+//!   closed or silent.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::{Either, join, select};
+use futures_util::future::{Either, select};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
@@ -39,7 +46,7 @@ use super::errors::explain;
 use super::pool::Pool;
 use super::sql::{self, Compose, Request};
 use crate::base::clock::Time;
-use crate::base::erased::sort_by;
+use crate::base::erased::{boxed, sort_by};
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::store::StoreError;
@@ -47,6 +54,9 @@ use crate::store::StoreError;
 /// How long the next batch waits for the one in flight. It then takes another connection, so a dead
 /// connection or a slow link delays it no further.
 const STALL_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The shortest time without a reply after which a batch is overdue.
+const MIN_OVERDUE: Duration = Duration::from_millis(500);
 
 /// The limit on one batcher's batches in flight.
 pub(super) const MAX_IN_FLIGHT: u32 = 4;
@@ -71,8 +81,12 @@ pub(super) struct BatchReply {
 pub(super) enum Kind {
     /// A batch may be sent twice.
     Repeatable,
+    /// Like `Repeatable`, for quick reads. An overdue batch may be resent while its callers wait.
+    Read,
     /// A batch is sent at most once.
     Write,
+    /// Like `Write`, but a batch is overdue before the command timeout, because a lease can't wait.
+    Renewal,
     /// Like `Write`, and a lone request may go as a prepared statement.
     PreparedWrite,
 }
@@ -155,7 +169,7 @@ impl Worker {
             }
 
             // During an outage, each batch of cancelled requests would cost an attempt to connect.
-            if batch.iter().all(|queued| queued.reply.is_closed()) {
+            if !has_callers(&batch) {
                 continue;
             }
 
@@ -206,11 +220,15 @@ impl Worker {
         batch: &mut Vec<Queued>,
         is_busy: bool,
     ) -> Result<BatchReply> {
+        // A read is resent for its silence only once, since a large reply may simply take long.
+        let mut may_resend_overdue = self.kind == Kind::Read;
+
         loop {
             let mut connection = next?;
             // The server may have closed a reused connection while it was idle. A new connection
             // gets no retry, which ends this loop.
-            let may_repeat = connection.was_idle && self.kind == Kind::Repeatable;
+            let may_repeat =
+                connection.was_idle && matches!(self.kind, Kind::Repeatable | Kind::Read);
 
             batch.retain(|request| !request.reply.is_closed());
             if batch.is_empty() {
@@ -229,14 +247,20 @@ impl Worker {
                 }
             };
 
-            // A batch has no timeout of its own. It is abandoned once all its callers are gone and
-            // `connect_timeout` has passed.
-            let given_up = join(all_gone, sleep(self.pool.address().target.connect_timeout));
+            let given_up = self.until_given_up(sent, all_gone, may_resend_overdue);
             let asked = self.ask(&mut connection, &requests, is_busy);
             let reply = match select(pin!(asked), pin!(given_up)).await {
                 Either::Left((reply, _)) => Some(reply),
                 Either::Right(_) => None,
             };
+
+            if reply.is_none() && may_resend_overdue && has_callers(batch) {
+                may_resend_overdue = false;
+                drop(connection);
+                self.pool.clear();
+                next = self.pool.get().await;
+                continue;
+            }
 
             let server = &connection.server;
             let result = match reply {
@@ -262,6 +286,45 @@ impl Worker {
         }
     }
 
+    /// Returns when a batch should no longer wait for its reply. A batch has no timeout of its own,
+    /// so unless it `may_resend`, it waits at least until its callers are `all_gone`.
+    async fn until_given_up(
+        &self,
+        sent: Time,
+        all_gone: impl Future<Output = ()>,
+        may_resend: bool,
+    ) {
+        let target = &self.pool.address().target;
+        let until_age = |age| sleep(sent.saturating_add(age).remaining());
+        let overtaken = || async {
+            until_age(self.overdue_after()).await;
+            boxed(self.pool.until_new_connection_works(sent)).await;
+        };
+
+        let abandoned = async {
+            all_gone.await;
+            select(pin!(until_age(target.connect_timeout)), pin!(overtaken())).await;
+        };
+
+        if may_resend {
+            select(pin!(abandoned), pin!(overtaken())).await;
+        } else {
+            abandoned.await;
+        }
+    }
+
+    /// Returns the time without a reply after which a batch's connection may be silent.
+    fn overdue_after(&self) -> Duration {
+        let unusual = MIN_OVERDUE.max(2 * *self.round_trip.lock());
+        match self.kind {
+            Kind::Read | Kind::Renewal => unusual,
+            // The callers may only have been impatient with a slow commit.
+            Kind::Repeatable | Kind::Write | Kind::PreparedWrite => {
+                unusual.max(self.pool.address().target.command_timeout)
+            }
+        }
+    }
+
     /// Sends the requests as a prepared statement if possible, and otherwise as text.
     async fn ask(
         &self,
@@ -282,6 +345,10 @@ impl Worker {
         let sql = (self.compose)(&self.prefix, requests, is_busy);
         connection.query(sql).await
     }
+}
+
+fn has_callers(batch: &[Queued]) -> bool {
+    batch.iter().any(|queued| !queued.reply.is_closed())
 }
 
 #[cfg(test)]

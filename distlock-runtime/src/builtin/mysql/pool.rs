@@ -9,6 +9,7 @@ use std::sync::{Arc, Once, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, select};
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
@@ -16,6 +17,7 @@ use super::connection::Connection;
 use super::errors::is_refusal;
 use super::servers::Servers;
 use super::url::Address;
+use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::base::task;
 use crate::builtin::Result;
@@ -40,6 +42,9 @@ const MAX_CONNECTING: usize = 8;
 /// The backoff after a refused login.
 const LOGIN_PAUSE: Duration = Duration::from_secs(1);
 
+/// Tests a new connection. It reads the table, so that it waits for a table lock as a batch does.
+const TRIAL_READ: &str = "SELECT 1 FROM distlock_records LIMIT 1";
+
 pub(super) struct Pool {
     pub(super) servers: Servers,
     /// The idle connections, each with the time of its return.
@@ -59,6 +64,8 @@ pub(super) struct Pool {
     is_closed: AtomicBool,
     /// The last refused login, which callers get during the backoff.
     refusal: Mutex<Option<(StoreError, Instant)>>,
+    /// When the last successful trial of a new connection has begun. It is locked during a trial.
+    last_trial: Arc<tokio::sync::Mutex<Option<Time>>>,
 }
 
 impl Pool {
@@ -73,6 +80,7 @@ impl Pool {
             has_logged_in: Once::new(),
             is_closed: AtomicBool::new(false),
             refusal: Mutex::default(),
+            last_trial: Arc::default(),
         }
     }
 
@@ -120,12 +128,6 @@ impl Pool {
             return Ok(());
         }
 
-        if let Some((error, time)) = &*self.refusal.lock()
-            && time.elapsed() < LOGIN_PAUSE
-        {
-            return Err(error.clone());
-        }
-
         let Ok(permit) = self.capacity.clone().try_acquire_owned() else {
             // The pool is full only while a login for an earlier caller is in progress. The caller
             // gets that connection, or tries again after the login has failed.
@@ -133,14 +135,7 @@ impl Pool {
             return Ok(());
         };
 
-        let connected = self.servers.connect().await;
-        if let Err(error) = &connected
-            && is_refusal(error)
-        {
-            *self.refusal.lock() = Some((error.clone(), Instant::now()));
-        }
-
-        let mut connection = connected?;
+        let mut connection = self.log_in().await?;
         connection.permit = Some(permit);
         self.put(connection);
 
@@ -149,6 +144,69 @@ impl Pool {
             task::spawn(Pool::maintain(Arc::downgrade(&self)));
         });
         Ok(())
+    }
+
+    /// Opens a connection, unless the server has just refused one.
+    async fn log_in(&self) -> Result<Connection> {
+        if let Some((error, time)) = &*self.refusal.lock()
+            && time.elapsed() < LOGIN_PAUSE
+        {
+            return Err(error.clone());
+        }
+
+        let connected = self.servers.connect().await;
+        if let Err(error) = &connected
+            && is_refusal(error)
+        {
+            *self.refusal.lock() = Some((error.clone(), Instant::now()));
+        }
+        connected
+    }
+
+    /// Returns once a connection that was opened after `since` has answered a read. Concurrent
+    /// callers share one trial.
+    pub(super) async fn until_new_connection_works(self: &Arc<Self>, since: Time) {
+        loop {
+            let mut last_trial = self.last_trial.clone().lock_owned().await;
+            if last_trial.is_some_and(|began| began > since) {
+                return;
+            }
+
+            // A task finishes the login even if this caller is cancelled, because a server blocks a
+            // host after too many aborted handshakes.
+            let pool = self.clone();
+            let trial = task::spawn_with_output(&Handle::current(), async move {
+                let began = Time::now();
+                if pool.try_new_connection().await {
+                    *last_trial = Some(began);
+                } else {
+                    sleep(LOGIN_PAUSE).await;
+                }
+            });
+
+            // The driver has panicked, so the task has made no pause.
+            if trial.await.is_err() {
+                sleep(LOGIN_PAUSE).await;
+            }
+        }
+    }
+
+    /// Returns whether a new connection answers a read. It needs no permit, because silent
+    /// connections may have them all.
+    async fn try_new_connection(&self) -> bool {
+        let Ok(mut connection) = self.log_in().await else {
+            return false;
+        };
+
+        let time = self.address().target.connect_timeout;
+        let read = timeout(time, connection.query(TRIAL_READ.to_owned())).await;
+        let works = matches!(read, Ok(Ok(_)));
+
+        if works && let Ok(permit) = self.capacity.clone().try_acquire_owned() {
+            connection.permit = Some(permit);
+            self.put(connection);
+        }
+        works
     }
 
     /// Pops an idle connection that is still usable.

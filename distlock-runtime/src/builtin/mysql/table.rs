@@ -67,10 +67,10 @@ impl Table {
             Batcher::new(&pool, &prefix, max_len, reserved, kind, compose)
         };
         Table {
-            reads: batcher(256, 1, Kind::Repeatable, sql::read),
+            reads: batcher(256, 1, Kind::Read, sql::read),
             inserts: batcher(32, 1, Kind::PreparedWrite, sql::insert),
             // A renewal must never wait for a row lock, since other renewals may follow it.
-            renewals: batcher(32, MAX_IN_FLIGHT, Kind::Write, sql::change),
+            renewals: batcher(32, MAX_IN_FLIGHT, Kind::Renewal, sql::change),
             changes: batcher(32, 1, Kind::PreparedWrite, sql::change),
             long: batcher(1, 1, Kind::Write, verbatim),
             other: batcher(1, 1, Kind::Repeatable, verbatim),

@@ -12,8 +12,11 @@ pub(crate) type Page<C> = (Vec<String>, Option<C>);
 /// microseconds since 1970 by that clock.
 ///
 /// The methods run on the store's own Tokio runtime, which they must not block. Their futures are
-/// dropped at the timeout. In one process, the requests for one key come one after the other. The
-/// backend's `Debug` text appears in errors, so it must show no secret.
+/// dropped at the timeout, or earlier if a request without a reply holds up a renewal or a release.
+/// Don't reuse a connection that still owes such a reply, because it may be dead.
+///
+/// In one process, the requests for one key come one after the other. The backend's `Debug` text
+/// appears in errors, so it must show no secret.
 pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Identifies one write of a key. A version must not repeat, even if the key was deleted in
     /// between.

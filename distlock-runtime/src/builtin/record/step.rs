@@ -1,6 +1,6 @@
 //! The read-modify-write loop (a *step*) that applies a rule to the records of one or more keys.
 //!
-//! 1. Lock the in-process mutex of each key, in key order.
+//! 1. Lock the in-process mutex of each key, in key order (see `order`).
 //! 2. If there is one key and the backend can guess its record from a cache, apply the rule to the
 //!    guess and try the compare-and-swap (CAS) at once. A free key then takes one round trip.
 //! 3. Read the records, and remove their expired entries.
@@ -31,9 +31,10 @@ use tokio::time::{Instant, sleep};
 
 use super::backend::{Backend, Change, Found, damaged};
 use super::format;
+use super::order::{KeyMutexes, Request};
 use super::rules::{Now, Record};
 use crate::base::clock::Time;
-use crate::base::erased::{boxed, join_all, sort_by, sort_by_key};
+use crate::base::erased::{boxed, join_all, sort_by_key};
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::builtin::leases::Leases;
@@ -71,9 +72,6 @@ pub(super) type Rule = dyn Fn(&mut [Record], &[Lock<'_>], Now) -> Output + Send 
 /// The value that a [`Rule`] returns to its caller.
 pub(super) type Output = Box<dyn Any + Send>;
 
-/// The mutexes of the keys that have a running or waiting step.
-type KeyMutexes = Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>;
-
 /// Runs steps on a backend.
 pub(super) struct Steps<B> {
     pub(super) backend: B,
@@ -99,7 +97,7 @@ impl<B: Backend> Steps<B> {
             sweeping: Sweeping::default(),
             leases: Leases::default(),
             last_use: Mutex::default(),
-            mutexes: Mutex::default(),
+            mutexes: KeyMutexes::default(),
             unanswered: Mutex::default(),
         }
     }
@@ -112,38 +110,19 @@ impl<B: Backend> Steps<B> {
             .is_some_and(|until| Time::now() < *until)
     }
 
-    /// Returns the mutex of a key, unlocked. Creates the mutex if the key has none.
-    fn key_mutex<'a>(&'a self, key: &'a str) -> KeyMutex<'a> {
-        let all = &self.mutexes;
-        let mutex = all.lock().entry(key.to_owned()).or_default().clone();
-        KeyMutex {
-            mutex,
-            _cleanup: RemoveUnused { all, key },
-        }
-    }
-
     /// Runs one step, and returns the output of `rule`. `rule` gets the records in the order of
-    /// `locks`, and is called again after each conflict until `deadline`.
+    /// the request's locks, and is called again after each conflict until `deadline`.
     ///
-    /// `is_gone` tells whether the caller was cancelled. The step then stops, unless it has already
-    /// written.
+    /// If the caller is gone, the step makes no further try, unless it has already written.
     pub(super) async fn run(
         &self,
-        locks: &[Lock<'_>],
+        request: &Arc<Request>,
         deadline: Instant,
-        is_gone: impl Fn() -> bool,
         rule: &Rule,
     ) -> Result<Output> {
-        let mut keys: Vec<_> = locks.iter().map(|lock| lock.key).collect();
-        // One order for all steps, so that two of them never deadlock.
-        sort_by(&mut keys, Ord::cmp);
-        let entries: Vec<_> = keys.iter().map(|key| self.key_mutex(key)).collect();
-        let mut guards = Vec::new();
-        for entry in &entries {
-            guards.push(entry.mutex.lock().await);
-        }
-
-        self.run_exclusively(locks, deadline, is_gone, rule).await
+        let locks: Vec<_> = request.locks().collect();
+        let step = self.run_exclusively(&locks, deadline, || request.is_caller_gone(), rule);
+        self.mutexes.run(request, boxed(step)).await
     }
 
     /// Does the work of [`run`](Self::run). The caller holds the mutexes of all keys.
@@ -393,7 +372,7 @@ impl<B: Backend> Steps<B> {
             self.sweeping.count_writes(1);
         }
 
-        // A guard, because this future is dropped at the timeout.
+        // A guard, because this future is dropped at the timeout, or if the step is cancelled.
         let mut guard = UnansweredGuard(Some(&self.unanswered), lock.token);
         let written = self.backend.put_if(lock.key, old, change).await;
         if !written.as_ref().is_err_and(StoreError::is_unanswered) {
@@ -495,30 +474,6 @@ impl Drop for UnansweredGuard<'_> {
                 unanswered.retain(|_, until| *until > now);
             }
             unanswered.insert(self.1.to_owned(), now.saturating_add(MAX_WRITE_DELAY));
-        }
-    }
-}
-
-/// A handle to the FIFO mutex of a key. Dropping the last handle removes the mutex from the map.
-struct KeyMutex<'a> {
-    mutex: Arc<tokio::sync::Mutex<()>>,
-    /// Dropped after `mutex`.
-    _cleanup: RemoveUnused<'a>,
-}
-
-/// Removes the mutex of a key when dropped, unless a step has a handle to it.
-struct RemoveUnused<'a> {
-    all: &'a KeyMutexes,
-    key: &'a str,
-}
-
-impl Drop for RemoveUnused<'_> {
-    fn drop(&mut self) {
-        // A step clones a mutex only while it has locked the map.
-        let mut all = self.all.lock();
-        let is_unused = |mutex| Arc::strong_count(mutex) == 1;
-        if all.get(self.key).is_some_and(is_unused) {
-            all.remove(self.key);
         }
     }
 }

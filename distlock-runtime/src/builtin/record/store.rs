@@ -1,9 +1,9 @@
 //! Implements [`Store`] for any [`Backend`].
 //!
 //! Each request is spawned as a task on a thread of the store, where it runs one step (see
-//! `step`). The task has its own timeout, and outlives a cancelled caller. In the background, a
-//! sweep deletes expired records, heartbeats keep the waiters in their queues, and pings keep a
-//! connection for the renewals.
+//! `step`). The task has its own timeout, and usually outlives a cancelled caller (see `order`). In
+//! the background, a sweep deletes expired records, heartbeats keep the waiters in their queues, and
+//! pings keep a connection for the renewals.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hasher};
@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use futures_util::future::join3;
 use futures_util::{FutureExt, TryFutureExt};
-use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 
 use super::backend::{Backend, Page, Search};
+use super::order::{CallerGuard, Purpose, Request};
 use super::rules::{self, Now, Record};
 use super::step::{Output, REVOKER, Rule, SWEEPER, Steps};
 use crate::base::erased::{boxed, join_all};
@@ -29,7 +29,7 @@ use crate::builtin::wait::pace::waiter_timeout;
 use crate::builtin::wait::waiters;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, MarkChange, OnWaitEvent,
-    OwnedLock, Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
+    Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
     WILL_QUEUE, concurrently, is_listed, paged, pages,
 };
 use crate::{FencingToken, LockError};
@@ -140,33 +140,45 @@ impl<B: Backend> RecordStore<B> {
     /// lock.
     async fn step<T: Send + 'static>(
         &self,
+        purpose: Purpose,
         locks: &[Lock<'_>],
         rule: impl Fn(&mut [Record], &[Lock<'_>], Now) -> T + Send + Sync + 'static,
     ) -> Result<T> {
         let rule: Box<Rule> =
             Box::new(move |records, locks, now| Box::new(rule(records, locks, now)));
-        match boxed(self.erased_step(locks, rule)).await?.downcast() {
+        match boxed(self.erased_step(purpose, locks, rule))
+            .await?
+            .downcast()
+        {
             Ok(output) => Ok(*output),
             Err(_) => Err(StoreError::permanent("a step has lost its output")),
         }
     }
 
-    async fn erased_step(&self, locks: &[Lock<'_>], rule: Box<Rule>) -> Result<Output> {
+    async fn erased_step(
+        &self,
+        purpose: Purpose,
+        locks: &[Lock<'_>],
+        rule: Box<Rule>,
+    ) -> Result<Output> {
         let (key, time) = locks
             .first()
             .map_or(("", LONG_TIMEOUT), |lock| (lock.key, self.timeout_of(lock)));
-        let locks: Vec<_> = locks.iter().map(OwnedLock::new).collect();
 
-        // Nothing is sent. The channel closes when this future is dropped, which tells the step
-        // that its caller is gone.
-        let (caller, _alive) = oneshot::channel::<()>();
+        // A backend on this machine has no connection that could go silent. If its disk is slow,
+        // cancelling a step gains nothing.
+        let purpose = if B::MAY_BLOCK {
+            Purpose::Other
+        } else {
+            purpose
+        };
+        let request = Request::new(locks, purpose, time);
+        let _caller = CallerGuard(request.clone());
+
         let steps = self.steps.clone();
         let step = async move {
-            let locks: Vec<_> = locks.iter().map(OwnedLock::get).collect();
             let deadline = Instant::now() + time.min(LONG_TIMEOUT);
-            steps
-                .run(&locks, deadline, || caller.is_closed(), &*rule)
-                .await
+            steps.run(&request, deadline, &*rule).await
         };
         let output = self.on_thread_of(key, time, boxed(step)).await;
         self.steps.record_use();
@@ -184,16 +196,26 @@ impl<B: Backend> RecordStore<B> {
         with_login.min(self.connect_timeout).max(lock.timeout)
     }
 
-    /// Like [`step`](Self::step), for one lock.
+    /// Like [`step_one_for`](Self::step_one_for), for a step that is no renewal and no release.
     async fn step_one<T: Send + 'static>(
         &self,
+        lock: Lock<'_>,
+        rule: impl Fn(&mut Record, &Lock<'_>, Now) -> T + Send + Sync + 'static,
+    ) -> Result<T> {
+        self.step_one_for(Purpose::Other, lock, rule).await
+    }
+
+    /// Like [`step`](Self::step), for one lock.
+    async fn step_one_for<T: Send + 'static>(
+        &self,
+        purpose: Purpose,
         lock: Lock<'_>,
         rule: impl Fn(&mut Record, &Lock<'_>, Now) -> T + Send + Sync + 'static,
     ) -> Result<T> {
         let first = move |records: &mut [Record], locks: &[Lock<'_>], now| {
             Some(rule(records.first_mut()?, locks.first()?, now))
         };
-        self.step(&[lock], first)
+        self.step(purpose, &[lock], first)
             .await?
             .ok_or_else(|| StoreError::permanent("a step has lost its record"))
     }
@@ -344,7 +366,7 @@ impl<B: Backend> Store for RecordStore<B> {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         self.is_disconnected.store(false, Ordering::Relaxed);
 
-        let step = self.step(locks, |records, locks, now| {
+        let step = self.step(Purpose::Other, locks, |records, locks, now| {
             let answer = rules::acquire(records, locks, now);
             if locks.len() > 1 && !matches!(answer, Acquired::Granted(_)) {
                 // Records are written one by one, so an earlier try of this step may have acquired
@@ -396,13 +418,19 @@ impl<B: Backend> Store for RecordStore<B> {
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
         concurrently(MAX_IN_FLIGHT, locks, answer, move |&lock| async move {
-            self.step_one(lock, Record::renew).await?
+            let purpose = match lock.save {
+                Some(_) => Purpose::Other,
+                None => Purpose::Renewal,
+            };
+            self.step_one_for(purpose, lock, Record::renew).await?
         })
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         concurrently(MAX_IN_FLIGHT, locks, answer, move |&lock| async move {
-            let held = self.step_one(lock, Record::release).await?;
+            let held = self
+                .step_one_for(Purpose::Release, lock, Record::release)
+                .await?;
 
             // A lock carries a mark only if the backend has `DELETES_MARKS`. A deletion within the
             // release ends the mark even if the process exits right after the call.

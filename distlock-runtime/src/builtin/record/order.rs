@@ -1,0 +1,203 @@
+//! Orders the steps of this process, with a FIFO mutex for each key.
+//!
+//! A step usually runs to its end even if its caller is gone. For example, the release of a
+//! cancelled acquisition has to wait for that acquisition's write, or it would find nothing to undo.
+//!
+//! But on a silent connection, a step would keep the mutex for its whole timeout. So these steps are
+//! cancelled:
+//!
+//! | The step | Is cancelled when |
+//! |---|---|
+//! | a renewal | its caller is gone, or the release of its lock has waited for half of its timeout |
+//! | any step whose caller is gone | a renewal has waited for a quarter of its timeout |
+//!
+//! The write of a cancelled step may still arrive, as after a timeout. It fails its compare-and-swap
+//! if a later step has written the record.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use tokio::sync::{MutexGuard, Notify};
+use tokio::time::timeout;
+
+use crate::base::erased::sort_by;
+use crate::base::sync::Mutex;
+use crate::builtin::Result;
+use crate::store::{Lock, OwnedLock, Reply, StoreError};
+
+/// The shortest time that a step waits before it cancels another, however short its timeout is.
+const MIN_PATIENCE: Duration = Duration::from_millis(50);
+
+/// What a step is for. This decides which steps it may cancel.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Extends a lease, and saves no result.
+    Renewal,
+    Release,
+    Other,
+}
+
+/// The state that a step shares with its caller, and with the steps that wait for it.
+pub(super) struct Request {
+    locks: Vec<OwnedLock>,
+    purpose: Purpose,
+    timeout: Duration,
+    is_caller_gone: AtomicBool,
+    cancelled: Notify,
+}
+
+impl Request {
+    pub(super) fn new(locks: &[Lock<'_>], purpose: Purpose, timeout: Duration) -> Arc<Request> {
+        Arc::new(Request {
+            locks: locks.iter().map(OwnedLock::new).collect(),
+            purpose,
+            timeout,
+            is_caller_gone: AtomicBool::new(false),
+            cancelled: Notify::new(),
+        })
+    }
+
+    pub(super) fn locks(&self) -> impl Iterator<Item = Lock<'_>> {
+        self.locks.iter().map(OwnedLock::get)
+    }
+
+    pub(super) fn is_caller_gone(&self) -> bool {
+        self.is_caller_gone.load(Ordering::Acquire)
+    }
+
+    /// Returns how long this step waits before it cancels another, or `None` if it never does.
+    fn patience(&self) -> Option<Duration> {
+        let patience = match self.purpose {
+            // The watchdog may give a renewal up after half of its timeout.
+            Purpose::Renewal => self.timeout / 4,
+            Purpose::Release => self.timeout / 2,
+            Purpose::Other => return None,
+        };
+        Some(patience.max(MIN_PATIENCE))
+    }
+
+    fn may_cancel(&self, running: &Request) -> bool {
+        match self.purpose {
+            Purpose::Renewal => running.is_caller_gone(),
+            Purpose::Release => {
+                running.purpose == Purpose::Renewal && running.token() == self.token()
+            }
+            Purpose::Other => false,
+        }
+    }
+
+    fn token(&self) -> Option<&str> {
+        self.locks().next().map(|lock| lock.token)
+    }
+}
+
+/// Tells a step that its caller is gone, when dropped.
+pub(super) struct CallerGuard(pub(super) Arc<Request>);
+
+impl Drop for CallerGuard {
+    fn drop(&mut self) {
+        let request = &self.0;
+        request.is_caller_gone.store(true, Ordering::Release);
+
+        if request.purpose == Purpose::Renewal {
+            request.cancelled.notify_one();
+        }
+    }
+}
+
+/// The mutexes of the keys that have a running or waiting step.
+#[derive(Default)]
+pub(super) struct KeyMutexes(Mutex<HashMap<String, Arc<KeyMutex>>>);
+
+impl KeyMutexes {
+    /// Runs `step` while it holds the mutexes of the request's keys, unless it is cancelled.
+    pub(super) async fn run<T>(&self, request: &Arc<Request>, step: Reply<'_, T>) -> Result<T> {
+        let mut keys: Vec<_> = request.locks().map(|lock| lock.key).collect();
+        // One order for all steps, so that two of them never deadlock.
+        sort_by(&mut keys, Ord::cmp);
+        let handles: Vec<_> = keys.iter().map(|key| self.handle(key)).collect();
+
+        let exclusively = async {
+            let mut guards = Vec::new();
+            for handle in &handles {
+                guards.push(handle.mutex.lock(request).await);
+            }
+            step.await
+        };
+
+        match select(pin!(exclusively), pin!(request.cancelled.notified())).await {
+            Either::Left((output, _)) => output,
+            Either::Right(_) => Err(StoreError::unanswered(
+                "the store did not answer before a later request needed the key",
+            )),
+        }
+    }
+
+    /// Returns the mutex of a key, unlocked. Creates the mutex if the key has none.
+    fn handle<'a>(&'a self, key: &'a str) -> Handle<'a> {
+        let mutex = self.0.lock().entry(key.to_owned()).or_default().clone();
+        Handle {
+            mutex,
+            _cleanup: RemoveUnused { all: self, key },
+        }
+    }
+}
+
+#[derive(Default)]
+struct KeyMutex {
+    fifo: tokio::sync::Mutex<()>,
+    /// The step that has locked `fifo` last. Cancelling it after its end does nothing.
+    running: Mutex<Option<Arc<Request>>>,
+}
+
+impl KeyMutex {
+    async fn lock(&self, request: &Arc<Request>) -> MutexGuard<'_, ()> {
+        // The future outlives each timeout, so that the step keeps its position.
+        let mut locking = pin!(self.fifo.lock());
+        let guard = loop {
+            let Some(patience) = request.patience() else {
+                break locking.await;
+            };
+            if let Ok(guard) = timeout(patience, &mut locking).await {
+                break guard;
+            }
+
+            if let Some(running) = &*self.running.lock()
+                && request.may_cancel(running)
+            {
+                running.cancelled.notify_one();
+            }
+        };
+
+        *self.running.lock() = Some(request.clone());
+        guard
+    }
+}
+
+/// A handle to the mutex of a key. Dropping the last handle removes the mutex from the map.
+struct Handle<'a> {
+    mutex: Arc<KeyMutex>,
+    /// Dropped after `mutex`.
+    _cleanup: RemoveUnused<'a>,
+}
+
+/// Removes the mutex of a key when dropped, unless a step has a handle to it.
+struct RemoveUnused<'a> {
+    all: &'a KeyMutexes,
+    key: &'a str,
+}
+
+impl Drop for RemoveUnused<'_> {
+    fn drop(&mut self) {
+        // A step clones a mutex only while it has locked the map.
+        let mut all = self.all.0.lock();
+        let is_unused = |mutex| Arc::strong_count(mutex) == 1;
+        if all.get(self.key).is_some_and(is_unused) {
+            all.remove(self.key);
+        }
+    }
+}
