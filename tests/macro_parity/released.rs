@@ -34,6 +34,7 @@ const REFUSED_SINCE: &[&str] = &[
 #[case("2e3d392", "tests/macro_parity/accepted")]
 #[case("82ecc60", "tests/macro_parity/accepted")]
 #[case("904ad93", "tests/macro_parity/accepted")]
+#[case("7c5745b", "tests/macro_parity/accepted")]
 fn old_programs_compile(#[case] commit: &str, #[case] shapes: &str) {
     let copy = tempfile::tempdir().unwrap();
     let folder = copy.path();

@@ -12,7 +12,7 @@ use crate::tiers::DEFAULT_FEATURES;
 use crate::{programs, weight};
 
 /// The last commit that counts as released.
-pub(crate) const RELEASED: &str = "904ad93";
+pub(crate) const RELEASED: &str = "7c5745b";
 
 const CHECK: &str = "check --package distlock --package distlock-cli --all-features";
 
