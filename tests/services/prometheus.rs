@@ -28,6 +28,13 @@ const MAY_BE_EMPTY: &[&str] = &[
     "Reclaims, and releases without an answer",
 ];
 
+/// The files with tests of the alert rules, relative to the rules' folder.
+const RULE_TESTS: [&str; 3] = [
+    "alerts_test.yml",
+    "../../../tests/fixtures/job-alerts.json",
+    "../../../tests/fixtures/monthly-job-alerts.yml",
+];
+
 /// A process that ends with the test.
 struct Process(Child);
 
@@ -315,31 +322,56 @@ async fn each_query_of_the_dashboard_is_answered_by_a_real_prometheus() {
 
 #[test]
 fn the_alert_rules_pass_their_tests() {
-    for arguments in [
-        ["check", "rules", "alerts.yml"],
-        ["test", "rules", "alerts_test.yml"],
-        ["test", "rules", "../../../tests/fixtures/job-alerts.json"],
-        [
-            "test",
-            "rules",
-            "../../../tests/fixtures/monthly-job-alerts.yml",
-        ],
-        ["check", "config", "prometheus.yml"],
-    ] {
-        let mut promtool = Command::new("promtool");
-        let output = promtool
-            .args(arguments)
-            .current_dir(observability("prometheus"))
-            .output();
-        let output =
-            output.unwrap_or_else(|why| panic!("promtool: {why}; `cargo xtask needs` installs it"));
-        let said = [output.stdout, output.stderr].concat();
-        assert!(
-            output.status.success(),
-            "promtool {arguments:?}: {}",
-            String::from_utf8_lossy(&said)
-        );
+    let folder = observability("prometheus");
+    promtool(&folder, ["check", "rules", "alerts.yml"]);
+    promtool(&folder, ["check", "config", "prometheus.yml"]);
+
+    for tests in RULE_TESTS {
+        promtool(&folder, ["test", "rules", tests]);
     }
+}
+
+/// A managed platform adds a label such as `namespace` to each alert and each recorded series.
+#[test]
+fn the_alert_rules_pass_their_tests_with_an_added_label() {
+    let folder = tempfile::tempdir().unwrap();
+    let read = |name| std::fs::read_to_string(observability("prometheus").join(name)).unwrap();
+
+    let rules = read("alerts.yml")
+        .replace(" labels:\n", " labels:\n          namespace: prod\n")
+        .replace(
+            "- record:",
+            "- labels: { namespace: prod }\n        record:",
+        );
+    assert_eq!(
+        rules.matches("namespace: prod").count(),
+        rules.matches(" expr:").count(),
+        "each rule gets the label"
+    );
+    std::fs::write(folder.path().join("alerts.yml"), rules).unwrap();
+
+    for name in RULE_TESTS {
+        let tests = read(name)
+            .replace("../../docs/observability/prometheus/", "")
+            .replace("exp_labels: {", "exp_labels: { namespace: prod,");
+        std::fs::write(folder.path().join("tests.yml"), tests).unwrap();
+        promtool(folder.path(), ["test", "rules", "tests.yml"]);
+    }
+}
+
+fn promtool(folder: &Path, arguments: [&str; 3]) {
+    let output = Command::new("promtool")
+        .args(arguments)
+        .current_dir(folder)
+        .output()
+        .unwrap_or_else(|why| panic!("promtool: {why}; `cargo xtask needs` installs it"));
+
+    let said = [output.stdout, output.stderr].concat();
+    assert!(
+        output.status.success(),
+        "promtool {arguments:?}: {}",
+        String::from_utf8_lossy(&said)
+    );
 }
 
 /// All queries of the dashboard with the panels that ask them, as Grafana would send them with

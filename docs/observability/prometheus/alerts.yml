@@ -157,13 +157,18 @@ groups:
       # the gauges, and repeat their own last sample while no replica reports one. That holds for a job of any period. The range
       # only has to outlast an outage of Prometheus.
       #
-      # An overdue time of 0 says that the job was removed. See docs/reference/monitoring.md#end-the-alerts-of-a-removed-job.
+      # A job that was deleted or renamed looks like one that was lost by mistake. So a job without a replica is dropped when it has
+      # been overdue for two days. An overdue time of 0, which `LockManager::forget` reports, drops it at once.
+      #
+      # A managed platform may add labels to what a rule records. `max by` removes them, so that both sides of `or` match.
       - record: job_key:distlock_job_overdue_timestamp_seconds:last
         expr: |
           max by (job, key) (distlock_job_overdue_timestamp_seconds >= 0)
-            or last_over_time(job_key:distlock_job_overdue_timestamp_seconds:last[6h]) > 0
+            or max by (job, key) (last_over_time(job_key:distlock_job_overdue_timestamp_seconds:last[6h]) > 0)
+              > time() - 2 * 86400
 
-      # In this order: a failure without a later success, 0 for a job that is reported without one, and the last sample.
+      # In this order: a failure without a later success, 0 for a job that is reported without one, and the last sample of a
+      # job that the rule above still keeps.
       - record: job_key:distlock_job_failure_timestamp_seconds:last
         expr: |
           (
@@ -172,7 +177,10 @@ groups:
                 <= max by (job, key) (distlock_job_last_success_timestamp_seconds)
           )
             or 0 * max by (job, key) (distlock_job_overdue_timestamp_seconds >= 0)
-            or last_over_time(job_key:distlock_job_failure_timestamp_seconds:last[6h]) > 0
+            or (
+              max by (job, key) (last_over_time(job_key:distlock_job_failure_timestamp_seconds:last[6h]) > 0)
+                and on (job, key) job_key:distlock_job_overdue_timestamp_seconds:last
+            )
 
       - alert: DistlockJobFailed
         expr: job_key:distlock_job_failure_timestamp_seconds:last > 0
