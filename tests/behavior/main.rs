@@ -114,6 +114,7 @@ const SAMPLE: &[&str] = &[
     "bystanders::impatient_calls_harm_no_others",
     "outages::acquire_fails_closed",
     "outages::restart_keeps_locks_and_tokens",
+    "silence::before_the_renewals_of_a_busy_process",
     "status::holders_and_waiters",
     "revoke::frees_nothing_by_itself",
     #[cfg(feature = "all-stores")]

@@ -67,6 +67,7 @@ mod on_drop;
 mod runtimes;
 mod blocking;
 mod outages;
+mod silence;
 mod names;
 mod needs;
 mod bystanders;
@@ -105,6 +106,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         runtimes::TESTS,
         blocking::TESTS,
         outages::TESTS,
+        silence::TESTS,
         names::TESTS,
         needs::TESTS,
         bystanders::TESTS,

@@ -90,6 +90,25 @@ impl Cluster {
         join_all(parts).await;
     }
 
+    /// Pings all nodes with slots, and returns the reply of `owner`. Connections often go silent
+    /// together, and finding them one after the other would use up the leases.
+    async fn ping_with_other_owners(&self, owner: &Arc<Server>, lock: &Lock<'_>) -> Result<()> {
+        let mut others = self.owners();
+        others.retain(|node| !Arc::ptr_eq(node, owner));
+        let other_pings = join_all(others.iter().map(|node| node.ping(lock)));
+
+        match select(boxed(owner.ping(lock)), other_pings).await {
+            Either::Left((answer, other_pings)) => {
+                // A silent connection is replaced only if its ping runs until the timeout.
+                if answer.as_ref().is_err_and(StoreError::is_unanswered) {
+                    other_pings.await;
+                }
+                answer
+            }
+            Either::Right((_, ping)) => ping.await,
+        }
+    }
+
     /// Groups locks by the owners of their slots. `None` stands for an unknown or stale owner.
     fn by_node<'a>(&self, locks: &[Lock<'a>]) -> Vec<(Option<Arc<Server>>, Part<'a>)> {
         let mut nodes = HashMap::new();
@@ -194,6 +213,26 @@ impl Servers for Cluster {
             |cluster, lock| boxed(cluster.on_owner(lock, |node, lock| boxed(node.renew_one(lock)))),
         )
         .await;
+    }
+
+    async fn ping_owner(&self, lock: &Lock<'_>) -> Result<()> {
+        // A holder pings to find silent connections. It uses even a stale map, because a refresh
+        // would wait on those same connections.
+        if lock.is_of_holder
+            && let Some(owner) = self.known_owner(self.slot(lock.key))
+        {
+            let answer = boxed(self.ping_with_other_owners(&owner, lock)).await;
+            if answer.is_err() {
+                // The node may have failed over.
+                self.refresh_soon();
+            }
+            if answer.as_ref().err().and_then(Redirect::of).is_none() {
+                return answer;
+            }
+        }
+
+        self.on_owner(lock, |node, lock| boxed(node.ping(lock)))
+            .await
     }
 
     async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {

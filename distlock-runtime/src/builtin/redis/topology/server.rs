@@ -450,6 +450,11 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
         request: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
     ) -> impl Future<Output = Result<T>> + Send;
 
+    /// Pings the server that has the lock.
+    fn ping_owner(&self, lock: &Lock<'_>) -> impl Future<Output = Result<()>> + Send {
+        self.on_owner(lock, |server, lock| boxed(server.ping(lock)))
+    }
+
     /// Returns the pools of all servers that may have locks.
     fn pools(&self) -> impl Future<Output = Result<Vec<Arc<Pool>>>> + Send;
 

@@ -288,11 +288,7 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {
-        boxed(async move {
-            self.servers
-                .on_owner(&lock, |server, lock| boxed(server.ping(lock)))
-                .await
-        })
+        boxed(async move { self.servers.ping_owner(&lock).await })
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired>> {
