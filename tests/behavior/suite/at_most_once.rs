@@ -22,6 +22,7 @@ tests![
     renewal_leaves_the_mark_alone(Results),
     success_leaves_no_mark(Results),
     success_takes_few_requests(Results),
+    dropped_call_frees_its_lock_with_the_third_request(Results),
     no_call_returns_before_its_mark_is_closed(Results),
     recover_replaces_an_unreadable_result(Results),
     recover_outlives_its_caller(Results),
@@ -391,6 +392,27 @@ async fn success_takes_few_requests(cx: &Context) {
         _ => &["acquire", "replace_result", "release", "replace_result"],
     };
     assert_eq!(spy.requests(), expected);
+}
+
+/// The call looks for a result, records its end in the mark, and only then releases.
+async fn dropped_call_frees_its_lock_with_the_third_request(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let body = Body::default();
+    let mut call = charge(locks.lock("k"), body.returns(1));
+    poll_until(&mut call, body.started()).await;
+    let before = spy.requests().len();
+
+    spy.inject(Fault::HoldRequestsTo("result"));
+    drop(call);
+
+    let expected = ["result", "replace_result", "release"];
+    for (index, method) in expected.into_iter().enumerate() {
+        spy.inject(Fault::HoldRequestsTo(method));
+        until(method, async || spy.requests()[before..].contains(&method)).await;
+        assert_eq!(cx.holders("k").await, 1);
+        assert_eq!(spy.requests()[before..], expected[..=index]);
+    }
+    spy.heal();
 }
 
 /// A process may exit as soon as the call has returned.
