@@ -79,6 +79,7 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         .ttl(arguments.program.ttl)
         .on_lost(OnLost::Finish)
         .fencing_token(true);
+    let request = distlock::__private::name_job(request, file_name(&arguments.program).leak());
     let mut schedule = pin!(request.schedule(times, |run| replica.run(run)));
 
     let mut shutdown = pin!(async {
@@ -106,6 +107,14 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
     // ttl.
     let _ = tokio::time::timeout(arguments.program.ttl, shutdown).await;
     Ok(0)
+}
+
+/// Returns the name by which a warning tells two programs with one key apart. The folder may differ
+/// between machines, and the arguments may contain secrets.
+fn file_name(program: &Program) -> String {
+    let path = program.command.first().map(Path::new);
+    let name = path.and_then(Path::file_name).unwrap_or_default();
+    name.to_string_lossy().into_owned()
 }
 
 /// Builds the schedule from the options.

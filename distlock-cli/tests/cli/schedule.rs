@@ -46,6 +46,25 @@ async fn a_function_takes_over_from_a_command_that_a_signal_ends() {
 }
 
 #[tokio::test]
+async fn only_another_program_with_the_key_gets_a_warning() {
+    let server = Server::start().await;
+
+    let mut logs = Vec::new();
+    for program in ["echo", "/bin/echo other arguments", "uname"] {
+        let line = format!("schedule job --every 1s -- {program}");
+        let mut child = distlock(&server.url(), &line).spawn().unwrap();
+        next_line(&mut child).await;
+
+        signal(&child, Signal::TERM);
+        let ended = child.wait_with_output().await.unwrap();
+        logs.push(String::from_utf8(ended.stderr).unwrap());
+    }
+
+    assert!(!logs[..2].concat().contains("same job key"), "{logs:?}");
+    assert!(logs[2].contains("`uname` and `echo`"), "{logs:?}");
+}
+
+#[tokio::test]
 async fn a_wrong_schedule_is_refused() {
     for (line, cause) in [
         ("", "--every"),
