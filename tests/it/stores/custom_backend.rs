@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use distlock::record::{Backend, Change, Found, RecordStore, Search};
-use distlock::store::StoreError;
+use distlock::store::{Lock, StoreError};
 use distlock::test_util::follow_tokio_clock;
 use distlock::{LockError, LockManager};
 use tokio::time::{Instant, sleep, timeout};
@@ -37,10 +37,46 @@ async fn a_renewal_passes_a_silent_request_whose_caller_is_gone() {
     let guard = locks.lock("k").acquire().await.unwrap();
 
     database.delay_next(Request::Read, NEVER);
-    timeout(SECOND, locks.status("k")).await.unwrap_err();
+    let store = locks.store();
+    let mut key = Lock::new("k", "", TTL);
+    key.timeout = 2 * TTL;
+    timeout(SECOND, store.forget(key)).await.unwrap_err();
     sleep(2 * TTL).await;
 
     guard.release().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_read_whose_caller_is_gone_holds_up_nothing() {
+    let (locks, database) = connect(2 * TTL).await;
+    let guard = locks.lock("k").acquire().await.unwrap();
+
+    database.delay_next(Request::Read, NEVER);
+    timeout(SECOND, locks.status("k")).await.unwrap_err();
+
+    timeout(SECOND, guard.release()).await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_nested_save_passes_its_silent_renewal() {
+    let (locks, database) = connect(COMMAND_TIMEOUT).await;
+
+    let mut returned = Instant::now();
+    let nested = locks.lock("k").idempotent(TTL).run(async {
+        database.delay_next(Request::Write, NEVER);
+        while !database.has_delayed() {
+            sleep(SECOND / 10).await;
+        }
+        returned = Instant::now();
+        Ok::<u32, LockError>(7)
+    });
+    locks.lock("k").run(nested).await.unwrap();
+
+    assert!(
+        returned.elapsed() < COMMAND_TIMEOUT,
+        "{:?}",
+        returned.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,7 +19,7 @@
 //! A batch on a silent connection keeps its slot, so a few of them would stall the batcher. Closing
 //! connections after a short timeout would flood a slow server with logins instead. So an overdue
 //! batch has the pool try a new connection. If that one logs in and reads before the batch has its
-//! reply, the batch is given up, and the idle connections are closed, too.
+//! reply, the batch is given up, and the connections that have been idle meanwhile are closed, too.
 //!
 //! # Invariants
 //!
@@ -254,10 +254,14 @@ impl Worker {
                 Either::Right(_) => None,
             };
 
-            if reply.is_none() && may_resend_overdue && has_callers(batch) {
+            let is_silent = reply.is_none();
+            if is_silent {
+                self.pool.clear_idle_since(sent);
+            }
+
+            if is_silent && may_resend_overdue && has_callers(batch) {
                 may_resend_overdue = false;
                 drop(connection);
-                self.pool.clear();
                 next = self.pool.get().await;
                 continue;
             }
@@ -276,7 +280,7 @@ impl Worker {
                 return result;
             };
 
-            if error.is_unanswered() {
+            if error.is_unanswered() && !is_silent {
                 self.pool.clear();
             }
             if !(may_repeat && error.is_interrupted()) {

@@ -254,6 +254,14 @@ impl Pool {
         self.idle.lock().clear();
     }
 
+    /// Drops the idle connections that haven't answered since a silent batch was `sent`.
+    pub(super) fn clear_idle_since(&self, sent: Time) {
+        let silence = sent.age();
+        self.idle
+            .lock()
+            .retain(|(_, since)| since.elapsed() < silence);
+    }
+
     /// Closes each connection as it becomes idle, until none is left. The caller sets the timeout.
     pub(super) async fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);

@@ -12,7 +12,7 @@ pub(crate) type Page<C> = (Vec<String>, Option<C>);
 /// microseconds since 1970 by that clock.
 ///
 /// The methods run on the store's own Tokio runtime, which they must not block. Their futures are
-/// dropped at the timeout, or earlier if a request without a reply holds up a renewal or a release.
+/// dropped at the timeout, or earlier if nobody needs their reply any more.
 /// Don't reuse a connection that still owes such a reply, because it may be dead.
 ///
 /// In one process, the requests for one key come one after the other. The backend's `Debug` text

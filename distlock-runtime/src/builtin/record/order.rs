@@ -8,7 +8,8 @@
 //!
 //! | The step | Is cancelled when |
 //! |---|---|
-//! | a renewal | its caller is gone, or the release of its lock has waited for half of its timeout |
+//! | a read | its caller is gone |
+//! | a renewal | its caller is gone, or a save or release of its lock has waited for half of its timeout |
 //! | any step whose caller is gone | a renewal has waited for a quarter of its timeout |
 //!
 //! The write of a cancelled step may still arrive, as after a timeout. It fails its compare-and-swap
@@ -34,27 +35,29 @@ const MIN_PATIENCE: Duration = Duration::from_millis(50);
 
 /// What a step is for. This decides which steps it may cancel.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum StepKind {
     /// Extends a lease, and saves no result.
     Renewal,
-    Release,
+    /// Saves a result, releases a lock, or does both.
+    Finish,
+    Read,
     Other,
 }
 
 /// The state that a step shares with its caller, and with the steps that wait for it.
-pub(super) struct Request {
+pub(super) struct StepRequest {
     locks: Vec<OwnedLock>,
-    purpose: Purpose,
+    kind: StepKind,
     timeout: Duration,
     is_caller_gone: AtomicBool,
     cancelled: Notify,
 }
 
-impl Request {
-    pub(super) fn new(locks: &[Lock<'_>], purpose: Purpose, timeout: Duration) -> Arc<Request> {
-        Arc::new(Request {
+impl StepRequest {
+    pub(super) fn new(locks: &[Lock<'_>], kind: StepKind, timeout: Duration) -> Arc<StepRequest> {
+        Arc::new(StepRequest {
             locks: locks.iter().map(OwnedLock::new).collect(),
-            purpose,
+            kind,
             timeout,
             is_caller_gone: AtomicBool::new(false),
             cancelled: Notify::new(),
@@ -71,22 +74,22 @@ impl Request {
 
     /// Returns how long this step waits before it cancels another, or `None` if it never does.
     fn patience(&self) -> Option<Duration> {
-        let patience = match self.purpose {
+        let patience = match self.kind {
             // The watchdog may give a renewal up after half of its timeout.
-            Purpose::Renewal => self.timeout / 4,
-            Purpose::Release => self.timeout / 2,
-            Purpose::Other => return None,
+            StepKind::Renewal => self.timeout / 4,
+            StepKind::Finish => self.timeout / 2,
+            StepKind::Read | StepKind::Other => return None,
         };
         Some(patience.max(MIN_PATIENCE))
     }
 
-    fn may_cancel(&self, running: &Request) -> bool {
-        match self.purpose {
-            Purpose::Renewal => running.is_caller_gone(),
-            Purpose::Release => {
-                running.purpose == Purpose::Renewal && running.token() == self.token()
+    fn may_cancel(&self, running: &StepRequest) -> bool {
+        match self.kind {
+            StepKind::Renewal => running.is_caller_gone(),
+            StepKind::Finish => {
+                running.kind == StepKind::Renewal && running.token() == self.token()
             }
-            Purpose::Other => false,
+            StepKind::Read | StepKind::Other => false,
         }
     }
 
@@ -96,14 +99,14 @@ impl Request {
 }
 
 /// Tells a step that its caller is gone, when dropped.
-pub(super) struct CallerGuard(pub(super) Arc<Request>);
+pub(super) struct CallerGuard(pub(super) Arc<StepRequest>);
 
 impl Drop for CallerGuard {
     fn drop(&mut self) {
         let request = &self.0;
         request.is_caller_gone.store(true, Ordering::Release);
 
-        if request.purpose == Purpose::Renewal {
+        if matches!(request.kind, StepKind::Read | StepKind::Renewal) {
             request.cancelled.notify_one();
         }
     }
@@ -115,7 +118,7 @@ pub(super) struct KeyMutexes(Mutex<HashMap<String, Arc<KeyMutex>>>);
 
 impl KeyMutexes {
     /// Runs `step` while it holds the mutexes of the request's keys, unless it is cancelled.
-    pub(super) async fn run<T>(&self, request: &Arc<Request>, step: Reply<'_, T>) -> Result<T> {
+    pub(super) async fn run<T>(&self, request: &Arc<StepRequest>, step: Reply<'_, T>) -> Result<T> {
         let mut keys: Vec<_> = request.locks().map(|lock| lock.key).collect();
         // One order for all steps, so that two of them never deadlock.
         sort_by(&mut keys, Ord::cmp);
@@ -151,11 +154,11 @@ impl KeyMutexes {
 struct KeyMutex {
     fifo: tokio::sync::Mutex<()>,
     /// The step that has locked `fifo` last. Cancelling it after its end does nothing.
-    running: Mutex<Option<Arc<Request>>>,
+    running: Mutex<Option<Arc<StepRequest>>>,
 }
 
 impl KeyMutex {
-    async fn lock(&self, request: &Arc<Request>) -> MutexGuard<'_, ()> {
+    async fn lock(&self, request: &Arc<StepRequest>) -> MutexGuard<'_, ()> {
         // The future outlives each timeout, so that the step keeps its position.
         let mut locking = pin!(self.fifo.lock());
         let guard = loop {

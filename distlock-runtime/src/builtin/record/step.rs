@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep};
 
 use super::backend::{Backend, Change, Found, damaged};
 use super::format;
-use super::order::{KeyMutexes, Request};
+use super::order::{KeyMutexes, StepRequest};
 use super::rules::{Now, Record};
 use crate::base::clock::Time;
 use crate::base::erased::{boxed, join_all, sort_by_key};
@@ -116,7 +116,7 @@ impl<B: Backend> Steps<B> {
     /// If the caller is gone, the step makes no further try, unless it has already written.
     pub(super) async fn run(
         &self,
-        request: &Arc<Request>,
+        request: &Arc<StepRequest>,
         deadline: Instant,
         rule: &Rule,
     ) -> Result<Output> {

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 
 use super::backend::{Backend, Page, Search};
-use super::order::{CallerGuard, Purpose, Request};
+use super::order::{CallerGuard, StepKind, StepRequest};
 use super::rules::{self, Now, Record};
 use super::step::{Output, REVOKER, Rule, SWEEPER, Steps};
 use crate::base::erased::{boxed, join_all};
@@ -140,16 +140,13 @@ impl<B: Backend> RecordStore<B> {
     /// lock.
     async fn step<T: Send + 'static>(
         &self,
-        purpose: Purpose,
+        kind: StepKind,
         locks: &[Lock<'_>],
         rule: impl Fn(&mut [Record], &[Lock<'_>], Now) -> T + Send + Sync + 'static,
     ) -> Result<T> {
         let rule: Box<Rule> =
             Box::new(move |records, locks, now| Box::new(rule(records, locks, now)));
-        match boxed(self.erased_step(purpose, locks, rule))
-            .await?
-            .downcast()
-        {
+        match boxed(self.erased_step(kind, locks, rule)).await?.downcast() {
             Ok(output) => Ok(*output),
             Err(_) => Err(StoreError::permanent("a step has lost its output")),
         }
@@ -157,7 +154,7 @@ impl<B: Backend> RecordStore<B> {
 
     async fn erased_step(
         &self,
-        purpose: Purpose,
+        kind: StepKind,
         locks: &[Lock<'_>],
         rule: Box<Rule>,
     ) -> Result<Output> {
@@ -167,12 +164,8 @@ impl<B: Backend> RecordStore<B> {
 
         // A backend on this machine has no connection that could go silent. If its disk is slow,
         // cancelling a step gains nothing.
-        let purpose = if B::MAY_BLOCK {
-            Purpose::Other
-        } else {
-            purpose
-        };
-        let request = Request::new(locks, purpose, time);
+        let kind = if B::MAY_BLOCK { StepKind::Other } else { kind };
+        let request = StepRequest::new(locks, kind, time);
         let _caller = CallerGuard(request.clone());
 
         let steps = self.steps.clone();
@@ -196,26 +189,26 @@ impl<B: Backend> RecordStore<B> {
         with_login.min(self.connect_timeout).max(lock.timeout)
     }
 
-    /// Like [`step_one_for`](Self::step_one_for), for a step that is no renewal and no release.
+    /// Like [`step_one_for`](Self::step_one_for), for a step of the kind `Other`.
     async fn step_one<T: Send + 'static>(
         &self,
         lock: Lock<'_>,
         rule: impl Fn(&mut Record, &Lock<'_>, Now) -> T + Send + Sync + 'static,
     ) -> Result<T> {
-        self.step_one_for(Purpose::Other, lock, rule).await
+        self.step_one_for(StepKind::Other, lock, rule).await
     }
 
     /// Like [`step`](Self::step), for one lock.
     async fn step_one_for<T: Send + 'static>(
         &self,
-        purpose: Purpose,
+        kind: StepKind,
         lock: Lock<'_>,
         rule: impl Fn(&mut Record, &Lock<'_>, Now) -> T + Send + Sync + 'static,
     ) -> Result<T> {
         let first = move |records: &mut [Record], locks: &[Lock<'_>], now| {
             Some(rule(records.first_mut()?, locks.first()?, now))
         };
-        self.step(purpose, &[lock], first)
+        self.step(kind, &[lock], first)
             .await?
             .ok_or_else(|| StoreError::permanent("a step has lost its record"))
     }
@@ -366,7 +359,7 @@ impl<B: Backend> Store for RecordStore<B> {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         self.is_disconnected.store(false, Ordering::Relaxed);
 
-        let step = self.step(Purpose::Other, locks, |records, locks, now| {
+        let step = self.step(StepKind::Other, locks, |records, locks, now| {
             let answer = rules::acquire(records, locks, now);
             if locks.len() > 1 && !matches!(answer, Acquired::Granted(_)) {
                 // Records are written one by one, so an earlier try of this step may have acquired
@@ -418,18 +411,18 @@ impl<B: Backend> Store for RecordStore<B> {
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
         concurrently(MAX_IN_FLIGHT, locks, answer, move |&lock| async move {
-            let purpose = match lock.save {
-                Some(_) => Purpose::Other,
-                None => Purpose::Renewal,
+            let kind = match lock.save {
+                Some(_) => StepKind::Finish,
+                None => StepKind::Renewal,
             };
-            self.step_one_for(purpose, lock, Record::renew).await?
+            self.step_one_for(kind, lock, Record::renew).await?
         })
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         concurrently(MAX_IN_FLIGHT, locks, answer, move |&lock| async move {
             let held = self
-                .step_one_for(Purpose::Release, lock, Record::release)
+                .step_one_for(StepKind::Finish, lock, Record::release)
                 .await?;
 
             // A lock carries a mark only if the backend has `DELETES_MARKS`. A deletion within the
@@ -453,7 +446,7 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
-        boxed(self.step_one(lock, |record, _, _| record.result()))
+        boxed(self.step_one_for(StepKind::Read, lock, |record, _, _| record.result()))
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
@@ -481,7 +474,11 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
-        boxed(self.step_one(lock, |record, lock, now| record.status(lock.key, now)))
+        boxed(
+            self.step_one_for(StepKind::Read, lock, |record, lock, now| {
+                record.status(lock.key, now)
+            }),
+        )
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
