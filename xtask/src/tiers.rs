@@ -23,6 +23,7 @@ const LONG_TESTS: &[&str] = &[
     "sim::at_most_once::a_crash_at_each_step_charges_once_if",
     "sim::at_most_once::a_crash_at_each_step_of_call_and_recovery",
     "sim::each_request::a_retry_recovers_from_a_crash",
+    "sim::each_request::another_amount",
     "sim::each_request::forget_doubt",
     "sim::each_request::recover_allows",
     "sim::each_request::resolve_replaces",

@@ -106,10 +106,11 @@ impl Gated<'_> {
         let is_blocking = self.is_blocking;
         let refuse = self.refuse(top, index, spec);
 
+        let lower_checks = self.lower_checks(top, index);
         let (before, recover) = options
             .recover
             .as_ref()
-            .map(|recover| self.recover(recover, spec, &source, &gate))
+            .map(|recover| self.recover(recover, spec, &source, &gate, &lower_checks))
             .unzip();
         let finishing = (self.may_detach && recover.is_some())
             .then(|| quote_mixed!(.finishing(&__distlock_start)));
@@ -144,6 +145,28 @@ impl Gated<'_> {
         }
     }
 
+    /// Generates the comparisons with the marks of the attributes below the one with the index
+    /// `upper`. Their gates haven't run when its `recover` finds a result.
+    fn lower_checks(&self, top: &Spec, upper: usize) -> TokenStream {
+        let check = |(index, spec): (usize, &Spec)| {
+            let private = private(&spec.krate, Span::mixed_site());
+            let source = source(index);
+            let is_blocking = self.is_blocking;
+            let refuse = self.refuse(top, index, spec);
+
+            quote_mixed! {
+                let __distlock_check = #source.again().gate(#is_blocking).ensure_same_request();
+                if let #private::Result::Err(__distlock_error) = __distlock_check.await { #refuse }
+            }
+        };
+
+        let lower = top.all().enumerate().skip(upper + 1);
+        lower
+            .filter(|(_, spec)| spec.at_most_once.is_some())
+            .map(check)
+            .collect()
+    }
+
     /// Generates the statements that return `__distlock_error` as the attribute with this index
     /// returns any lock error. No attribute saves that value as a result.
     fn refuse(&self, top: &Spec, index: usize, spec: &Spec) -> TokenStream {
@@ -176,6 +199,7 @@ impl Gated<'_> {
         spec: &Spec,
         source: &Ident,
         gate: &Ident,
+        lower_checks: &TokenStream,
     ) -> (TokenStream, TokenStream) {
         let place = Span::mixed_site().located_at(recover.span());
         let private = private(&spec.krate, place);
@@ -203,6 +227,7 @@ impl Gated<'_> {
             let __distlock_found: #private::Result<#private::Option<_>, _> = #answer;
             if let #private::Option::Some(__distlock_found) = __distlock_found? {
                 if #gate.accept_found() {
+                    #lower_checks
                     return #private::Result::Ok(__distlock_found);
                 }
             }

@@ -15,7 +15,7 @@
 //!
 //! A mark is *checked* once `LockManager::recover` has found no effect (`recovery.rs`). It is then
 //! no doubt any more, but a call that has its own `recover` asks that once before it runs. Only
-//! the mark's own request gets what that finds.
+//! the mark's own request gets what that finds (`comparison.rs`).
 //!
 //! # Steps
 //!
@@ -53,6 +53,7 @@
 
 mod first_write;
 mod gate;
+mod comparison;
 mod attempt;
 mod closing;
 mod recovery;

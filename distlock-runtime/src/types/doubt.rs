@@ -66,7 +66,7 @@ pub enum Recovery<T> {
     Found(T),
     /// The look-up has found nothing, so the doubt has ended. The next call runs the function,
     /// unless its own `recover` finds a result. A call with other parameters doesn't get that result,
-    /// but [`LockError::DifferentRequest`](crate::LockError::DifferentRequest).
+    /// but [`LockError::DifferentRequest`](crate::LockError::DifferentRequest), and the key is in doubt again.
     NotDone,
     /// The look-up has found nothing, but it began before `settle` had passed. The doubt stays.
     TooEarly {

@@ -357,6 +357,21 @@ impl StoredMark {
         Write::of(text, keep)
     }
 
+    /// Returns the write that undoes [`checked`](Self::checked), or `None` if the mark isn't checked.
+    pub(super) fn unchecked(&self) -> Option<Write> {
+        if !self.is_checked {
+            return None;
+        }
+
+        let (head, _) = self.text.rsplit_once(r#","checked":"#)?;
+        let mut text = head.as_bytes().to_vec();
+        member(&mut text, "unchecked", Some(unix_millis()));
+        Some(Write::of(
+            text,
+            self.keep.clamp(Options::MIN_KEEP, Options::MAX_KEEP),
+        ))
+    }
+
     /// Estimates by the wall clock how long it takes until `settle` has passed. The store deletes
     /// the mark at `expires`.
     pub(super) fn until_settled(&self, expires: Option<SystemTime>) -> Duration {

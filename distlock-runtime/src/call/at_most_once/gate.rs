@@ -29,10 +29,9 @@ use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::nested::frames;
 use crate::call::run::lifecycle::Held;
-use crate::call::saved::{Difference, SavedCall};
 use crate::call::{Engine, Purpose, Started, finishers};
 use crate::store::StoreError;
-use crate::types::error::{IN_DOUBT, invalid};
+use crate::types::error::invalid;
 use crate::types::options::Settings;
 use crate::{Lease, LockError, LostReason, events};
 
@@ -154,7 +153,10 @@ impl Gate {
         attempt.state.lock().is_recovering = false;
 
         let deciding = async {
-            if let Some(refusal) = answered.as_mut().and_then(|it| it.refusal.take()) {
+            if let Some(question) = &mut answered
+                && let Some(refusal) = question.refusal.take()
+            {
+                boxed(attempt.reopen_doubt(&question.earlier.mark)).await;
                 return Err(refusal);
             }
 
@@ -174,19 +176,27 @@ impl Gate {
             Ok(asked)
         };
 
-        let decided = if self.is_blocking {
-            boxed(attempt.slot.engine.with_io(deciding))
-                .await
-                .and_then(|decided| decided)
-        } else {
-            deciding.await
-        };
-
-        // A refused call saves no result, whatever its future returns.
-        let asked = decided.inspect_err(|_| attempt.lease.set_outcome(None))?;
+        let asked = self.run_step(attempt, boxed(deciding)).await?;
         attempt.state.lock().is_recovering = asked.is_some();
         self.asked = asked;
         Ok(self.asked.is_some())
+    }
+
+    /// Runs a step that sends requests, and that may refuse the call.
+    async fn run_step<T: Send>(
+        &self,
+        attempt: &MarkedAttempt,
+        step: BoxFuture<'_, Result<T, LockError>>,
+    ) -> Result<T, LockError> {
+        let outcome = if self.is_blocking {
+            let outcome = boxed(attempt.slot.engine.with_io(step)).await;
+            outcome.and_then(|outcome| outcome)
+        } else {
+            step.await
+        };
+
+        // A refused call saves no result, whatever its future returns.
+        outcome.inspect_err(|_| attempt.lease.set_outcome(None))
     }
 
     /// Returns whether the call may return what `recover` has just found. If that belongs to another
@@ -201,6 +211,32 @@ impl Gate {
             question.refusal = settle_for(attempt, &question.earlier).err();
         }
         question.refusal.is_none()
+    }
+
+    /// Checks the mark of a lower attribute, after the `recover` of an upper one has found a result.
+    ///
+    /// # Errors
+    ///
+    /// If the mark belongs to another request, whose result that may be, or if the store fails.
+    pub fn ensure_same_request(self) -> BoxFuture<'static, Result<(), LockError>> {
+        boxed(async move {
+            let attempt = match &self.subject {
+                Subject::Attempt(attempt) if !attempt.is_marked() => attempt,
+                _ => return Ok(()),
+            };
+
+            let comparing = async {
+                let text = with_retries(attempt, || attempt.slot.read()).await?;
+                if let Some(mark) = text.and_then(StoredMark::parse)
+                    && let Err(refusal) = attempt.compare_with(&mark)
+                {
+                    attempt.reopen_doubt(&mark).await;
+                    return Err(refusal);
+                }
+                Ok(())
+            };
+            self.run_step(attempt, boxed(comparing)).await
+        })
     }
 
     /// Records that the body starts now.
@@ -403,24 +439,9 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Quest
 
 /// Returns the call's `settle`. Fails if the call can't end the doubt that `earlier` stands for.
 fn settle_for(attempt: &MarkedAttempt, earlier: &DatedMark) -> Result<Duration, LockError> {
-    let request = attempt.lease.request();
-    let difference =
-        SavedCall::parse(&earlier.mark.text).and_then(|record| record.difference(request));
-    if let Ok(Some(Difference {
-        reason,
-        is_other_function,
-    })) = difference
-    {
-        attempt.lease.reporter().other_request_in_doubt(&reason);
-        return Err(LockError::DifferentRequest {
-            key: attempt.lease.key().to_owned(),
-            reason: format!("{IN_DOUBT}{reason}"),
-            in_doubt: true,
-            is_other_function,
-        });
-    }
+    let is_same_request = attempt.compare_with(&earlier.mark)?;
 
-    let (Some(settle), Ok(None)) = (request.settings.settle, difference) else {
+    let (Some(settle), true) = (attempt.lease.settings().settle, is_same_request) else {
         attempt.report(
             "refused",
             "the key is in doubt, so the function didn't run; call `resolve` or `forget_doubt`",

@@ -117,6 +117,30 @@ async fn a_result_from_the_upper_recover_ends_both_doubts() {
 }
 
 #[tokio::test]
+async fn the_upper_recover_respects_the_lower_fingerprint() {
+    #[distributed_lock(key = "order", global, idempotent = "1h", skip(cents), recover = find(), settle = "1m")]
+    #[distributed_lock(key = "account", global, idempotent = "1h", fingerprint = cents, at_most_once)]
+    async fn pay(cents: u32) -> Result<u32, LockError> {
+        Err(LockError::NotInstalled)
+    }
+    fn find() -> std::future::Ready<Result<Option<u32>, LockError>> {
+        std::future::ready(Ok(Some(7)))
+    }
+
+    let locks = LockManager::in_memory();
+    locks.scope(pay(500)).await.unwrap_err();
+
+    let refused = locks.scope(pay(9_000)).await;
+    assert!(
+        matches!(refused, Err(LockError::DifferentRequest { .. })),
+        "{refused:?}"
+    );
+    assert_eq!(locks.doubts("").await.unwrap().len(), 2);
+
+    assert_eq!(locks.scope(pay(500)).await.unwrap(), 7);
+}
+
+#[tokio::test]
 async fn the_value_of_or_else_for_a_doubt_is_not_saved() {
     #[distributed_lock(key = "order", global, idempotent = "1h", at_most_once, or_else = |_| Ok(0))]
     #[distributed_lock(key = "account", global, idempotent = "1h")]

@@ -186,6 +186,9 @@ async fn a_missed_charge_pays_for_no_other_amount() {
     assert!(matches!(refusal, LockError::DifferentRequest { .. }));
     assert!(refusal.to_string().contains("`cents`"), "{refusal}");
 
+    let reopened = locks.doubt("order:4").await.unwrap().unwrap();
+    assert_eq!((reopened.since, reopened.error), (doubt.since, doubt.error));
+
     assert_eq!(pay(500).await.unwrap(), "receipt of 4");
     assert_eq!(provider.charges("4"), 1);
 }

@@ -1,0 +1,52 @@
+//! Compares a call with the request of an earlier attempt, so that no call gets the result of
+//! another request from `recover`.
+
+use super::attempt::MarkedAttempt;
+use super::format::StoredMark;
+use crate::LockError;
+use crate::call::Purpose;
+use crate::call::saved::{Difference, SavedCall};
+use crate::types::error::IN_DOUBT;
+
+impl MarkedAttempt {
+    /// Returns `true` if `mark` belongs to this call's request, and `false` if it can't be read.
+    /// Fails if it belongs to another request.
+    pub(super) fn compare_with(&self, mark: &StoredMark) -> Result<bool, LockError> {
+        let record = SavedCall::parse(&mark.text);
+        let difference = record.and_then(|record| record.difference(self.lease.request()));
+        let Ok(Some(Difference {
+            reason,
+            is_other_function,
+        })) = difference
+        else {
+            return Ok(difference.is_ok());
+        };
+
+        self.lease.reporter().other_request_in_doubt(&reason);
+        Err(LockError::DifferentRequest {
+            key: self.lease.key().to_owned(),
+            reason: format!("{IN_DOUBT}{reason}"),
+            in_doubt: true,
+            is_other_function,
+        })
+    }
+
+    /// Makes a checked `mark` a doubt again, because `recover` has found an effect after all. So an
+    /// operator sees the key, and a call without `recover` doesn't repeat the work.
+    pub(super) async fn reopen_doubt(&self, mark: &StoredMark) {
+        let Some(unchecked) = mark.unchecked() else {
+            return;
+        };
+        self.report(
+            "left",
+            "`recover` has found another request's result, which `LockManager::recover` has \
+             missed; check the id that you pass to the look-up there",
+        );
+
+        // If this fails, the mark stays checked, and the next call asks its own `recover` again.
+        let swap = self.slot.swap(Some(&mark.text), &unchecked, Purpose::Start);
+        if let Err(error) = swap.await {
+            self.lease.reporter().failed(&error);
+        }
+    }
+}
