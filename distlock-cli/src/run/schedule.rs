@@ -79,7 +79,7 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         .ttl(arguments.program.ttl)
         .on_lost(OnLost::Finish)
         .fencing_token(true);
-    let request = distlock::__private::name_job(request, file_name(&arguments.program).leak());
+    let request = distlock::__private::name_job(request, short_name(&arguments.program).leak());
     let mut schedule = pin!(request.schedule(times, |run| replica.run(run)));
 
     let mut shutdown = pin!(async {
@@ -105,16 +105,27 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
 
     // If the outcome of the last run isn't saved, it will run again. So saving may take up to a
     // ttl.
-    let _ = tokio::time::timeout(arguments.program.ttl, shutdown).await;
+    let saving = tokio::time::timeout(arguments.program.ttl, shutdown);
+    if saving.await.is_err() {
+        note("the store hasn't confirmed the end of the last run, so that may be repeated");
+    }
     Ok(0)
 }
 
-/// Returns the name by which a warning tells two programs with one key apart. The folder may differ
-/// between machines, and the arguments may contain secrets.
-fn file_name(program: &Program) -> String {
-    let path = program.command.first().map(Path::new);
-    let name = path.and_then(Path::file_name).unwrap_or_default();
-    name.to_string_lossy().into_owned()
+/// Returns the name by which a warning tells two programs with one key apart, such as `backup` or
+/// `python3 billing.py`. Folders may differ between machines, and other arguments may be secrets.
+fn short_name(program: &Program) -> String {
+    let mut words = program.command.iter().map(Path::new);
+    let executable = words.next();
+    let operand = words.find(|word| !word.to_string_lossy().starts_with('-'));
+    let script = operand.filter(|path| path.is_file());
+
+    let names = executable
+        .into_iter()
+        .chain(script)
+        .filter_map(Path::file_name);
+    let names: Vec<_> = names.map(OsStr::to_string_lossy).collect();
+    names.join(" ")
 }
 
 /// Builds the schedule from the options.
@@ -189,6 +200,12 @@ impl Replica<'_> {
                 return;
             }
             let _ = kill_process(supervisor, signal);
+
+            if signal == Signal::TERM && !self.program.drain {
+                note(
+                    "SIGTERM interrupts the run, so it will be repeated; `--drain` would let it finish",
+                );
+            }
         }
 
         if ENDING.contains(&signal) {

@@ -32,7 +32,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd};
-use rustix::process::Pid;
+use rustix::process::{Pid, setsid};
 use rustix::time::{ClockId, clock_gettime};
 
 pub(crate) use self::process::main;
@@ -94,10 +94,18 @@ impl Supervisor {
             };
         }
 
+        let has_own_group = start.has_own_group;
         // SAFETY: between fork and exec, this only makes system calls. It allocates nothing, and
         // takes no lock.
         unsafe {
             supervisor.pre_exec(move || {
+                if has_own_group {
+                    // A signal to the group of `distlock` misses the command, so it must also miss
+                    // the witness, and a supervisor that has no handlers yet. And without a
+                    // controlling terminal, reading the terminal doesn't stop the command with SIGTTIN.
+                    setsid()?;
+                }
+
                 pass_on_sigpipe();
                 // Clear close-on-exec only in the child, so that no other child inherits the
                 // socket.

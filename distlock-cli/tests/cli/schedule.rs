@@ -50,18 +50,20 @@ async fn only_another_program_with_the_key_gets_a_warning() {
     let server = Server::start().await;
 
     let mut logs = Vec::new();
-    for program in ["echo", "/bin/echo other arguments", "uname"] {
+    for program in ["echo", "/bin/echo other arguments", "echo ./Cargo.toml"] {
         let line = format!("schedule job --every 1s -- {program}");
         let mut child = distlock(&server.url(), &line).spawn().unwrap();
         next_line(&mut child).await;
 
         signal(&child, Signal::TERM);
-        let ended = child.wait_with_output().await.unwrap();
-        logs.push(String::from_utf8(ended.stderr).unwrap());
+        logs.push(ended(child).await.stderr);
     }
 
     assert!(!logs[..2].concat().contains("same job key"), "{logs:?}");
-    assert!(logs[2].contains("`uname` and `echo`"), "{logs:?}");
+    assert!(
+        logs[2].contains("`echo Cargo.toml` has the same job key as `echo`"),
+        "{logs:?}"
+    );
 }
 
 #[tokio::test]

@@ -85,14 +85,15 @@ impl JobLog {
     /// Warns that the function `other` of another program has the job's key, too.
     pub(crate) fn shared_key(&self, own: &str, other: &str) {
         let problem = format!(
-            "`{}` and `{}` of another program have the same job key, so they take each other's runs",
+            "`{}` has the same job key as `{}` of another program, so they take each other's runs",
             OneLine(own),
             OneLine(other)
         );
         self.advise(
             &problem,
-            "give each service its own `prefix`, or each job its own key; if this is one job that \
-             you have moved or renamed, the warning ends with the deployment",
+            "give each job its own key, or each service its own `prefix`, under which it won't find \
+             its earlier locks and results; if this is one job that you have moved or renamed, the \
+             warning ends with the deployment",
         );
     }
 

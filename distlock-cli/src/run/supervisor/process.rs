@@ -68,13 +68,6 @@ fn inherited(number: i32) -> Option<UnixStream> {
 /// Starts the command, and supervises it until the work has ended.
 async fn supervise(socket: &UnixStream) -> io::Result<Report> {
     let start = Start::read(socket)?;
-    if start.has_own_group {
-        // A signal to the group of `distlock` misses this command, so it must miss the witness,
-        // too. And without a controlling terminal, reading the terminal doesn't stop the command
-        // with SIGTTIN.
-        setsid()?;
-    }
-
     let mut control = ControlSocket::new(socket, start.deadline)?;
     let mut children = signal(SignalKind::child())?;
     let descendants = Descendants::adopt();
