@@ -65,7 +65,7 @@ pub(super) struct Cleanup {
 }
 
 /// The kind of the last outcome, and the exponent of the backoff.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy)]
 pub(super) enum Streak {
     /// The release has failed, or hasn't been sent yet.
     Unanswered(u32),
@@ -113,13 +113,6 @@ impl Cleanup {
     pub(super) fn forget_result(&mut self) {
         self.acquisition = self.acquisition.saving(None);
         self.expires = Time::after(self.acquisition.request.settings.ttl);
-    }
-
-    /// Counts an outage that delays the first attempt as a failed attempt, for the backoff.
-    pub(super) fn note_outage(&mut self) {
-        if self.streak == Streak::Unanswered(0) {
-            self.streak = Streak::Unanswered(1);
-        }
     }
 
     /// Records that the store has refused the result. Returns whether the first refusal was at

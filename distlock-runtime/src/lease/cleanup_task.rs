@@ -65,7 +65,7 @@ impl CleanupTask {
 
     /// Waits for a permit. Returns `None`, and finishes the attempt, if the locks expire first.
     async fn admit(&mut self) -> Option<Permit> {
-        let cleanup = self.cleanup.as_mut()?;
+        let cleanup = self.cleanup.as_ref()?;
         let acquisition = cleanup.acquisition.clone();
         let time = cleanup.expires.remaining();
         let lane = acquisition
@@ -75,7 +75,7 @@ impl CleanupTask {
         let admitted = self
             .shared
             .admission
-            .admit_when_up(&acquisition.request, lane, |_| cleanup.note_outage());
+            .admit_when_up(&acquisition.request, lane, |_| ());
         let permit = tokio::time::timeout(time, admitted).await.ok();
 
         let is_reported = cleanup.is_reported;
