@@ -45,6 +45,20 @@ jobs:
       - if: ${{ github.event_name == 'schedule' && !cancelled() }}
         run: cargo xtask full newest
 
+  # Each planted fault takes a build, so this is a job of its own.
+  plant:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    container:
+      image: rust:1-bookworm
+      options: --init --shm-size=4g --cap-add=SYS_ADMIN --security-opt=apparmor=unconfined
+    timeout-minutes: 360
+    steps:
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install
+      - uses: mamba-org/setup-micromamba@v3
+      - run: cargo xtask plant
+
   portable:
     name: ${{ matrix.system }}
     runs-on: ${{ matrix.system }}

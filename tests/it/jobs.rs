@@ -3,6 +3,7 @@
 mod shared_keys;
 mod spawning;
 mod stopping;
+mod warnings;
 
 use std::cell::Cell;
 use std::future::pending;

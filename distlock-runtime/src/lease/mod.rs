@@ -504,3 +504,19 @@ impl fmt::Debug for Lease {
             .finish()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `is_held` may have returned `false` already, although nobody has marked the lease as lost.
+    #[test]
+    fn a_late_renewal_does_not_revive_a_lease() {
+        let now = Time::now();
+        let acquisition = Acquisition::new(Arc::new(Request::nothing()));
+        let lease = Lease::new(acquisition, None, Box::default(), now, Phase::Until(now));
+
+        assert!(!lease.extend(Time::FAR_FUTURE, now));
+        assert!(!lease.is_held());
+    }
+}

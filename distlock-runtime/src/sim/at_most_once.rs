@@ -352,3 +352,43 @@ fn a_body_that_outlives_its_lease_is_not_repeated() {
         assert_eq!(world.charges.lock().unwrap().len(), 1);
     });
 }
+
+/// The first process is frozen before it reads its grant. Meanwhile, a second one replaces its mark,
+/// and charges.
+#[test]
+fn a_retry_does_not_rely_on_the_mark_of_its_late_grant() {
+    run(0, async || {
+        let world = World::new(true);
+        let frozen = Process::new(1, 0.0);
+        let payer = world.clone();
+        let first = frozen.spawn(async move {
+            // A call with `wait` would ask again with a new token, and so with a new mark.
+            let request = payer.request().await.wait(Duration::ZERO).retry(3);
+            payer.pay_by(request, Duration::ZERO, Answer::Receipt).await
+        });
+
+        let holders = || world.link.server.step(|store| store.holders("order"));
+        world
+            .link
+            .server
+            .latency
+            .set(Duration::from_millis(10))
+            .unwrap();
+        while holders().is_empty() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        frozen.freeze(WAIT * 2 / 3);
+
+        let second = world
+            .clone()
+            .pay(Duration::ZERO, Answer::TimeoutAfterCharge);
+        Process::new(2, 0.0)
+            .spawn(second)
+            .await
+            .unwrap()
+            .unwrap_err();
+
+        first.await.unwrap().unwrap();
+        assert_eq!(world.charges.lock().unwrap().len(), 1);
+    });
+}

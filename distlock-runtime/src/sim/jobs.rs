@@ -1,6 +1,7 @@
 //! Replicas of a scheduled job. The world begins at a midnight of UTC.
 
 mod crashes;
+mod interruptions;
 mod load;
 mod losses;
 mod older;

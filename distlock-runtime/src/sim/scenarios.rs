@@ -2,6 +2,8 @@
 //! and the command timeout 3 s.
 
 mod acquiring;
+#[cfg(feature = "idempotent")]
+mod doubts;
 mod faulty_stores;
 mod hand_over;
 mod holds;
@@ -12,8 +14,12 @@ mod marks;
 mod outages;
 mod retry_after;
 mod crowds;
+#[cfg(feature = "idempotent")]
+mod saves;
 mod shutdown;
 mod slow_store;
+#[cfg(feature = "idempotent")]
+mod starts;
 mod waiting;
 
 use std::future::pending;

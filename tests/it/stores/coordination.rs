@@ -10,6 +10,8 @@ mod etcd;
 mod kubernetes;
 #[cfg(feature = "zookeeper")]
 mod zookeeper;
+#[cfg(any(feature = "etcd", feature = "kubernetes"))]
+mod forget;
 mod shutdown;
 
 use std::io::{BufRead, BufReader, Write};

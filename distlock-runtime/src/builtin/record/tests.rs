@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -120,4 +121,41 @@ async fn a_sweep_follows_expired_records_and_writes() {
         store.acquire(&[lock]).await.unwrap();
     }
     assert_eq!(pages.recv().await, Some(3));
+}
+
+/// Has no records, and never answers a search.
+#[derive(Debug)]
+struct SilentSearches;
+
+impl Backend for SilentSearches {
+    type Version = ();
+    type Cursor = ();
+
+    async fn get(&self, _: &str) -> Result<Found<()>> {
+        let now = unix_micros();
+        Ok(Found { record: None, now })
+    }
+
+    async fn put_if(&self, _: &str, _: Option<()>, _: Change) -> Result<bool> {
+        Ok(true)
+    }
+
+    async fn keys(&self, _: Search, _: Option<()>) -> Result<Page<()>> {
+        std::future::pending().await
+    }
+}
+
+#[tokio::test]
+async fn a_shutdown_waits_for_the_sweep() {
+    let store = RecordStore::new(SilentSearches, LONG).unwrap();
+    let mut background = store.run_in_background(Arc::new(|_| ()));
+    assert!(background.as_mut().now_or_never().is_none());
+
+    // The sweep isn't polled any more, so it never reaches its time limit.
+    timeout(Duration::from_millis(200), store.disconnect())
+        .await
+        .unwrap_err();
+
+    drop(background);
+    store.disconnect().await;
 }

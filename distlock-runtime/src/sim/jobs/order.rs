@@ -59,3 +59,51 @@ fn a_run_far_in_the_future_delays_no_restarted_job() {
         assert_eq!(world.dues_at(2).await, [481, 2]);
     });
 }
+
+#[test]
+fn a_clock_that_is_almost_an_hour_behind_runs_nothing_out_of_order() {
+    script(async |world| {
+        until(10 * SECOND).await;
+        world.start(0, 59 * 60, each_minute(), || Ok(())).await;
+        until(70 * SECOND).await;
+        world.start(1, 30, each_minute(), || Ok(())).await;
+        until(130 * SECOND).await;
+        assert_eq!(world.dues_at(2).await, [60, 61]);
+    });
+}
+
+/// If a clock is set back to a run that has left the history, only this outcome prevents a repeat.
+#[test]
+fn an_outcome_is_kept_for_three_periods_and_an_hour() {
+    run(0, async || {
+        let world = World::new();
+        let replica = world.join(0, Schedule::every(5 * MINUTE), SECOND).await;
+        until(6 * MINUTE).await;
+        replica.shut_down(SECOND).await;
+
+        until(79 * MINUTE).await;
+        let key = format!("job@{}", (BEGINNING + 5 * MINUTE).as_secs());
+        let status = world.operate(async |locks| locks.status(key).await).await;
+        assert!(status.unwrap().result.is_some());
+    });
+}
+
+#[test]
+fn a_run_in_the_history_is_not_repeated_after_its_outcome_is_lost() {
+    script(async |world| {
+        world.start(0, 0, each_minute(), || Ok(())).await;
+        until(70 * SECOND).await;
+        let key = format!("job@{}", (BEGINNING + MINUTE).as_secs());
+        assert!(
+            world
+                .operate(async |locks| locks.forget(key).await)
+                .await
+                .unwrap()
+        );
+
+        // By this replica's clock, the same due time is still to come.
+        world.start(1, -20, each_minute(), || Ok(())).await;
+        until(100 * SECOND).await;
+        assert_eq!(world.dues_at(1).await, [1]);
+    });
+}

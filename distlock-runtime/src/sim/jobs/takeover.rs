@@ -185,3 +185,17 @@ fn a_run_without_a_replica_is_shown_as_interrupted() {
         assert_eq!(world.history().await, [(60, Interrupted)]);
     });
 }
+
+/// An older version revokes only the lock, and doesn't note that in the job's state.
+#[test]
+fn a_stale_run_that_an_older_version_revokes_is_not_repeated() {
+    run(0, async || {
+        let world = World::new();
+        world.hang_until(hourly(), 125).await;
+
+        let lock = crate::request::key_only("job", SECOND);
+        let revoke = async move |locks: LockManager| locks.store().revoke(lock).await;
+        world.operate(revoke).await.unwrap();
+        assert_eq!(world.dues_at(127).await, [60, 120]);
+    });
+}

@@ -23,6 +23,12 @@ enum Fault {
     Paused,
     /// Has no answer for the first lock of a batch, and has lost the others.
     HalfLost,
+    /// Renews only the first lock of a batch.
+    HalfRenewed,
+    /// Refuses each renewal that carries a result.
+    RefusesResults,
+    /// Reports the first release as unsettled, and keeps the lock as if a late request had set it.
+    Unsettled,
     SilentQueue,
     /// Never says whether there is a result.
     SilentResults,
@@ -92,6 +98,10 @@ impl Store for Faulty {
             if self.fault == Fault::HalfLost {
                 answer(0, Err(StoreError::unanswered("on purpose")));
                 (1..locks.len()).for_each(|index| answer(index, Ok(Renewed::Lost)));
+            } else if self.fault == Fault::HalfRenewed {
+                self.memory.renew(&locks[..1], answer).await;
+            } else if self.fault == Fault::RefusesResults && locks[0].save.is_some() {
+                answer(0, Err(StoreError::permanent("on purpose")));
             } else if self.fault == Fault::Paused {
                 here().freeze(locks[0].ttl);
                 tokio::task::yield_now().await;
@@ -104,7 +114,10 @@ impl Store for Faulty {
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         Box::pin(async move {
-            if self.answers() {
+            if self.fault == Fault::Unsettled && self.batches.fetch_add(1, Ordering::SeqCst) == 0 {
+                let (held, settled) = (true, false);
+                answer(0, Ok(Released { held, settled }));
+            } else if self.answers() {
                 self.memory.release(locks, answer).await;
             }
         })
@@ -215,4 +228,31 @@ fn a_fencing_token_that_does_not_rise_is_diagnosed() {
             );
         });
     }
+}
+
+#[test]
+fn a_lease_is_extended_only_if_all_its_locks_are() {
+    with(Fault::HalfRenewed, async |locks| {
+        let call = locks.lock_all(["a", "b"]).run(work(ms(30_000)));
+        assert_eq!(loss(call).await.0, LostReason::Expired);
+    });
+}
+
+#[cfg(feature = "idempotent")]
+#[test]
+fn a_refused_result_is_returned_to_a_nested_call_after_one_ttl() {
+    with(Fault::RefusesResults, async |locks| {
+        let nested = locks.lock("k").idempotent(ms(3_600_000)).run(work(ms(0)));
+        locks.lock("k").run(nested).await.unwrap();
+        assert_eq!(age().as_secs(), 30);
+    });
+}
+
+#[test]
+fn an_unsettled_release_is_repeated() {
+    with(Fault::Unsettled, async |locks| {
+        locks.lock("k").run(work(ms(0))).await.unwrap();
+        sleep(ms(100)).await;
+        locks.lock("k").run(work(ms(0))).await.unwrap();
+    });
 }

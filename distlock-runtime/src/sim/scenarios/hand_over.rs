@@ -84,3 +84,33 @@ fn not_if_a_renewal_finds_the_loss_in_between() {
         assert!(!is_handed_over(&locks, release).await);
     });
 }
+
+#[test]
+fn a_hand_over_does_not_extend_the_lease() {
+    scenario(async |locks, _| {
+        let request = || locks.lock("k").wait(ms(60_000));
+        let holder = request().acquire().await.unwrap();
+        let waiter = here().spawn(request().acquire());
+        sleep(ms(10)).await;
+
+        let remaining = holder.lease().remaining();
+        drop(holder);
+        let successor = waiter.await.unwrap().unwrap();
+        assert_eq!(successor.lease().remaining(), remaining);
+    });
+}
+
+#[test]
+fn a_lock_is_released_at_once_if_its_successor_is_dropped() {
+    scenario(async |locks, _| {
+        let request = || locks.lock("k").wait(ms(60_000));
+        let holder = request().acquire().await.unwrap();
+        let mut waiter = Box::pin(request().acquire());
+        assert!(waiter.as_mut().now_or_never().is_none());
+
+        drop(holder);
+        drop(waiter);
+        sleep(ms(10)).await;
+        assert!(!locks.status("k").await.unwrap().is_held());
+    });
+}

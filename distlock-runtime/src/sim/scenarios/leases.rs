@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::task::{Context, Wake};
 
+use futures_util::FutureExt;
 use tokio::time::sleep;
 
 use super::*;
 use crate::Lease;
 use crate::sim::here;
+use crate::store::{Lock, Store};
 
 /// The ttl less its drift of 1 % and 2 ms.
 const LEASE: Duration = ms(29_698);
@@ -213,5 +215,78 @@ fn a_lease_is_not_renewed_for_a_cleanup_that_the_full_schedule_drops() {
         }
         watchdog.save_and_release(lease, lease.acquisition().clone(), None);
         assert!(watchdog.unwatch(lease).is_none());
+    });
+}
+
+#[test]
+fn a_renewed_lease_counts_from_before_the_request() {
+    scenario(async |locks, store| {
+        store.delay(ms(2_000));
+        let guard = locks.lock("k").acquire().await.unwrap();
+
+        for _ in 0..30 {
+            sleep(ms(1_000)).await;
+            assert!(guard.lease().remaining() + ms(2_000) <= LEASE);
+        }
+        guard.release().await.unwrap();
+    });
+}
+
+/// The store still has the lock, and the release may come before the watchdog notices the pause.
+#[test]
+fn a_release_just_after_the_lease_reports_the_loss() {
+    scenario(async |locks, _| {
+        let guard = locks.lock("k").acquire().await.unwrap();
+        here().freeze(LEASE + ms(100));
+
+        let release = here().spawn(loss(guard.release()));
+        assert_eq!(release.await.unwrap().0, LostReason::Expired);
+    });
+}
+
+#[test]
+fn a_release_reports_the_loss_of_any_key() {
+    for key in ["a", "b"] {
+        scenario(async |locks, store| {
+            let guard = locks.lock_all(["a", "b"]).acquire().await.unwrap();
+
+            // Unlike `TestStore::lose`, this doesn't tell the holder.
+            let holder = locks.status(key).await.unwrap().holders.remove(0);
+            let token = holder.token.unwrap();
+            store
+                .release(&[Lock::new(key, &token, ms(0))], &|_, _| ())
+                .await;
+
+            assert_eq!(loss(guard.release()).await.0, LostReason::Gone);
+        });
+    }
+}
+
+#[test]
+fn a_failed_release_is_repeated() {
+    scenario(async |locks, store| {
+        let guard = locks.lock("k").acquire().await.unwrap();
+        store.fail(1);
+        guard.release().await.unwrap_err();
+
+        sleep(ms(1_000)).await;
+        assert!(!locks.status("k").await.unwrap().is_held());
+    });
+}
+
+#[test]
+fn a_loss_stops_a_nested_call_that_has_moved_to_another_task() {
+    scenario(async |locks, store| {
+        let outer = locks.lock("k").on_lost(crate::OnLost::Finish).run(async {
+            let mut nested = Box::pin(locks.lock("k").run(hang()));
+            assert!(nested.as_mut().now_or_never().is_none());
+            let moved = here().spawn(nested);
+            sleep(ms(10)).await;
+
+            assert!(store.lose("k"));
+            moved.await.unwrap()
+        });
+
+        assert_eq!(loss(outer).await, (LostReason::Gone, ms(10)));
     });
 }

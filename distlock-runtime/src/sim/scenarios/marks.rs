@@ -1,11 +1,13 @@
-//! A call with a mark keeps its lock on a slow store, as a call without one does.
+//! A call with a mark keeps its lock on a slow store, as a call without one does. It closes its mark
+//! in time.
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::slow_store::{SlowStore, with_slow_store};
 use super::*;
-use crate::store::Lock;
+use crate::Lease;
+use crate::store::{Lock, Save, Store};
 
 async fn pay(locks: &LockManager, key: String, time: Duration) -> Result<(), LockError> {
     let request = locks.lock(key).ttl(ms(5_000)).wait(ms(60_000));
@@ -145,5 +147,72 @@ fn a_slow_store_still_moves_the_horizon() {
             work(ms(90_000)).await
         };
         request.at_most_once().run(slow_down).await.unwrap();
+    });
+}
+
+/// The process may exit as soon as the call has returned.
+#[test]
+fn a_call_deletes_its_mark_before_it_returns() {
+    with_slow_store(async |locks, store| {
+        let pay = async |key: &str, retains_lock: bool| {
+            let mut retentions = Vec::new();
+            let body = async {
+                if retains_lock {
+                    retentions.push(Lease::current().unwrap().retain());
+                }
+                Ok::<_, LockError>(())
+            };
+
+            let call = locks.lock(key).idempotent(ms(3_600_000)).at_most_once();
+            let paid = call.run(body).await;
+            assert!(!store.has_result(&format!("{key}%distlock.mark")), "{key}");
+            paid
+        };
+
+        pay("plain", false).await.unwrap();
+        pay("retained", true).await.unwrap();
+        let nested = pay("nested", false);
+        locks.lock("nested").run(nested).await.unwrap();
+    });
+}
+
+/// Otherwise the next holder would find an attempt that seems to be running.
+#[test]
+fn a_dropped_call_ends_its_mark_before_its_release() {
+    with_slow_store(async |locks, store| {
+        let call = pay(&locks, "k".to_owned(), ms(1_000));
+        tokio::time::timeout(ms(100), call).await.unwrap_err();
+        store.take_requests();
+
+        sleep(ms(100)).await;
+        let requests = store.take_requests();
+        let methods: Vec<_> = requests.iter().map(|(method, _)| *method).collect();
+        assert_eq!(methods, ["result", "replace_result", "release"]);
+    });
+}
+
+#[test]
+fn a_shutdown_waits_for_the_deletion_of_a_mark_that_a_commit_has_left() {
+    scenario(async |locks, store| {
+        // This stands for a PostgreSQL transaction that saves the result, but can't delete the mark.
+        let commit = async {
+            let lease = Lease::current().unwrap();
+            let mut lock = Lock::new("k", lease.token(), ms(30_000));
+            lock.save = Some(Save {
+                result: "7",
+                keep: ms(3_600_000),
+                late: false,
+            });
+            store.renew(&[lock], &|_, _| ()).await;
+            lease.set_saved_in_transaction(true);
+            Ok::<_, LockError>(7)
+        };
+        let call = locks.lock("k").idempotent(ms(3_600_000)).at_most_once();
+        call.run(commit).await.unwrap();
+
+        store.delay(ms(100));
+        locks.shutdown(ms(60_000)).await;
+        store.delay(ms(0));
+        assert!(!has_mark(&locks, "k").await);
     });
 }

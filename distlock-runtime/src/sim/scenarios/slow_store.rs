@@ -71,6 +71,14 @@ impl SlowStore {
         *self.loses.lock().unwrap() = Some(filter);
     }
 
+    /// Looks into the store at once, ahead of all requests in flight.
+    #[cfg(feature = "idempotent")]
+    pub(super) fn has_result(&self, key: &str) -> bool {
+        now(self.memory.result(Lock::new(key, "", ms(0))))
+            .unwrap()
+            .is_some()
+    }
+
     pub(super) fn take_requests(&self) -> Vec<(&'static str, String)> {
         std::mem::take(&mut self.requests.lock().unwrap())
     }

@@ -186,3 +186,36 @@ async fn a_busy_lower_lock_reports_no_doubt() {
         "the first event is that of the second call"
     );
 }
+
+/// With `on_lost = finish`, nothing would stop the function once it has started.
+#[tokio::test]
+async fn no_function_starts_if_one_lock_is_lost_during_the_recovery_of_another() {
+    #[distributed_lock(
+        key = "request:<request>", idempotent = "1h", skip(order),
+        at_most_once, on_lost = finish,
+    )]
+    #[distributed_lock(
+        key = "order:<order>", idempotent = "1h", skip(request), wait = "1m",
+        recover = lose_the_request(store), settle = "1s",
+    )]
+    async fn pay(store: &TestStore, request: u32, order: u32) -> Result<u32, LockError> {
+        assert_eq!(request, 1, "the retry has started without its lock");
+        Err(LockError::NotInstalled)
+    }
+
+    fn lose_the_request(store: &TestStore) -> impl Future<Output = Result<Option<u32>, LockError>> {
+        store.lose("request:2");
+        std::future::ready(Ok(None))
+    }
+
+    let store = TestStore::new();
+    let locks = LockManager::builder()
+        .store(store.clone())
+        .build()
+        .await
+        .unwrap();
+    locks.scope(pay(&store, 1, 1)).await.unwrap_err();
+
+    let error = locks.scope(pay(&store, 2, 1)).await.unwrap_err();
+    assert!(error.is_lost(), "{error}");
+}

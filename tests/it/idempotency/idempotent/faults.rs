@@ -180,3 +180,25 @@ async fn a_panic_while_a_result_is_read_is_an_error() {
         Err(LockError::UnreadableResult { .. })
     ));
 }
+
+#[tokio::test]
+async fn a_shutdown_logs_each_result_that_is_not_saved() {
+    crate::events::listen();
+    let store = TestStore::new();
+    let locks = on(&store).await;
+    let paid = locks.lock("unsaved:at-exit").idempotent(DAY).run(async {
+        store.fail(u32::MAX);
+        Ok::<_, LockError>(7)
+    });
+    assert_eq!(paid.await.unwrap(), 7);
+
+    locks.shutdown(Duration::ZERO).await;
+    let errors = crate::events::seen_with(tracing::Level::ERROR, "unsaved:at-exit");
+    assert!(
+        errors.concat().contains("before the shutdown"),
+        "{errors:?}"
+    );
+
+    // Otherwise the watchdog would retry until the tests end.
+    store.fail(0);
+}

@@ -490,3 +490,10 @@ async fn never_starts(request: distlock::LockRequest) {
         "{error}"
     );
 }
+
+#[tokio::test]
+async fn a_late_deletion_spares_a_newer_result() {
+    let (etcd, _) = shared().await;
+    let url_at = |address: &str| format!("etcd://{address}");
+    forget::spares_a_newer_result(&etcd.addresses[0], url_at, "%long/forgotten").await;
+}

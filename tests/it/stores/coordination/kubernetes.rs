@@ -42,6 +42,8 @@ async fn on_one_server() {
     // A proxy can recognize the sweep's request only without TLS.
     let url_at = |address: &str| format!("kubernetes://shop?server=http://{address}");
     shutdown::waits_for_the_sweep(&cluster.admin_address, url_at, "labelSelector").await;
+    let forgetting = forget::spares_a_newer_result(&cluster.admin_address, url_at, "DELETE /");
+    Box::pin(forgetting).await;
 }
 
 async fn lease(cluster: &Kubernetes, namespace: &str, name: &str) -> Option<Value> {

@@ -402,3 +402,17 @@ async fn a_locked_row_fails_only_its_own_renewal() {
         ]
     );
 }
+
+#[tokio::test]
+async fn a_batch_of_releases_spares_the_other_readers() {
+    let database = Database::create().await;
+    let locks = locks(&database.url()).await;
+    let read = |key| hold(locks.lock(key).mode(Mode::Read).ttl(10 * LONG));
+    let staying = read("k").await;
+    let leaving = join_all(["first", "k", "k"].map(read)).await;
+
+    try_join_all(leaving.into_iter().map(distlock::LockGuard::release))
+        .await
+        .unwrap();
+    staying.release().await.unwrap();
+}

@@ -169,3 +169,15 @@ async fn a_reset_release_is_retried_without_lua() {
     guard.release().await.unwrap();
     assert!(!server.exists(&redis_key("k")).await);
 }
+
+#[tokio::test]
+async fn a_renewal_without_lua_spares_the_successor() {
+    let server = without_lua().await;
+    let locks = connect(&server.url()).await;
+    let guard = hold(locks.lock("k").ttl(SHORT)).await;
+    server.set(&redis_key("k"), "successor").await;
+
+    soon("the loss", guard.lease().lost()).await;
+    assert_eq!(server.get(&redis_key("k")).await.unwrap(), "successor");
+    assert_eq!(server.pttl(&redis_key("k")).await, -1);
+}

@@ -311,3 +311,23 @@ async fn other_stores_refuse_the_setting() {
     }
     acks("memory://", 0).build().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_mark_and_the_result_of_several_keys_are_confirmed() {
+    let (primary, _replica) = with_a_replica().await;
+    let locks = acks(&primary.url(), 1)
+        .command_timeout(LONG)
+        .build()
+        .await
+        .unwrap();
+
+    let request = locks
+        .lock_all(["a", "b"])
+        .idempotent(FOR_EVER)
+        .at_most_once();
+    let count = async { Ok::<_, LockError>(waits(&primary).await) };
+    let before_the_function = request.run(count).await.unwrap();
+
+    assert_eq!(before_the_function, 2, "for the locks and the mark");
+    assert!(waits(&primary).await > 2, "for the result");
+}

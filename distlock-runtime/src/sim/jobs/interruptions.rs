@@ -1,0 +1,102 @@
+//! A run whose process is frozen, crashes or shuts down.
+
+use futures_util::FutureExt;
+
+use super::traps::{hourly, script};
+use super::*;
+use crate::{LockRequest, OnLost};
+
+impl World {
+    /// Starts a replica whose job has further options, and whose runs take `time`.
+    async fn join_with(
+        &self,
+        options: fn(LockRequest) -> LockRequest,
+        schedule: Schedule,
+        time: Duration,
+    ) -> Replica {
+        let replica = self.process(0, 0).await;
+        let runs = self.runs.clone();
+        let work = move |run| take_steps(runs.clone(), run, 0, time).map(Ok::<_, String>);
+
+        let job = options(replica.locks.lock("job")).schedule(schedule, work);
+        replica.process.spawn(async { job.await.unwrap() });
+        replica
+    }
+}
+
+/// Each round trip takes 100 ms, so the freezes hit each request of the start. With
+/// `on_lost = finish`, nothing would stop the run later.
+#[test]
+fn a_replica_that_is_frozen_during_the_start_runs_nothing_without_its_lock() {
+    const LATENCY: Duration = Duration::from_millis(50);
+
+    for step in 0..12 {
+        run(0, async || {
+            let world = World::new();
+            world.server.latency.set(LATENCY).unwrap();
+            until(59 * MINUTE).await;
+            let finishing = |job: LockRequest| job.on_lost(OnLost::Finish);
+            let frozen = world.join_with(finishing, hourly(), SECOND).await;
+
+            until(HOUR + step * LATENCY).await;
+            frozen.process.freeze(MINUTE);
+            world.join(1, hourly(), SECOND).await;
+
+            until(62 * MINUTE).await;
+            let runs = world.runs();
+            assert_eq!(runs.last().unwrap().replica, 1, "step {step}: {runs:?}");
+        });
+    }
+}
+
+#[test]
+fn the_author_of_a_trigger_learns_that_the_only_replica_has_crashed() {
+    script(async |world| {
+        let replica = world.start_hanging(0, hourly()).await;
+        sleep(SECOND).await;
+
+        let waiting = tokio::time::timeout(2 * MINUTE, world.trigger_and_wait());
+        let crash = sleep(10 * SECOND).map(|()| replica.process.crash());
+        let (run, ()) = tokio::join!(waiting, crash);
+        assert_eq!(run.expect("`wait` hangs").unwrap().outcome, Interrupted);
+    });
+}
+
+/// The crashed run's locks expire more than 30 minutes after the next due time.
+#[test]
+fn a_long_ttl_leaves_time_for_the_repeat() {
+    run(0, async || {
+        let world = World::new();
+        let long_ttl = |job: LockRequest| job.ttl(40 * MINUTE);
+        let join = || world.join_with(long_ttl, Schedule::every(5 * MINUTE), 10 * SECOND);
+
+        let first = join().await;
+        until(5 * MINUTE + SECOND).await;
+        first.process.crash();
+
+        until(46 * MINUTE).await;
+        join().await;
+        assert_eq!(world.dues_at(47).await, [5, 5, 45]);
+    });
+}
+
+#[test]
+fn an_error_during_a_shutdown_is_repeated() {
+    script(async |world| {
+        until(59 * MINUTE).await;
+        let first = world.process(0, 0).await;
+        let give_up = async |run: JobRun| {
+            run.lease.stopping().await;
+            Err::<(), _>("stopped")
+        };
+        let job = first.locks.lock("job").schedule(hourly(), give_up);
+        first.process.spawn(job);
+
+        until(61 * MINUTE).await;
+        first.shut_down(MINUTE).await;
+        world.join(1, hourly(), SECOND).await;
+
+        sleep(MINUTE).await;
+        assert_eq!(world.history().await, [(60, Interrupted), (60, Succeeded)]);
+    });
+}

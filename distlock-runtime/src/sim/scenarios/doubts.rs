@@ -1,0 +1,57 @@
+//! How long a doubt lasts.
+
+use tokio::time::sleep;
+
+use super::slow_store::with_slow_store;
+use super::*;
+
+const SECOND: Duration = ms(1_000);
+
+async fn fail_after(time: Duration) -> Result<(), LockError> {
+    sleep(time).await;
+    Err(LockError::NotInstalled)
+}
+
+#[track_caller]
+fn assert_in_doubt(outcome: &Result<(), LockError>) {
+    assert!(
+        matches!(outcome, Err(LockError::InDoubt { .. })),
+        "{outcome:?}"
+    );
+}
+
+/// A doubt below 10 × (`ttl` + `settle`) is extended by that sum. The times are in seconds.
+#[test]
+fn a_short_doubt_is_extended_by_ttl_and_settle() {
+    for (keep, settle, lasts) in [(60, 300, 390), (399, 10, 439), (400, 10, 400)] {
+        scenario(async |locks, _| {
+            let pay = || locks.lock("k").idempotent(keep * SECOND).at_most_once();
+            let first = pay().recover(settle * SECOND, || async { Ok(None) });
+            first.run(fail_after(5 * SECOND)).await.unwrap_err();
+
+            sleep((lasts - 1) * SECOND).await;
+            assert_in_doubt(&pay().run(work(ms(0))).await);
+
+            sleep(2 * SECOND).await;
+            pay().run(work(ms(0))).await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn a_doubt_without_a_known_end_counts_from_its_horizon() {
+    with_slow_store(async |locks, store| {
+        let pay = || locks.lock("k").idempotent(600 * SECOND).at_most_once();
+
+        // As after a crash, the store never learns of the attempt's end.
+        let first = pay().run(async {
+            store.lose_all(|method, _| method == "replace_result");
+            fail_after(30 * SECOND).await
+        });
+        first.await.unwrap_err();
+
+        sleep(590 * SECOND).await;
+        store.lose_all(|_, _| false);
+        assert_in_doubt(&pay().run(work(ms(0))).await);
+    });
+}

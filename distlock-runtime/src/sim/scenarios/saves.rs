@@ -1,0 +1,149 @@
+//! A result whose save gets no reply, or is rejected.
+
+use std::pin::pin;
+
+use tokio::time::{sleep, timeout};
+
+use super::slow_store::{SlowStore, with_slow_store};
+use super::*;
+use crate::store::{Lock, Store};
+use crate::{Lease, LockRequest, OnLost};
+
+const KEEP: Duration = ms(600_000);
+
+async fn pay(request: LockRequest, receipt: u32) -> Result<u32, LockError> {
+    request.idempotent(KEEP).run(async { Ok(receipt) }).await
+}
+
+/// Pays with the receipt 1, and retains the lock as `Lease::spawn_blocking` does. So the save is no
+/// part of a release.
+async fn pay_and_retain(locks: &LockManager) -> Result<u32, LockError> {
+    let mut retentions = Vec::new();
+    let retain = async {
+        retentions.push(Lease::current().unwrap().retain());
+        Ok(1)
+    };
+    locks.lock("k").idempotent(KEEP).run(retain).await
+}
+
+/// Loses each request with a result. Plain renewals still arrive.
+fn lose_saves(store: &SlowStore) {
+    store.lose_all(|_, lock| lock.save.is_some());
+}
+
+/// Polls a call until it waits for the reply to its save.
+async fn poll_until_saving(call: impl Future<Output = Result<u32, LockError>>) {
+    timeout(ms(100), call).await.unwrap_err();
+}
+
+#[test]
+fn the_caller_gets_its_result_after_the_command_timeout() {
+    with_slow_store(async |locks, store| {
+        lose_saves(&store);
+        assert_eq!(pay(locks.lock("k"), 1).await.unwrap(), 1);
+        assert_eq!(pay(locks.lock("k"), 2).await.unwrap(), 1);
+        assert_eq!(age().as_secs(), 3);
+    });
+}
+
+#[test]
+fn the_command_timeout_also_limits_the_save_under_a_retained_lock() {
+    with_slow_store(async |locks, store| {
+        lose_saves(&store);
+        assert_eq!(pay_and_retain(&locks).await.unwrap(), 1);
+        assert_eq!(age().as_secs(), 3);
+    });
+}
+
+#[test]
+fn an_unpolled_caller_gets_its_result_while_the_lock_is_renewed() {
+    with_slow_store(async |locks, store| {
+        lose_saves(&store);
+        let mut call = pin!(pay(locks.lock("k"), 1));
+        poll_until_saving(&mut call).await;
+
+        sleep(ms(40_000)).await;
+        assert_eq!(call.await.unwrap(), 1);
+    });
+}
+
+#[test]
+fn the_watchdog_saves_the_result_of_an_unpolled_caller() {
+    with_slow_store(async |locks, store| {
+        store.lose_next("release");
+        let mut call = pin!(pay(locks.lock("k"), 1));
+        poll_until_saving(&mut call).await;
+
+        sleep(ms(40_000)).await;
+        assert_eq!(pay(locks.lock("k"), 2).await.unwrap(), 1);
+        assert_eq!(call.await.unwrap(), 1);
+    });
+}
+
+#[test]
+fn an_unpolled_caller_does_not_keep_its_result_from_expiring() {
+    with_slow_store(async |locks, store| {
+        store.lose_next("renew");
+        let mut call = pin!(pay_and_retain(&locks));
+        poll_until_saving(&mut call).await;
+
+        // The unpolled call still holds the lock, so only a replay could succeed.
+        sleep(KEEP + ms(10_000)).await;
+        assert!(pay(locks.lock("k"), 2).await.unwrap_err().is_busy());
+    });
+}
+
+#[test]
+fn a_nested_call_that_is_dropped_during_its_save_is_replayed() {
+    with_slow_store(async |locks, store| {
+        let outer = locks.lock("k").run(async {
+            store.lose_next("renew");
+            poll_until_saving(pay(locks.lock("k"), 1)).await;
+            pay(locks.lock("k"), 2).await
+        });
+
+        assert_eq!(outer.await.unwrap(), 1);
+    });
+}
+
+#[test]
+fn a_nested_call_waits_for_its_save_beyond_the_command_timeout() {
+    with_slow_store(async |locks, store| {
+        let outer = locks.lock("k").run(async {
+            lose_saves(&store);
+            let mut nested = pin!(pay(locks.lock("k"), 1));
+            timeout(ms(40_000), &mut nested).await.unwrap_err();
+
+            store.lose_all(|_, _| false);
+            nested.await
+        });
+
+        assert_eq!(outer.await.unwrap(), 1);
+    });
+}
+
+#[test]
+fn a_nested_call_whose_save_is_rejected_is_lost() {
+    scenario(async |locks, store| {
+        let other = manager(&store).await;
+        let lose_to_a_rival = async {
+            // Unlike `TestStore::lose`, this doesn't tell the holder.
+            let lease = Lease::current().unwrap();
+            let lock = Lock::new("k", lease.token(), ms(0));
+            store.release(&[lock], &|_, _| ()).await;
+
+            pay(other.lock("k"), 2).await.unwrap();
+            Ok(())
+        };
+
+        // The outer function runs on, to see the outcome of the nested call.
+        let outer = locks.lock("k").on_lost(OnLost::Finish).run(async {
+            let nested = locks.lock("k").idempotent(KEEP).run(lose_to_a_rival);
+            assert_eq!(loss(nested).await.0, LostReason::Gone);
+            Ok::<_, LockError>(())
+        });
+
+        outer.await.unwrap();
+        assert_eq!(pay(locks.lock("k"), 3).await.unwrap(), 2);
+    });
+}

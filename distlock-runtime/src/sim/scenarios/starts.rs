@@ -1,0 +1,58 @@
+//! No function starts after its lease has ended. The calls have `on_lost = finish`, so nothing would
+//! stop them later.
+
+use std::pin::pin;
+
+use futures_util::FutureExt;
+use tokio::time::sleep;
+
+use super::*;
+use crate::sim::here;
+use crate::{LockRequest, OnLost};
+
+const HOUR: Duration = ms(3_600_000);
+
+fn request(locks: &LockManager) -> LockRequest {
+    locks.lock("k").on_lost(OnLost::Finish)
+}
+
+fn must_not_start() -> impl Future<Output = Result<(), LockError>> {
+    std::future::poll_fn(|_| panic!("the function has started without its lock"))
+}
+
+#[test]
+fn not_after_a_pause_while_a_nested_call_looks_for_its_result() {
+    scenario(async |locks, store| {
+        let outer = request(&locks).run(async {
+            store.delay(ms(100));
+            let mut nested = pin!(request(&locks).idempotent(HOUR).run(must_not_start()));
+            assert!(nested.as_mut().now_or_never().is_none());
+
+            here().freeze(ms(60_000));
+            nested.await
+        });
+
+        assert_eq!(loss(outer).await.0, LostReason::Expired);
+    });
+}
+
+#[test]
+fn not_after_a_loss_during_recover() {
+    scenario(async |locks, store| {
+        let pay = || request(&locks).idempotent(HOUR).at_most_once();
+        let fail = async { Err(LockError::NotInstalled) };
+        pay().run(fail).await.unwrap_err();
+        sleep(ms(2_000)).await;
+
+        let find_nothing = || async {
+            assert!(store.lose("k"));
+            Ok(None)
+        };
+        let retry = pay().recover(ms(1_000), find_nothing).run(must_not_start());
+        assert_eq!(loss(retry).await.0, LostReason::Gone);
+
+        // Only the holder of the lock may end a doubt.
+        let next = pay().run(work(ms(0))).await;
+        assert!(matches!(next, Err(LockError::InDoubt { .. })), "{next:?}");
+    });
+}

@@ -1,0 +1,58 @@
+//! A replica warns if it skips due times under load, and if the store has lost a job's state.
+
+use tokio::time::sleep;
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Returns a lock manager on virtual time, which begins a second after a full hour.
+async fn replica(store: &TestStore) -> LockManager {
+    events::listen();
+    follow_tokio_clock(UNIX_EPOCH + Duration::from_secs(1_798_761_601));
+    LockManager::builder()
+        .store(store.clone())
+        .build()
+        .await
+        .unwrap()
+}
+
+fn start_job(locks: &LockManager, key: &str) {
+    let work = |_| async { Ok::<_, LockError>(()) };
+    let schedule = Schedule::every(5 * SECOND).start_within(SECOND);
+    tokio::spawn(locks.lock(key).schedule(schedule, work));
+}
+
+fn has_warned(key: &str, text: &str) -> bool {
+    events::seen_with(Level::WARN, key).concat().contains(text)
+}
+
+#[tokio::test(start_paused = true)]
+async fn of_more_due_jobs_than_it_can_start() {
+    let store = TestStore::new();
+    let locks = replica(&store).await;
+    store.delay(SECOND);
+    for number in 0..150 {
+        start_job(&locks, &format!("job:crowded:{number}"));
+    }
+
+    let warning = async {
+        while !has_warned("job:crowded", "more jobs are due") {
+            sleep(SECOND).await;
+        }
+    };
+    tokio::time::timeout(120 * SECOND, warning).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn of_a_state_that_it_has_restored() {
+    let locks = replica(&TestStore::new()).await;
+    start_job(&locks, "job:restored");
+    sleep(7 * SECOND).await;
+    assert!(!has_warned("job:restored", "has lost the state"));
+
+    assert!(locks.forget("job:restored@status").await.unwrap());
+    locks.forget("job:restored@copy").await.unwrap();
+    sleep(5 * SECOND).await;
+    assert!(has_warned("job:restored", "has lost the state"));
+}

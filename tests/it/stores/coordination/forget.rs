@@ -1,0 +1,46 @@
+//! These stores forget a result in two requests: a read, and a deletion on the condition that the
+//! result is unchanged.
+
+use distlock::store::Lock;
+use harness::proxy::Trip;
+
+use super::*;
+
+/// Replaces a result while a proxy holds back its deletion, which is the request with the text
+/// `deletion`. `url_at` returns the store's URL for another address.
+pub(super) async fn spares_a_newer_result(
+    address: &str,
+    url_at: impl Fn(&str) -> String,
+    deletion: &str,
+) {
+    let proxy = Proxy::start_before(address.to_owned(), free_port()).await;
+    let (locks, slow) = (
+        connect(url_at(address)).await,
+        connect(url_at(&proxy.address())).await,
+    );
+    let pay = async |receipt: u32| {
+        let request = locks.lock("forgotten").wait(LONG).idempotent(FOR_EVER);
+        request
+            .run(async { Ok::<_, LockError>(receipt) })
+            .await
+            .unwrap()
+    };
+    pay(1).await;
+
+    proxy.arm(deletion, 0, Trip::Late(Duration::from_secs(2)));
+    let store = slow.store();
+    let mut lock = Lock::new("forgotten", "", LONG);
+    lock.timeout = LONG;
+    let replace = async {
+        proxy.tripped(1).await;
+        eventually("the deletion", async || {
+            locks.forget("forgotten").await.is_ok()
+        })
+        .await;
+        pay(2).await
+    };
+
+    // On a slow machine, the late deletion may come first and succeed.
+    let (_, second) = tokio::join!(store.forget(lock), replace);
+    assert_eq!([second, pay(3).await], [2, 2]);
+}
