@@ -73,7 +73,7 @@ async fn a_restarted_program_warns_again() {
 
 #[tokio::test(start_paused = true)]
 async fn replicas_are_quiet_whatever_their_type_arguments() {
-    fn start<T: 'static>(locks: &LockManager) {
+    fn start<T: 'static>(locks: &LockManager, _client: T) {
         let work = |_| async { Ok::<_, LockError>(()) };
         locks.spawn_job(
             locks
@@ -83,9 +83,9 @@ async fn replicas_are_quiet_whatever_their_type_arguments() {
     }
 
     let [first, second, third] = processes();
-    start::<u8>(&first);
-    start::<u8>(&second);
-    start::<String>(&third);
+    start(&first, 0_u8);
+    start(&second, 0_u8);
+    start(&third, "text");
     assert_eq!(warnings("replicated-job").await, [""; 0]);
 }
 

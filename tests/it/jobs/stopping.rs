@@ -179,9 +179,9 @@ async fn remove(order: [usize; 4], times: [Duration; 3]) {
         match step {
             0 | 1 => assert!(world.stop(step).await),
             _ => {
-                _ = in_time(world.replicas[step - 2].forget(&key))
+                in_time(world.replicas[step - 2].forget(&key))
                     .await
-                    .unwrap()
+                    .unwrap();
             }
         }
         sleep(pause).await;
