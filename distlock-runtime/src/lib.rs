@@ -13,23 +13,26 @@
     )
 )]
 
-// The layers, from the top down. Each imports only those below it.
-#[doc(hidden)]
-pub mod private;
-mod operator;
+// The layers, from the bottom up. Each imports only those before it.
+//
+// Rustdoc lists a type's `impl` blocks in the order of the `mod` lines. With this order, each API
+// page shows the type's own methods before those that higher layers add.
+mod base;
+pub mod store;
+mod types;
+mod builtin;
+mod events;
+mod request;
+mod admission;
+mod lease;
+mod queue;
+mod call;
+mod manager;
 #[cfg(feature = "idempotent")]
 mod jobs;
-mod manager;
-mod call;
-mod queue;
-mod lease;
-mod admission;
-mod request;
-mod events;
-mod builtin;
-mod types;
-pub mod store;
-mod base;
+mod operator;
+#[doc(hidden)]
+pub mod private;
 
 // These see all layers, and no layer imports them.
 mod compat;

@@ -40,10 +40,12 @@ mod state;
 mod run;
 mod value;
 mod triggers;
+mod stop;
+
+// The API page of `LockManager` lists the methods in the order of these lines.
+mod running;
 mod status;
 mod operator;
-mod running;
-mod stop;
 
 use std::any::type_name_of_val;
 use std::fmt::Display;
@@ -96,6 +98,7 @@ pub struct JobRun {
     pub lease: Lease,
 }
 
+/// # Scheduled jobs
 impl LockRequest {
     /// Runs `job` at each due time of `schedule`, until the lock manager [shuts
     /// down](crate::LockManager::shutdown) or [stops the job](crate::LockManager::stop_job).

@@ -42,6 +42,7 @@ pub struct TriggeredRun {
     status: JobRunStatus,
 }
 
+/// # Trigger, pause and resume jobs
 impl LockManager {
     /// Runs the [scheduled job](crate::LockRequest::schedule) with this key once now, on one of its
     /// replicas. Returns when the run has started, which takes about a second.

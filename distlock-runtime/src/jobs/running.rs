@@ -29,6 +29,7 @@ struct Instance {
     stop: Arc<StopSignal>,
 }
 
+/// # Start and stop jobs
 impl LockManager {
     /// Spawns the future of a `#[scheduled]` function, or of [`schedule`](crate::LockRequest::schedule),
     /// as a Tokio task. From then on, [`stop_job`](Self::stop_job) finds the job, even if the task

@@ -102,6 +102,7 @@ pub struct JobPause {
     pub until: Option<SystemTime>,
 }
 
+/// # Inspect jobs
 impl LockManager {
     /// Describes the [scheduled job](crate::LockRequest::schedule) with this key. Returns `None` if
     /// no process has scheduled it.

@@ -36,6 +36,7 @@ pub(crate) struct EarlyOutcome {
     pub(crate) result: Option<String>,
 }
 
+/// # Recovery
 impl Lease {
     #[cfg(feature = "idempotent")]
     fn attempts(&self) -> &crate::base::sync::Mutex<Attempts> {

@@ -36,9 +36,7 @@
 
 mod phase;
 mod nesting;
-mod mark;
 mod retention;
-mod stopping;
 mod timing;
 mod watchdog;
 mod thread;
@@ -144,6 +142,106 @@ struct Inner {
     nested_locks: OnceLock<Box<[Arc<Semaphore>]>>,
 }
 
+/// # Check that the lock is held
+impl Lease {
+    /// Returns an error if the lock is no longer held. Call it right before a step that can't be
+    /// undone.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::Lost`] if the lock was lost. After a release, its reason is
+    /// [`LostReason::Released`].
+    pub fn ensure_held(&self) -> Result<(), LockError> {
+        self.check().map_err(|reason| self.lost_error(reason))
+    }
+
+    /// Returns `true` if the lock is held at this moment.
+    pub fn is_held(&self) -> bool {
+        !self.remaining().is_zero()
+    }
+
+    /// Returns the time until the lease ends, if no renewal succeeds. It is zero if the lock was
+    /// lost or released.
+    ///
+    /// The lease ends a little earlier than the lock in the store, so that your function stops in
+    /// time.
+    pub fn remaining(&self) -> Duration {
+        match (
+            self.0.state.phase(),
+            self.0.outer.iter().map(Lease::remaining).min(),
+        ) {
+            (Phase::Until(_), Some(of_outer)) => of_outer,
+            (Phase::Until(deadline), None) => deadline.remaining(),
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Waits until the lock is lost, and returns the reason. If the lock is released, this waits
+    /// for ever.
+    ///
+    /// # Cancel safety
+    ///
+    /// You can drop the future and call this again. It reports a loss that happened meanwhile.
+    pub async fn lost(&self) -> LostReason {
+        select_all(
+            self.roots()
+                .into_iter()
+                .map(|root| Box::pin(root.own_loss())),
+        )
+        .await
+        .0
+    }
+
+    /// Waits until this root lease is lost.
+    async fn own_loss(&self) -> LostReason {
+        when(&self.0.lost, || {
+            self.check()
+                .err()
+                .filter(|reason| *reason != LostReason::Released)
+        })
+        .await
+    }
+}
+
+/// # Tokens and keys
+impl Lease {
+    /// Returns the fencing token, if the request asked for one.
+    ///
+    /// A call inside a locked function reuses the lock of the outer call, and also its token. All
+    /// keys of one call have the same token. A nested call that adds keys gets a higher one, and
+    /// from then on this method returns that for the outer call, too.
+    pub fn fencing_token(&self) -> Option<FencingToken> {
+        if !self.settings().fencing_token {
+            return None;
+        }
+        self.any_fencing_token()
+    }
+
+    /// Returns the token of this acquisition: a UUID, which the log shows, too.
+    ///
+    /// The store shows it, too. Calls of one process that pass the lock on to each other share the
+    /// token.
+    pub fn token(&self) -> &str {
+        self.0.acquisition.token()
+    }
+
+    /// Returns the key of the lock. If there are several, this is the one that was given first. So
+    /// in an idempotent call, it names the work.
+    pub fn key(&self) -> &str {
+        self.request().keys.given_first().as_str()
+    }
+
+    /// Returns the keys of all locks that were taken together, in the order in which they were
+    /// taken.
+    pub fn keys(&self) -> impl Iterator<Item = &str> {
+        self.request().keys.iter().map(Key::as_str)
+    }
+}
+
+// Declared here, so that the API page lists their methods after those above.
+mod stopping;
+mod mark;
+
 impl Lease {
     /// Returns an ended lease, for a function body that runs outside of its call.
     pub(crate) fn none() -> Lease {
@@ -186,96 +284,6 @@ impl Lease {
             retention: Mutex::new(Some(Weak::new())),
             nested_locks: OnceLock::new(),
         }))
-    }
-
-    /// Returns the key of the lock. If there are several, this is the one that was given first. So
-    /// in an idempotent call, it names the work.
-    pub fn key(&self) -> &str {
-        self.request().keys.given_first().as_str()
-    }
-
-    /// Returns the keys of all locks that were taken together, in the order in which they were
-    /// taken.
-    pub fn keys(&self) -> impl Iterator<Item = &str> {
-        self.request().keys.iter().map(Key::as_str)
-    }
-
-    /// Returns the token of this acquisition: a UUID, which the log shows, too.
-    ///
-    /// The store shows it, too. Calls of one process that pass the lock on to each other share the
-    /// token.
-    pub fn token(&self) -> &str {
-        self.0.acquisition.token()
-    }
-
-    /// Returns the fencing token, if the request asked for one.
-    ///
-    /// A call inside a locked function reuses the lock of the outer call, and also its token. All
-    /// keys of one call have the same token. A nested call that adds keys gets a higher one, and
-    /// from then on this method returns that for the outer call, too.
-    pub fn fencing_token(&self) -> Option<FencingToken> {
-        if !self.settings().fencing_token {
-            return None;
-        }
-        self.any_fencing_token()
-    }
-
-    /// Returns the time until the lease ends, if no renewal succeeds. It is zero if the lock was
-    /// lost or released.
-    ///
-    /// The lease ends a little earlier than the lock in the store, so that your function stops in
-    /// time.
-    pub fn remaining(&self) -> Duration {
-        match (
-            self.0.state.phase(),
-            self.0.outer.iter().map(Lease::remaining).min(),
-        ) {
-            (Phase::Until(_), Some(of_outer)) => of_outer,
-            (Phase::Until(deadline), None) => deadline.remaining(),
-            _ => Duration::ZERO,
-        }
-    }
-
-    /// Returns `true` if the lock is held at this moment.
-    pub fn is_held(&self) -> bool {
-        !self.remaining().is_zero()
-    }
-
-    /// Returns an error if the lock is no longer held. Call it right before a step that can't be
-    /// undone.
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::Lost`] if the lock was lost. After a release, its reason is
-    /// [`LostReason::Released`].
-    pub fn ensure_held(&self) -> Result<(), LockError> {
-        self.check().map_err(|reason| self.lost_error(reason))
-    }
-
-    /// Waits until the lock is lost, and returns the reason. If the lock is released, this waits
-    /// for ever.
-    ///
-    /// # Cancel safety
-    ///
-    /// You can drop the future and call this again. It reports a loss that happened meanwhile.
-    pub async fn lost(&self) -> LostReason {
-        select_all(
-            self.roots()
-                .into_iter()
-                .map(|root| Box::pin(root.own_loss())),
-        )
-        .await
-        .0
-    }
-
-    /// Waits until this root lease is lost.
-    async fn own_loss(&self) -> LostReason {
-        when(&self.0.lost, || {
-            self.check()
-                .err()
-                .filter(|reason| *reason != LostReason::Released)
-        })
-        .await
     }
 
     /// Returns whether an ended lease is still being renewed for its unsaved result, so that the

@@ -16,6 +16,7 @@ pub(super) struct Stop {
     is_awaited: AtomicBool,
 }
 
+/// # Graceful shutdown
 impl Lease {
     /// Waits until the work should end: the lock manager has begun to [shut
     /// down](crate::LockManager::shutdown), or the lock is lost or released.

@@ -61,6 +61,7 @@ pub struct AtMostOnceRequest<'a, T, E> {
     started: Option<Started>,
 }
 
+/// # Run at most once
 impl IdempotentRequest {
     /// Has the store confirm a mark before the work starts. If the work then ends without a result,
     /// by a crash, a lost lock, a drop or an `Err`, the key is in doubt: later calls fail with
@@ -79,72 +80,8 @@ impl IdempotentRequest {
     }
 }
 
-impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
-    /// Sets how long a doubt lasts if nobody decides it. After that time, the next call runs the
-    /// work again. Default: the time of [`idempotent`](crate::LockRequest::idempotent). Range: 1 s
-    /// to 365 days.
-    pub fn keep_doubt(mut self, keep: Duration) -> Self {
-        self.request.request.options = self.request.request.options.keep_doubt(keep);
-        self
-    }
-
-    /// Saves the text of an error that leaves a doubt, for [`Doubt::error`](crate::Doubt::error).
-    /// The attribute does that by itself.
-    pub fn save_error(self) -> Self
-    where
-        E: fmt::Display,
-    {
-        AtMostOnceRequest {
-            describe: Some(E::to_string),
-            ..self
-        }
-    }
-
-    /// Sets which errors prove that the work has had no effect, such as a declined card. They leave
-    /// no doubt, so the next call runs.
-    pub fn definite(self, is_definite: impl Fn(&E) -> bool + Send + 'a) -> Self {
-        AtMostOnceRequest {
-            definite: Some(Box::new(is_definite)),
-            ..self
-        }
-    }
-
-    /// Sets how to find out what has become of an attempt in doubt. `recover` runs under the lease,
-    /// and may run several times. [`Lease::doubt`](crate::Lease::doubt) tells it when the attempt
-    /// began. If it finds a result, no part of the work runs.
-    ///
-    /// `Some` is saved and returned. `None` lets the work run, but only once `settle` has passed
-    /// since the earlier attempt could last have been running. Until then the call asks again
-    /// within its `wait`, and then fails with a transient [`LockError::InDoubt`]. An `Err` is
-    /// returned, and keeps the doubt. `recover` is also asked in place of a saved result that can't
-    /// be read.
-    ///
-    /// `settle` is the longest time from a request until `recover` can find its effect. Range: up
-    /// to 24 h.
-    pub fn recover<F>(
-        mut self,
-        settle: Duration,
-        mut recover: impl FnMut() -> F + Send + 'a,
-    ) -> Self
-    where
-        F: Future<Output = Result<Option<T>, E>> + Send + 'a,
-    {
-        self.request.request.options = self.request.request.options.settle(settle);
-        AtMostOnceRequest {
-            recover: Some(Box::new(move || boxed(recover()))),
-            ..self
-        }
-    }
-
-    /// Checks the keys and options, and that the store supports them. It sends nothing.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`IdempotentRequest::check`].
-    pub fn check(self) -> Result<(), LockError> {
-        self.request.check()
-    }
-
+/// # Run the work
+impl<T, E> AtMostOnceRequest<'_, T, E> {
     /// Returns the saved result of the key. If there is none and the key isn't in doubt, this runs
     /// `future`, and saves what it returns in an `Ok`.
     ///
@@ -223,6 +160,75 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
     }
 }
 
+/// # Options
+impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
+    /// Sets how to find out what has become of an attempt in doubt. `recover` runs under the lease,
+    /// and may run several times. [`Lease::doubt`](crate::Lease::doubt) tells it when the attempt
+    /// began. If it finds a result, no part of the work runs.
+    ///
+    /// `Some` is saved and returned. `None` lets the work run, but only once `settle` has passed
+    /// since the earlier attempt could last have been running. Until then the call asks again
+    /// within its `wait`, and then fails with a transient [`LockError::InDoubt`]. An `Err` is
+    /// returned, and keeps the doubt. `recover` is also asked in place of a saved result that can't
+    /// be read.
+    ///
+    /// `settle` is the longest time from a request until `recover` can find its effect. Range: up
+    /// to 24 h.
+    pub fn recover<F>(
+        mut self,
+        settle: Duration,
+        mut recover: impl FnMut() -> F + Send + 'a,
+    ) -> Self
+    where
+        F: Future<Output = Result<Option<T>, E>> + Send + 'a,
+    {
+        self.request.request.options = self.request.request.options.settle(settle);
+        AtMostOnceRequest {
+            recover: Some(Box::new(move || boxed(recover()))),
+            ..self
+        }
+    }
+
+    /// Sets which errors prove that the work has had no effect, such as a declined card. They leave
+    /// no doubt, so the next call runs.
+    pub fn definite(self, is_definite: impl Fn(&E) -> bool + Send + 'a) -> Self {
+        AtMostOnceRequest {
+            definite: Some(Box::new(is_definite)),
+            ..self
+        }
+    }
+
+    /// Saves the text of an error that leaves a doubt, for [`Doubt::error`](crate::Doubt::error).
+    /// The attribute does that by itself.
+    pub fn save_error(self) -> Self
+    where
+        E: fmt::Display,
+    {
+        AtMostOnceRequest {
+            describe: Some(E::to_string),
+            ..self
+        }
+    }
+
+    /// Sets how long a doubt lasts if nobody decides it. After that time, the next call runs the
+    /// work again. Default: the time of [`idempotent`](crate::LockRequest::idempotent). Range: 1 s
+    /// to 365 days.
+    pub fn keep_doubt(mut self, keep: Duration) -> Self {
+        self.request.request.options = self.request.request.options.keep_doubt(keep);
+        self
+    }
+
+    /// Checks the keys and options, and that the store supports them. It sends nothing.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`IdempotentRequest::check`].
+    pub fn check(self) -> Result<(), LockError> {
+        self.request.check()
+    }
+}
+
+/// # Cancellation
 impl<T, E> AtMostOnceRequest<'static, T, E> {
     /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it
     /// last, right before `run`.
@@ -233,6 +239,7 @@ impl<T, E> AtMostOnceRequest<'static, T, E> {
     }
 }
 
+/// # Run work at most once
 impl<T, E> DetachableRequest<AtMostOnceRequest<'static, T, E>> {
     /// Returns the saved result, or runs `future` unless the key is in doubt.
     ///

@@ -3,8 +3,6 @@
 //! A setting comes from the first of these that has it: a method of the builder, the environment
 //! (with `env`), the configuration file (with `config`), the default.
 
-mod connection;
-
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,6 +54,7 @@ pub struct LockManagerBuilder {
     shown_keys: ShownKeys,
 }
 
+/// # Choose the store, and build
 impl LockManagerBuilder {
     pub(super) fn new() -> LockManagerBuilder {
         LockManagerBuilder {
@@ -138,6 +137,23 @@ impl LockManagerBuilder {
         self
     }
 
+    /// Connects to the server, and returns the lock manager.
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::InvalidOption`] if an option has a value that can't be used.
+    /// - [`LockError::Store`] if the store can't be reached within the connect timeout. The text
+    ///   names the address and the reason.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, everything that it has started ends by itself.
+    pub async fn build(self) -> Result<LockManager, LockError> {
+        let locks = self.open()?;
+        locks.engine.connect().await?;
+        Ok(locks)
+    }
+
     /// Reads the environment variables of the command `distlock`, for settings that no other method
     /// sets. So a service and its scripts share their locks.
     ///
@@ -171,44 +187,6 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Connects with the settings of a client of the `redis` crate. Use this for settings that a
-    /// URL can't express.
-    ///
-    /// Give the client's URL `?protocol=resp3`. With that crate's default, RESP2, distlock can't
-    /// tell the server from a sharding proxy. It then sends no batches, and each successful
-    /// at-most-once call keeps its mark for as long as its result.
-    ///
-    /// `rediss://` needs a TLS feature of the crate `redis`. If the client has its own
-    /// certificates, that must be one for Tokio, such as `tokio-rustls-comp`. distlock changes some
-    /// of the client's TCP settings, so that it notices a broken connection early.
-    pub fn redis_client(mut self, client: ::redis::Client) -> Self {
-        self.source = Some(Source::RedisClient(Box::new(client)));
-        self
-    }
-
-    /// Keeps locks on several independent servers. Each has a URL of its own, such as
-    /// `redis://10.0.0.1` or `rediss://10.0.0.1`. A lock is held if a majority of them has granted
-    /// it. So it survives the loss of a minority.
-    ///
-    /// Use from 3 to 64 servers, and an odd number of them. The servers must share nothing: they
-    /// are no replicas of each other, and no cluster. A server that comes back takes part again. If
-    /// it has lost its data, keep it away for the longest `ttl`. Otherwise it may grant a lock that
-    /// somebody holds.
-    ///
-    /// There is no queue over several servers. With `wait`, callers ask again after random pauses.
-    /// [`build`](Self::build) needs a majority, and then waits at most half a second more for the
-    /// other servers.
-    pub fn redlock<U: Into<String>>(mut self, urls: impl IntoIterator<Item = U>) -> Self {
-        self.source = Some(Source::Redlock(urls.into_iter().map(Into::into).collect()));
-        self
-    }
-
-    /// Keeps locks in a [store](crate::store) of your own.
-    pub fn store(mut self, store: impl Store) -> Self {
-        self.source = Some(Source::Store(Arc::new(store)));
-        self
-    }
-
     /// Sets whether the lock manager creates its tables when it connects, as
     /// [`LockManager::migrate`] does. Default: `false`. On a store without tables, this has no effect.
     ///
@@ -217,158 +195,6 @@ impl LockManagerBuilder {
     pub fn migrate(mut self, migrate: bool) -> Self {
         self.given.migrate = Some(migrate);
         self
-    }
-
-    /// Sets the name that others see when this process holds a lock. Default: `host/pid`. Range: 1
-    /// to 256 bytes.
-    pub fn owner(mut self, owner: impl Into<String>) -> Self {
-        self.given.owner = Some(owner.into());
-        self
-    }
-
-    /// Sets `ttl` for locks that don't set it themselves. Default: 30 s. Range: 100 ms to 24 h.
-    pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.given.ttl = Some(ttl);
-        self
-    }
-
-    /// Sets `wait` for locks that set neither `wait` nor `retry` themselves. Default: zero, so they
-    /// don't wait. Range: up to 24 h.
-    pub fn wait(mut self, wait: Duration) -> Self {
-        self.given.wait = Some(wait);
-        self
-    }
-
-    /// Sets `retry` for locks that don't set it themselves. Default: 0.
-    pub fn retry(mut self, retry: u32) -> Self {
-        self.given.retry = Some(retry);
-        self
-    }
-
-    /// Sets `backoff` for locks that don't set it themselves. Default: 50 ms, doubling to 800 ms.
-    pub fn backoff(mut self, backoff: Backoff) -> Self {
-        self.defaults.backoff = backoff;
-        self
-    }
-
-    /// Sets `release` for locks that don't set it themselves. Default: [`Release::Confirmed`].
-    pub fn release(mut self, release: Release) -> Self {
-        self.defaults.release = release;
-        self
-    }
-
-    /// Sets how long to wait for an answer from the server. Default: 3 s. It is never more than a
-    /// third of the lock's `ttl`. A renewal waits longer, because it has the rest of its lease.
-    pub fn command_timeout(mut self, timeout: Duration) -> Self {
-        self.given.command_timeout = Some(timeout);
-        self
-    }
-
-    /// Sets how many calls may wait at the same time, for a lock or for the store. Default:
-    /// 250,000. A further call that would have to wait fails at once with
-    /// [`LockError::Overloaded`]. Calls that get their lock without waiting aren't affected.
-    pub fn max_waiters(mut self, max_waiters: usize) -> Self {
-        self.given.max_waiters = Some(max_waiters);
-        self
-    }
-
-    /// Sets how often [scheduled jobs](crate::LockRequest::schedule) ask the store for
-    /// [triggers](LockManager::trigger_job). All jobs share that one request. Default: 1 s. Range:
-    /// whole seconds, from 1 s to 30 minutes.
-    ///
-    /// A longer interval saves requests on a store that bills them, and a trigger then takes up to
-    /// that long. With `None`, the jobs send nothing between their due times, and can't be
-    /// triggered. Pauses work either way. Give all replicas of a job the same interval.
-    #[cfg(feature = "idempotent")]
-    pub fn trigger_poll(mut self, interval: Option<Duration>) -> Self {
-        self.given.trigger_poll = Some(interval.unwrap_or(NEVER));
-        self
-    }
-
-    /// Calls `listener` for everything that happens to locks. Use it to react to events in your own
-    /// code.
-    ///
-    /// The listener runs on a thread of its own, so no lock waits for it. While it is slow, up to
-    /// 4,096 events wait. Further events are left out, and [`LockEvent::missed`] counts them. If
-    /// the listener panics, distlock logs one warning and goes on with the next event.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use distlock::{LockEventKind, LockManager};
-    ///
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), distlock::LockError> {
-    /// let builder = LockManager::builder().url("memory://").listener(|event| {
-    ///     if let LockEventKind::Lost { reason, .. } = &event.kind {
-    ///         eprintln!("the lock `{}` was lost: {reason}", event.key);
-    ///     }
-    /// });
-    /// let locks = builder.build().await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn listener(mut self, listener: impl Fn(&LockEvent) + Send + 'static) -> Self {
-        self.listener = Some(Box::new(listener));
-        self
-    }
-
-    /// Sets whether the span of a call contains the key. Default: `false`. Keys are made of
-    /// arguments, which may be personal data.
-    ///
-    /// For the events of the log, use [`keys_in_events`](Self::keys_in_events).
-    pub fn keys_in_spans(mut self, keys_in_spans: bool) -> Self {
-        self.shown_keys.in_spans = keys_in_spans;
-        self
-    }
-
-    /// Sets whether the events of the log contain the key. Default: `true`. A key such as
-    /// `subscriber:<email>` is personal data.
-    ///
-    /// With `false`, the log shows a hash in place of the key. The hash hides the key from readers
-    /// of the log, but not from somebody who guesses keys and hashes them. A [`LockError`] still
-    /// names its key.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use distlock::LockManager;
-    ///
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), distlock::LockError> {
-    /// let locks = LockManager::builder().url("memory://").keys_in_events(false).build().await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn keys_in_events(mut self, keys_in_events: bool) -> Self {
-        self.shown_keys.in_events = keys_in_events;
-        self
-    }
-
-    /// Connects to the server, and returns the lock manager.
-    ///
-    /// # Errors
-    ///
-    /// - [`LockError::InvalidOption`] if an option has a value that can't be used.
-    /// - [`LockError::Store`] if the store can't be reached within the connect timeout. The text
-    ///   names the address and the reason.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, everything that it has started ends by itself.
-    pub async fn build(self) -> Result<LockManager, LockError> {
-        let locks = self.open()?;
-        locks.engine.connect().await?;
-        Ok(locks)
-    }
-
-    /// Connects as [`build`](Self::build) does, from synchronous code. It needs no Tokio runtime.
-    ///
-    /// # Errors
-    ///
-    /// Those of `build`.
-    pub fn build_blocking(self) -> Result<LockManager, LockError> {
-        let locks = self.open()?;
-        locks.engine.block_on(locks.engine.connect())??;
-        Ok(locks)
     }
 
     /// Returns the lock manager at once, and connects in the background. So a service can start
@@ -381,6 +207,17 @@ impl LockManagerBuilder {
     pub fn build_lazy(self) -> Result<LockManager, LockError> {
         let locks = self.open()?;
         locks.connect_in_background()?;
+        Ok(locks)
+    }
+
+    /// Connects as [`build`](Self::build) does, from synchronous code. It needs no Tokio runtime.
+    ///
+    /// # Errors
+    ///
+    /// Those of `build`.
+    pub fn build_blocking(self) -> Result<LockManager, LockError> {
+        let locks = self.open()?;
+        locks.engine.block_on(locks.engine.connect())??;
         Ok(locks)
     }
 
@@ -450,6 +287,183 @@ impl LockManagerBuilder {
         })
     }
 }
+
+/// # Defaults for all locks
+impl LockManagerBuilder {
+    /// Sets `ttl` for locks that don't set it themselves. Default: 30 s. Range: 100 ms to 24 h.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.given.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets `wait` for locks that set neither `wait` nor `retry` themselves. Default: zero, so they
+    /// don't wait. Range: up to 24 h.
+    pub fn wait(mut self, wait: Duration) -> Self {
+        self.given.wait = Some(wait);
+        self
+    }
+
+    /// Sets `retry` for locks that don't set it themselves. Default: 0.
+    pub fn retry(mut self, retry: u32) -> Self {
+        self.given.retry = Some(retry);
+        self
+    }
+
+    /// Sets `backoff` for locks that don't set it themselves. Default: 50 ms, doubling to 800 ms.
+    pub fn backoff(mut self, backoff: Backoff) -> Self {
+        self.defaults.backoff = backoff;
+        self
+    }
+
+    /// Sets `release` for locks that don't set it themselves. Default: [`Release::Confirmed`].
+    pub fn release(mut self, release: Release) -> Self {
+        self.defaults.release = release;
+        self
+    }
+}
+
+/// # Timeouts and load
+impl LockManagerBuilder {
+    /// Sets how long to wait for an answer from the server. Default: 3 s. It is never more than a
+    /// third of the lock's `ttl`. A renewal waits longer, because it has the rest of its lease.
+    pub fn command_timeout(mut self, timeout: Duration) -> Self {
+        self.given.command_timeout = Some(timeout);
+        self
+    }
+
+    /// Sets how many calls may wait at the same time, for a lock or for the store. Default:
+    /// 250,000. A further call that would have to wait fails at once with
+    /// [`LockError::Overloaded`]. Calls that get their lock without waiting aren't affected.
+    pub fn max_waiters(mut self, max_waiters: usize) -> Self {
+        self.given.max_waiters = Some(max_waiters);
+        self
+    }
+
+    /// Sets how often [scheduled jobs](crate::LockRequest::schedule) ask the store for
+    /// [triggers](LockManager::trigger_job). All jobs share that one request. Default: 1 s. Range:
+    /// whole seconds, from 1 s to 30 minutes.
+    ///
+    /// A longer interval saves requests on a store that bills them, and a trigger then takes up to
+    /// that long. With `None`, the jobs send nothing between their due times, and can't be
+    /// triggered. Pauses work either way. Give all replicas of a job the same interval.
+    #[cfg(feature = "idempotent")]
+    pub fn trigger_poll(mut self, interval: Option<Duration>) -> Self {
+        self.given.trigger_poll = Some(interval.unwrap_or(NEVER));
+        self
+    }
+}
+
+/// # Logs and events
+impl LockManagerBuilder {
+    /// Sets the name that others see when this process holds a lock. Default: `host/pid`. Range: 1
+    /// to 256 bytes.
+    pub fn owner(mut self, owner: impl Into<String>) -> Self {
+        self.given.owner = Some(owner.into());
+        self
+    }
+
+    /// Calls `listener` for everything that happens to locks. Use it to react to events in your own
+    /// code.
+    ///
+    /// The listener runs on a thread of its own, so no lock waits for it. While it is slow, up to
+    /// 4,096 events wait. Further events are left out, and [`LockEvent::missed`] counts them. If
+    /// the listener panics, distlock logs one warning and goes on with the next event.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{LockEventKind, LockManager};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), distlock::LockError> {
+    /// let builder = LockManager::builder().url("memory://").listener(|event| {
+    ///     if let LockEventKind::Lost { reason, .. } = &event.kind {
+    ///         eprintln!("the lock `{}` was lost: {reason}", event.key);
+    ///     }
+    /// });
+    /// let locks = builder.build().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn listener(mut self, listener: impl Fn(&LockEvent) + Send + 'static) -> Self {
+        self.listener = Some(Box::new(listener));
+        self
+    }
+
+    /// Sets whether the span of a call contains the key. Default: `false`. Keys are made of
+    /// arguments, which may be personal data.
+    ///
+    /// For the events of the log, use [`keys_in_events`](Self::keys_in_events).
+    pub fn keys_in_spans(mut self, keys_in_spans: bool) -> Self {
+        self.shown_keys.in_spans = keys_in_spans;
+        self
+    }
+
+    /// Sets whether the events of the log contain the key. Default: `true`. A key such as
+    /// `subscriber:<email>` is personal data.
+    ///
+    /// With `false`, the log shows a hash in place of the key. The hash hides the key from readers
+    /// of the log, but not from somebody who guesses keys and hashes them. A [`LockError`] still
+    /// names its key.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::LockManager;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), distlock::LockError> {
+    /// let locks = LockManager::builder().url("memory://").keys_in_events(false).build().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn keys_in_events(mut self, keys_in_events: bool) -> Self {
+        self.shown_keys.in_events = keys_in_events;
+        self
+    }
+}
+
+/// # Your own client or store, and Redlock
+impl LockManagerBuilder {
+    /// Connects with the settings of a client of the `redis` crate. Use this for settings that a
+    /// URL can't express.
+    ///
+    /// Give the client's URL `?protocol=resp3`. With that crate's default, RESP2, distlock can't
+    /// tell the server from a sharding proxy. It then sends no batches, and each successful
+    /// at-most-once call keeps its mark for as long as its result.
+    ///
+    /// `rediss://` needs a TLS feature of the crate `redis`. If the client has its own
+    /// certificates, that must be one for Tokio, such as `tokio-rustls-comp`. distlock changes some
+    /// of the client's TCP settings, so that it notices a broken connection early.
+    pub fn redis_client(mut self, client: ::redis::Client) -> Self {
+        self.source = Some(Source::RedisClient(Box::new(client)));
+        self
+    }
+
+    /// Keeps locks on several independent servers. Each has a URL of its own, such as
+    /// `redis://10.0.0.1` or `rediss://10.0.0.1`. A lock is held if a majority of them has granted
+    /// it. So it survives the loss of a minority.
+    ///
+    /// Use from 3 to 64 servers, and an odd number of them. The servers must share nothing: they
+    /// are no replicas of each other, and no cluster. A server that comes back takes part again. If
+    /// it has lost its data, keep it away for the longest `ttl`. Otherwise it may grant a lock that
+    /// somebody holds.
+    ///
+    /// There is no queue over several servers. With `wait`, callers ask again after random pauses.
+    /// [`build`](Self::build) needs a majority, and then waits at most half a second more for the
+    /// other servers.
+    pub fn redlock<U: Into<String>>(mut self, urls: impl IntoIterator<Item = U>) -> Self {
+        self.source = Some(Source::Redlock(urls.into_iter().map(Into::into).collect()));
+        self
+    }
+
+    /// Keeps locks in a [store](crate::store) of your own.
+    pub fn store(mut self, store: impl Store) -> Self {
+        self.source = Some(Source::Store(Arc::new(store)));
+        self
+    }
+}
+
+// Declared here, so that the API page lists its methods after those above.
+mod connection;
 
 impl fmt::Debug for LockManagerBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

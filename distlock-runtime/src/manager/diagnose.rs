@@ -32,6 +32,7 @@ const ROOT_CAUSES: [&str; 3] = ["version", "tables", "replicas"];
 /// The name of a feature, and the outcome of its probe.
 type Probed = (&'static str, Result<(), StoreError>);
 
+/// # Diagnose the store
 impl LockManager {
     /// Checks whether the store is set up for locks, and says what to change: version, permissions,
     /// fencing tokens, eviction, persistence, replicas, pooler, compaction, TLS and latency, as far

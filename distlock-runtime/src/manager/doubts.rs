@@ -8,6 +8,7 @@ use crate::call::at_most_once::{Forget, PendingRecovery};
 use crate::types::key::Key;
 use crate::{Doubt, Lease, LockError, LockManager, Recovery};
 
+/// # Resolve calls in doubt
 impl LockManager {
     /// Lists the keys in doubt that begin with `prefix`, the oldest first.
     ///

@@ -12,6 +12,7 @@ use crate::{LockError, LockManager, events};
 /// The number of sample keys that `ping` maps to shards, to find the nodes of a cluster.
 const SAMPLES: u32 = 16;
 
+/// # Health check
 impl LockManager {
     /// Checks with a request that the store answers and takes writes, for a health check. It
     /// takes no lock, and at most the connect timeout plus the command timeout. It also waits for a

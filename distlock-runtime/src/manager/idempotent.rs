@@ -20,6 +20,7 @@ pub struct IdempotentRequest {
     identity: Result<Identity, LockError>,
 }
 
+/// # Save and replay the result
 impl LockRequest {
     /// Makes the call idempotent: if the work succeeds, its result is kept for this time. Until
     /// then, every call with the same key gets that result, and the work isn't done again. Range: 1
@@ -53,51 +54,8 @@ impl LockRequest {
     }
 }
 
+/// # Run the work
 impl IdempotentRequest {
-    /// Sets what makes two calls with the same key the same request: the amount of a payment, for
-    /// example. If the saved result has another fingerprint, the call fails with
-    /// [`LockError::DifferentRequest`].
-    ///
-    /// The order of fields, map entries and set elements doesn't count, and a null member equals an
-    /// absent one. Only a hash is stored.
-    pub fn fingerprint<T: Serialize + ?Sized>(self, of: &T) -> IdempotentRequest {
-        IdempotentRequest {
-            identity: self
-                .identity
-                .and_then(|identity| identity.with_fingerprint(of)),
-            ..self
-        }
-    }
-
-    /// Names the work, in 1 to 1,024 bytes. Requests and annotated functions with the same name
-    /// share their results. If the saved result has another name, the call fails with
-    /// [`LockError::DifferentRequest`].
-    pub fn name(self, name: impl Into<String>) -> IdempotentRequest {
-        IdempotentRequest {
-            identity: self
-                .identity
-                .and_then(|identity| identity.named(name.into().into())),
-            ..self
-        }
-    }
-
-    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it
-    /// last, right before `run`.
-    pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<IdempotentRequest> {
-        DetachableRequest::new(self, on_drop)
-    }
-
-    /// Checks the keys and options, and that the store supports them. It sends nothing, so a
-    /// program can call it when it starts.
-    ///
-    /// # Errors
-    ///
-    /// The [`LockError::InvalidKey`] or [`LockError::InvalidOption`] that [`run`](Self::run) would
-    /// return.
-    pub fn check(self) -> Result<(), LockError> {
-        self.request.prepare(self.identity?).map(drop)
-    }
-
     /// Returns the saved result of the key. If there is none, this runs `future` while the lock is
     /// held, and saves what it returns in an `Ok`.
     ///
@@ -152,6 +110,54 @@ impl IdempotentRequest {
     }
 }
 
+/// # Options
+impl IdempotentRequest {
+    /// Sets what makes two calls with the same key the same request: the amount of a payment, for
+    /// example. If the saved result has another fingerprint, the call fails with
+    /// [`LockError::DifferentRequest`].
+    ///
+    /// The order of fields, map entries and set elements doesn't count, and a null member equals an
+    /// absent one. Only a hash is stored.
+    pub fn fingerprint<T: Serialize + ?Sized>(self, of: &T) -> IdempotentRequest {
+        IdempotentRequest {
+            identity: self
+                .identity
+                .and_then(|identity| identity.with_fingerprint(of)),
+            ..self
+        }
+    }
+
+    /// Names the work, in 1 to 1,024 bytes. Requests and annotated functions with the same name
+    /// share their results. If the saved result has another name, the call fails with
+    /// [`LockError::DifferentRequest`].
+    pub fn name(self, name: impl Into<String>) -> IdempotentRequest {
+        IdempotentRequest {
+            identity: self
+                .identity
+                .and_then(|identity| identity.named(name.into().into())),
+            ..self
+        }
+    }
+
+    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it
+    /// last, right before `run`.
+    pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<IdempotentRequest> {
+        DetachableRequest::new(self, on_drop)
+    }
+
+    /// Checks the keys and options, and that the store supports them. It sends nothing, so a
+    /// program can call it when it starts.
+    ///
+    /// # Errors
+    ///
+    /// The [`LockError::InvalidKey`] or [`LockError::InvalidOption`] that [`run`](Self::run) would
+    /// return.
+    pub fn check(self) -> Result<(), LockError> {
+        self.request.prepare(self.identity?).map(drop)
+    }
+}
+
+/// # Run idempotent work
 impl DetachableRequest<IdempotentRequest> {
     /// Returns the saved result, or runs `future` while the lock is held.
     ///

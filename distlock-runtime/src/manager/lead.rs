@@ -22,6 +22,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// The pause between a term and a new call of `lead`. It covers the release, and a standby's next read.
 const STEP_DOWN_PAUSE: Duration = Duration::from_millis(1_500);
 
+/// # Leader election
 impl LockRequest {
     /// Campaigns for leadership, and runs `task` for each term. Of all processes that call this
     /// with the same key, one leads.

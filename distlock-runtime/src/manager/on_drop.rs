@@ -43,6 +43,7 @@ pub struct DetachableRequest<R> {
     pub(super) started: Option<Started>,
 }
 
+/// # Cancellation
 impl LockRequest {
     /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it
     /// last, right before `run`.
@@ -51,6 +52,7 @@ impl LockRequest {
     }
 }
 
+/// # Run work under a lock
 impl DetachableRequest<LockRequest> {
     /// Runs `future` while the lock is held.
     ///

@@ -17,6 +17,7 @@ use crate::{LockError, LockManager, events};
 /// depends on them.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// # Inspect locks
 impl LockManager {
     /// Tells who holds the lock on `key`, since when and for how long yet, who waits for it, and
     /// whether it has a saved result.

@@ -33,6 +33,7 @@ pub(super) fn converted<T, E>(
     })
 }
 
+/// # Handle lock errors
 impl LockRequest {
     /// Does what [`run`](Self::run) does, and returns what `or_else` makes of a [`LockError`]. Use
     /// it for the error type of another crate, for which you can't implement `From<LockError>`.
@@ -70,6 +71,7 @@ impl LockRequest {
     }
 }
 
+/// # Handle lock errors
 impl DetachableRequest<LockRequest> {
     /// Does what `run` does, and converts a [`LockError`] as [`LockRequest::run_or_else`] does.
     ///
@@ -91,6 +93,7 @@ impl DetachableRequest<LockRequest> {
     }
 }
 
+/// # Handle lock errors
 #[cfg(feature = "idempotent")]
 impl IdempotentRequest {
     /// Does what [`run`](Self::run) does, and converts a [`LockError`] as
@@ -113,6 +116,7 @@ impl IdempotentRequest {
     }
 }
 
+/// # Handle lock errors of idempotent work
 #[cfg(feature = "idempotent")]
 impl DetachableRequest<IdempotentRequest> {
     /// Does what `run` does, and converts a [`LockError`] as [`LockRequest::run_or_else`] does.

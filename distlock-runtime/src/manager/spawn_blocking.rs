@@ -12,6 +12,7 @@ use crate::call::HeldLocks;
 use crate::lease::Lease;
 use crate::{LockError, LostReason};
 
+/// # Blocking work
 impl Lease {
     /// Runs `work` on Tokio's blocking pool, and keeps the lock until it ends.
     ///

@@ -5,6 +5,7 @@ use crate::base::erased::boxed;
 use crate::types::key::Key;
 use crate::{LockError, LockManager};
 
+/// # Delete a saved result
 impl LockManager {
     /// Removes the saved result of an idempotent call, and clears the mark of one with
     /// `at_most_once`. So the next call does the work again. Returns whether there was a result, a

@@ -5,6 +5,7 @@ use crate::base::erased::boxed;
 use crate::store::Holder;
 use crate::{LockError, LockManager};
 
+/// # Revoke a lock
 impl LockManager {
     /// Revokes the lock on `key` from all its holders, without breaking mutual exclusion. Returns
     /// these holders, or none if the lock is free.

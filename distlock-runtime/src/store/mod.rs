@@ -134,6 +134,18 @@ use crate::base::erased::boxed;
 /// dropped calls, run on the lock manager's own runtime. So give each runtime its own connections:
 /// then a blocked runtime doesn't stall the others.
 ///
+/// # Methods by purpose
+///
+/// | Purpose | Methods |
+/// |---|---|
+/// | Locks (required) | [`acquire`](Self::acquire), [`renew`](Self::renew), [`release`](Self::release) |
+/// | Set-up and shutdown | [`connect`](Self::connect), [`disconnect`](Self::disconnect), [`migrate`](Self::migrate), [`run_in_background`](Self::run_in_background) |
+/// | Shared locks, a FIFO queue and fencing tokens | [`check`](Self::check), [`wait`](Self::wait), [`fencing_token`](Self::fencing_token) |
+/// | Saved results | [`result`](Self::result), [`forget`](Self::forget), [`replace_result`](Self::replace_result), [`longest_result`](Self::longest_result) |
+/// | The operator's commands | [`status`](Self::status), [`list`](Self::list), [`list_results`](Self::list_results), [`list_marks`](Self::list_marks), [`revoke`](Self::revoke), [`diagnose`](Self::diagnose) |
+/// | Outages and reordered requests | [`shard`](Self::shard), [`ping`](Self::ping), [`may_overtake`](Self::may_overtake) |
+/// | PostgreSQL transactions | [`schema`](Self::schema) |
+///
 /// # Time
 ///
 /// - Give up after [`Lock::timeout`], and return [`StoreError::unanswered`]. distlock sets no
@@ -156,6 +168,72 @@ use crate::base::erased::boxed;
 // The default methods name their parameters for the documentation.
 #[allow(unused_variables)]
 pub trait Store: fmt::Debug + Send + Sync + 'static {
+    /// Acquires all locks, or none. It answers at once, and doesn't wait for a lock that somebody
+    /// else holds.
+    ///
+    /// A lock that is already stored with the same token is ours: its lease starts again. All locks
+    /// have the same mode, ttl and options. If they need a fencing token, they get one for all, and
+    /// it is above the last one of each key.
+    ///
+    /// If a lock is [`idempotent`](Lock::idempotent) and its key has a saved result, the answer is
+    /// [`Acquired::Done`], whoever holds the lock.
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>>;
+
+    /// Restarts the lease of each lock that is stored with its token. This never sets a lock.
+    /// If there is a result to [`save`](Lock::save), it's saved in the same step. See also
+    /// [`Save::late`].
+    ///
+    /// `answer` is called with each lock's index and result, as soon as that is known. A lock
+    /// without an answer is renewed again.
+    ///
+    /// The timeout is half of what the leases have left. For a store with [shards](Self::shard) it
+    /// is all of that: distlock then [pings](Self::ping) beside a late renewal, and repeats the
+    /// renewal if a ping overtakes it.
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()>;
+
+    /// Frees each lock that is stored with its token, gives up its place in the queue, and undoes
+    /// what an [`acquire`](Self::acquire) without an answer has left. If there is a result to
+    /// [`save`](Lock::save), it's saved in the same step, and only if the lock is ours. If saving
+    /// fails, the lock stays. The default of [`replace_result`](Self::replace_result) needs the
+    /// result to replace an earlier one, and fails if it doesn't.
+    ///
+    /// `answer` is called with each lock's index and result, as soon as that is known. The future
+    /// may be dropped after the last answer.
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()>;
+
+    /// Connects the running Tokio runtime. A new lock manager calls it twice: on the caller's
+    /// runtime and on its own. It must end within the [connect
+    /// timeout](crate::StoreConfig::connect_timeout) of a silent server, because distlock sets no
+    /// limit of its own.
+    ///
+    /// **No work may start that can't be renewed, saved and released.** So fail here if the store
+    /// would grant a lock, and then refuse one of those steps. No lock is acquired until this has
+    /// succeeded on the lock manager's runtime. A step that only some calls need may be checked in
+    /// their [`acquire`](Self::acquire) instead.
+    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+        boxed(ready(Ok(())))
+    }
+
+    /// Closes the connections in an orderly way, at the end of a shutdown. Another lock manager may
+    /// share the store, so it must connect again if it is used afterwards. By default, this does
+    /// nothing.
+    fn disconnect(&self) -> Boxed<'_, ()> {
+        boxed(ready(()))
+    }
+
+    /// Creates what the store needs, such as tables. It may be called again. By default, this does
+    /// nothing.
+    fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
+        boxed(ready(Ok(())))
+    }
+
+    /// Runs on the lock manager's runtime for as long as the lock manager exists, for the store's
+    /// background work. If the store learns that a lock was lost, it calls `lost` with the token.
+    /// Otherwise the next renewal notices.
+    fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
+        boxed(pending())
+    }
+
     /// Refuses a lock that this store can't keep, before anything is sent. By default, that is
     /// every lock that several may hold, that needs a fencing token, or that is
     /// [`idempotent`](Lock::idempotent).
@@ -179,115 +257,6 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         })
     }
 
-    /// Connects the running Tokio runtime. A new lock manager calls it twice: on the caller's
-    /// runtime and on its own. It must end within the [connect
-    /// timeout](crate::StoreConfig::connect_timeout) of a silent server, because distlock sets no
-    /// limit of its own.
-    ///
-    /// **No work may start that can't be renewed, saved and released.** So fail here if the store
-    /// would grant a lock, and then refuse one of those steps. No lock is acquired until this has
-    /// succeeded on the lock manager's runtime. A step that only some calls need may be checked in
-    /// their [`acquire`](Self::acquire) instead.
-    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
-        boxed(ready(Ok(())))
-    }
-
-    /// Closes the connections in an orderly way, at the end of a shutdown. Another lock manager may
-    /// share the store, so it must connect again if it is used afterwards. By default, this does
-    /// nothing.
-    fn disconnect(&self) -> Boxed<'_, ()> {
-        boxed(ready(()))
-    }
-
-    /// Names the part of the store that has a key, without a request. This turns on distlock's
-    /// outage handling for the store: a circuit breaker and a limit on requests in flight, for each
-    /// shard. By default, a store has neither.
-    ///
-    /// Such a store implements [`ping`](Self::ping). Its [`wait`](Self::wait) reports each request
-    /// and each answer, and has its own timer: between two requests, distlock may poll it rarely,
-    /// and during an outage not at all.
-    ///
-    /// A wrapper returns the inner store's shard unchanged. The shard also tells whether a failover
-    /// can lose a result, and keep the deletion of its mark.
-    fn shard(&self, key: &str) -> Option<Shard> {
-        None
-    }
-
-    /// Checks with a cheap request that the server of the lock's key answers and takes writes. It
-    /// changes nothing. By default, this [connects](Self::connect).
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
-        self.connect()
-    }
-
-    /// Returns whether a request may overtake one that this process has sent before. Then a call
-    /// waits until an earlier call has released the lock in the background, and doesn't ask in
-    /// vain. By default, no request does.
-    fn may_overtake(&self) -> bool {
-        false
-    }
-
-    /// Returns the maximum size of a result, in bytes of JSON. The saved record has some hundred
-    /// bytes more, and the call's keys. Default and maximum: 1 MiB.
-    fn longest_result(&self) -> usize {
-        MAX_RESULT_BYTES
-    }
-
-    /// Returns the schema of the functions that a transaction can call, if the store is a
-    /// PostgreSQL.
-    fn schema(&self) -> Option<Arc<str>> {
-        None
-    }
-
-    /// Returns whether a request for a lock may also carry a change of its mark. Only built-in
-    /// stores may say so. Behind a wrapper that changes or routes keys, the mark would end up where
-    /// no later call looks for it.
-    #[doc(hidden)]
-    fn carries_marks(&self) -> bool {
-        false
-    }
-
-    /// Returns whether a fault that loses a confirmed write to `key` also loses each later write to
-    /// `other`. That holds if both go through the same replication stream.
-    #[doc(hidden)]
-    fn keeps_write_order(&self, key: &str, other: &str) -> bool {
-        // A store without shards has one stream.
-        let stream = |key| self.shard(key).map_or(Some(0), |shard| shard.stream);
-        stream(key).is_some() && stream(key) == stream(other)
-    }
-
-    /// Returns whether other programs take the same locks by their own keys.
-    #[doc(hidden)]
-    fn has_bare_keys(&self) -> bool {
-        self.shard("").is_some_and(|shard| shard.has_bare_keys)
-    }
-
-    /// Warns, once for each store, if its locks exclude no other process.
-    #[doc(hidden)]
-    fn warn_if_in_memory(&self) {}
-
-    /// Returns the store itself, if it is the one of `test_util`.
-    #[doc(hidden)]
-    fn as_test_store(&self) -> Option<&dyn std::any::Any> {
-        None
-    }
-
-    /// Creates what the store needs, such as tables. It may be called again. By default, this does
-    /// nothing.
-    fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
-        boxed(ready(Ok(())))
-    }
-
-    /// Acquires all locks, or none. It answers at once, and doesn't wait for a lock that somebody
-    /// else holds.
-    ///
-    /// A lock that is already stored with the same token is ours: its lease starts again. All locks
-    /// have the same mode, ttl and options. If they need a fencing token, they get one for all, and
-    /// it is above the last one of each key.
-    ///
-    /// If a lock is [`idempotent`](Lock::idempotent) and its key has a saved result, the answer is
-    /// [`Acquired::Done`], whoever holds the lock.
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>>;
-
     /// Waits until the lock is acquired. Callers of all processes get it in FIFO order. Returns
     /// `None` if the store has no such queue: then distlock polls with [`acquire`](Self::acquire).
     ///
@@ -306,28 +275,6 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
         None
     }
-
-    /// Restarts the lease of each lock that is stored with its token. This never sets a lock.
-    /// If there is a result to [`save`](Lock::save), it's saved in the same step. See also
-    /// [`Save::late`].
-    ///
-    /// `answer` is called with each lock's index and result, as soon as that is known. A lock
-    /// without an answer is renewed again.
-    ///
-    /// The timeout is half of what the leases have left. For a store with [shards](Self::shard) it
-    /// is all of that: distlock then [pings](Self::ping) beside a late renewal, and repeats the
-    /// renewal if a ping overtakes it.
-    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()>;
-
-    /// Frees each lock that is stored with its token, gives up its place in the queue, and undoes
-    /// what an [`acquire`](Self::acquire) without an answer has left. If there is a result to
-    /// [`save`](Lock::save), it's saved in the same step, and only if the lock is ours. If saving
-    /// fails, the lock stays. The default of [`replace_result`](Self::replace_result) needs the
-    /// result to replace an earlier one, and fails if it doesn't.
-    ///
-    /// `answer` is called with each lock's index and result, as soon as that is known. The future
-    /// may be dropped after the last answer.
-    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()>;
 
     /// Issues a new fencing token for an exclusive lock that is held, in one step with the check of
     /// its token. Returns `None` if the lock isn't held. It never acquires a lock.
@@ -383,6 +330,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         ))
     }
 
+    /// Returns the maximum size of a result, in bytes of JSON. The saved record has some hundred
+    /// bytes more, and the call's keys. Default and maximum: 1 MiB.
+    fn longest_result(&self) -> usize {
+        MAX_RESULT_BYTES
+    }
+
     /// Tells who holds the lock on a key and who waits for it, and whether it has a saved result.
     /// It changes nothing. By default, this fails.
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
@@ -430,11 +383,70 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         boxed(ready(Vec::new()))
     }
 
-    /// Runs on the lock manager's runtime for as long as the lock manager exists, for the store's
-    /// background work. If the store learns that a lock was lost, it calls `lost` with the token.
-    /// Otherwise the next renewal notices.
-    fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
-        boxed(pending())
+    /// Names the part of the store that has a key, without a request. This turns on distlock's
+    /// outage handling for the store: a circuit breaker and a limit on requests in flight, for each
+    /// shard. By default, a store has neither.
+    ///
+    /// Such a store implements [`ping`](Self::ping). Its [`wait`](Self::wait) reports each request
+    /// and each answer, and has its own timer: between two requests, distlock may poll it rarely,
+    /// and during an outage not at all.
+    ///
+    /// A wrapper returns the inner store's shard unchanged. The shard also tells whether a failover
+    /// can lose a result, and keep the deletion of its mark.
+    fn shard(&self, key: &str) -> Option<Shard> {
+        None
+    }
+
+    /// Checks with a cheap request that the server of the lock's key answers and takes writes. It
+    /// changes nothing. By default, this [connects](Self::connect).
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+        self.connect()
+    }
+
+    /// Returns whether a request may overtake one that this process has sent before. Then a call
+    /// waits until an earlier call has released the lock in the background, and doesn't ask in
+    /// vain. By default, no request does.
+    fn may_overtake(&self) -> bool {
+        false
+    }
+
+    /// Returns the schema of the functions that a transaction can call, if the store is a
+    /// PostgreSQL.
+    fn schema(&self) -> Option<Arc<str>> {
+        None
+    }
+
+    /// Returns whether a request for a lock may also carry a change of its mark. Only built-in
+    /// stores may say so. Behind a wrapper that changes or routes keys, the mark would end up where
+    /// no later call looks for it.
+    #[doc(hidden)]
+    fn carries_marks(&self) -> bool {
+        false
+    }
+
+    /// Returns whether a fault that loses a confirmed write to `key` also loses each later write to
+    /// `other`. That holds if both go through the same replication stream.
+    #[doc(hidden)]
+    fn keeps_write_order(&self, key: &str, other: &str) -> bool {
+        // A store without shards has one stream.
+        let stream = |key| self.shard(key).map_or(Some(0), |shard| shard.stream);
+        stream(key).is_some() && stream(key) == stream(other)
+    }
+
+    /// Returns whether other programs take the same locks by their own keys.
+    #[doc(hidden)]
+    fn has_bare_keys(&self) -> bool {
+        self.shard("").is_some_and(|shard| shard.has_bare_keys)
+    }
+
+    /// Warns, once for each store, if its locks exclude no other process.
+    #[doc(hidden)]
+    fn warn_if_in_memory(&self) {}
+
+    /// Returns the store itself, if it is the one of `test_util`.
+    #[doc(hidden)]
+    fn as_test_store(&self) -> Option<&dyn std::any::Any> {
+        None
     }
 }
 

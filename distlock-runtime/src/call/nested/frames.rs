@@ -137,6 +137,7 @@ pub(in crate::call) fn find(engine: u64, is_wanted: impl Fn(&Lease) -> bool) -> 
     })
 }
 
+/// # Get the current lease
 impl Lease {
     /// Returns the lease of the innermost locked function or [`run`](crate::LockRequest::run) that
     /// calls this. Returns `None` outside of one, and in a task that it has spawned.

@@ -14,6 +14,7 @@ use crate::builtin::{Credentials, CredentialsProvider, KeyLayout, ServerCheck};
 #[cfg(doc)]
 use crate::{LockError, LockManager};
 
+/// # Key prefix and schema
 impl LockManagerBuilder {
     /// Sets the prefix of the keys on Redis, etcd, MySQL and files. Services that share a server
     /// need different prefixes, or they share their locks.
@@ -57,7 +58,10 @@ impl LockManagerBuilder {
         self.given.schema = Some(schema.into());
         self
     }
+}
 
+/// # Connections and credentials
+impl LockManagerBuilder {
     /// Sets how long to wait for each answer while connecting. Default: the `connect_timeout` of a
     /// PostgreSQL URL, or 3 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
@@ -110,7 +114,10 @@ impl LockManagerBuilder {
         self.store.credentials = CredentialsProvider(Some(Arc::new(move || boxed(callback()))));
         self
     }
+}
 
+/// # TLS
+impl LockManagerBuilder {
     /// Sets the certificate authorities that distlock trusts, as a PEM text. They replace those of
     /// your system. Needs the Cargo feature `tls`.
     ///
@@ -201,7 +208,10 @@ impl LockManagerBuilder {
         self.given.cert_key = Some(Pem::file("client_key", "client_key", key));
         self
     }
+}
 
+/// # Replication and server checks
+impl LockManagerBuilder {
     /// Sets how many replicas must have a lock before it counts as held, so that a failover loses
     /// fewer locks. Default: 0.
     ///
