@@ -1,15 +1,13 @@
-//! [`LockGuard`], the owner of acquired locks, and all ways to release them.
+//! [`LockGuard`], the owner of acquired locks, and their release.
 //!
-//! [`LockGuard::free`] takes the first case that applies:
+//! In the plain case, [`LockGuard::free`] ends the lease, and releases the locks in the store with
+//! one request. These cases differ:
 //!
-//! 1. The call has an at-most-once mark and no result. The mark's last write is sent first, and
-//!    then the cases below apply.
-//! 2. The call is nested, its lease is retained, or it has a result but has lost its lock. The
-//!    watchdog saves the result, and the locks are left to the outer call or to `Drop`.
-//! 3. The call has a result. One request saves it and releases the locks. If that can't delete the
-//!    call's mark, the call waits for a second request.
-//! 4. A local caller waits, and may have the lock. The lock is handed over without a request.
-//! 5. Otherwise, the locks are released in the store.
+//! - A local caller waits, and may have the lock. It gets the lock without a request (`hand_over`).
+//! - The call has a result, which the release saves. Or it has an at-most-once mark and no result,
+//!   and the mark's last write is sent before anything else (`result`).
+//! - The call is nested, its lease is retained, or it has a result but has lost its lock. The
+//!   watchdog saves the result, and the locks are left to the outer call or to `Drop`.
 //!
 //! `Drop` does whatever `free` hasn't done, without blocking: it passes the work to the last
 //! retention, to the next local caller, or to the watchdog. So `free` may fail or be cancelled at
@@ -18,27 +16,26 @@
 //! Invariant: the lease ends before the lock is released or handed over. So `Lease::is_held` is
 //! already false when this guard lets the next holder in.
 
-use std::pin::pin;
+mod hand_over;
+mod result;
+
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fmt, mem};
 
-use futures_util::future::select;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{NotReleased, release_in_background, report};
 use crate::admission::Lane;
-use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::at_most_once::MarkedAttempt;
 use crate::call::engine::holders::CountedGuard;
 use crate::call::engine::{ActiveCall, Engine};
-use crate::lease::{Lease, Parked, Progress, ReleaseOutcome, release};
-use crate::queue::{Front, HandOver, HandOvers, MAX_SILENCE, PassedLock};
-use crate::request::{Acquisition, CallResult, ResultMark, SaveOutcome};
+use crate::lease::{Lease, Parked, ReleaseOutcome, release};
+use crate::queue::{Front, HandOvers, MAX_SILENCE};
+use crate::request::{Acquisition, CallResult};
 use crate::store::StoreError;
-use crate::{FencingToken, LockError, LostReason, Release};
+use crate::{LockError, Release};
 
 /// Holds a lock until you release or drop the guard. Dropping it never blocks, and works on any
 /// thread and outside of a runtime.
@@ -86,98 +83,6 @@ pub struct LockGuard {
 }
 
 impl LockGuard {
-    pub(in crate::call) fn new(
-        mut call: ActiveCall,
-        lease: Lease,
-        front: Option<(Front, HandOvers)>,
-    ) -> LockGuard {
-        // The call no longer counts against `max_waiters`.
-        call.waiting = None;
-        LockGuard {
-            lease,
-            call,
-            is_released: false,
-            is_reported: false,
-            result: None,
-            backup: None,
-            attempt: None,
-            front,
-            nested_locks: Vec::new(),
-            added: None,
-            counted: None,
-        }
-    }
-
-    /// Reports the acquisition. Fails, and releases the lock, if a shutdown refuses the caller by
-    /// now.
-    pub(in crate::call) fn reported(mut self) -> Result<LockGuard, LockError> {
-        self.is_reported = true;
-        // The application's log may panic. Then this guard releases the lock.
-        self.lease
-            .reporter()
-            .acquired(self.lease.any_fencing_token());
-        self.call.engine.ensure_open()?;
-        Ok(self)
-    }
-
-    /// Lets the calling task take further locks during a shutdown, until this guard is dropped.
-    pub(in crate::call) fn counted(mut self) -> LockGuard {
-        self.counted = Some(Box::new(self.call.engine.guards.count()));
-        self
-    }
-
-    /// Creates the guard of a nested call. The outer calls keep their locks when it ends.
-    pub(in crate::call) fn nested(
-        call: ActiveCall,
-        lease: Lease,
-        nested_locks: Vec<OwnedSemaphorePermit>,
-        added: Option<LockGuard>,
-    ) -> LockGuard {
-        let mut guard = LockGuard::new(call, lease, None);
-        guard.is_released = true;
-        guard.nested_locks = nested_locks;
-        guard.added = added.map(Box::new);
-        guard
-    }
-
-    /// Sets the result that the release saves, and tells the mark that the call has returned.
-    pub(in crate::call) fn save(&mut self, result: Option<String>) {
-        let mark = self.mark_for(result.is_some());
-        let request = self.lease.request();
-        if let (Some(text), Some(keep), Some(key)) =
-            (result, request.settings.idempotent, request.result_key())
-        {
-            self.result = Some(CallResult::new(key.clone(), text, keep, mark));
-        }
-    }
-
-    /// Returns the mark that the call's result makes needless.
-    fn mark_for(&mut self, has_result: bool) -> Option<ResultMark> {
-        if has_result {
-            // The mark may only go once the result is saved, which can outlast this guard. So the
-            // result takes the attempt along.
-            return Some(self.attempt.take()?.returned_result());
-        }
-
-        if self.lease.is_saved_in_transaction() {
-            self.attempt.take()?.returned_in_transaction();
-        } else {
-            // Work that retains the lease may still have effects, so the attempt ends only at the
-            // release.
-            self.attempt.as_ref()?.returned_no_result();
-        }
-        None
-    }
-
-    /// Returns the locks, with the result to save.
-    fn acquisition(&self) -> Acquisition {
-        self.lease.acquisition().saving(self.result.clone())
-    }
-
-    pub(in crate::call) fn engine(&self) -> &Arc<Engine> {
-        &self.call.engine
-    }
-
     /// Returns the lease, which knows whether the lock is still held.
     pub fn lease(&self) -> &Lease {
         &self.lease
@@ -238,86 +143,6 @@ impl LockGuard {
         }
     }
 
-    /// Closes the mark before the next caller can read it. Returns `false` if that is left to the
-    /// guard's drop.
-    async fn close_mark(&mut self) -> bool {
-        let Some(attempt) = self.attempt.as_ref().filter(|attempt| attempt.is_open()) else {
-            return true;
-        };
-
-        // Work that retains the lease may still have effects.
-        if !self.lease.seal() {
-            return false;
-        }
-
-        attempt.body_ended();
-        attempt.close().await.is_ok()
-    }
-
-    /// Saves a long result and releases, once admission control has room for its bytes. The lease
-    /// is renewed meanwhile. Stops waiting on a shutdown or an outage, or if only a third of the
-    /// ttl is left because renewals fail.
-    async fn upload_and_release(&mut self, lane: Lane) -> Result<(), NotReleased> {
-        let engine = self.call.engine.clone();
-        let request = self.lease.request().clone();
-        let mut admitted = pin!(engine.admission().admit(&request.keys, lane));
-        let mut _permit = None;
-
-        while let Some(spare) = self.lease.remaining().checked_sub(request.settings.ttl / 3) {
-            let until = Time::after(spare + Duration::from_millis(1));
-            if let Some(admitted) = engine
-                .until_or_closed(until, admitted.as_mut())
-                .await
-                .transpose()
-            {
-                _permit = Some(admitted);
-                break;
-            }
-        }
-
-        self.save_and_release().await
-    }
-
-    /// Ends a call without releasing its lease's locks: an outer call or a retention keeps them, or
-    /// they are lost. Only the keys that a nested call has added are released.
-    async fn leave(&mut self, how: Release) -> Result<(), NotReleased> {
-        self.save_while_held().await;
-        self.lease.check().map_err(NotReleased::Lost)?;
-
-        match &mut self.added {
-            Some(added) if added.lease.seal() => added.release_in_store(how).await,
-            _ => Ok(()),
-        }
-    }
-
-    /// Has the watchdog save the result, if there is one. After a loss of the lock, that still
-    /// succeeds unless another call has taken the lock or saved a result.
-    async fn save_while_held(&mut self) {
-        let Some(result) = self.result.take() else {
-            return;
-        };
-
-        let engine = &self.call.engine;
-        let saving = pin!(engine.watchdog.save_while_held(&self.lease, result.clone()));
-        // A nested call waits for the save for as long as the outer lock is held.
-        if self.lease.is_nested() && self.lease.is_held() {
-            select(saving, pin!(self.lease.lost())).await;
-            return result.mark_closed().await;
-        }
-
-        // As with a release, the caller doesn't wait out an outage. The watchdog goes on saving.
-        let _ = engine
-            .until(Time::after(self.lease.settings().command_timeout), saving)
-            .await;
-        result.mark_closed().await;
-
-        if let Some((front, _)) = &self.front
-            && self.lease.is_held()
-        {
-            front.queue.publish(result.text.clone());
-        }
-    }
-
     /// Ends the lease of a call without a result, and hands its lock over or releases it.
     async fn release_in_store(&mut self, how: Release) -> Result<(), NotReleased> {
         let progress = self.call.engine.watchdog.unwatch(&self.lease);
@@ -344,80 +169,6 @@ impl LockGuard {
         report(&self.call.engine, &self.lease, answer)
     }
 
-    /// Saves the result and releases the locks in one request.
-    ///
-    /// The caller's runtime may be blocked before it sends the request, and the store may be slow.
-    /// So the lease stays in the watchdog's schedule until the result is saved, and the watchdog
-    /// takes over if the reply is overdue.
-    async fn save_and_release(&mut self) -> Result<(), NotReleased> {
-        let remaining = self.lease.end().map_err(NotReleased::Lost)?;
-        let lease_end = Time::after(remaining);
-        let timeout = self.release_timeout(remaining);
-
-        self.backup = self.call.engine.watchdog.park_result(
-            &self.lease,
-            self.acquisition(),
-            timeout.min(remaining / 2),
-        );
-
-        let answer = self.send_release(timeout).await;
-        let is_saved = answer.as_ref().is_ok_and(|outcome| outcome.is_saved);
-        if is_saved && let Some(result) = &self.result {
-            result.close_mark(SaveOutcome::Saved);
-        }
-
-        if answer.is_ok() {
-            self.call.engine.watchdog.unwatch(&self.lease);
-            let was_taken_over = self
-                .backup
-                .take()
-                .is_some_and(|backup| backup.take().is_none());
-            if was_taken_over && is_saved || self.is_saved_by_watchdog() {
-                // The watchdog's release raced with this one, and may have freed the locks first.
-                // They only seem to be lost. The reply doesn't show the watchdog's save if that
-                // result has since expired, or `forget` has deleted it.
-                self.publish_result().await;
-                return Ok(());
-            }
-        }
-
-        match report(&self.call.engine, &self.lease, answer) {
-            Err(NotReleased::Lost(reason)) => {
-                if !is_saved {
-                    boxed(self.save_while_held()).await;
-                } else if let Some(result) = &self.result {
-                    result.mark_closed().await;
-                }
-                Err(NotReleased::Lost(reason))
-            }
-            // The lease has run out, for example while this process was paused, so others may have
-            // repeated the work. If they haven't, the watchdog still saves the result.
-            Err(NotReleased::Failed(_)) if Time::now() >= lease_end && !self.is_result_safe() => {
-                Err(NotReleased::Lost(LostReason::Expired))
-            }
-            released => {
-                // Local waiters get the result even if the watchdog has yet to save it.
-                self.publish_result().await;
-                released
-            }
-        }
-    }
-
-    /// Returns whether the result is saved, or its lock still keeps others from repeating the work.
-    fn is_result_safe(&self) -> bool {
-        // The watchdog sets `is_saved` before it stops the renewals. Reading in the opposite order
-        // can't miss both.
-        self.lease.is_kept_for_result() || self.is_saved_by_watchdog()
-    }
-
-    /// Returns whether the watchdog has saved the result, or given it up after a refusal. The
-    /// watchdog records that before it releases the locks.
-    fn is_saved_by_watchdog(&self) -> bool {
-        self.result
-            .as_ref()
-            .is_some_and(|result| result.is_saved.load(Ordering::Acquire))
-    }
-
     /// Returns the timeout of a release. It is shorter than the rest of the lease, so that without
     /// a reply the call still returns before others can get the lock.
     fn release_timeout(&self, remaining: Duration) -> Duration {
@@ -438,55 +189,79 @@ impl LockGuard {
         answer
     }
 
-    /// Sends the result of an idempotent call to the local waiters, once its mark is closed.
-    async fn publish_result(&self) {
-        let Some(result) = &self.result else { return };
-        result.mark_closed().await;
-        if let Some((front, _)) = &self.front {
-            front.queue.publish(result.text.clone());
+    /// Returns the locks, with the result to save.
+    fn acquisition(&self) -> Acquisition {
+        self.lease.acquisition().saving(self.result.clone())
+    }
+
+    /// Ends a call without releasing its lease's locks: an outer call or a retention keeps them, or
+    /// they are lost. Only the keys that a nested call has added are released.
+    async fn leave(&mut self, how: Release) -> Result<(), NotReleased> {
+        self.save_while_held().await;
+        self.lease.check().map_err(NotReleased::Lost)?;
+
+        match &mut self.added {
+            Some(added) if added.lease.seal() => added.release_in_store(how).await,
+            _ => Ok(()),
         }
     }
 
-    /// Hands the lock over to the next local caller, if one waits and may have it. Returns whether
-    /// it did. `progress` is the lease's renewal state, and `remaining` the time that it had left.
-    fn pass_on(&mut self, progress: Option<Progress>, remaining: Duration) -> bool {
-        let settings = self.lease.settings();
-        let (Some((front, hand_overs)), Some(progress)) = (&self.front, progress) else {
-            return false;
-        };
-
-        // After an idempotent call, the next one has to ask the store, which may have a result. And
-        // a PostgreSQL transaction that has called `hold` may still be open: it blocks the lock's
-        // row, which a hand-over would bypass.
-        let can_pass = settings.idempotent.is_none() && !self.lease.is_held_in_transaction();
-        let is_fresh = remaining > settings.ttl / 2 && can_pass && !self.call.engine.is_closing();
-        let Some(hand_overs) = hand_overs.next() else {
-            return false;
-        };
-        if !is_fresh || front.queue.waiting() == 0 {
-            return false;
+    pub(in crate::call) fn new(
+        mut call: ActiveCall,
+        lease: Lease,
+        front: Option<(Front, HandOvers)>,
+    ) -> LockGuard {
+        // The call no longer counts against `max_waiters`.
+        call.waiting = None;
+        LockGuard {
+            lease,
+            call,
+            is_released: false,
+            is_reported: false,
+            result: None,
+            backup: None,
+            attempt: None,
+            front,
+            nested_locks: Vec::new(),
+            added: None,
+            counted: None,
         }
+    }
 
-        let Some(parked) = self.call.engine.watchdog.park(self.lease.acquisition()) else {
-            return false;
-        };
+    /// Reports the acquisition. Fails, and releases the lock, if a shutdown refuses the caller by
+    /// now.
+    pub(in crate::call) fn reported(mut self) -> Result<LockGuard, LockError> {
+        self.is_reported = true;
+        // The application's log may panic. Then this guard releases the lock.
+        self.lease
+            .reporter()
+            .acquired(self.lease.any_fencing_token());
+        self.call.engine.ensure_open()?;
+        Ok(self)
+    }
 
-        let fencing_token = self.lease.any_fencing_token().and_then(FencingToken::next);
-        let passed = PassedLock {
-            parked,
-            progress,
-            mode: settings.mode,
-            ttl: settings.ttl,
-            fencing_token,
-            hand_overs,
-        };
-        if let Some((front, _)) = self.front.take() {
-            front.leave(HandOver::Lock(passed));
-        }
+    /// Lets the calling task take further locks during a shutdown, until this guard is dropped.
+    pub(in crate::call) fn counted(mut self) -> LockGuard {
+        self.counted = Some(Box::new(self.call.engine.guards.count()));
+        self
+    }
 
-        self.is_released = true;
-        self.lease.reporter().passed_on();
-        true
+    /// Creates the guard of a nested call. The outer calls keep their locks when it ends.
+    pub(in crate::call) fn nested(
+        call: ActiveCall,
+        lease: Lease,
+        nested_locks: Vec<OwnedSemaphorePermit>,
+        added: Option<LockGuard>,
+    ) -> LockGuard {
+        let mut guard = LockGuard::new(call, lease, None);
+        guard.is_released = true;
+        guard.nested_locks = nested_locks;
+        guard.added = added.map(Box::new);
+        guard
+    }
+
+    pub(in crate::call) fn engine(&self) -> &Arc<Engine> {
+        &self.call.engine
     }
 
     /// Drops the guard without a release, because another guard now holds this lock as one of

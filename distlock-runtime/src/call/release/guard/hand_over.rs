@@ -1,0 +1,52 @@
+//! Hands a lock to the next caller of this process, without a request to the store.
+
+use std::time::Duration;
+
+use super::LockGuard;
+use crate::FencingToken;
+use crate::lease::Progress;
+use crate::queue::{HandOver, PassedLock};
+
+impl LockGuard {
+    /// Hands the lock over to the next local caller, if one waits and may have it. Returns whether
+    /// it did. `progress` is the lease's renewal state, and `remaining` the time that it had left.
+    pub(super) fn pass_on(&mut self, progress: Option<Progress>, remaining: Duration) -> bool {
+        let settings = self.lease.settings();
+        let (Some((front, hand_overs)), Some(progress)) = (&self.front, progress) else {
+            return false;
+        };
+
+        // After an idempotent call, the next one has to ask the store, which may have a result. And
+        // a PostgreSQL transaction that has called `hold` may still be open: it blocks the lock's
+        // row, which a hand-over would bypass.
+        let can_pass = settings.idempotent.is_none() && !self.lease.is_held_in_transaction();
+        let is_fresh = remaining > settings.ttl / 2 && can_pass && !self.call.engine.is_closing();
+        let Some(hand_overs) = hand_overs.next() else {
+            return false;
+        };
+        if !is_fresh || front.queue.waiting() == 0 {
+            return false;
+        }
+
+        let Some(parked) = self.call.engine.watchdog.park(self.lease.acquisition()) else {
+            return false;
+        };
+
+        let fencing_token = self.lease.any_fencing_token().and_then(FencingToken::next);
+        let passed = PassedLock {
+            parked,
+            progress,
+            mode: settings.mode,
+            ttl: settings.ttl,
+            fencing_token,
+            hand_overs,
+        };
+        if let Some((front, _)) = self.front.take() {
+            front.leave(HandOver::Lock(passed));
+        }
+
+        self.is_released = true;
+        self.lease.reporter().passed_on();
+        true
+    }
+}

@@ -1,0 +1,201 @@
+//! The release of a call that has a result to save, or an at-most-once mark to close.
+//!
+//! Usually one request saves the result and releases the locks. If that can't delete the call's
+//! mark, the call waits for a second request. If the locks must stay or are lost, the watchdog
+//! saves the result.
+
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::select;
+
+use super::LockGuard;
+use crate::LostReason;
+use crate::admission::Lane;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::call::release::{NotReleased, report};
+use crate::request::{CallResult, ResultMark, SaveOutcome};
+
+impl LockGuard {
+    /// Sets the result that the release saves, and tells the mark that the call has returned.
+    pub(in crate::call) fn save(&mut self, result: Option<String>) {
+        let mark = self.mark_for(result.is_some());
+        let request = self.lease.request();
+        if let (Some(text), Some(keep), Some(key)) =
+            (result, request.settings.idempotent, request.result_key())
+        {
+            self.result = Some(CallResult::new(key.clone(), text, keep, mark));
+        }
+    }
+
+    /// Returns the mark that the call's result makes needless.
+    fn mark_for(&mut self, has_result: bool) -> Option<ResultMark> {
+        if has_result {
+            // The mark may only go once the result is saved, which can outlast this guard. So the
+            // result takes the attempt along.
+            return Some(self.attempt.take()?.returned_result());
+        }
+
+        if self.lease.is_saved_in_transaction() {
+            self.attempt.take()?.returned_in_transaction();
+        } else {
+            // Work that retains the lease may still have effects, so the attempt ends only at the
+            // release.
+            self.attempt.as_ref()?.returned_no_result();
+        }
+        None
+    }
+
+    /// Saves the result and releases the locks in one request.
+    ///
+    /// The caller's runtime may be blocked before it sends the request, and the store may be slow.
+    /// So the lease stays in the watchdog's schedule until the result is saved, and the watchdog
+    /// takes over if the reply is overdue.
+    pub(super) async fn save_and_release(&mut self) -> Result<(), NotReleased> {
+        let remaining = self.lease.end().map_err(NotReleased::Lost)?;
+        let lease_end = Time::after(remaining);
+        let timeout = self.release_timeout(remaining);
+
+        self.backup = self.call.engine.watchdog.park_result(
+            &self.lease,
+            self.acquisition(),
+            timeout.min(remaining / 2),
+        );
+
+        let answer = self.send_release(timeout).await;
+        let is_saved = answer.as_ref().is_ok_and(|outcome| outcome.is_saved);
+        if is_saved && let Some(result) = &self.result {
+            result.close_mark(SaveOutcome::Saved);
+        }
+
+        if answer.is_ok() {
+            self.call.engine.watchdog.unwatch(&self.lease);
+            let was_taken_over = self
+                .backup
+                .take()
+                .is_some_and(|backup| backup.take().is_none());
+            if was_taken_over && is_saved || self.is_saved_by_watchdog() {
+                // The watchdog's release raced with this one, and may have freed the locks first.
+                // They only seem to be lost. The reply doesn't show the watchdog's save if that
+                // result has since expired, or `forget` has deleted it.
+                self.publish_result().await;
+                return Ok(());
+            }
+        }
+
+        match report(&self.call.engine, &self.lease, answer) {
+            Err(NotReleased::Lost(reason)) => {
+                if !is_saved {
+                    boxed(self.save_while_held()).await;
+                } else if let Some(result) = &self.result {
+                    result.mark_closed().await;
+                }
+                Err(NotReleased::Lost(reason))
+            }
+            // The lease has run out, for example while this process was paused, so others may have
+            // repeated the work. If they haven't, the watchdog still saves the result.
+            Err(NotReleased::Failed(_)) if Time::now() >= lease_end && !self.is_result_safe() => {
+                Err(NotReleased::Lost(LostReason::Expired))
+            }
+            released => {
+                // Local waiters get the result even if the watchdog has yet to save it.
+                self.publish_result().await;
+                released
+            }
+        }
+    }
+
+    /// Returns whether the result is saved, or its lock still keeps others from repeating the work.
+    fn is_result_safe(&self) -> bool {
+        // The watchdog sets `is_saved` before it stops the renewals. Reading in the opposite order
+        // can't miss both.
+        self.lease.is_kept_for_result() || self.is_saved_by_watchdog()
+    }
+
+    /// Returns whether the watchdog has saved the result, or given it up after a refusal. The
+    /// watchdog records that before it releases the locks.
+    fn is_saved_by_watchdog(&self) -> bool {
+        self.result
+            .as_ref()
+            .is_some_and(|result| result.is_saved.load(Ordering::Acquire))
+    }
+
+    /// Sends the result of an idempotent call to the local waiters, once its mark is closed.
+    async fn publish_result(&self) {
+        let Some(result) = &self.result else { return };
+        result.mark_closed().await;
+        if let Some((front, _)) = &self.front {
+            front.queue.publish(result.text.clone());
+        }
+    }
+
+    /// Saves a long result and releases, once admission control has room for its bytes. The lease
+    /// is renewed meanwhile. Stops waiting on a shutdown or an outage, or if only a third of the
+    /// ttl is left because renewals fail.
+    pub(super) async fn upload_and_release(&mut self, lane: Lane) -> Result<(), NotReleased> {
+        let engine = self.call.engine.clone();
+        let request = self.lease.request().clone();
+        let mut admitted = pin!(engine.admission().admit(&request.keys, lane));
+        let mut _permit = None;
+
+        while let Some(spare) = self.lease.remaining().checked_sub(request.settings.ttl / 3) {
+            let until = Time::after(spare + Duration::from_millis(1));
+            if let Some(admitted) = engine
+                .until_or_closed(until, admitted.as_mut())
+                .await
+                .transpose()
+            {
+                _permit = Some(admitted);
+                break;
+            }
+        }
+
+        self.save_and_release().await
+    }
+
+    /// Has the watchdog save the result, if there is one. After a loss of the lock, that still
+    /// succeeds unless another call has taken the lock or saved a result.
+    pub(super) async fn save_while_held(&mut self) {
+        let Some(result) = self.result.take() else {
+            return;
+        };
+
+        let engine = &self.call.engine;
+        let saving = pin!(engine.watchdog.save_while_held(&self.lease, result.clone()));
+        // A nested call waits for the save for as long as the outer lock is held.
+        if self.lease.is_nested() && self.lease.is_held() {
+            select(saving, pin!(self.lease.lost())).await;
+            return result.mark_closed().await;
+        }
+
+        // As with a release, the caller doesn't wait out an outage. The watchdog goes on saving.
+        let _ = engine
+            .until(Time::after(self.lease.settings().command_timeout), saving)
+            .await;
+        result.mark_closed().await;
+
+        if let Some((front, _)) = &self.front
+            && self.lease.is_held()
+        {
+            front.queue.publish(result.text.clone());
+        }
+    }
+
+    /// Closes the mark before the next caller can read it. Returns `false` if that is left to the
+    /// guard's drop.
+    pub(super) async fn close_mark(&mut self) -> bool {
+        let Some(attempt) = self.attempt.as_ref().filter(|attempt| attempt.is_open()) else {
+            return true;
+        };
+
+        // Work that retains the lease may still have effects.
+        if !self.lease.seal() {
+            return false;
+        }
+
+        attempt.body_ended();
+        attempt.close().await.is_ok()
+    }
+}
