@@ -1,27 +1,25 @@
 //! The options of a lock.
 //!
 //! `Options` has what the attribute or a `LockRequest` sets. `Options::resolve` validates it, and
-//! fills in the lock manager's `Defaults`. The result is `Settings`.
+//! fills in the lock manager's `Defaults`. The result is `Settings`. `background` has what only
+//! leaders and jobs need.
 
 mod release;
 mod settings;
+mod background;
 
 use std::fmt::Display;
 use std::num::NonZeroUsize;
 use std::ops::RangeBounds;
 use std::time::Duration;
 
+use self::background::NO_DEADLINE;
+pub(crate) use self::background::TRIGGER_POLL;
 pub use self::release::Release;
 pub(crate) use self::settings::{COMMAND_TIMEOUT, Defaults, Settings};
 use crate::store::LockMode;
 use crate::types::error::invalid;
 use crate::{Backoff, LockError};
-
-/// The default interval at which a lock manager with jobs polls for triggers.
-pub(crate) const TRIGGER_POLL: Duration = Duration::from_secs(1);
-
-/// The `wait` of a leader: a century.
-const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// The options of one lock as the caller has set them. Unset options come from the lock manager.
 #[derive(Clone, Copy, Debug, Default)]
@@ -274,202 +272,9 @@ impl Options {
         self
     }
 
-    /// Returns the options for a call whose refusals, long waits and long holds aren't reported.
-    pub(crate) const fn quiet(self) -> Options {
-        Options {
-            is_quiet: true,
-            ..self
-        }
-    }
-
-    pub(crate) const fn is_quiet(&self) -> bool {
-        self.is_quiet
-    }
-
-    /// Makes the call wait as a standby.
-    pub(crate) const fn standby(self) -> Options {
-        Options {
-            is_standby: true,
-            ..self
-        }
-    }
-
     /// Returns whether the call has asked neither to wait nor to retry, and so expects a busy lock.
     pub(crate) fn skips_if_busy(&self) -> bool {
         self.wait == Some(Duration::ZERO) && self.retry.unwrap_or(0) == 0
-    }
-
-    /// Returns the options for a call that a job makes for its own bookkeeping.
-    #[cfg(feature = "idempotent")]
-    pub(crate) const fn bookkeeping(self) -> Options {
-        Options {
-            is_bookkeeping: true,
-            ..self
-        }
-    }
-
-    pub(crate) const fn is_bookkeeping(&self) -> bool {
-        self.is_bookkeeping
-    }
-
-    /// Returns the options for the calls of the job that has this annotated function.
-    #[cfg(feature = "idempotent")]
-    pub(crate) const fn in_job(self, function: &'static str) -> Options {
-        Options {
-            job: Some(function),
-            ..self
-        }
-    }
-
-    pub(crate) const fn job(&self) -> Option<&'static str> {
-        self.job
-    }
-
-    /// Returns the options for a leader, which waits without a deadline. Rejects `wait` and
-    /// `retry`.
-    pub(crate) fn leading(self) -> Result<Options, LockError> {
-        let option = match (self.wait, self.retry) {
-            (Some(_), _) => "wait",
-            (_, Some(_)) => "retry",
-            _ => {
-                return Ok(Options {
-                    leads: true,
-                    ..self.quiet().standby()
-                });
-            }
-        };
-        Err(invalid(
-            option,
-            "`lead` waits without a deadline; leave it out",
-        ))
-    }
-
-    /// Rejects the options that a scheduled job can't have. Returns the options for all of the
-    /// job's locks, and separately `max_hold`, which doesn't apply to its records.
-    #[cfg(feature = "idempotent")]
-    pub(crate) fn of_job(self) -> Result<(Options, Option<Duration>), LockError> {
-        let given = [
-            (
-                self.wait.is_some(),
-                "wait",
-                "a job waits until its next due time; limit that with `start_within`",
-            ),
-            (
-                self.retry.is_some(),
-                "retry",
-                "to repeat a failed run, give the schedule `attempts`",
-            ),
-            (
-                self.mode == Some(Mode::Read),
-                "mode",
-                "the runs of a job never overlap; leave it out",
-            ),
-            (
-                self.permits.is_some(),
-                "permits",
-                "the runs of a job never overlap; leave it out",
-            ),
-            (
-                self.no_watchdog,
-                "watchdog",
-                "a run that outlasts its `ttl` would be repeated; limit it with `max_hold`",
-            ),
-            (
-                self.max_hold == Some(Duration::ZERO),
-                "max_hold",
-                "it is zero; leave it out for no limit",
-            ),
-            (
-                self.min_hold.is_some(),
-                "min_hold",
-                "each due time runs once without it; leave it out",
-            ),
-        ];
-        for (is_given, option, reason) in given {
-            if is_given {
-                return Err(invalid(option, reason));
-            }
-        }
-
-        // A job may have a `max_hold` below its ttl, and a lock may not.
-        let max_hold = self.max_hold.map(|max_hold| max_hold.max(Options::MIN_TTL));
-        let ttl = self.ttl.map(|ttl| ttl.min(max_hold.unwrap_or(ttl)));
-        Ok((
-            Options {
-                ttl,
-                max_hold: None,
-                ..self
-            },
-            max_hold,
-        ))
-    }
-
-    fn check_min_hold(&self, ttl: Duration) -> Result<(), LockError> {
-        if self.min_hold.is_some() && self.idempotent.is_some() {
-            return Err(invalid(
-                "min_hold",
-                "an idempotent call already keeps others from repeating its work; leave it out",
-            ));
-        }
-
-        check_range(
-            "min_hold",
-            self.min_hold,
-            ..=Options::MAX_TTL / 2,
-            "it can be at most 12 h; for work once a day, use `idempotent` or `schedule`",
-        )?;
-        check_range(
-            "min_hold",
-            self.min_hold,
-            ..=ttl / 2,
-            format_args!(
-                "it can be at most half of the ttl, which is {ttl:?}, so that it also holds after \
-                 a crash"
-            ),
-        )
-    }
-
-    /// Combines `mode` and `permits`, and rejects the options that need an exclusive lock.
-    fn lock_mode(&self) -> Result<LockMode, LockError> {
-        let mode = match (self.mode, self.permits) {
-            (None, Some(permits)) if (1..=Options::MAX_PERMITS).contains(&permits) => {
-                LockMode::Permits(permits)
-            }
-            (None, Some(permits)) => {
-                return Err(invalid(
-                    "permits",
-                    format!(
-                        "{permits}; there must be from 1 to {}",
-                        Options::MAX_PERMITS
-                    ),
-                ));
-            }
-            (Some(mode), Some(_)) => {
-                return Err(invalid(
-                    "permits",
-                    format!("a lock has either permits or a mode, and here the mode is {mode:?}"),
-                ));
-            }
-            (Some(Mode::Read), None) => LockMode::Read,
-            (Some(Mode::Write | Mode::Exclusive) | None, None) => LockMode::Exclusive,
-        };
-
-        if self.fencing_token && mode.is_shared() {
-            return Err(invalid(
-                "fencing_token",
-                "asked for a lock that others may hold at the same time: a token tells later \
-                 holders from earlier ones",
-            ));
-        }
-        if self.idempotent.is_some() && mode.is_shared() {
-            return Err(invalid(
-                "idempotent",
-                "asked for a lock that others may hold at the same time, so they would all do the \
-                 work",
-            ));
-        }
-
-        Ok(mode)
     }
 
     /// Validates the options, and fills in `defaults`.
@@ -558,6 +363,74 @@ impl Options {
             transaction: self.transaction,
             command_timeout: defaults.command_timeout.min(ttl / 3),
         })
+    }
+
+    fn check_min_hold(&self, ttl: Duration) -> Result<(), LockError> {
+        if self.min_hold.is_some() && self.idempotent.is_some() {
+            return Err(invalid(
+                "min_hold",
+                "an idempotent call already keeps others from repeating its work; leave it out",
+            ));
+        }
+
+        check_range(
+            "min_hold",
+            self.min_hold,
+            ..=Options::MAX_TTL / 2,
+            "it can be at most 12 h; for work once a day, use `idempotent` or `schedule`",
+        )?;
+        check_range(
+            "min_hold",
+            self.min_hold,
+            ..=ttl / 2,
+            format_args!(
+                "it can be at most half of the ttl, which is {ttl:?}, so that it also holds after \
+                 a crash"
+            ),
+        )
+    }
+
+    /// Combines `mode` and `permits`, and rejects the options that need an exclusive lock.
+    fn lock_mode(&self) -> Result<LockMode, LockError> {
+        let mode = match (self.mode, self.permits) {
+            (None, Some(permits)) if (1..=Options::MAX_PERMITS).contains(&permits) => {
+                LockMode::Permits(permits)
+            }
+            (None, Some(permits)) => {
+                return Err(invalid(
+                    "permits",
+                    format!(
+                        "{permits}; there must be from 1 to {}",
+                        Options::MAX_PERMITS
+                    ),
+                ));
+            }
+            (Some(mode), Some(_)) => {
+                return Err(invalid(
+                    "permits",
+                    format!("a lock has either permits or a mode, and here the mode is {mode:?}"),
+                ));
+            }
+            (Some(Mode::Read), None) => LockMode::Read,
+            (Some(Mode::Write | Mode::Exclusive) | None, None) => LockMode::Exclusive,
+        };
+
+        if self.fencing_token && mode.is_shared() {
+            return Err(invalid(
+                "fencing_token",
+                "asked for a lock that others may hold at the same time: a token tells later \
+                 holders from earlier ones",
+            ));
+        }
+        if self.idempotent.is_some() && mode.is_shared() {
+            return Err(invalid(
+                "idempotent",
+                "asked for a lock that others may hold at the same time, so they would all do the \
+                 work",
+            ));
+        }
+
+        Ok(mode)
     }
 }
 

@@ -1,0 +1,143 @@
+//! The options of leaders and scheduled jobs: the flags that they set, and the options that they
+//! refuse.
+
+use std::time::Duration;
+
+#[cfg(feature = "idempotent")]
+use super::Mode;
+use super::Options;
+use crate::LockError;
+use crate::types::error::invalid;
+
+/// The default interval at which a lock manager with jobs polls for triggers.
+pub(crate) const TRIGGER_POLL: Duration = Duration::from_secs(1);
+
+/// The `wait` of a leader: a century.
+pub(super) const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
+impl Options {
+    /// Returns the options for a leader, which waits without a deadline. Rejects `wait` and
+    /// `retry`.
+    pub(crate) fn leading(self) -> Result<Options, LockError> {
+        let option = match (self.wait, self.retry) {
+            (Some(_), _) => "wait",
+            (_, Some(_)) => "retry",
+            _ => {
+                return Ok(Options {
+                    leads: true,
+                    ..self.quiet().standby()
+                });
+            }
+        };
+        Err(invalid(
+            option,
+            "`lead` waits without a deadline; leave it out",
+        ))
+    }
+
+    /// Rejects the options that a scheduled job can't have. Returns the options for all of the
+    /// job's locks, and separately `max_hold`, which doesn't apply to its records.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn of_job(self) -> Result<(Options, Option<Duration>), LockError> {
+        let given = [
+            (
+                self.wait.is_some(),
+                "wait",
+                "a job waits until its next due time; limit that with `start_within`",
+            ),
+            (
+                self.retry.is_some(),
+                "retry",
+                "to repeat a failed run, give the schedule `attempts`",
+            ),
+            (
+                self.mode == Some(Mode::Read),
+                "mode",
+                "the runs of a job never overlap; leave it out",
+            ),
+            (
+                self.permits.is_some(),
+                "permits",
+                "the runs of a job never overlap; leave it out",
+            ),
+            (
+                self.no_watchdog,
+                "watchdog",
+                "a run that outlasts its `ttl` would be repeated; limit it with `max_hold`",
+            ),
+            (
+                self.max_hold == Some(Duration::ZERO),
+                "max_hold",
+                "it is zero; leave it out for no limit",
+            ),
+            (
+                self.min_hold.is_some(),
+                "min_hold",
+                "each due time runs once without it; leave it out",
+            ),
+        ];
+        for (is_given, option, reason) in given {
+            if is_given {
+                return Err(invalid(option, reason));
+            }
+        }
+
+        // A job may have a `max_hold` below its ttl, and a lock may not.
+        let max_hold = self.max_hold.map(|max_hold| max_hold.max(Options::MIN_TTL));
+        let ttl = self.ttl.map(|ttl| ttl.min(max_hold.unwrap_or(ttl)));
+        Ok((
+            Options {
+                ttl,
+                max_hold: None,
+                ..self
+            },
+            max_hold,
+        ))
+    }
+
+    /// Makes the call wait as a standby.
+    pub(crate) const fn standby(self) -> Options {
+        Options {
+            is_standby: true,
+            ..self
+        }
+    }
+
+    /// Returns the options for a call whose refusals, long waits and long holds aren't reported.
+    pub(crate) const fn quiet(self) -> Options {
+        Options {
+            is_quiet: true,
+            ..self
+        }
+    }
+
+    pub(crate) const fn is_quiet(&self) -> bool {
+        self.is_quiet
+    }
+
+    /// Returns the options for a call that a job makes for its own bookkeeping.
+    #[cfg(feature = "idempotent")]
+    pub(crate) const fn bookkeeping(self) -> Options {
+        Options {
+            is_bookkeeping: true,
+            ..self
+        }
+    }
+
+    pub(crate) const fn is_bookkeeping(&self) -> bool {
+        self.is_bookkeeping
+    }
+
+    /// Returns the options for the calls of the job that has this annotated function.
+    #[cfg(feature = "idempotent")]
+    pub(crate) const fn in_job(self, function: &'static str) -> Options {
+        Options {
+            job: Some(function),
+            ..self
+        }
+    }
+
+    pub(crate) const fn job(&self) -> Option<&'static str> {
+        self.job
+    }
+}
