@@ -1,14 +1,13 @@
 //! The lock operations on one server: a single Redis, the primary of a Sentinel service, or a node
 //! of a cluster or a Redlock. This layer gets a connection from the pool, and waits for replicas if
-//! that is configured.
-//!
-//! [`Servers`] is the interface that a single server and a cluster have in common.
+//! that is configured (`confirmed`).
 
-mod operator;
+mod interface;
 mod release;
+mod confirmed;
+mod operator;
 
 use std::fmt;
-use std::future::pending;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,6 +15,7 @@ use std::time::Duration;
 
 use tracing::warn;
 
+pub(crate) use self::interface::Servers;
 pub(crate) use self::operator::Redundancy;
 use self::release::released;
 use crate::FencingToken;
@@ -24,15 +24,13 @@ use crate::base::erased::boxed;
 use crate::builtin::Result;
 use crate::builtin::redis::operations::acquire::AcquireKind;
 use crate::builtin::redis::operations::eval::too_few;
-use crate::builtin::redis::operations::replicas::{AckRoute, Replicas};
+use crate::builtin::redis::operations::replicas::Replicas;
 use crate::builtin::redis::protocol::outcomes::{Freed, RenewReply};
-use crate::builtin::redis::protocol::scripts::{
-    KEEP, MINT, RAISE, RELEASE, Script, raise, renewal,
-};
+use crate::builtin::redis::protocol::scripts::{KEEP, MINT, RAISE, Script, raise, renewal};
 use crate::builtin::redis::protocol::value::has_wait_flag;
 use crate::builtin::redis::transport::client::Setup;
 use crate::builtin::redis::transport::connection::{
-    Connection, left, since, time_to_connect, timeout_of,
+    Connection, since, time_to_connect, timeout_of,
 };
 use crate::builtin::redis::transport::connector::{Connector, Target};
 use crate::builtin::redis::transport::pool::Pool;
@@ -57,27 +55,116 @@ pub(crate) struct Server {
     asking: bool,
 }
 
-impl fmt::Debug for Server {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Redis at {}", self.address())
+impl Servers for Server {
+    async fn connect(&self) -> Result<()> {
+        self.connect_and_check("ping").await
+    }
+
+    async fn acquire(
+        &self,
+        locks: &[Lock<'_>],
+        kind: AcquireKind,
+        sent_on: &mut Option<Arc<Connection>>,
+    ) -> Result<AcquireReply> {
+        let timeout = time_to_connect(locks, self.connect_timeout());
+        self.pool.reconnect_watchdog(timeout).await?;
+
+        match &self.replicas {
+            None => self.acquire_unconfirmed(locks, kind, sent_on).await,
+            Some(replicas) => self.acquire_confirmed(replicas, locks, kind, sent_on).await,
+        }
+    }
+
+    async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
+        for (index, renewed) in self.renew_all(locks).await.into_iter().enumerate() {
+            answer(index, renewed);
+        }
+    }
+
+    async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
+        match locks {
+            [] => {}
+            [lock] => answer(0, self.release_one(lock).await),
+            // Only `release_one` waits for replicas to confirm a result.
+            _ if self.replicas.is_some() && locks.iter().any(|lock| lock.save.is_some()) => {
+                for (index, lock) in locks.iter().enumerate() {
+                    answer(index, self.release_one(lock).await);
+                }
+            }
+            _ => boxed(self.release_all(locks, answer)).await,
+        }
+    }
+
+    /// Releases a lock as cheaply as hand-written code does, if nobody waits for it.
+    async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
+        let begin = Time::now();
+        // Keep the lock until enough replicas have the result.
+        if let (Some(_), Some(replicas)) = (&lock.save, &self.replicas) {
+            return match boxed(self.save_confirmed(replicas, lock)).await? {
+                RenewReply::Extended => {
+                    let lock = Lock {
+                        save: None,
+                        ..*lock
+                    };
+                    boxed(self.release_by_script(&lock, Ok(()), begin)).await
+                }
+                RenewReply::Lost => Ok(released(Freed::NotOurs)),
+                // An earlier request has saved the result and released the lock.
+                RenewReply::OnlySaved | RenewReply::Revoked => Ok(released(Freed::Released)),
+            };
+        }
+
+        // Try a plain compare-and-delete first. It finds nothing if waiters have flagged the value,
+        // and the script then serves the queue.
+        let mut fast_path = Ok(());
+        if has_wait_flag(lock) && lock.save.is_none() {
+            let connection = self.connection(lock.timeout).await?;
+            let answer = connection.free_unwaited(&since(begin, lock)).await;
+            if let Ok(freed) = answer
+                && (freed == Freed::Released || !connection.link.capabilities.has_scripts)
+            {
+                return Ok(released(freed));
+            }
+            fast_path = answer.map(drop);
+        }
+
+        // Box the slow path to keep the future small.
+        boxed(self.release_by_script(lock, fast_path, begin)).await
+    }
+
+    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<()> {
+        if Server::raise(self, locks, token).await? {
+            return Ok(());
+        }
+        Err(StoreError::transient(format!(
+            "the clock of {} is more than a day behind that of another node; set both right",
+            self.address()
+        )))
+    }
+
+    async fn on_owner<T: Send>(
+        &self,
+        lock: &Lock<'_>,
+        request: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
+    ) -> Result<T> {
+        request(self, lock).await
+    }
+
+    async fn pools(&self) -> Result<Vec<Arc<Pool>>> {
+        Ok(vec![self.pool.clone()])
+    }
+
+    async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {
+        self.findings(Redundancy::Replicas, timeout).await
+    }
+
+    async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
+        self.try_to_publish().await;
+        self.pool.connector.subscribe(wakeups).await
     }
 }
 
 impl Server {
-    /// Connects. The first call also checks the server's settings, and our user's rights to `key`.
-    pub(super) async fn connect_and_check(&self, key: &str) -> Result<()> {
-        let connection = self.connected().await?;
-        if !self.is_checked.load(Ordering::Relaxed) {
-            connection.check().await;
-            connection.check_topology().await?;
-            connection.check_rights(key).await?;
-
-            // The flag is set last, so that the next call repeats a check that has failed.
-            self.is_checked.store(true, Ordering::Relaxed);
-        }
-        Ok(())
-    }
-
     pub(crate) fn new(target: Target, setup: &Arc<Setup>) -> Server {
         let connector = Connector::new(target, setup.clone());
         let count = setup.config.replica_acks;
@@ -95,6 +182,20 @@ impl Server {
             replicas,
             asking: false,
         }
+    }
+
+    /// Connects. The first call also checks the server's settings, and our user's rights to `key`.
+    pub(super) async fn connect_and_check(&self, key: &str) -> Result<()> {
+        let connection = self.connected().await?;
+        if !self.is_checked.load(Ordering::Relaxed) {
+            connection.check().await;
+            connection.check_topology().await?;
+            connection.check_rights(key).await?;
+
+            // The flag is set last, so that the next call repeats a check that has failed.
+            self.is_checked.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Returns a view of this node that sends `ASKING` before each command, for a slot that is
@@ -142,95 +243,6 @@ impl Server {
             .await?;
         *sent_on = Some(connection.clone());
         connection.acquire(locks, kind).await
-    }
-
-    /// Acquires locks, and releases them again if too few replicas confirm them.
-    fn acquire_confirmed<'a>(
-        &'a self,
-        replicas: &'a Replicas,
-        locks: &'a [Lock<'_>],
-        kind: AcquireKind,
-        sent_on: &'a mut Option<Arc<Connection>>,
-    ) -> Boxed<'a, Result<AcquireReply>> {
-        boxed(async move {
-            // Open both connections first, so that connecting takes nothing from the request's timeout.
-            let begin = Time::now();
-            let timeout = time_to_connect(locks, self.connect_timeout());
-            self.pool.get(timeout).await?;
-            let route = replicas.connect(left(timeout, begin)).await?;
-
-            // A lock that the replicas don't confirm is released here, and its mark would stay.
-            let unmarked: Vec<_> = locks
-                .iter()
-                .map(|&lock| Lock { mark: None, ..lock })
-                .collect();
-            let reply = self.acquire_unconfirmed(&unmarked, kind, sent_on).await?;
-
-            if let (AcquireReply::Done(_), Some(asked)) =
-                (&reply, locks.iter().find(|lock| lock.idempotent))
-            {
-                // Confirm the result, too. If a failover lost it, the work would run again, and later
-                // callers would get another result than this one.
-                return match self.confirm_result(replicas, &route, asked).await {
-                    Ok(true) => Ok(reply),
-                    // The result has expired since the script read it.
-                    Ok(false) => self.acquire_confirmed(replicas, locks, kind, sent_on).await,
-                    Err(error) => Err(error.nothing_done()),
-                };
-            }
-
-            let AcquireReply::Granted(_) = reply else {
-                return Ok(reply);
-            };
-            let Err(unconfirmed) = replicas.confirm(renewal, &route, locks).await else {
-                return Ok(reply);
-            };
-
-            if kind != AcquireKind::Wait && locks.iter().all(|lock| lock.waits) {
-                // The caller has waited for each of these locks, and holds them already. It releases
-                // them itself.
-                return Err(unconfirmed.nothing_done());
-            }
-
-            // Leave the release some time, even if `WAIT` has used up the timeout.
-            let locks: Vec<_> = locks
-                .iter()
-                .map(|lock| Lock {
-                    timeout: left(lock.timeout, route.sent).max(lock.timeout / 8),
-                    ..*lock
-                })
-                .collect();
-
-            let released = self.run_all(&RELEASE, &locks).await;
-            if released.iter().any(Result::is_err) {
-                let text =
-                    format!("{unconfirmed}; whether it could be released again is not known");
-                return Err(StoreError::unsettled(text));
-            }
-            Err(unconfirmed.nothing_done())
-        })
-    }
-
-    /// Waits until enough replicas have a saved result that was just read. Returns `false` if the
-    /// result has expired since.
-    async fn confirm_result(
-        &self,
-        replicas: &Replicas,
-        route: &AckRoute,
-        lock: &Lock<'_>,
-    ) -> Result<bool> {
-        let unconfirmed = match replicas.confirm(|_| &KEEP, route, from_ref(lock)).await {
-            Ok(()) => return Ok(true),
-            // The timeout is used up, so there is no time for another read.
-            Err(silent) if silent.is_unanswered() => return Err(silent),
-            Err(unconfirmed) => unconfirmed,
-        };
-
-        // Tell an expired result from too few replicas.
-        match self.connected().await?.result(lock).await? {
-            None => Ok(false),
-            Some(_) => Err(unconfirmed),
-        }
     }
 
     /// Raises the last fencing tokens of locks to `token`. Returns `false` if the server rejects it
@@ -286,23 +298,6 @@ impl Server {
             Ok(connection) => connection.renew(locks, begin).await,
             Err(error) => vec![Err(error); locks.len()],
         }
-    }
-
-    /// Saves a result by a renewal, which keeps the lock, and waits until enough replicas have it.
-    /// Returns the renewal's reply.
-    async fn save_confirmed(&self, replicas: &Replicas, lock: &Lock<'_>) -> Result<RenewReply> {
-        let route = replicas.connect(lock.timeout).await?;
-        let answer = self
-            .renew_unconfirmed(from_ref(lock))
-            .await
-            .pop()
-            .unwrap_or_else(too_few)
-            .map(RenewReply::parse)?;
-
-        if matches!(answer, RenewReply::Extended | RenewReply::OnlySaved) {
-            replicas.confirm(|_| &KEEP, &route, from_ref(lock)).await?;
-        }
-        Ok(answer)
     }
 
     /// Renews one lock.
@@ -416,66 +411,6 @@ fn renewed(answer: RenewReply) -> Result<Renewed> {
     }
 }
 
-/// The servers behind a `RedisStore`: one server, or the nodes of a cluster.
-pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
-    fn connect(&self) -> impl Future<Output = Result<()>> + Send;
-
-    /// Acquires all locks, or none. They are in one slot. Stores the connection in `sent_on` before
-    /// sending, so that the caller can track an unanswered request.
-    fn acquire(
-        &self,
-        locks: &[Lock<'_>],
-        kind: AcquireKind,
-        sent_on: &mut Option<Arc<Connection>>,
-    ) -> impl Future<Output = Result<AcquireReply>> + Send;
-
-    fn renew(
-        &self,
-        locks: &[Lock<'_>],
-        answer: Answer<'_, Renewed>,
-    ) -> impl Future<Output = ()> + Send;
-
-    fn release(
-        &self,
-        locks: &[Lock<'_>],
-        answer: Answer<'_, Released>,
-    ) -> impl Future<Output = ()> + Send;
-
-    fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Released>> + Send;
-
-    /// Runs `request` on the server that has the lock. A cluster repeats it after each redirect.
-    fn on_owner<T: Send>(
-        &self,
-        lock: &Lock<'_>,
-        request: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
-    ) -> impl Future<Output = Result<T>> + Send;
-
-    /// Pings the server that has the lock.
-    fn ping_owner(&self, lock: &Lock<'_>) -> impl Future<Output = Result<()>> + Send {
-        self.on_owner(lock, |server, lock| boxed(server.ping(lock)))
-    }
-
-    /// Returns the pools of all servers that may have locks.
-    fn pools(&self) -> impl Future<Output = Result<Vec<Arc<Pool>>>> + Send;
-
-    fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
-
-    /// Raises the last fencing tokens of locks that are in one slot.
-    fn raise(
-        &self,
-        locks: &[Lock<'_>],
-        token: FencingToken,
-    ) -> impl Future<Output = Result<()>> + Send;
-
-    /// Wakes waiters for as long as the subscription lasts. Returns why it has ended.
-    fn subscribe(&self, wakeups: &Wakeups) -> impl Future<Output = StoreError> + Send;
-
-    /// Runs in the background for as long as the store is in use.
-    fn run_in_background(&self) -> impl Future<Output = ()> + Send {
-        pending()
-    }
-}
-
 impl SendHeartbeats for Server {
     async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
         self.connection(timeout_of(locks))
@@ -485,111 +420,8 @@ impl SendHeartbeats for Server {
     }
 }
 
-impl Servers for Server {
-    async fn connect(&self) -> Result<()> {
-        self.connect_and_check("ping").await
-    }
-
-    async fn acquire(
-        &self,
-        locks: &[Lock<'_>],
-        kind: AcquireKind,
-        sent_on: &mut Option<Arc<Connection>>,
-    ) -> Result<AcquireReply> {
-        let timeout = time_to_connect(locks, self.connect_timeout());
-        self.pool.reconnect_watchdog(timeout).await?;
-
-        match &self.replicas {
-            None => self.acquire_unconfirmed(locks, kind, sent_on).await,
-            Some(replicas) => self.acquire_confirmed(replicas, locks, kind, sent_on).await,
-        }
-    }
-
-    async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
-        for (index, renewed) in self.renew_all(locks).await.into_iter().enumerate() {
-            answer(index, renewed);
-        }
-    }
-
-    async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
-        match locks {
-            [] => {}
-            [lock] => answer(0, self.release_one(lock).await),
-            // Only `release_one` waits for replicas to confirm a result.
-            _ if self.replicas.is_some() && locks.iter().any(|lock| lock.save.is_some()) => {
-                for (index, lock) in locks.iter().enumerate() {
-                    answer(index, self.release_one(lock).await);
-                }
-            }
-            _ => boxed(self.release_all(locks, answer)).await,
-        }
-    }
-
-    /// Releases a lock as cheaply as hand-written code does, if nobody waits for it.
-    async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
-        let begin = Time::now();
-        // Keep the lock until enough replicas have the result.
-        if let (Some(_), Some(replicas)) = (&lock.save, &self.replicas) {
-            return match boxed(self.save_confirmed(replicas, lock)).await? {
-                RenewReply::Extended => {
-                    let lock = Lock {
-                        save: None,
-                        ..*lock
-                    };
-                    boxed(self.release_by_script(&lock, Ok(()), begin)).await
-                }
-                RenewReply::Lost => Ok(released(Freed::NotOurs)),
-                // An earlier request has saved the result and released the lock.
-                RenewReply::OnlySaved | RenewReply::Revoked => Ok(released(Freed::Released)),
-            };
-        }
-
-        // Try a plain compare-and-delete first. It finds nothing if waiters have flagged the value,
-        // and the script then serves the queue.
-        let mut fast_path = Ok(());
-        if has_wait_flag(lock) && lock.save.is_none() {
-            let connection = self.connection(lock.timeout).await?;
-            let answer = connection.free_unwaited(&since(begin, lock)).await;
-            if let Ok(freed) = answer
-                && (freed == Freed::Released || !connection.link.capabilities.has_scripts)
-            {
-                return Ok(released(freed));
-            }
-            fast_path = answer.map(drop);
-        }
-
-        // Box the slow path to keep the future small.
-        boxed(self.release_by_script(lock, fast_path, begin)).await
-    }
-
-    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<()> {
-        if Server::raise(self, locks, token).await? {
-            return Ok(());
-        }
-        Err(StoreError::transient(format!(
-            "the clock of {} is more than a day behind that of another node; set both right",
-            self.address()
-        )))
-    }
-
-    async fn on_owner<T: Send>(
-        &self,
-        lock: &Lock<'_>,
-        request: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
-    ) -> Result<T> {
-        request(self, lock).await
-    }
-
-    async fn pools(&self) -> Result<Vec<Arc<Pool>>> {
-        Ok(vec![self.pool.clone()])
-    }
-
-    async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {
-        self.findings(Redundancy::Replicas, timeout).await
-    }
-
-    async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
-        self.try_to_publish().await;
-        self.pool.connector.subscribe(wakeups).await
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Redis at {}", self.address())
     }
 }

@@ -1,0 +1,129 @@
+//! Acquires locks and saves results that replicas must confirm (`replica_acks`).
+
+use std::slice::from_ref;
+use std::sync::Arc;
+
+use super::Server;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::builtin::Result;
+use crate::builtin::redis::operations::acquire::AcquireKind;
+use crate::builtin::redis::operations::eval::too_few;
+use crate::builtin::redis::operations::replicas::{AckRoute, Replicas};
+use crate::builtin::redis::protocol::outcomes::RenewReply;
+use crate::builtin::redis::protocol::scripts::{KEEP, RELEASE, renewal};
+use crate::builtin::redis::transport::connection::{Connection, left, time_to_connect};
+use crate::builtin::wait::waiters::AcquireReply;
+use crate::store::{Boxed, Lock, StoreError};
+
+impl Server {
+    /// Acquires locks, and releases them again if too few replicas confirm them.
+    pub(super) fn acquire_confirmed<'a>(
+        &'a self,
+        replicas: &'a Replicas,
+        locks: &'a [Lock<'_>],
+        kind: AcquireKind,
+        sent_on: &'a mut Option<Arc<Connection>>,
+    ) -> Boxed<'a, Result<AcquireReply>> {
+        boxed(async move {
+            // Open both connections first, so that connecting takes nothing from the request's timeout.
+            let begin = Time::now();
+            let timeout = time_to_connect(locks, self.connect_timeout());
+            self.pool.get(timeout).await?;
+            let route = replicas.connect(left(timeout, begin)).await?;
+
+            // A lock that the replicas don't confirm is released here, and its mark would stay.
+            let unmarked: Vec<_> = locks
+                .iter()
+                .map(|&lock| Lock { mark: None, ..lock })
+                .collect();
+            let reply = self.acquire_unconfirmed(&unmarked, kind, sent_on).await?;
+
+            if let (AcquireReply::Done(_), Some(asked)) =
+                (&reply, locks.iter().find(|lock| lock.idempotent))
+            {
+                // Confirm the result, too. If a failover lost it, the work would run again, and later
+                // callers would get another result than this one.
+                return match self.confirm_result(replicas, &route, asked).await {
+                    Ok(true) => Ok(reply),
+                    // The result has expired since the script read it.
+                    Ok(false) => self.acquire_confirmed(replicas, locks, kind, sent_on).await,
+                    Err(error) => Err(error.nothing_done()),
+                };
+            }
+
+            let AcquireReply::Granted(_) = reply else {
+                return Ok(reply);
+            };
+            let Err(unconfirmed) = replicas.confirm(renewal, &route, locks).await else {
+                return Ok(reply);
+            };
+
+            if kind != AcquireKind::Wait && locks.iter().all(|lock| lock.waits) {
+                // The caller has waited for each of these locks, and holds them already. It releases
+                // them itself.
+                return Err(unconfirmed.nothing_done());
+            }
+
+            // Leave the release some time, even if `WAIT` has used up the timeout.
+            let locks: Vec<_> = locks
+                .iter()
+                .map(|lock| Lock {
+                    timeout: left(lock.timeout, route.sent).max(lock.timeout / 8),
+                    ..*lock
+                })
+                .collect();
+
+            let released = self.run_all(&RELEASE, &locks).await;
+            if released.iter().any(Result::is_err) {
+                let text =
+                    format!("{unconfirmed}; whether it could be released again is not known");
+                return Err(StoreError::unsettled(text));
+            }
+            Err(unconfirmed.nothing_done())
+        })
+    }
+
+    /// Waits until enough replicas have a saved result that was just read. Returns `false` if the
+    /// result has expired since.
+    pub(super) async fn confirm_result(
+        &self,
+        replicas: &Replicas,
+        route: &AckRoute,
+        lock: &Lock<'_>,
+    ) -> Result<bool> {
+        let unconfirmed = match replicas.confirm(|_| &KEEP, route, from_ref(lock)).await {
+            Ok(()) => return Ok(true),
+            // The timeout is used up, so there is no time for another read.
+            Err(silent) if silent.is_unanswered() => return Err(silent),
+            Err(unconfirmed) => unconfirmed,
+        };
+
+        // Tell an expired result from too few replicas.
+        match self.connected().await?.result(lock).await? {
+            None => Ok(false),
+            Some(_) => Err(unconfirmed),
+        }
+    }
+
+    /// Saves a result by a renewal, which keeps the lock, and waits until enough replicas have it.
+    /// Returns the renewal's reply.
+    pub(super) async fn save_confirmed(
+        &self,
+        replicas: &Replicas,
+        lock: &Lock<'_>,
+    ) -> Result<RenewReply> {
+        let route = replicas.connect(lock.timeout).await?;
+        let answer = self
+            .renew_unconfirmed(from_ref(lock))
+            .await
+            .pop()
+            .unwrap_or_else(too_few)
+            .map(RenewReply::parse)?;
+
+        if matches!(answer, RenewReply::Extended | RenewReply::OnlySaved) {
+            replicas.confirm(|_| &KEEP, &route, from_ref(lock)).await?;
+        }
+        Ok(answer)
+    }
+}
