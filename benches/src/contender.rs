@@ -7,8 +7,6 @@ pub(crate) struct Contender {
     pub(crate) workloads: &'static [Workload],
     /// The entry point of the contender's process. It gets the URLs of the servers.
     pub(crate) serve: fn(&[String]),
-    /// When to choose this mode of distlock, if the first lines of the page shall say so.
-    pub(crate) choose_if: Option<&'static str>,
     /// Whether the process has a log subscriber, as every service has.
     pub(crate) has_subscriber: bool,
 }
@@ -23,7 +21,6 @@ impl Contender {
             name,
             workloads,
             serve,
-            choose_if: None,
             has_subscriber: true,
         }
     }

@@ -80,7 +80,7 @@ pub(crate) const LIBRARIES: &[Contender] = &[
     ADVISORY_LOCK,
 ];
 
-/// The lock that most users of PostgreSQL would pick, so the summary has it as a second baseline.
+/// The lock that most users of PostgreSQL would pick, so the report has it as a second baseline.
 pub(crate) const ADVISORY_LOCK: Contender =
     Contender::new("sqlx", &[Postgres], |urls| serve(Sqlx::connect(&urls[0])));
 

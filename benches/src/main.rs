@@ -20,7 +20,7 @@ mod party;
 mod peers;
 mod statistics;
 mod report;
-mod summary;
+mod advisory;
 mod machine;
 
 use std::process::ExitCode;
@@ -37,6 +37,10 @@ const REPORTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/benchmarks
 
 /// What holds for all tables.
 const ABOUT: &str = "\
+A speed of 1 is that of hand-written code on the same store, and 2 is twice as fast. On Redis, that code sends `SET NX PX`, and then a \
+script that frees the lock. On PostgreSQL, it inserts a row, and then deletes it. It renews in batches. Readers, writers and permits, \
+and idempotent calls on PostgreSQL, are compared with a plain lock, which does less.
+
 Unless a table says otherwise, the locked function does nothing, so you see the time of the lock alone. The bold figure is the speed. It is \
 the median of rounds in which all took turns, with the quartiles in parentheses. Of all other figures, less is better. `µs a call` \
 is the time of a round divided by its calls, `p99` the latency of a call, and `MB` the peak resident memory of the client.
@@ -102,10 +106,10 @@ fn run(options: &Options) -> Result<(), Failure> {
     } else {
         "cargo xtask compare"
     };
-    let tables: Vec<_> = sections.iter().map(Section::to_markdown).collect();
+    let mut tables: Vec<_> = sections.iter().map(Section::to_markdown).collect();
+    tables.extend(advisory::against_advisory_lock(&sections));
     let page = format!(
-        "# Comparison with other locks\n\n{}\n## Method\n\n{ABOUT}\n\n`{command}` wrote this page:\n\n{}\n\n{}",
-        summary::summary(&sections),
+        "# Comparison with other locks\n\n## Method\n\n{ABOUT}\n\n`{command}` wrote this page:\n\n{}\n\n{}",
         machine::description(),
         tables.join("\n")
     );

@@ -8,11 +8,11 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
   --quick            a first look, in about two minutes; a full run takes more than an hour
   --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, apart, network,
                      contended, held, redlock, frozen, postgres, postgresheld;
-                     for resilience.md: outage, overload, waiters, poolers, transactions, cleaning;
-                     for recipes.md: recipes, someheld, etcdheld; for operations.md: lists, leaders, jobs, jobload;
+                     for resilience.md: outage, overload, waiters, poolers, transactions;
+                     for recipes.md: recipes, someheld, etcdheld; for jobs.md: jobs, jobstart, jobload;
                      for fleet.md: fleet, or one table of it, such as fleet/standby; backup (ten minutes, or one with --quick);
-                     for records.md: records, hot, growth; for options.md: roundtrip, ratelimit;
-                     for marks.md: marks, trips, bytes; for builds.md: builds;
+                     for records.md: records, hot, growth;
+                     for marks.md: marks, trips, bytes;
                      weight, without any other option: what distlock adds to a build and a binary
   --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured";
 

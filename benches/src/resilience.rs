@@ -1,22 +1,17 @@
 //! distlock under outages, overload and crowds of waiters, and beside the locks of etcd and
 //! ZooKeeper. Each case has its own process and server.
 
-mod builds;
-mod cleaning;
 mod fleet;
 mod floor;
 mod jobs;
 mod lease_by_hand;
 mod marks;
 mod meter;
-mod operations;
 mod outage;
 mod overload;
 mod poolers;
-mod rate_limit;
 mod recipes;
 mod records;
-mod round_trip;
 mod service;
 mod transactions;
 mod waiters;
@@ -42,7 +37,7 @@ This page measures outages and overload. Unless a section says otherwise, calls 
 Redis has `appendonly yes`, and PostgreSQL `fsync = on`. Each row is one run of a release build.";
 
 /// Each page with its file and its introduction.
-const PAGES: [(&str, &str, &[Scenario]); 8] = [
+const PAGES: [(&str, &str, &[Scenario]); 6] = [
     (
         "resilience.md",
         RESILIENCE,
@@ -52,7 +47,6 @@ const PAGES: [(&str, &str, &[Scenario]); 8] = [
             waiters::SCENARIO,
             poolers::SCENARIO,
             transactions::SCENARIO,
-            cleaning::SCENARIO,
         ],
     ),
     (
@@ -66,15 +60,9 @@ const PAGES: [(&str, &str, &[Scenario]); 8] = [
         &[recipes::FREE, recipes::SOME_HELD, recipes::HELD],
     ),
     (
-        "operations.md",
-        operations::ABOUT,
-        &[
-            operations::LISTS,
-            operations::LEADERS,
-            jobs::SCENARIO,
-            jobs::START_UP,
-            jobs::OVERLOAD,
-        ],
+        "jobs.md",
+        "# Jobs\n\nClient and servers share the machine. Each row is one run of a release build.",
+        &[jobs::SCENARIO, jobs::START_UP, jobs::OVERLOAD],
     ),
     (
         "fleet.md",
@@ -93,12 +81,6 @@ const PAGES: [(&str, &str, &[Scenario]); 8] = [
         "# Files and MySQL",
         &[records::FREE, records::HOT, records::GROWTH],
     ),
-    (
-        "options.md",
-        "# Options on a local Redis",
-        &[round_trip::SCENARIO, rate_limit::SCENARIO],
-    ),
-    ("builds.md", "# The cost of a build", &[builds::SCENARIO]),
 ];
 
 pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {

@@ -16,25 +16,22 @@ use crate::workloads::kind::Workload::{
 
 /// One more mode is one more entry here and one more function below.
 pub(crate) const MODES: &[Contender] = &[
-    Contender {
-        choose_if: Some("a call may fail while another one has the lock"),
-        ..Contender::new(
-            "distlock",
-            &[
-                Shared,
-                Apart,
-                Network,
-                Held,
-                Redlock,
-                Frozen,
-                Postgres,
-                PostgresHeld,
-            ],
-            |urls| {
-                run(urls, plain);
-            },
-        )
-    },
+    Contender::new(
+        "distlock",
+        &[
+            Shared,
+            Apart,
+            Network,
+            Held,
+            Redlock,
+            Frozen,
+            Postgres,
+            PostgresHeld,
+        ],
+        |urls| {
+            run(urls, plain);
+        },
+    ),
     Contender {
         has_subscriber: false,
         ..Contender::new("distlock, without a subscriber", &[Shared], |urls| {
@@ -46,34 +43,25 @@ pub(crate) const MODES: &[Contender] = &[
         install_recorder();
         run(urls, plain);
     }),
-    Contender {
-        choose_if: Some("calls should wait in a FIFO queue"),
-        ..Contender::new(
-            "distlock, `wait`",
-            &[Shared, Apart, Network, Tls, Contended, Postgres],
-            |urls| {
-                run(urls, wait);
-            },
-        )
-    },
-    Contender {
-        choose_if: Some("calls are short, and the network takes most of their time"),
-        ..Contender::new(
-            "distlock, `wait`, `release = background`",
-            &[Shared, Apart, Network, Postgres],
-            |urls| {
-                run(urls, hurry);
-            },
-        )
-    },
-    Contender {
-        choose_if: Some("a repeated call must not do the work again"),
-        ..Contender::new(
-            "distlock, `wait`, `idempotent`",
-            &[Idempotent, AtMostOnce, Postgres],
-            |urls| run(urls, pay),
-        )
-    },
+    Contender::new(
+        "distlock, `wait`",
+        &[Shared, Apart, Network, Tls, Contended, Postgres],
+        |urls| {
+            run(urls, wait);
+        },
+    ),
+    Contender::new(
+        "distlock, `wait`, `release = background`",
+        &[Shared, Apart, Network, Postgres],
+        |urls| {
+            run(urls, hurry);
+        },
+    ),
+    Contender::new(
+        "distlock, `wait`, `idempotent`",
+        &[Idempotent, AtMostOnce, Postgres],
+        |urls| run(urls, pay),
+    ),
     Contender::new(
         "distlock, a repeated `idempotent` call",
         &[Idempotent, Postgres],
