@@ -52,15 +52,7 @@ struct Told {
 }
 
 impl Store for Told {
-    harness::forward_store!(memory: check, carries_marks);
-
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-        self.memory.acquire(locks)
-    }
-
-    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        self.memory.renew(locks, answer)
-    }
+    harness::forward_store!(memory: acquire, renew, check, carries_marks);
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         happens("released");

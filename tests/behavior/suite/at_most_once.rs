@@ -582,23 +582,8 @@ struct Wrapper {
 }
 
 impl Store for Wrapper {
+    harness::forward_store!(inner: acquire, renew, release, result);
     harness::forward_store!(inner: check, connect, forget, status);
-
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-        self.inner.acquire(locks)
-    }
-
-    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        self.inner.renew(locks, answer)
-    }
-
-    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
-        self.inner.release(locks, answer)
-    }
-
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        self.inner.result(lock)
-    }
 }
 
 async fn default_replacement_works(cx: &Context) {

@@ -26,16 +26,14 @@ struct Recorder {
 }
 
 impl Store for Recorder {
+    harness::forward_store!(memory: renew, status, list);
+
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         self.requests
             .lock()
             .unwrap()
             .extend(locks.iter().map(|lock| format!("acquire {}", lock.key)));
         self.memory.acquire(locks)
-    }
-
-    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        self.memory.renew(locks, answer)
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
@@ -45,8 +43,6 @@ impl Store for Recorder {
             .extend(locks.iter().map(|lock| format!("release {}", lock.key)));
         self.memory.release(locks, answer)
     }
-
-    harness::forward_store!(memory: status, list);
 }
 
 /// What a body has to look at its own lock with.

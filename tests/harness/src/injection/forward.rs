@@ -7,34 +7,46 @@
 #[macro_export]
 #[rustfmt::skip]
 macro_rules! forward_store {
-    ($inner:ident: $($method:ident),+) => { $($crate::forward_store!(@$method $inner);)+ };
-    (@check $inner:ident) => {
+    ($inner:tt: $($method:ident),+) => { $($crate::forward_store!(@$method $inner);)+ };
+    (@acquire $inner:tt) => {
+        fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> { self.$inner.acquire(locks) }
+    };
+    (@renew $inner:tt) => {
+        fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> { self.$inner.renew(locks, answer) }
+    };
+    (@release $inner:tt) => {
+        fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> { self.$inner.release(locks, answer) }
+    };
+    (@result $inner:tt) => {
+        fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> { self.$inner.result(lock) }
+    };
+    (@check $inner:tt) => {
         fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> { self.$inner.check(lock) }
     };
-    (@connect $inner:ident) => { fn connect(&self) -> Boxed<'_, Result<(), StoreError>> { self.$inner.connect() } };
-    (@disconnect $inner:ident) => { fn disconnect(&self) -> Boxed<'_, ()> { self.$inner.disconnect() } };
-    (@shard $inner:ident) => { fn shard(&self, key: &str) -> Option<Shard> { self.$inner.shard(key) } };
-    (@ping $inner:ident) => {
+    (@connect $inner:tt) => { fn connect(&self) -> Boxed<'_, Result<(), StoreError>> { self.$inner.connect() } };
+    (@disconnect $inner:tt) => { fn disconnect(&self) -> Boxed<'_, ()> { self.$inner.disconnect() } };
+    (@shard $inner:tt) => { fn shard(&self, key: &str) -> Option<Shard> { self.$inner.shard(key) } };
+    (@ping $inner:tt) => {
         fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> { self.$inner.ping(lock) }
     };
-    (@may_overtake $inner:ident) => { fn may_overtake(&self) -> bool { self.$inner.may_overtake() } };
-    (@longest_result $inner:ident) => { fn longest_result(&self) -> usize { self.$inner.longest_result() } };
-    (@carries_marks $inner:ident) => { fn carries_marks(&self) -> bool { self.$inner.carries_marks() } };
-    (@keeps_write_order $inner:ident) => { fn keeps_write_order(&self, key: &str, other: &str) -> bool { self.$inner.keeps_write_order(key, other) } };
-    (@has_bare_keys $inner:ident) => { fn has_bare_keys(&self) -> bool { self.$inner.has_bare_keys() } };
-    (@warn_if_in_memory $inner:ident) => { fn warn_if_in_memory(&self) { self.$inner.warn_if_in_memory(); } };
-    (@as_test_store $inner:ident) => { fn as_test_store(&self) -> Option<&dyn std::any::Any> { self.$inner.as_test_store() } };
-    (@schema $inner:ident) => { fn schema(&self) -> Option<Arc<str>> { self.$inner.schema() } };
-    (@migrate $inner:ident) => { fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> { self.$inner.migrate() } };
-    (@fencing_token $inner:ident) => {
+    (@may_overtake $inner:tt) => { fn may_overtake(&self) -> bool { self.$inner.may_overtake() } };
+    (@longest_result $inner:tt) => { fn longest_result(&self) -> usize { self.$inner.longest_result() } };
+    (@carries_marks $inner:tt) => { fn carries_marks(&self) -> bool { self.$inner.carries_marks() } };
+    (@keeps_write_order $inner:tt) => { fn keeps_write_order(&self, key: &str, other: &str) -> bool { self.$inner.keeps_write_order(key, other) } };
+    (@has_bare_keys $inner:tt) => { fn has_bare_keys(&self) -> bool { self.$inner.has_bare_keys() } };
+    (@warn_if_in_memory $inner:tt) => { fn warn_if_in_memory(&self) { self.$inner.warn_if_in_memory(); } };
+    (@as_test_store $inner:tt) => { fn as_test_store(&self) -> Option<&dyn std::any::Any> { self.$inner.as_test_store() } };
+    (@schema $inner:tt) => { fn schema(&self) -> Option<Arc<str>> { self.$inner.schema() } };
+    (@migrate $inner:tt) => { fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> { self.$inner.migrate() } };
+    (@fencing_token $inner:tt) => {
         fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
             self.$inner.fencing_token(lock)
         }
     };
-    (@forget $inner:ident) => {
+    (@forget $inner:tt) => {
         fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> { self.$inner.forget(lock) }
     };
-    (@replace_result $inner:ident) => {
+    (@replace_result $inner:tt) => {
         fn replace_result<'a>(
             &'a self,
             lock: Lock<'a>,
@@ -45,33 +57,33 @@ macro_rules! forward_store {
             self.$inner.replace_result(lock, old, new, keep)
         }
     };
-    (@status $inner:ident) => {
+    (@status $inner:tt) => {
         fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
             self.$inner.status(lock)
         }
     };
-    (@list $inner:ident) => {
+    (@list $inner:tt) => {
         fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> { self.$inner.list(prefix, timeout) }
     };
-    (@list_results $inner:ident) => {
+    (@list_results $inner:tt) => {
         fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
             self.$inner.list_results(prefix, suffix, timeout)
         }
     };
-    (@list_marks $inner:ident) => {
+    (@list_marks $inner:tt) => {
         fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
             self.$inner.list_marks(prefix, timeout)
         }
     };
-    (@revoke $inner:ident) => {
+    (@revoke $inner:tt) => {
         fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
             self.$inner.revoke(lock)
         }
     };
-    (@diagnose $inner:ident) => {
+    (@diagnose $inner:tt) => {
         fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> { self.$inner.diagnose(timeout) }
     };
-    (@run_in_background $inner:ident) => {
+    (@run_in_background $inner:tt) => {
         fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> { self.$inner.run_in_background(lost) }
     };
 }

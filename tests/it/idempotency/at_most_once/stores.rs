@@ -19,16 +19,10 @@ struct Minimal {
 }
 
 impl Store for Minimal {
+    harness::forward_store!(memory: acquire, renew, result, forget);
+
     fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
         Ok(())
-    }
-
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-        self.memory.acquire(locks)
-    }
-
-    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        self.memory.renew(locks, answer)
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
@@ -39,14 +33,6 @@ impl Store for Minimal {
             }
             self.memory.release(&[lock], answer).await;
         })
-    }
-
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        self.memory.result(lock)
-    }
-
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
-        self.memory.forget(lock)
     }
 }
 
@@ -72,28 +58,14 @@ async fn a_job_runs_on_a_store_that_cannot_compare_and_swap() {
 struct Decoding(MemoryStore);
 
 impl Store for Decoding {
+    harness::forward_store!(0: acquire, renew, release, forget);
+
     fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
         Ok(())
     }
 
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-        self.0.acquire(locks)
-    }
-
-    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        self.0.renew(locks, answer)
-    }
-
-    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
-        self.0.release(locks, answer)
-    }
-
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
         Box::pin(async move { Ok(self.0.result(lock).await?.map(|result| result + " ")) })
-    }
-
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
-        self.0.forget(lock)
     }
 }
 

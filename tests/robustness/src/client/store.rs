@@ -167,6 +167,7 @@ impl ClientStore {
     reason = "a default would hide what the real store does"
 )]
 impl Store for ClientStore {
+    harness::forward_store!(store: result);
     harness::forward_store!(store: check, connect, disconnect, shard, ping, may_overtake, longest_result, carries_marks, keeps_write_order, has_bare_keys, warn_if_in_memory, as_test_store, schema, migrate);
     harness::forward_store!(store: fencing_token, forget, status, list, list_results, list_marks, revoke, diagnose, run_in_background);
 
@@ -241,10 +242,6 @@ impl Store for ClientStore {
             };
             self.store.release(locks, &answer).await;
         })
-    }
-
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        self.store.result(lock)
     }
 
     fn replace_result<'a>(
