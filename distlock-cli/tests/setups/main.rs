@@ -26,7 +26,6 @@ mod series;
 mod recordings;
 mod compare;
 mod exceptions;
-mod sharding_proxy;
 
 mod rows {
     mod names;

@@ -1,6 +1,7 @@
 //! Fault injection outside of a server: in the network, DNS, the clock, the disk or a wrapped store.
 
 pub mod proxy;
+pub mod sharding_proxy;
 pub mod dns;
 pub mod faketime;
 pub mod tmpfs;

@@ -7,9 +7,9 @@ use harness::dns::MovingName;
 use harness::proxy::Proxy;
 use harness::sentinel::followed;
 use harness::server::{Options, Server, free_port};
+use harness::sharding_proxy::{self, Keyless};
 use redis::cmd;
 
-use crate::sharding_proxy::{self, Keyless};
 use crate::table::Table;
 
 /// The user in the guides of 33a606b and 2e3d392. If a later guide names other rights, add a row.
@@ -148,7 +148,7 @@ async fn only_resp2(table: &Table) {
 
 async fn sharded(table: &Table, name: &str, keyless: Keyless) {
     let server = durable().start().await;
-    let address = sharding_proxy::start(server.address(), keyless).await;
+    let address = sharding_proxy::one_shard(server.address(), keyless).await;
     let row = table.row(name, format!("redis://{address}?protocol=resp2"));
     row.lock().await;
     row.save_and_forget().await;

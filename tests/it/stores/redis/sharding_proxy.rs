@@ -1,27 +1,17 @@
 //! A proxy that shards keys and never answers `CROSSSLOT`, as Envoy does. The proxy is a stand-in
 //! before two real servers.
 
-use std::io;
-
 use distlock::store::{
     Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, Unsupported,
 };
 use distlock::{LockStatus, Mode::Read};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use harness::sharding_proxy::{Misrouted, shard_of, two_shards};
 
 use super::marks::assert_mark_expires_first;
 use super::*;
 
-/// Envoy's reply to `HELLO`, without the fields that don't matter here.
-const HELLO: &str = "%2\r\n$6\r\nserver\r\n$17\r\nenvoy-redis-proxy\r\n\
-    $4\r\nmode\r\n$10\r\nstandalone\r\n";
-
 /// A part of `heartbeat.lua`. A shard gets the script's text with its first heartbeat.
 const HEARTBEAT_SCRIPT: &str = "function keep(lock, queue, reservation";
-
-/// The keys of each script that has named keys of another shard than its own.
-type Misrouted = Arc<Mutex<Vec<Vec<String>>>>;
 
 struct Sharded {
     url: String,
@@ -32,24 +22,15 @@ struct Sharded {
 impl Sharded {
     /// The proxy ends with the test's runtime.
     async fn start(protocol: &str) -> Sharded {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let sharded = Sharded {
-            url: format!(
-                "redis://{}?protocol={protocol}",
-                listener.local_addr().unwrap()
-            ),
-            shards: [Server::start().await, Server::start().await],
-            misrouted: Misrouted::default(),
-        };
+        let shards = [Server::start().await, Server::start().await];
+        let misrouted = Misrouted::default();
+        let address = two_shards(shards.each_ref().map(Server::address), misrouted.clone()).await;
 
-        let addresses = sharded.shards.each_ref().map(Server::address);
-        let misrouted = sharded.misrouted.clone();
-        tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(relay(client, addresses.clone(), misrouted.clone()));
-            }
-        });
-        sharded
+        Sharded {
+            url: format!("redis://{address}?protocol={protocol}"),
+            shards,
+            misrouted,
+        }
     }
 
     fn home(&self, key: &str) -> &Server {
@@ -60,74 +41,6 @@ impl Sharded {
         let misrouted = self.misrouted.lock().unwrap();
         assert!(misrouted.is_empty(), "{:?}", misrouted.first());
     }
-}
-
-/// Hashes the tag of a name. Like Envoy's hash, this one has nothing to do with the slot.
-fn shard_of(name: &str) -> usize {
-    let tag = name.split(['{', '}']).nth(1).unwrap_or(name);
-    tag.bytes().map(usize::from).sum::<usize>() % 2
-}
-
-/// Sends each command to the shard of its first key.
-async fn relay(client: TcpStream, shards: [String; 2], misrouted: Misrouted) -> io::Result<()> {
-    client.set_nodelay(true)?;
-    let mut client = BufReader::new(client);
-    let mut shards = [
-        BufReader::new(TcpStream::connect(&shards[0]).await?),
-        BufReader::new(TcpStream::connect(&shards[1]).await?),
-    ];
-    loop {
-        let command = read_frame(&mut client).await?;
-        let words = redis::parse_redis_value(&command).unwrap();
-        let words: Vec<String> = redis::from_redis_value(words).unwrap();
-        let keys = match words[0].as_str() {
-            "HELLO" => {
-                client.write_all(HELLO.as_bytes()).await?;
-                continue;
-            }
-            "CLIENT" | "INFO" | "PUBLISH" | "SUBSCRIBE" => {
-                client.write_all(b"-ERR unknown command\r\n").await?;
-                continue;
-            }
-            "EVAL" | "EVALSHA" => &words[3..][..words[2].parse().unwrap()],
-            _ => &words[1..2],
-        };
-
-        let shard = shard_of(&keys[0]);
-        if keys.iter().any(|key| shard_of(key) != shard) {
-            misrouted.lock().unwrap().push(keys.to_vec());
-        }
-
-        shards[shard].write_all(&command).await?;
-        let reply = read_frame(&mut shards[shard]).await?;
-        client.write_all(&reply).await?;
-    }
-}
-
-/// Reads one command or reply in RESP2.
-async fn read_frame(stream: &mut BufReader<TcpStream>) -> io::Result<Vec<u8>> {
-    let mut frame = Vec::new();
-    let mut missing = 1;
-    while missing > 0 {
-        let mut line = String::new();
-        stream.read_line(&mut line).await?;
-        let (kind, rest) = line
-            .split_at_checked(1)
-            .ok_or(io::ErrorKind::UnexpectedEof)?;
-        frame.extend(line.as_bytes());
-        missing -= 1;
-
-        match (kind, rest.trim_end().parse::<usize>()) {
-            ("*", Ok(elements)) => missing += elements,
-            ("$", Ok(length)) => {
-                let mut text = vec![0; length + "\r\n".len()];
-                stream.read_exact(&mut text).await?;
-                frame.extend(text);
-            }
-            _ => {}
-        }
-    }
-    Ok(frame)
 }
 
 fn orders(count: u32) -> Vec<String> {

@@ -1,0 +1,150 @@
+//! Stand-ins for a proxy that shards Redis by hash tags. Each ends with the test's runtime.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::{TcpListener, TcpStream};
+
+/// Envoy's reply to `HELLO`, without the fields that don't matter here.
+const HELLO: &str = "%2\r\n$6\r\nserver\r\n$17\r\nenvoy-redis-proxy\r\n\
+    $4\r\nmode\r\n$10\r\nstandalone\r\n";
+
+/// The keys of each script that has named keys of another shard than its own.
+pub type Misrouted = Arc<Mutex<Vec<Vec<String>>>>;
+
+/// Tells how the proxy handles a script that names no key.
+#[derive(Clone, Copy)]
+pub enum Keyless {
+    IsUnknownCommand,
+    ClosesConnection,
+}
+
+/// Starts a proxy that never answers `CROSSSLOT`, as Envoy does, and returns its address.
+pub async fn two_shards(shards: [String; 2], misrouted: Misrouted) -> String {
+    listen(move |client| route(client, shards.clone(), misrouted.clone())).await
+}
+
+/// Starts a proxy that forwards everything except scripts without a key, and returns its address.
+pub async fn one_shard(server: String, keyless: Keyless) -> String {
+    listen(move |client| relay(client, server.clone(), keyless)).await
+}
+
+async fn listen<F>(serve: impl Fn(TcpStream) -> F + Send + 'static) -> String
+where
+    F: Future<Output = io::Result<()>> + Send + 'static,
+{
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            if client.set_nodelay(true).is_ok() {
+                tokio::spawn(serve(client));
+            }
+        }
+    });
+    address
+}
+
+/// Hashes the tag of a name. Like Envoy's hash, this one has nothing to do with the slot.
+pub fn shard_of(name: &str) -> usize {
+    let tag = name.split(['{', '}']).nth(1).unwrap_or(name);
+    tag.bytes().map(usize::from).sum::<usize>() % 2
+}
+
+/// Sends each command to the shard of its first key.
+async fn route(client: TcpStream, shards: [String; 2], misrouted: Misrouted) -> io::Result<()> {
+    let mut client = BufReader::new(client);
+    let mut shards = [
+        BufReader::new(TcpStream::connect(&shards[0]).await?),
+        BufReader::new(TcpStream::connect(&shards[1]).await?),
+    ];
+    loop {
+        let command = read_frame(&mut client).await?;
+        let words = words_of(&command);
+        let keys = match words[0].as_str() {
+            "HELLO" => {
+                client.write_all(HELLO.as_bytes()).await?;
+                continue;
+            }
+            "CLIENT" | "INFO" | "PUBLISH" | "SUBSCRIBE" => {
+                client.write_all(b"-ERR unknown command\r\n").await?;
+                continue;
+            }
+            "EVAL" | "EVALSHA" => &words[3..][..words[2].parse().unwrap()],
+            _ => &words[1..2],
+        };
+
+        let shard = shard_of(&keys[0]);
+        if keys.iter().any(|key| shard_of(key) != shard) {
+            misrouted.lock().unwrap().push(keys.to_vec());
+        }
+
+        shards[shard].write_all(&command).await?;
+        let reply = read_frame(&mut shards[shard]).await?;
+        client.write_all(&reply).await?;
+    }
+}
+
+async fn relay(client: TcpStream, server: String, keyless: Keyless) -> io::Result<()> {
+    let server = TcpStream::connect(server).await?;
+    server.set_nodelay(true)?;
+    let (from_client, mut to_client) = client.into_split();
+    let (mut from_server, to_server) = server.into_split();
+    tokio::select! {
+        ended = forward(BufReader::new(from_client), to_server, keyless) => ended,
+        ended = tokio::io::copy(&mut from_server, &mut to_client) => ended.map(drop),
+    }
+}
+
+async fn forward(
+    mut client: BufReader<OwnedReadHalf>,
+    mut server: OwnedWriteHalf,
+    keyless: Keyless,
+) -> io::Result<()> {
+    loop {
+        let mut words = words_of(&read_frame(&mut client).await?);
+        let is_script = words[0].to_ascii_uppercase().starts_with("EVAL");
+        if is_script && words[2] == "0" {
+            match keyless {
+                // The server sends the error, so that the replies of a pipeline keep their order.
+                Keyless::IsUnknownCommand => words[0] = "KEYLESS".into(),
+                Keyless::ClosesConnection => return Ok(()),
+            }
+        }
+        let packed = redis::Cmd::new().arg(words).get_packed_command();
+        server.write_all(&packed).await?;
+    }
+}
+
+fn words_of(command: &[u8]) -> Vec<String> {
+    redis::from_redis_value(redis::parse_redis_value(command).unwrap()).unwrap()
+}
+
+/// Reads one command or reply in RESP2.
+async fn read_frame(stream: &mut BufReader<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
+    let mut frame = Vec::new();
+    let mut missing = 1;
+    while missing > 0 {
+        let mut line = String::new();
+        stream.read_line(&mut line).await?;
+        let (kind, rest) = line
+            .split_at_checked(1)
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
+        frame.extend(line.as_bytes());
+        missing -= 1;
+
+        match (kind, rest.trim_end().parse::<usize>()) {
+            ("*", Ok(elements)) => missing += elements,
+            ("$", Ok(length)) => {
+                let mut text = vec![0; length + "\r\n".len()];
+                stream.read_exact(&mut text).await?;
+                frame.extend(text);
+            }
+            _ => {}
+        }
+    }
+    Ok(frame)
+}
