@@ -43,10 +43,10 @@ pub(crate) async fn strike(
         .ok_or("there is no such instance")?;
     match group.fault {
         Fault::FreezeInstance => {
-            let mut instance = instance.lock().await;
-            instance.process()?.freeze()?;
+            let instance = instance.lock().await;
+            instance.process()?.freeze();
             sleep(group.lasts).await;
-            instance.process()?.go_on()?;
+            instance.process()?.thaw();
             progress.say(&format!(
                 "instance {} goes on, and does not know of the pause",
                 group.instance
@@ -54,7 +54,7 @@ pub(crate) async fn strike(
         }
         Fault::KillInstance => {
             let mut instance = instance.lock().await;
-            instance.process()?.kill().await?;
+            instance.process()?.kill();
             sleep(group.lasts).await;
             world.moved(group.instance, instance.start().await?);
             progress.say(&format!("instance {} is back", group.instance));

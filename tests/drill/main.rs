@@ -28,7 +28,6 @@ mod plan;
 mod run;
 mod world;
 mod store;
-mod process;
 mod customers;
 mod faults;
 mod progress;

@@ -2,10 +2,13 @@
 //! locks, all of one mode.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use harness::program::Program;
 use order_service::Failure;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -13,7 +16,6 @@ use tokio::sync::Mutex as AsyncMutex;
 
 use crate::customers::IMPATIENCE;
 use crate::modes::Mode;
-use crate::process::Process;
 use crate::store::{Store, StoreKind};
 
 pub(crate) const INSTANCES: usize = 3;
@@ -27,7 +29,7 @@ pub(crate) struct World {
     addresses: Mutex<Vec<String>>,
     provider: String,
     client: reqwest::Client,
-    _provider: Process,
+    _provider: Program,
 }
 
 /// A charge as the provider tells it.
@@ -53,12 +55,8 @@ impl World {
             "--lose-rate",
             "0.03",
         ];
-        let (process, provider) = Process::start(
-            &arguments.map(str::to_owned),
-            &folder.join("provider.log"),
-            address,
-        )
-        .await?;
+        let (process, provider) =
+            start_role(&arguments.map(str::to_owned), &folder.join("provider.log")).await?;
         let (mut instances, mut addresses) = (Vec::new(), Vec::new());
         for number in 0..INSTANCES {
             let mut instance = Instance::of(number, mode, folder, &store, &provider);
@@ -134,7 +132,7 @@ impl World {
 pub(crate) struct Instance {
     arguments: Vec<String>,
     log: PathBuf,
-    process: Option<Process>,
+    process: Option<Program>,
 }
 
 impl Instance {
@@ -167,19 +165,42 @@ impl Instance {
 
     /// Starts it and returns its address.
     pub(crate) async fn start(&mut self) -> Result<String, Failure> {
-        let (process, address) = Process::start(&self.arguments, &self.log, address).await?;
+        let (process, address) = start_role(&self.arguments, &self.log).await?;
         self.process = Some(process);
         Ok(address)
     }
 
-    pub(crate) fn process(&mut self) -> Result<&mut Process, Failure> {
+    pub(crate) fn process(&self) -> Result<&Program, Failure> {
         self.process
-            .as_mut()
+            .as_ref()
             .ok_or_else(|| "the instance is not running".into())
     }
 }
 
-fn address(line: &str) -> Option<String> {
-    line.strip_prefix("listening on ")
-        .map(|address| address.trim().to_owned())
+/// Starts this program as the service or the provider, and returns it with its address.
+async fn start_role(arguments: &[String], log: &Path) -> Result<(Program, String), Failure> {
+    /// Far more than a program needs to start on a busy machine.
+    const START: Duration = Duration::from_secs(20);
+
+    let mut command = Command::new(std::env::current_exe()?);
+    command
+        .arg("--role")
+        .args(arguments)
+        // The caller's environment must not change the drill.
+        .env_clear()
+        .env("PATH", std::env::var_os("PATH").unwrap_or_default())
+        .env("RUST_LOG", "info,distlock=debug")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(File::options().create(true).append(true).open(log)?);
+    let program = Program::spawn(command).await;
+
+    let line = tokio::time::timeout(START, program.first_line())
+        .await
+        .map_err(|_| format!("`{}` is not ready after {START:?}", arguments.join(" ")))?
+        .ok_or("a process ended before it was ready")?;
+    let address = line
+        .strip_prefix("listening on ")
+        .ok_or_else(|| format!("a process printed `{line}` instead of its address"))?;
+    Ok((program, address.to_owned()))
 }

@@ -8,12 +8,12 @@
     reason = "a panic is how a test says what broke"
 )]
 
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use harness::eventually::eventually;
+use harness::program::Program;
 use harness::server::{Server, free_port};
 use reqwest::Client;
 use serde_json::{Value, json};
@@ -35,54 +35,12 @@ const RULE_TESTS: [&str; 3] = [
     "../../../tests/fixtures/monthly-job-alerts.yml",
 ];
 
-/// A process that ends with the test.
-struct Process(Child);
-
-impl Process {
-    fn start(command: &mut Command) -> Process {
-        let program = command.get_program().to_owned();
-        Process(command.spawn().unwrap_or_else(|why| {
-            panic!(
-                "{}: {why}; `cargo xtask needs` installs it",
-                program.display()
-            )
-        }))
-    }
-
-    /// Starts the service or its provider, and returns where it listens.
-    fn of_ours(arguments: &[&str]) -> (Process, String) {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_order-service"));
-        let mut process = Process::start(
-            command
-                .args(arguments)
-                .stdout(Stdio::piped())
-                .stderr(Stdio::null()),
-        );
-        let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines();
-        let line = lines.next().expect("it ended before it listened").unwrap();
-        let address = line
-            .strip_prefix("listening on ")
-            .unwrap_or_else(|| panic!("unexpected: {line}"))
-            .to_owned();
-        // What it says later has to go somewhere.
-        std::thread::spawn(move || lines.for_each(drop));
-        (process, address)
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Redis, the provider and one instance of the service.
 struct Service {
     redis: Server,
     address: String,
     client: Client,
-    _others: [Process; 2],
+    _others: [Program; 2],
 }
 
 impl Service {
@@ -90,7 +48,7 @@ impl Service {
     /// a lock, so that it is found busy.
     async fn start(folder: &Path) -> Service {
         let redis = Server::start().await;
-        let (provider, provider_address) = Process::of_ours(&[
+        let (provider, provider_address) = start_example(&[
             "provider",
             "--listen",
             "127.0.0.1:0",
@@ -98,9 +56,10 @@ impl Service {
             "2s",
             "--failure-rate",
             "0",
-        ]);
+        ])
+        .await;
         let database = format!("sqlite:{}", folder.join("orders.db").display());
-        let (service, address) = Process::of_ours(&[
+        let (service, address) = start_example(&[
             "serve",
             "--listen",
             "127.0.0.1:0",
@@ -114,7 +73,8 @@ impl Service {
             "700ms",
             "--wait",
             "100ms",
-        ]);
+        ])
+        .await;
         Service {
             redis,
             address,
@@ -195,10 +155,27 @@ impl Service {
     }
 }
 
+/// Starts the service or its provider, and returns it with its address.
+async fn start_example(arguments: &[&str]) -> (Program, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_order-service"));
+    command
+        .args(arguments)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
+    let program = Program::spawn(command).await;
+
+    let line = program
+        .first_line()
+        .await
+        .expect("it ended before it listened");
+    let address = line.strip_prefix("listening on ").expect(&line);
+    (program, address.to_owned())
+}
+
 struct Prometheus {
     address: String,
     client: Client,
-    _process: Process,
+    _process: Program,
 }
 
 impl Prometheus {
@@ -224,7 +201,7 @@ impl Prometheus {
         command
             .arg(format!("--web.listen-address={listen}"))
             .arg("--log.level=error");
-        let process = Process::start(&mut command);
+        let process = Program::spawn(command).await;
         let prometheus = Prometheus {
             address: format!("http://{listen}"),
             client: Client::new(),

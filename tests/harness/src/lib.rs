@@ -13,7 +13,7 @@ pub mod runtime;
 
 // Tests name each module without its folder, as in `harness::proxy::Proxy`.
 pub use injection::{dns, faketime, proxy, sharding_proxy, tmpfs};
-pub use processes::{daemon, holders, process, tied};
+pub use processes::{daemon, holders, process, program, tied};
 #[cfg(feature = "mysql")]
 pub use servers::mysql;
 #[cfg(feature = "postgres")]

@@ -1,18 +1,16 @@
 //! A replica of the service, as a process.
 
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
-use harness::eventually::eventually;
+use harness::program::Program;
 use harness::server::Server;
-use harness::tied::{end, spawn, tied};
+use harness::tied::tied;
 use reqwest::{Client, StatusCode};
-use rustix::process::{Pid, Signal, kill_process};
 
 /// A running replica. It is killed when this is dropped.
 pub(crate) struct Replica {
     pub(crate) url: String,
-    process: Child,
+    process: Program,
 }
 
 impl Replica {
@@ -27,30 +25,21 @@ impl Replica {
             .env("DISTLOCK_TIMEOUT", "60")
             .stdout(Stdio::piped())
             .stderr(Stdio::null());
-        let mut process = spawn(command).await;
-        let output = BufReader::new(process.stdout.take().unwrap());
-        let first_line = tokio::task::spawn_blocking(|| output.lines().next());
-        let url = first_line.await.unwrap().unwrap().unwrap();
+
+        let process = Program::spawn(command).await;
+        let url = process.first_line().await.unwrap();
         assert_eq!(post(&url, "/").await.0, StatusCode::NOT_FOUND);
         Replica { url, process }
     }
 
     /// Sends SIGTERM.
     pub(crate) fn terminate(&self) {
-        kill_process(Pid::from_child(&self.process), Signal::TERM).unwrap();
+        self.process.terminate();
     }
 
     /// Waits until the process has ended without an error.
-    pub(crate) async fn ended(mut self) {
-        let has_ended = || std::future::ready(self.process.try_wait().unwrap().is_some());
-        eventually("the replica to end", has_ended).await;
-        assert!(self.process.wait().unwrap().success());
-    }
-}
-
-impl Drop for Replica {
-    fn drop(&mut self) {
-        end(&mut self.process);
+    pub(crate) async fn ended(self) {
+        assert!(self.process.ended().await.success());
     }
 }
 

@@ -6,17 +6,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 use harness::eventually::eventually;
+use harness::program::Program;
 use harness::server::free_port;
 use tempfile::TempDir;
 
 use crate::balancer::Balancer;
 use crate::is_full;
-use crate::replica::{self, Replica};
+use crate::replica;
 use crate::store::Store;
 use crate::traffic::client;
 
 pub(crate) struct Deployment {
-    pub(crate) replicas: [Replica; 2],
+    pub(crate) replicas: [Program; 2],
     pub(crate) addresses: [String; 2],
     pub(crate) balancer: Arc<Balancer>,
     pub(crate) store: Store,
@@ -91,14 +92,14 @@ pub(crate) fn receipt(order: u64) -> String {
     format!("order {order}: 1200 cents\n")
 }
 
-async fn launch(folder: &Path, address: &str, store: &Store) -> Replica {
+async fn launch(folder: &Path, address: &str, store: &Store) -> Program {
     let url = store.url();
     let mut variables = vec![("ADDRESS", address), ("DISTLOCK_URL", &url)];
     if !is_full() {
         // A slow machine must not look like an outage.
         variables.push(("DISTLOCK_TIMEOUT", "60"));
     }
-    let replica = Replica::spawn(folder, &variables).await;
+    let replica = replica::spawn(folder, &variables).await;
 
     eventually("the readiness probe", async || {
         let response = client()

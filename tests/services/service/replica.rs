@@ -1,59 +1,31 @@
 //! A replica of the service, as a process.
 
 use std::fs::{self, File};
-use std::future::ready;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus};
 
-use harness::eventually::{eventually, soon};
-use harness::tied::{end, spawn, tied};
-use rustix::process::{Pid, Signal, kill_process};
+use harness::eventually::soon;
+use harness::program::Program;
+use harness::tied::tied;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// A running replica. It is killed when this is dropped.
-pub(crate) struct Replica(Child);
+/// Starts the binary in `folder`, with only these variables. It may not listen yet.
+pub(crate) async fn spawn(folder: &Path, variables: &[(&str, &str)]) -> Program {
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .open(log_path(folder));
+    let log = log.unwrap();
 
-impl Replica {
-    /// Starts the binary in `folder`, with only these variables. It may not listen yet.
-    pub(crate) async fn spawn(folder: &Path, variables: &[(&str, &str)]) -> Replica {
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(log_path(folder));
-        let log = log.unwrap();
-
-        let mut command = tied(env!("CARGO_BIN_EXE_service"));
-        command
-            .current_dir(folder)
-            .env_clear()
-            .envs(variables.iter().copied())
-            .env("NO_COLOR", "1")
-            .stdout(log.try_clone().unwrap())
-            .stderr(log);
-        Replica(spawn(command).await)
-    }
-
-    /// Sends SIGTERM.
-    pub(crate) fn terminate(&self) {
-        kill_process(Pid::from_child(&self.0), Signal::TERM).unwrap();
-    }
-
-    pub(crate) fn kill(&mut self) {
-        end(&mut self.0);
-    }
-
-    pub(crate) async fn ended(&mut self) -> ExitStatus {
-        let has_ended = || ready(self.0.try_wait().unwrap().is_some());
-        eventually("the replica to end", has_ended).await;
-        self.0.wait().unwrap()
-    }
-}
-
-impl Drop for Replica {
-    fn drop(&mut self) {
-        self.kill();
-    }
+    let mut command = tied(env!("CARGO_BIN_EXE_service"));
+    command
+        .current_dir(folder)
+        .env_clear()
+        .envs(variables.iter().copied())
+        .env("NO_COLOR", "1")
+        .stdout(log.try_clone().unwrap())
+        .stderr(log);
+    Program::spawn(command).await
 }
 
 /// Returns the output of all replicas that have run in `folder`.

@@ -61,7 +61,7 @@ async fn outage(store: Store, length: Duration, max_delay: Duration) {
 }
 
 async fn clients_outlast_a_crash_during_the_charge(store: Store) {
-    let mut deployment = Deployment::start(store).await;
+    let deployment = Deployment::start(store).await;
     let traffic = Traffic::start(&deployment);
     deployment.balancer.prefer_first();
     let payments = clients::start_charges(&deployment).await;

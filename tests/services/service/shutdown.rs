@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use harness::eventually::eventually;
+use harness::program::Program;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use crate::deployment::Deployment;
-use crate::replica::{OpenRequest, Replica};
+use crate::replica::OpenRequest;
 use crate::store::Store;
 use crate::traffic::{FIRST_ORDER, Traffic};
 use crate::{check_time, is_full};
@@ -61,7 +62,7 @@ async fn restart(deployment: &mut Deployment, round: usize) {
         eventually("the listener to close", is_closed).await;
         request.finish(&format!("evt_{round}")).await
     };
-    let shutdown = terminate(&mut deployment.replicas[index], "shutdown");
+    let shutdown = terminate(&deployment.replicas[index], "shutdown");
     let ((), response) = tokio::join!(shutdown, finish_request);
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 
@@ -69,13 +70,13 @@ async fn restart(deployment: &mut Deployment, round: usize) {
 }
 
 async fn sigterm_ends_a_replica_in_an_outage(store: Store) {
-    let mut deployment = Deployment::start(store).await;
+    let deployment = Deployment::start(store).await;
     let traffic = Traffic::start(&deployment);
     let _stream = OpenRequest::to(&deployment.addresses[1]).await;
     deployment.charged(FIRST_ORDER + 10).await;
 
     deployment.store.kill();
-    let [first, second] = &mut deployment.replicas;
+    let [first, second] = &deployment.replicas;
     tokio::join!(
         terminate(first, "shutdown in an outage"),
         terminate(second, "shutdown in an outage, with an endless stream"),
@@ -84,16 +85,12 @@ async fn sigterm_ends_a_replica_in_an_outage(store: Store) {
 }
 
 async fn sigterm_ends_a_replica_with_an_endless_stream(store: Store) {
-    let mut deployment = Deployment::start(store).await;
+    let deployment = Deployment::start(store).await;
     let traffic = Traffic::start(&deployment);
     let _stream = OpenRequest::to(&deployment.addresses[0]).await;
     deployment.charged(FIRST_ORDER + 10).await;
 
-    terminate(
-        &mut deployment.replicas[0],
-        "shutdown with an endless stream",
-    )
-    .await;
+    terminate(&deployment.replicas[0], "shutdown with an endless stream").await;
 
     let counts = traffic.stop().await;
     assert!(
@@ -103,7 +100,7 @@ async fn sigterm_ends_a_replica_with_an_endless_stream(store: Store) {
     assert_eq!(deployment.store.doubts().await, []);
 }
 
-async fn terminate(replica: &mut Replica, what: &str) {
+async fn terminate(replica: &Program, what: &str) {
     let begin = Instant::now();
     replica.terminate();
 

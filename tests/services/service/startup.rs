@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use harness::eventually::eventually;
 
 use crate::deployment::Deployment;
-use crate::replica::{self, Replica};
+use crate::replica;
 use crate::store::Store;
 use crate::traffic::client;
 use crate::{check_time, clients};
@@ -49,7 +49,7 @@ async fn a_url_is_required_with_an_address() {
 
 async fn assert_refuses(variables: &[(&str, &str)]) {
     let folder = tempfile::tempdir().unwrap();
-    let status = Replica::spawn(folder.path(), variables).await.ended().await;
+    let status = replica::spawn(folder.path(), variables).await.ended().await;
 
     let log = replica::log(folder.path());
     assert!(

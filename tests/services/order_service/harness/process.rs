@@ -1,19 +1,16 @@
 //! Processes that can be killed, and don't outlive the tests.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
+use std::process::Stdio;
 
-use harness::tied::{end, spawn, tied};
-
-use super::eventually;
+use harness::program::Program;
+use harness::tied::tied;
 
 /// The service or its provider; killed on drop, when its log is shown if the test has failed.
 pub(crate) struct Process {
     pub(crate) url: String,
-    child: Mutex<Child>,
+    child: Program,
     log: PathBuf,
 }
 
@@ -26,7 +23,7 @@ impl Process {
             let (child, line) = launch(&log, &arguments).await;
             let process = Process {
                 url: line.replace("listening on ", ""),
-                child: Mutex::new(child),
+                child,
                 log,
             };
             if !line.is_empty() {
@@ -44,32 +41,21 @@ impl Process {
     /// Starts one that ends before it listens, and returns what it said.
     pub(crate) async fn refuses(folder: &Path, arguments: Vec<String>) -> String {
         let log = folder.join(format!("{}.log", uuid::Uuid::new_v4()));
-        let (mut child, line) = launch(&log, &arguments).await;
-        end(&mut child);
+        let (child, line) = launch(&log, &arguments).await;
+        child.kill();
         assert_eq!(line, "", "it listens");
         std::fs::read_to_string(log).unwrap()
     }
 
     /// SIGKILL: it has no time for anything.
     pub(crate) fn kill(&self) {
-        end(&mut self.child.lock().unwrap());
+        self.child.kill();
     }
 
     /// SIGTERM, and waits until it has ended. Says whether it ended well.
     pub(crate) async fn terminate(&self) -> bool {
-        let id = self.child.lock().unwrap().id().to_string();
-        assert!(
-            Command::new("kill")
-                .args(["-TERM", &id])
-                .status()
-                .unwrap()
-                .success()
-        );
-        eventually("it ends", async || {
-            self.child.lock().unwrap().try_wait().unwrap()
-        })
-        .await
-        .success()
+        self.child.terminate();
+        self.child.ended().await.success()
     }
 
     pub(crate) fn log(&self) -> String {
@@ -78,7 +64,7 @@ impl Process {
 }
 
 /// Starts it, and returns with its first line.
-async fn launch(log: &Path, arguments: &[String]) -> (Child, String) {
+async fn launch(log: &Path, arguments: &[String]) -> (Program, String) {
     let mut command = tied(env!("CARGO_BIN_EXE_order-service"));
     // Nothing of what the developer has set counts.
     command
@@ -88,17 +74,15 @@ async fn launch(log: &Path, arguments: &[String]) -> (Child, String) {
     command
         .stdout(Stdio::piped())
         .stderr(File::create(log).unwrap());
-    let mut child = spawn(command).await;
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let line = tokio::task::spawn_blocking(move || lines.next())
-        .await
-        .unwrap();
-    (child, line.transpose().unwrap().unwrap_or_default())
+
+    let child = Program::spawn(command).await;
+    let line = child.first_line().await.unwrap_or_default();
+    (child, line)
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        end(self.child.get_mut().unwrap());
+        self.kill();
         if std::thread::panicking() {
             eprintln!(
                 "--- {}\n{}",
