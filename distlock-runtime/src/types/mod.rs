@@ -1,10 +1,11 @@
 //! The values that all layers share: the options of a call, its keys, and its errors.
 
+// From the top down. A test checks the imports against this order.
 pub(crate) mod options;
 pub(crate) mod backoff;
-pub(crate) mod key;
 #[cfg(feature = "idempotent")]
 pub(crate) mod doubt;
 #[cfg(feature = "idempotent")]
 mod template;
+pub(crate) mod key;
 pub(crate) mod error;

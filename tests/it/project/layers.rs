@@ -1,6 +1,7 @@
 //! The runtime's layers: what may import what. ARCHITECTURE.md says what happens in each.
 
 use std::path::Path;
+use std::sync::LazyLock;
 
 use super::files::{File, files, none_of};
 
@@ -18,16 +19,29 @@ const LAYERS: &[&str] = &[
     "request",
     "events",
     "builtin",
+    "types",
+    "store",
+    "base",
 ];
 
-/// What everybody may import, from the top down, too.
-const GROUND: &[&str] = &[
-    "options", "backoff", "key", "doubt", "error", "store", "text", "log_once", "gauge", "task",
-    "clock", "erased", "sync",
-];
-
-/// The folders that have the modules of `GROUND`, except `store`.
+/// The layers whose modules are ordered, too. Their `mod` lines go from the top down.
 const GROUPS: [&str; 2] = ["types", "base"];
+
+/// The `LAYERS`, with the modules of each group in the group's place.
+static ORDER: LazyLock<Vec<String>> = LazyLock::new(|| {
+    let mut order = Vec::new();
+    for &layer in LAYERS {
+        if !GROUPS.contains(&layer) {
+            order.push(layer.to_owned());
+            continue;
+        }
+
+        let root = files(&[&format!("distlock-runtime/src/{layer}/mod.rs")], "rs").remove(0);
+        let module = |line: &str| Some(line.split_once("mod ")?.1.strip_suffix(';')?.to_owned());
+        order.extend(root.text.lines().filter_map(module));
+    }
+    order
+});
 
 /// What only some layers may name. The simulation puts something in their place, so that it can
 /// repeat a run exactly. It has no real store, and no listener.
@@ -86,15 +100,13 @@ fn only_the_seams_have_time_threads_and_chance() {
 }
 
 fn may_import(from: &str, to: &str) -> bool {
-    let place = |list: &[&str], layer| list.iter().position(|known| *known == layer);
-    match (place(LAYERS, from), place(LAYERS, to)) {
+    let place = |layer: &str| ORDER.iter().position(|known| known == layer);
+    match to {
         // Only a lock manager knows which stores there are.
-        (Some(_), Some(_)) if to == "builtin" => from == "manager",
-        (Some(from), Some(to)) => from < to,
-        (Some(_), None) => GROUND.contains(&to),
+        "builtin" => from == "manager",
         // In unit tests alone.
-        (None, _) if to == "sim" => ["clock", "task"].contains(&from),
-        (None, _) => place(GROUND, from) < place(GROUND, to),
+        "sim" => ["clock", "task"].contains(&from),
+        _ => place(from).is_some() && place(from) < place(to),
     }
 }
 

@@ -73,7 +73,7 @@ impl MarkedAttempt {
     /// application. That may be open still, so the mark is closed once it has ended.
     ///
     /// A commit usually deletes the mark, too. That leaves the rollback, and the transactions
-    /// for which `postgres/unmark.sql` does nothing.
+    /// for which `manager/transaction/unmark.sql` does nothing.
     pub(crate) fn returned_in_transaction(self: Arc<Self>) {
         self.begin_saving();
 
