@@ -1,4 +1,4 @@
-//! How the tests call the library.
+//! Helpers that acquire locks, and calls whose end a test controls.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use tracing::Dispatch;
 
 use harness::eventually::{eventually, soon};
 
-/// A ttl that no test lives to see the end of: what is free before it was freed by somebody.
+/// A time that outlasts every test. If a lock with this ttl is free, somebody has released it.
 pub(crate) const FOR_EVER: Duration = Duration::from_secs(600);
 
 /// The ttl in tests that wait for a real renewal or expiry.
 pub(crate) const SHORT: Duration = Duration::from_secs(6);
 
-/// What bodies fail with.
+/// The error of a locked function in a test.
 #[derive(Debug)]
 pub(crate) enum Failure {
     Lock(LockError),
@@ -30,7 +30,7 @@ impl From<LockError> for Failure {
 }
 
 impl Failure {
-    /// Why the lock was lost; fails for any other failure.
+    /// Returns why the lock was lost. Panics for any other error.
     pub(crate) fn lost(&self) -> LostReason {
         match self {
             Self::Lock(LockError::Lost { reason, .. }) => *reason,
@@ -39,7 +39,7 @@ impl Failure {
     }
 }
 
-/// A pause between tries that is short beside everything that tests wait for.
+/// Returns a backoff of a few milliseconds, so that retries don't slow a test.
 pub(crate) fn brisk() -> Backoff {
     Backoff::new(Duration::from_millis(5), Duration::from_millis(20)).unwrap()
 }
@@ -77,6 +77,7 @@ pub(crate) struct Body {
 }
 
 impl Body {
+    /// Counts a start, and returns `outcome` once the test has called `finish`.
     pub(crate) async fn future<T, E>(self, outcome: Result<T, E>) -> Result<T, E> {
         self.starts.send_modify(|starts| *starts += 1);
         self.may_finish
@@ -127,7 +128,7 @@ impl Call {
 }
 
 impl<T: Send + 'static> Call<T> {
-    /// The same for a body that returns something.
+    /// Like `holding`, for a body that returns `outcome`.
     pub(crate) async fn holding_to_return(
         manager: &LockManager,
         key: &str,
@@ -143,13 +144,13 @@ impl<T: Send + 'static> Call<T> {
         Self::of(body, tokio::spawn(call)).await
     }
 
-    /// Takes up a call that was begun elsewhere, when its body runs.
+    /// Wraps a spawned call, and returns when its body runs.
     pub(crate) async fn of(body: Body, task: JoinHandle<Result<T, Failure>>) -> Self {
         body.runs().await;
         Self { body, task }
     }
 
-    /// Waits for the call to end by itself. The body is gone by then, whatever the outcome.
+    /// Waits for the call to end by itself, and asserts that its body was dropped.
     pub(crate) async fn ended(self) -> Result<T, Failure> {
         let outcome = soon("the call to end", self.task).await.unwrap();
         assert!(
@@ -159,19 +160,18 @@ impl<T: Send + 'static> Call<T> {
         outcome
     }
 
-    /// Lets the body come to its end and waits for the call's.
+    /// Lets the body finish, and returns the call's result.
     pub(crate) async fn finished(self) -> Result<T, Failure> {
         self.body.finish();
         self.ended().await
     }
 }
 
-/// Has each subscriber that is made from now on asked what it wants to hear, whatever other tests
-/// do at the same time.
+/// Keeps concurrent tests from disabling the callsites of a thread-local subscriber.
 ///
-/// While there is only one in the process, and it is that of one thread, `tracing` takes it that
-/// nobody wants what another thread comes to first, and keeps to that. So here is one more, that
-/// lives for ever.
+/// While a process has only one subscriber, `tracing` caches the interest of the thread that
+/// reaches a callsite first. That thread may have no subscriber. With a second one, `tracing` asks
+/// them all.
 pub(crate) fn subscribers_are_asked() {
     static ANOTHER: LazyLock<Dispatch> =
         LazyLock::new(|| Dispatch::new(tracing_subscriber::registry()));

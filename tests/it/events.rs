@@ -16,7 +16,7 @@ use harness::eventually::eventually;
 
 pub(crate) type Fields = HashMap<&'static str, String>;
 
-/// An event of ours, with the fields of the span that it happened in.
+/// An event of distlock, with the fields of its span.
 #[derive(Clone, Debug)]
 pub(crate) struct Seen {
     pub(crate) level: Level,
@@ -25,17 +25,17 @@ pub(crate) struct Seen {
     at: Instant,
 }
 
-/// What every password in `secrets` has in it, percent-encoded or not.
+/// A part of every password in the tests of `secrets`. Percent-encoding leaves it unchanged.
 pub(crate) const SECRET: &str = "s3cr3t";
 
-/// Fields with a secret in them, of whatever target and level.
+/// The logged fields that contain `SECRET`, of any target and level.
 static LEAKS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// By level and key. All threads of all tests log through this mutex, so a search must not scan
 /// their debug events.
 static SEEN: Mutex<BTreeMap<Level, HashMap<String, Vec<Seen>>>> = Mutex::new(BTreeMap::new());
 
-/// The watchdog has a thread of its own, so what it says can only be heard by the whole process.
+/// The subscriber is global, because the watchdog logs on its own thread.
 static LISTENING: LazyLock<()> = LazyLock::new(|| {
     tracing::subscriber::set_global_default(Registry::default().with(Ear)).unwrap();
 });
@@ -64,7 +64,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Ear {
             span: span.unwrap_or_default(),
             at: Instant::now(),
         };
-        // What is said about a server has no key.
+        // An event about a server has no key.
         let key = seen.fields.get("key").cloned().unwrap_or_default();
         SEEN.lock()
             .unwrap()
@@ -76,12 +76,12 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Ear {
     }
 }
 
-/// From now on, what is told is kept.
+/// Starts to record the log of the whole process. Further calls do nothing.
 pub(crate) fn listen() {
     LazyLock::force(&LISTENING);
 }
 
-/// What was told at this level with this text in one of the fields, each with all its fields.
+/// Returns the formatted fields of each event at `level` that has `text` in a field.
 pub(crate) fn seen_with(level: Level, text: &str) -> Vec<String> {
     let seen = SEEN.lock().unwrap();
     let about = |seen: &&Seen| seen.fields.values().any(|field| field.contains(text));
@@ -94,6 +94,7 @@ pub(crate) fn seen_with(level: Level, text: &str) -> Vec<String> {
         .collect()
 }
 
+/// Returns the logged fields that contain `SECRET`.
 pub(crate) fn leaks() -> Vec<String> {
     LEAKS.lock().unwrap().clone()
 }
@@ -114,7 +115,7 @@ impl Visit for Reader {
     }
 }
 
-/// The events about a key with this result so far, in their order.
+/// Returns the events with these fields `key` and `result`, oldest first.
 pub(crate) fn told(key: &str, result: &str) -> Vec<Seen> {
     let seen = SEEN.lock().unwrap();
     let has_result = |seen: &&Seen| {
@@ -133,7 +134,7 @@ pub(crate) fn told(key: &str, result: &str) -> Vec<Seen> {
     found
 }
 
-/// Waits for an event, and requires its level and what every event has.
+/// Waits for an event, and returns it. Asserts its level, and the fields that every event has.
 pub(crate) async fn tells(key: &str, result: &str, level: Level) -> Seen {
     eventually(&format!("the event `{result}` about `{key}`"), async || {
         !told(key, result).is_empty()
@@ -146,7 +147,7 @@ pub(crate) async fn tells(key: &str, result: &str, level: Level) -> Seen {
         seen.fields.contains_key("ttl") && seen.fields.contains_key("attempt"),
         "{seen:?}"
     );
-    // Keys are made of arguments, and spans go where those may be nobody's business.
+    // A key may contain personal data, which must not be exported with a span.
     assert!(!seen.span.contains_key("key"), "{seen:?}");
     seen
 }

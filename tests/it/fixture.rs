@@ -12,10 +12,10 @@ use crate::calls::FOR_EVER;
 /// A time limit that only turns a hang into a failure.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
-/// The command timeout in tests that need one to pass.
+/// The command timeout in tests that wait for a request to time out.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The lock managers stand for two processes.
+/// An empty store with two lock managers, which stand for two processes.
 pub(crate) struct Fixture {
     pub(crate) url: String,
     pub(crate) locks: LockManager,
@@ -62,7 +62,7 @@ impl Fixture {
         }
     }
 
-    /// Whether another process is refused the lock.
+    /// Returns whether the lock is busy for another process.
     pub(crate) async fn is_locked(&self, key: &str) -> bool {
         match self.other.lock(key).acquire().await {
             Ok(guard) => guard.release().await.map(|()| false).unwrap(),
@@ -85,7 +85,7 @@ impl Fixture {
     }
 }
 
-/// Has limits that a slow machine doesn't reach.
+/// Returns a builder without a store, whose ttl and timeouts a slow machine doesn't reach.
 pub(crate) fn patient() -> LockManagerBuilder {
     LockManager::builder()
         .ttl(FOR_EVER)
@@ -97,6 +97,7 @@ pub(crate) fn builder(url: impl AsRef<str>) -> LockManagerBuilder {
     patient().url(url.as_ref())
 }
 
+/// Connects a lock manager with long timeouts, and creates the store's tables.
 pub(crate) async fn connect(url: &str) -> LockManager {
     migrated(builder(url)).await
 }

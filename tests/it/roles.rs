@@ -1,4 +1,4 @@
-//! What child processes do, by name: see `harness::process`.
+//! The functions that child processes run, by name. See `harness::process`.
 
 use crate::http;
 use crate::locking::{blocking, process_exit};
@@ -70,14 +70,14 @@ fn play(name: &str, arguments: &[&str]) {
     }
 }
 
-/// Where a child begins. As a test of its own it has nothing to do.
+/// The entry point of a child process. It does nothing in an ordinary test run.
 #[test]
 fn child_entry() {
     let Some((role, arguments)) = harness::process::role() else {
         return;
     };
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    // libtest's own `test ... ` stands on the line already.
+    // End the line that libtest has begun with `test ... `.
     println!();
     play(&role, &arguments);
 }

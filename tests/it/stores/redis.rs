@@ -134,7 +134,7 @@ async fn warm_up(manager: &LockManager) {
     release(guard).await;
 }
 
-/// A server, a proxy before it, and an impatient lock manager behind that.
+/// A server, a proxy before it, and a lock manager with short timeouts that uses the proxy.
 async fn proxied() -> (Server, Proxy, LockManager) {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;

@@ -4,7 +4,7 @@ use harness::monitor::Monitor;
 
 use super::*;
 
-/// Where the lock of a key stands on the server.
+/// Returns the Redis key of a lock.
 pub(crate) fn redis_key(key: &str) -> String {
     format!("lock:{{{key}}}")
 }
@@ -29,15 +29,14 @@ pub(crate) fn hours_ahead() -> u64 {
     u64::try_from((now + Duration::from_secs(6 * 60 * 60)).as_micros()).unwrap()
 }
 
-/// What a server was asked about a lock: the commands that came over the wire, and not those that a
-/// script ran.
+/// Returns the commands that clients have sent for a lock, without those inside scripts.
 pub(crate) async fn asked(monitor: &Monitor<'_>, key: &str) -> Vec<String> {
     let mut lines = monitor.lines_with(&[&redis_key(key)]).await;
     lines.retain(|line| !line.contains(" lua]"));
     lines
 }
 
-/// Waits until nothing stands under the lock's key.
+/// Waits until the lock's Redis key is gone.
 pub(crate) async fn is_freed(server: &Server, key: &str) {
     let name = redis_key(key);
     eventually(&format!("`{name}` to be freed"), || async {
