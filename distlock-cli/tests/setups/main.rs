@@ -1,7 +1,7 @@
 //! The table of safe set-ups: what a released command accepted, today's command accepts, too.
 //!
 //! A *row* is an ordinary, safe set-up or input, on a real server or folder. It runs a few *steps*,
-//! which are command lines. No row says what it expects. `recorded/<commit>.txt` has the outcomes
+//! which are command lines. No row says what it expects. `recorded.txt` has the outcomes
 //! of each release, and today's outcomes are compared with all of them. `compare.rs` has the rules,
 //! and `exceptions.rs` the differences that are meant.
 //!

@@ -1,16 +1,23 @@
-//! The recorded outcomes: a file for each release, with a line for each step.
+//! The recorded outcomes of all releases, with a line for each step. If the releases differ in a
+//! step, it has a line for each outcome, which ends with the releases that had it.
 //!
 //! ```text
+//! # Releases: 2e3d392 33a606b 82ecc60
 //! redis: a TCP relay | run held JOB | works | exit 75, runs 0
+//! redis: a proxy | run k JOB | fails | exit 69, runs 0 | only 2e3d392
+//! redis: a proxy | run k JOB | works | exit 0, runs 1 | only 33a606b 82ecc60
 //! ```
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Display, Write};
 use std::fs;
 use std::sync::Mutex;
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/setups/recorded");
+const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/setups/recorded.txt");
 
 const HEADER: &str = "# Written by `cargo xtask setups`: row | step | verdict | outcome\n";
+const RELEASES: &str = "# Releases: ";
+const ONLY: &str = " | only ";
 
 #[derive(Clone)]
 pub(crate) struct Step {
@@ -90,38 +97,73 @@ pub(crate) fn table_of(row: &str) -> &str {
 
 /// Returns the commits that have a recording.
 pub(crate) fn releases() -> Vec<String> {
-    let mut releases = Vec::new();
-    for file in fs::read_dir(FOLDER).unwrap() {
-        let name = file.unwrap().file_name().into_string().unwrap();
-        releases.extend(name.strip_suffix(".txt").map(str::to_owned));
-    }
-    releases.sort();
-    releases
+    read_all().into_keys().collect()
 }
 
 pub(crate) fn read(release: &str) -> Vec<Step> {
-    let text = fs::read_to_string(path(release)).unwrap_or_default();
-    let lines = text.lines().filter(|line| !line.starts_with('#'));
-    lines.map(Step::parse).collect()
+    read_all().remove(release).unwrap_or_default()
 }
 
-/// Replaces the steps of one table in a recording.
+/// Replaces the steps of one table in a release's recording.
 pub(crate) fn replace(release: &str, table: &str, new: Vec<Step>) {
     static WRITER: Mutex<()> = Mutex::new(());
     let _writer = WRITER.lock().unwrap();
-    let mut steps = read(release);
+
+    let mut recordings = read_all();
+    let steps = recordings.entry(release.to_owned()).or_default();
     steps.retain(|step| step.table() != table);
     steps.extend(new);
-    steps.sort_by(|one, other| one.row.cmp(&other.row));
-    let mut text = HEADER.to_owned();
-    for step in steps {
-        writeln!(text, "{step}").unwrap();
-    }
-    fs::write(path(release), text).unwrap();
+
+    fs::write(FILE, to_text(&recordings)).unwrap();
 }
 
-fn path(release: &str) -> String {
-    format!("{FOLDER}/{release}.txt")
+/// The steps of each release.
+type Recordings = BTreeMap<String, Vec<Step>>;
+
+fn read_all() -> Recordings {
+    let text = fs::read_to_string(FILE).unwrap();
+    let all = text.lines().find_map(|line| line.strip_prefix(RELEASES));
+    let all = all.expect("the file lists its releases");
+
+    let mut recordings = Recordings::new();
+    for line in text.lines().filter(|line| !line.starts_with('#')) {
+        let (step, releases) = line.split_once(ONLY).unwrap_or((line, all));
+        let step = Step::parse(step);
+        for release in releases.split(' ') {
+            let steps = recordings.entry(release.to_owned()).or_default();
+            steps.push(step.clone());
+        }
+    }
+    recordings
+}
+
+fn to_text(recordings: &Recordings) -> String {
+    // Each step with its releases, by outcome. The steps of a row keep their order.
+    let mut merged: Vec<(&Step, BTreeMap<String, Vec<&str>>)> = Vec::new();
+    for (release, steps) in recordings {
+        for step in steps {
+            let known = merged.iter().position(|(other, _)| other.is_same(step));
+            if known.is_none() {
+                merged.push((step, BTreeMap::new()));
+            }
+
+            let index = known.unwrap_or(merged.len() - 1);
+            let (_, outcomes) = &mut merged[index];
+            outcomes.entry(step.to_string()).or_default().push(release);
+        }
+    }
+    merged.sort_by_key(|&(step, _)| &step.row);
+
+    let all: Vec<_> = recordings.keys().map(String::as_str).collect();
+    let mut text = format!("{HEADER}{RELEASES}{}\n", all.join(" "));
+    for (line, releases) in merged.into_iter().flat_map(|(_, outcomes)| outcomes) {
+        if releases == all {
+            writeln!(text, "{line}").unwrap();
+        } else {
+            writeln!(text, "{line}{ONLY}{}", releases.join(" ")).unwrap();
+        }
+    }
+    text
 }
 
 mod tests {
@@ -152,6 +194,11 @@ mod tests {
             let is_found = found.iter().any(|it| it.row == *row && it.is_recorded());
             assert!(is_found, "nothing is found in `{row}`");
         }
+    }
+
+    #[test]
+    fn rewriting_the_recordings_changes_nothing() {
+        assert!(to_text(&read_all()) == fs::read_to_string(FILE).unwrap());
     }
 
     /// No table would notice an exception that names no table.
