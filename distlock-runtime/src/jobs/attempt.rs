@@ -19,6 +19,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::future::{Either, select};
 use serde_json::Value;
 
+use super::JobRun;
+use super::job::{Job, MAX_SLEEP, Work};
 use super::limiter::{Permit, Priority};
 use super::run::{JobOutcome, MAX_ERROR_CHARS, Run, RunId, SkipReason};
 use super::schedule::FailedOn;
@@ -26,7 +28,6 @@ use super::start::{Decision, StartKind};
 use super::state::{State, Wait};
 use super::time::{Millis, Seconds};
 use super::value::RESULT_NAME;
-use super::{Job, JobRun, MAX_SLEEP, Work};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::base::sync::Mutex;

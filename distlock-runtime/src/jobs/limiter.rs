@@ -28,7 +28,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use tokio::sync::oneshot;
 
-use super::per_manager;
+use super::per_manager::per_manager;
 use super::time::Seconds;
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;

@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 
+use super::JobRun;
 use super::attempt::{Attempt, Ended, MAX_END_DELAY, NoOutcome, Source};
+use super::job::{Job, Work};
 use super::limiter::{Permit, Priority};
 use super::run::{Run, RunId, SkipReason};
 use super::schedule::FailedOn;
@@ -23,7 +25,6 @@ use super::start::StartKind;
 use super::state::{State, Wait};
 use super::time::{Millis, Seconds};
 use super::value::SharedValue;
-use super::{Job, JobRun, Work};
 use crate::LockError;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;

@@ -17,7 +17,9 @@ use std::time::Duration;
 
 use futures_util::future::{Either, join, select};
 
+use super::JobRun;
 use super::attempt::{Ended, Source};
+use super::job::{Job, MAX_SLEEP, Work};
 use super::limiter::{Permit, Priority};
 use super::run::{JobOutcome, RunId};
 use super::running::RunningGuard;
@@ -25,7 +27,6 @@ use super::schedule::FailedOn;
 use super::state::{State, Wait, era};
 use super::status::PATIENCE;
 use super::time::{Millis, Seconds};
-use super::{Job, JobRun, MAX_SLEEP, Work};
 use crate::LockError;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;

@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 
 use tokio::task::JoinHandle;
 
-use super::Job;
+use super::job::Job;
 use super::state::State;
 use super::status::PATIENCE;
 use super::stop::StopSignal;

@@ -3,7 +3,7 @@
 //!
 //! 1. A run that has ended doesn't start again.
 //! 2. A run is skipped if it is too late, if it was revoked and is stale, if the job is paused, or
-//!    if a later due time has started (`order`). A pause stops only the repeat of a triggered run,
+//!    if a later due time has started (`job::order`). A pause stops only the repeat of a triggered run,
 //!    and only if it came after the trigger.
 //! 3. A run lets an unfinished one go first. So an interrupted run is repeated, or is skipped by
 //!    rule 2, before any other one starts.
@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use super::Job;
+use super::job::Job;
 use super::run::{JobOutcome, Run, RunId, SkipReason};
 use super::state::{State, TRIGGER_WINDOW};
 use super::time::{Millis, Seconds};

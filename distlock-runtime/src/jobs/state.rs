@@ -233,7 +233,7 @@ impl State {
     /// Records the outcome of a run, and that `schedule` has come to its due time.
     pub(super) fn end(&mut self, schedule: &Schedule, run: &Run, now: Seconds) {
         // The cursors may come from a clock that has since been corrected, so they count only up to
-        // this time. If this run has started, `order` has found that a future time doesn't count.
+        // this time. If this run has started, `job::order` has found that a future time doesn't count.
         let credible_until = if run.has_finished() {
             now
         } else {

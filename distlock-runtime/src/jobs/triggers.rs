@@ -18,7 +18,7 @@ use futures_util::future::select;
 use tokio::sync::Notify;
 
 use self::list::{Announcement, List, hash};
-use super::per_manager;
+use super::per_manager::per_manager;
 use super::time::Seconds;
 use super::value::SharedValue;
 use crate::base::clock::{self, Time};

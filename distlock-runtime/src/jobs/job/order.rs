@@ -20,9 +20,9 @@
 use std::time::Duration;
 
 use super::Job;
-use super::schedule::MAX_SKEW;
-use super::time::{Millis, Seconds};
 use crate::base::clock::Time;
+use crate::jobs::schedule::MAX_SKEW;
+use crate::jobs::time::{Millis, Seconds};
 
 /// The time by which the next run of the other replica may start late.
 const MARGIN: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ pub(super) struct FutureRun {
 
 impl Job {
     /// Returns whether the run for `due` blocks earlier due times.
-    pub(super) fn run_counts(&self, due: Seconds, now: Millis) -> bool {
+    pub(in crate::jobs) fn run_counts(&self, due: Seconds, now: Millis) -> bool {
         self.track_run(due, now.seconds());
         // The period counts on the monotonic clock, because the wall clock may be the wrong one.
         due <= now.seconds()
@@ -51,7 +51,7 @@ impl Job {
 
     /// Starts the period in which the run for `due` blocks earlier due times, if `due` is in the
     /// future and new to this process.
-    pub(super) fn track_run(&self, due: Seconds, now: Seconds) {
+    pub(in crate::jobs) fn track_run(&self, due: Seconds, now: Seconds) {
         let mut run = self.future_run.lock();
         if due > now && run.due != due {
             // If `run.due` is set, this process has seen the saved time change.
@@ -66,7 +66,7 @@ impl Job {
 
     /// Keeps the run for `due` from blocking earlier due times. This replica's own clock had
     /// reached `due`, and has since been set back.
-    pub(super) fn forget_future_run(&self, due: Seconds) {
+    pub(in crate::jobs) fn forget_future_run(&self, due: Seconds) {
         *self.future_run.lock() = FutureRun {
             due,
             counts_until: None,

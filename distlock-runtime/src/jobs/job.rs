@@ -1,0 +1,264 @@
+//! `Job`, one replica's view of a job, with the operations that all steps of a run share.
+
+mod order;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::order::FutureRun;
+use super::limiter::{Permit, Priority, StepLimiter};
+use super::run::{JobOutcome, Run, RunId, SkipReason};
+use super::schedule::Schedule;
+use super::state::{Repair, State, StateRecord, Wait};
+use super::stop::StopSignal;
+use super::time::{Millis, Seconds};
+use super::triggers::{Announcements, Subscription};
+use crate::base::clock::Time;
+use crate::base::sync::Mutex;
+use crate::call::{Purpose, source_path};
+use crate::events::{HAS_METRICS, JobLog, LoggedRun};
+use crate::request::Identity;
+use crate::types::error::invalid;
+use crate::types::options::Options;
+use crate::{LockError, LockManager, LockRequest, OnLost};
+
+/// The longest sleep between two reads of the wall clock. A timer doesn't notice that the clock was
+/// set, or that the machine was suspended.
+pub(super) const MAX_SLEEP: Duration = Duration::from_secs(60);
+
+/// How long a replica repeats a request for the job's state.
+const REPLICA_PATIENCE: Duration = Duration::from_secs(30);
+
+/// The future of one run. Its `Err` is the text of the function's error.
+pub(super) trait Work: Future<Output = Result<(), String>> {}
+
+impl<F: Future<Output = Result<(), String>>> Work for F {}
+
+/// The settings and the state that one replica needs to run a job.
+pub(super) struct Job {
+    pub(super) locks: LockManager,
+    /// The job's key.
+    pub(super) name: String,
+    /// The keys that each run locks. The first one is `name`.
+    pub(super) keys: Vec<String>,
+    /// The options for both locks of a run.
+    pub(super) options: Options,
+    /// The time limit of a run. It isn't in `options`, because the outer lock has no such limit.
+    pub(super) max_hold: Option<Duration>,
+    /// The resolved `ttl` and `on_lost` of `options`.
+    pub(super) ttl: Duration,
+    pub(super) on_lost: OnLost,
+    pub(super) schedule: Schedule,
+    pub(super) state: StateRecord,
+    pub(super) triggers: Subscription,
+    pub(super) stop: Arc<StopSignal>,
+    pub(super) limiter: Arc<StepLimiter>,
+    /// The last due time for which this replica has got a permit in time.
+    pub(super) last_turn: Mutex<Seconds>,
+    /// When this replica last checked the job's entry in the list of jobs.
+    pub(super) listed: Mutex<Time>,
+    future_run: Mutex<FutureRun>,
+    pub(super) log: JobLog,
+    /// The function that the span of each run names.
+    pub(super) traced_as: &'static str,
+    /// The same function as the job's state names it.
+    pub(super) function: String,
+}
+
+impl Job {
+    /// Validates the keys and options now, so that a mistake doesn't wait for the first due time.
+    pub(super) fn new(
+        request: LockRequest,
+        schedule: Schedule,
+        traced_as: &'static str,
+    ) -> Result<Job, LockError> {
+        schedule.check()?;
+
+        let LockRequest {
+            engine,
+            keys,
+            options,
+        } = request;
+        let (options, max_hold) = options.of_job()?;
+        let locks = LockManager { engine };
+        let name = keys.first().cloned().unwrap_or_default();
+
+        // An attempt's key is longer than the job's key, so the longest one is checked, too.
+        let longest_key = format!("{name}@{}/{:02}", u32::MAX, schedule.attempts);
+        for keys in [keys.clone(), vec![longest_key]] {
+            let request = locks.lock_all(keys).with(|_| options);
+            let checked = request.idempotent(Options::MIN_KEEP).check();
+            checked.map_err(blame_schedule)?;
+        }
+
+        let settings = options.resolve(&locks.engine.defaults)?;
+        let job = Job {
+            state: StateRecord::new(&locks, &name, REPLICA_PATIENCE)?,
+            triggers: Announcements::of(&locks).subscribe(&name),
+            limiter: StepLimiter::of(&locks, &name),
+            stop: Arc::default(),
+            last_turn: Mutex::default(),
+            listed: Mutex::default(),
+            log: JobLog::new(options.job(), &name, locks.engine.shown_keys),
+            traced_as,
+            function: source_path(traced_as),
+            locks,
+            name,
+            keys,
+            options,
+            max_hold,
+            ttl: settings.ttl,
+            on_lost: settings.on_lost,
+            schedule,
+            future_run: Mutex::default(),
+        };
+
+        job.own_lock().prepare(Identity::default())?;
+
+        Ok(job)
+    }
+
+    pub(super) fn lock(&self, keys: impl IntoIterator<Item = impl Into<String>>) -> LockRequest {
+        self.locks.lock_all(keys).with(|_| self.options)
+    }
+
+    /// Returns the request for the job's lock, which a run holds.
+    pub(super) fn own_lock(&self) -> LockRequest {
+        let request = self.lock(&self.keys);
+        match self.max_hold {
+            Some(max_hold) => request.max_hold(max_hold),
+            None => request,
+        }
+    }
+
+    /// Returns the first due time after `time`, which may be never.
+    pub(super) fn next_due(&self, time: Seconds) -> Seconds {
+        self.schedule.next(time).unwrap_or(Seconds::NEVER)
+    }
+
+    /// Sleeps for `time`, unless the job is stopped or the lock manager shuts down.
+    pub(super) async fn sleep(&self, time: Duration) -> Result<(), LockError> {
+        self.stop.unless_stopped(self.locks.sleep(time)).await
+    }
+
+    /// Waits for a permit, as [`StepLimiter::enter`] does, unless the job is stopped.
+    pub(super) async fn enter(
+        &self,
+        priority: Priority,
+        time: Duration,
+    ) -> Result<Option<Permit>, LockError> {
+        self.stop
+            .unless_stopped(self.limiter.enter(priority, time))
+            .await
+    }
+
+    /// Changes the job's state, and reports the skips and interruptions that the change records.
+    pub(super) async fn change<T>(
+        &self,
+        purpose: Purpose,
+        mut change: impl FnMut(&mut State) -> Result<T, LockError>,
+    ) -> Result<T, LockError> {
+        let _in_flight = self.stop.begin_change();
+        let change = |state: &mut State| {
+            self.warn_of_other_program(state);
+
+            let start_within = state.start_within;
+            let output = change(state)?;
+            if self.stop.is_stopped() {
+                state.withdraw(&self.schedule, start_within);
+            }
+            Ok(output)
+        };
+
+        let begin = Time::now();
+        let changed = self.state.change(purpose, change).await?;
+        if purpose == Purpose::Start {
+            self.limiter.observe(begin.age());
+        }
+
+        // The replica that has finished a run reports it, also if it can't record it.
+        for run in changed.added.iter().filter(|run| !run.has_finished()) {
+            self.report(run);
+        }
+
+        self.set_gauges(Wait::None);
+
+        match changed.repair {
+            Some(Repair::LostWrites) => self.log.state_was_restored(),
+            Some(Repair::Removal) => self.log.put_back(),
+            None => {}
+        }
+        if changed.repair.is_some()
+            && let Err(error) = Box::pin(self.list()).await
+        {
+            self.log.state_not_saved(&error);
+        }
+
+        Ok(changed.output)
+    }
+
+    /// Reads the job's state, and repairs it if the store has lost writes.
+    pub(super) async fn look<T>(&self, look: impl Fn(&State) -> T) -> Result<T, LockError> {
+        self.change(Purpose::Progress, |state| Ok(look(state)))
+            .await
+    }
+
+    /// Sets the gauges by which the alerts tell whether the job needs a person.
+    pub(super) fn set_gauges(&self, wait: Wait) {
+        if !HAS_METRICS || self.stop.is_stopped() {
+            return;
+        }
+
+        self.state.with_latest(|state| {
+            let health = state.health(Some(&self.schedule), wait, Millis::now());
+            let success = state.success.as_ref().and_then(|run| run.ended);
+
+            let [success, failure, overdue] = [success, health.failure(), health.overdue_time()]
+                .map(|time| time.map(|time| time.0));
+            self.log.health(success, failure, overdue);
+        });
+    }
+
+    /// Logs and counts an outcome.
+    pub(super) fn report(&self, run: &Run) {
+        let logged = self.describe(run.id);
+        let error = run.error.as_deref().unwrap_or_default();
+        let took = run.took.unwrap_or_default();
+        match run.outcome {
+            JobOutcome::Succeeded => self.log.succeeded(&logged, took),
+            JobOutcome::Failed => self.log.failed(&logged, took, error),
+            JobOutcome::Interrupted => self.log.interrupted(&logged, run.owner.as_deref()),
+            JobOutcome::Skipped if run.skip_reason() == Some(SkipReason::Paused) => {
+                self.log.paused(&logged);
+            }
+            JobOutcome::Skipped => self.log.skipped(&logged, run.count, error),
+            JobOutcome::Queued | JobOutcome::Running => {
+                debug_assert!(false, "only a run that is over is reported");
+            }
+        }
+    }
+
+    pub(super) fn describe(&self, id: RunId) -> LoggedRun {
+        LoggedRun {
+            due: id.due().seconds().0,
+            date: self.schedule.date(id.due().seconds()),
+            attempt: id.attempt(),
+            is_triggered: id.is_trigger(),
+        }
+    }
+}
+
+/// Rewrites the error of a store that saves no results. The user hasn't set `idempotent`, so the
+/// error names the option that needs it.
+fn blame_schedule(error: LockError) -> LockError {
+    match error {
+        LockError::InvalidOption {
+            option: "idempotent",
+            reason,
+        } => invalid(
+            "schedule",
+            format!("a job has to save the outcome of each run, and {reason}"),
+        ),
+        error => error,
+    }
+}
