@@ -11,10 +11,10 @@ use tracing::Dispatch;
 use harness::eventually::{eventually, soon};
 
 /// A time that outlasts every test. If a lock with this ttl is free, somebody has released it.
-pub(crate) const FOR_EVER: Duration = Duration::from_secs(600);
+pub(crate) const FOREVER: Duration = Duration::from_secs(600);
 
 /// The ttl in tests that wait for a real renewal or expiry.
-pub(crate) const SHORT: Duration = Duration::from_secs(6);
+pub(crate) const SHORT_TTL: Duration = Duration::from_secs(6);
 
 /// The error of a locked function in a test.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl Failure {
 }
 
 /// Returns a backoff of a few milliseconds, so that retries don't slow a test.
-pub(crate) fn brisk() -> Backoff {
+pub(crate) fn fast_backoff() -> Backoff {
     Backoff::new(Duration::from_millis(5), Duration::from_millis(20)).unwrap()
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn brisk() -> Backoff {
 pub(crate) async fn hold(request: LockRequest) -> LockGuard {
     soon(
         "the lock",
-        Box::pin(request.retry(u32::MAX).backoff(brisk()).acquire()),
+        Box::pin(request.retry(u32::MAX).backoff(fast_backoff()).acquire()),
     )
     .await
     .unwrap()
@@ -65,7 +65,7 @@ pub(crate) async fn release(guard: LockGuard) {
 }
 
 /// Acquires a lock as soon as it is free, and releases it.
-pub(crate) async fn cycle(manager: &LockManager, key: &str) {
+pub(crate) async fn lock_and_release(manager: &LockManager, key: &str) {
     release(hold(manager.lock(key)).await).await;
 }
 
@@ -104,12 +104,12 @@ impl Body {
     pub(crate) async fn drop_midway(&self, call: impl Future) {
         tokio::select! {
             _ = Box::pin(call) => panic!("the call has ended early"),
-            () = self.runs() => {}
+            () = self.until_running() => {}
         }
     }
 
     /// Waits until the body runs.
-    pub(crate) async fn runs(&self) {
+    pub(crate) async fn until_running(&self) {
         eventually("the body to begin", || async { self.is_running() }).await;
     }
 }
@@ -123,13 +123,13 @@ pub(crate) struct Call<T = ()> {
 impl Call {
     /// Locks `key` for `ttl` at a time, and returns when the body runs.
     pub(crate) async fn holding(manager: &LockManager, key: &str, ttl: Duration) -> Self {
-        Self::holding_to_return(manager, key, ttl, Ok(())).await
+        Self::holding_with_outcome(manager, key, ttl, Ok(())).await
     }
 }
 
 impl<T: Send + 'static> Call<T> {
     /// Like `holding`, for a body that returns `outcome`.
-    pub(crate) async fn holding_to_return(
+    pub(crate) async fn holding_with_outcome(
         manager: &LockManager,
         key: &str,
         ttl: Duration,
@@ -146,7 +146,7 @@ impl<T: Send + 'static> Call<T> {
 
     /// Wraps a spawned call, and returns when its body runs.
     pub(crate) async fn of(body: Body, task: JoinHandle<Result<T, Failure>>) -> Self {
-        body.runs().await;
+        body.until_running().await;
         Self { body, task }
     }
 
@@ -172,8 +172,8 @@ impl<T: Send + 'static> Call<T> {
 /// While a process has only one subscriber, `tracing` caches the interest of the thread that
 /// reaches a callsite first. That thread may have no subscriber. With a second one, `tracing` asks
 /// them all.
-pub(crate) fn subscribers_are_asked() {
-    static ANOTHER: LazyLock<Dispatch> =
+pub(crate) fn keep_callsites_enabled() {
+    static SECOND_SUBSCRIBER: LazyLock<Dispatch> =
         LazyLock::new(|| Dispatch::new(tracing_subscriber::registry()));
-    LazyLock::force(&ANOTHER);
+    LazyLock::force(&SECOND_SUBSCRIBER);
 }

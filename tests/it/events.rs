@@ -18,7 +18,7 @@ pub(crate) type Fields = HashMap<&'static str, String>;
 
 /// An event of distlock, with the fields of its span.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct LoggedEvent {
     pub(crate) level: Level,
     pub(crate) fields: Fields,
     pub(crate) span: Fields,
@@ -33,76 +33,79 @@ static LEAKS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// By level and key. All threads of all tests log through this mutex, so a search must not scan
 /// their debug events.
-static SEEN: Mutex<BTreeMap<Level, HashMap<String, Vec<Seen>>>> = Mutex::new(BTreeMap::new());
+static EVENTS: Mutex<BTreeMap<Level, HashMap<String, Vec<LoggedEvent>>>> =
+    Mutex::new(BTreeMap::new());
 
 /// The subscriber is global, because the watchdog logs on its own thread.
-static LISTENING: LazyLock<()> = LazyLock::new(|| {
-    tracing::subscriber::set_global_default(Registry::default().with(Ear)).unwrap();
+static SUBSCRIBER: LazyLock<()> = LazyLock::new(|| {
+    tracing::subscriber::set_global_default(Registry::default().with(CaptureLayer)).unwrap();
 });
 
-struct Ear;
+struct CaptureLayer;
 
-impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Ear {
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for CaptureLayer {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
-        let mut fields = Reader::default();
+        let mut fields = FieldVisitor::default();
         attributes.record(&mut fields);
         context.span(id).unwrap().extensions_mut().insert(fields);
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        let mut fields = Reader::default();
+        let mut fields = FieldVisitor::default();
         event.record(&mut fields);
         if event.metadata().target() != "distlock" {
             return;
         }
         let span = context
             .event_span(event)
-            .and_then(|span| Some(span.extensions().get::<Reader>()?.0.clone()));
-        let seen = Seen {
+            .and_then(|span| Some(span.extensions().get::<FieldVisitor>()?.0.clone()));
+        let event = LoggedEvent {
             level: *event.metadata().level(),
             fields: fields.0,
             span: span.unwrap_or_default(),
             at: Instant::now(),
         };
         // An event about a server has no key.
-        let key = seen.fields.get("key").cloned().unwrap_or_default();
-        SEEN.lock()
+        let key = event.fields.get("key").cloned().unwrap_or_default();
+        EVENTS
+            .lock()
             .unwrap()
-            .entry(seen.level)
+            .entry(event.level)
             .or_default()
             .entry(key)
             .or_default()
-            .push(seen);
+            .push(event);
     }
 }
 
 /// Starts to record the log of the whole process. Further calls do nothing.
-pub(crate) fn listen() {
-    LazyLock::force(&LISTENING);
+pub(crate) fn capture_logs() {
+    LazyLock::force(&SUBSCRIBER);
 }
 
 /// Returns the formatted fields of each event at `level` that has `text` in a field.
-pub(crate) fn seen_with(level: Level, text: &str) -> Vec<String> {
-    let seen = SEEN.lock().unwrap();
-    let about = |seen: &&Seen| seen.fields.values().any(|field| field.contains(text));
-    seen.get(&level)
+pub(crate) fn logs_containing(level: Level, text: &str) -> Vec<String> {
+    let event = EVENTS.lock().unwrap();
+    let about = |event: &&LoggedEvent| event.fields.values().any(|field| field.contains(text));
+    event
+        .get(&level)
         .into_iter()
         .flat_map(HashMap::values)
         .flatten()
         .filter(about)
-        .map(|seen| format!("{:?}", seen.fields))
+        .map(|event| format!("{:?}", event.fields))
         .collect()
 }
 
 /// Returns the logged fields that contain `SECRET`.
-pub(crate) fn leaks() -> Vec<String> {
+pub(crate) fn leaked_secrets() -> Vec<String> {
     LEAKS.lock().unwrap().clone()
 }
 
 #[derive(Default)]
-struct Reader(Fields);
+struct FieldVisitor(Fields);
 
-impl Visit for Reader {
+impl Visit for FieldVisitor {
     fn record_str(&mut self, field: &Field, value: &str) {
         if value.contains(SECRET) {
             LEAKS.lock().unwrap().push(format!("{field}: {value}"));
@@ -116,38 +119,39 @@ impl Visit for Reader {
 }
 
 /// Returns the events with these fields `key` and `result`, oldest first.
-pub(crate) fn told(key: &str, result: &str) -> Vec<Seen> {
-    let seen = SEEN.lock().unwrap();
-    let has_result = |seen: &&Seen| {
-        seen.fields
+pub(crate) fn events_for(key: &str, result: &str) -> Vec<LoggedEvent> {
+    let event = EVENTS.lock().unwrap();
+    let has_result = |event: &&LoggedEvent| {
+        event
+            .fields
             .get("result")
             .is_some_and(|field| field == result)
     };
-    let mut found: Vec<_> = seen
+    let mut found: Vec<_> = event
         .values()
         .filter_map(|by_key| by_key.get(key))
         .flatten()
         .filter(has_result)
         .cloned()
         .collect();
-    found.sort_by_key(|seen| seen.at);
+    found.sort_by_key(|event| event.at);
     found
 }
 
 /// Waits for an event, and returns it. Asserts its level, and the fields that every event has.
-pub(crate) async fn tells(key: &str, result: &str, level: Level) -> Seen {
+pub(crate) async fn expect_event(key: &str, result: &str, level: Level) -> LoggedEvent {
     eventually(&format!("the event `{result}` about `{key}`"), async || {
-        !told(key, result).is_empty()
+        !events_for(key, result).is_empty()
     })
     .await;
-    let seen = told(key, result).remove(0);
-    assert_eq!(seen.level, level, "{seen:?}");
-    assert_eq!(seen.fields["token"].len(), 36, "{seen:?}");
+    let event = events_for(key, result).remove(0);
+    assert_eq!(event.level, level, "{event:?}");
+    assert_eq!(event.fields["token"].len(), 36, "{event:?}");
     assert!(
-        seen.fields.contains_key("ttl") && seen.fields.contains_key("attempt"),
-        "{seen:?}"
+        event.fields.contains_key("ttl") && event.fields.contains_key("attempt"),
+        "{event:?}"
     );
     // A key may contain personal data, which must not be exported with a span.
-    assert!(!seen.span.contains_key("key"), "{seen:?}");
-    seen
+    assert!(!event.span.contains_key("key"), "{event:?}");
+    event
 }

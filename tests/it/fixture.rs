@@ -7,7 +7,7 @@ use std::time::Duration;
 use distlock::{LockManager, LockManagerBuilder, MemoryStore};
 use harness::server::Server;
 
-use crate::calls::FOR_EVER;
+use crate::calls::FOREVER;
 
 /// A time limit that only turns a hang into a failure.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
@@ -29,7 +29,7 @@ impl Fixture {
         let connect = async || {
             LockManager::builder()
                 .store(store.clone())
-                .ttl(FOR_EVER)
+                .ttl(FOREVER)
                 .build()
                 .await
                 .unwrap()
@@ -72,7 +72,7 @@ impl Fixture {
     }
 
     /// Waits until another process gets the lock.
-    pub(crate) async fn is_freed(&self, key: &str) {
+    pub(crate) async fn until_free(&self, key: &str) {
         self.other
             .lock(key)
             .wait(LONG)
@@ -86,15 +86,15 @@ impl Fixture {
 }
 
 /// Returns a builder without a store, whose ttl and timeouts a slow machine doesn't reach.
-pub(crate) fn patient() -> LockManagerBuilder {
+pub(crate) fn base_builder() -> LockManagerBuilder {
     LockManager::builder()
-        .ttl(FOR_EVER)
+        .ttl(FOREVER)
         .connect_timeout(LONG)
         .command_timeout(LONG)
 }
 
 pub(crate) fn builder(url: impl AsRef<str>) -> LockManagerBuilder {
-    patient().url(url.as_ref())
+    base_builder().url(url.as_ref())
 }
 
 /// Connects a lock manager with long timeouts, and creates the store's tables.
@@ -104,7 +104,7 @@ pub(crate) async fn connect(url: &str) -> LockManager {
 
 /// Connects a lock manager whose requests time out, for outages. Its calls need `retry` or `wait`
 /// to succeed on a slow machine.
-pub(crate) async fn impatient(url: &str) -> LockManager {
+pub(crate) async fn connect_fail_fast(url: &str) -> LockManager {
     migrated(
         builder(url)
             .connect_timeout(5 * TIMEOUT)

@@ -151,7 +151,7 @@ async fn max_hold_ends_the_lease_of_a_closure_that_hangs() {
 
 #[tokio::test]
 async fn a_job_warns_of_what_would_lose_or_add_runs() {
-    events::listen();
+    events::capture_logs();
     let (locks, other) = (LockManager::in_memory(), LockManager::in_memory());
     let job = |locks: &LockManager, key: &str, expression| {
         let schedule = Schedule::cron(expression, "Europe/Berlin").unwrap();
@@ -175,20 +175,20 @@ async fn a_job_warns_of_what_would_lose_or_add_runs() {
         ("job:inner", "inside a locked"),
     ] {
         eventually(warning, async || {
-            events::seen_with(Level::WARN, key)
+            events::logs_containing(Level::WARN, key)
                 .concat()
                 .contains(warning)
         })
         .await;
     }
-    let start = || events::seen_with(Level::INFO, "job:alone");
+    let start = || events::logs_containing(Level::INFO, "job:alone");
     eventually("both starts", async || start().len() == 2).await;
     assert!(
         start()[0].contains("-01-01T00:00:00+01:00[Europe/Berlin]"),
         "{:?}",
         start()
     );
-    assert_eq!(events::seen_with(Level::WARN, "job:alone"), [""; 0]);
+    assert_eq!(events::logs_containing(Level::WARN, "job:alone"), [""; 0]);
 }
 
 #[derive(Clone)]
@@ -232,14 +232,14 @@ async fn a_job_takes_patterns_and_moves_its_clone_of_self() {
 
 #[tokio::test(start_paused = true)]
 async fn a_start_is_logged_and_a_run_that_outlasts_its_period_warns_once() {
-    events::listen();
+    events::capture_logs();
     follow_tokio_clock(UNIX_EPOCH + Duration::from_secs(1_798_761_601));
     let locks = LockManager::in_memory();
     let hourly = Schedule::every(Duration::from_secs(3_600));
     let job = locks.lock("job:hung").ttl(Duration::from_secs(600));
     tokio::spawn(job.schedule(hourly, |_| pending::<Result<(), String>>()));
     let count = |level, text| {
-        let lines = events::seen_with(level, "job:hung");
+        let lines = events::logs_containing(level, "job:hung");
         lines.iter().filter(|line| line.contains(text)).count()
     };
     for (minutes, warnings) in [(115, 0), (10, 1), (180, 1)] {

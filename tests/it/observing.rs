@@ -28,7 +28,7 @@ use distlock::{
     LockError, LockEvent, LockEventKind, LockManager, LostReason, Mode, distributed_lock,
 };
 
-const FOR_EVER: Duration = Duration::from_secs(600);
+const FOREVER: Duration = Duration::from_secs(600);
 
 /// A manager in memory, and what its listener hears.
 async fn heard() -> (LockManager, Receiver<LockEvent>) {
@@ -126,7 +126,7 @@ async fn a_listener_hears_of_renewals_and_losses() {
     let (locks, heard) = heard().await;
     let guard = locks
         .lock("k")
-        .ttl(crate::calls::SHORT)
+        .ttl(crate::calls::SHORT_TTL)
         .acquire()
         .await
         .unwrap();
@@ -145,7 +145,7 @@ async fn a_listener_hears_of_calls_that_are_dropped_while_they_wait() {
     let (locks, heard) = heard().await;
     let guard = locks.lock("k").acquire().await.unwrap();
     assert_eq!(names(&heard, 1), ["Acquired"]);
-    let mut call = Box::pin(locks.lock("k").wait(FOR_EVER).acquire());
+    let mut call = Box::pin(locks.lock("k").wait(FOREVER).acquire());
     assert!(futures_util::FutureExt::now_or_never(&mut call).is_none());
     // So long it waits at least.
     let waits = Duration::from_millis(20);
@@ -256,7 +256,7 @@ async fn a_multi_key_wait_is_reported_with_its_final_tokens() {
     let guard = locks
         .lock_all(["a", "b"])
         .fencing_token(true)
-        .wait(FOR_EVER)
+        .wait(FOREVER)
         .acquire()
         .await
         .unwrap();

@@ -63,7 +63,7 @@ const ROLES: &[(&str, Role)] = &[
 ];
 
 /// Runs a role to its end.
-fn play(name: &str, arguments: &[&str]) {
+fn run_role(name: &str, arguments: &[&str]) {
     match ROLES.iter().find(|(known, _)| *known == name) {
         Some((_, role)) => role(arguments),
         None => panic!("no role `{name}`"),
@@ -79,5 +79,5 @@ fn child_entry() {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     // End the line that libtest has begun with `test ... `.
     println!();
-    play(&role, &arguments);
+    run_role(&role, &arguments);
 }

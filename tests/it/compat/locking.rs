@@ -72,7 +72,7 @@ async fn renewals_outlast_the_ttl(
     let locks = manager(backend.clone()).await;
     let guard = locks
         .lock("k")
-        .ttl(crate::calls::SHORT)
+        .ttl(crate::calls::SHORT_TTL)
         .acquire()
         .await
         .unwrap();

@@ -12,7 +12,7 @@ use distlock::{LockError, LockManager, once};
 use tower::ServiceExt;
 use tracing::Level;
 
-use crate::events::{listen, seen_with};
+use crate::events::{capture_logs, logs_containing};
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -78,7 +78,7 @@ async fn the_response_tells_whether_to_retry() {
 
 #[tokio::test]
 async fn a_moved_function_is_the_mistake_of_the_server() {
-    listen();
+    capture_logs();
     let locks = LockManager::in_memory();
 
     // The first order has a result, and the second one is in doubt.
@@ -90,7 +90,7 @@ async fn a_moved_function_is_the_mistake_of_the_server() {
         let other_amount = locks.scope(pay(id, 9_000)).await.unwrap_err();
         assert_eq!(answer(other_amount).await, "422 urn:distlock:key-reused");
     }
-    assert_eq!(seen_with(Level::ERROR, "different_request").len(), 2);
+    assert_eq!(logs_containing(Level::ERROR, "different_request").len(), 2);
 }
 
 #[tokio::test]

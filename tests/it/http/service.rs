@@ -61,7 +61,7 @@ pub(super) async fn listen(app: Router) {
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn serve(arguments: &[&str]) {
-    events::listen();
+    events::capture_logs();
     let locks = connect(arguments[0]).await;
     let crowded = builder(arguments[0]).max_waiters(1).build().await.unwrap();
     let once = layer(&locks);
@@ -100,7 +100,7 @@ pub(crate) async fn serve(arguments: &[&str]) {
     };
     let warnings = async |Path(text): Path<String>| {
         [Level::WARN, Level::ERROR]
-            .map(|level| events::seen_with(level, &text))
+            .map(|level| events::logs_containing(level, &text))
             .concat()
             .concat()
     };

@@ -245,7 +245,7 @@ async fn a_handler_that_saves_no_response_runs_once_and_is_told_so() {
             .unwrap();
         transaction.commit().await.unwrap();
     }
-    events::listen();
+    events::capture_logs();
     let database = Database::create().await;
     let app = Router::new()
         .route("/", post(pay))
@@ -265,7 +265,7 @@ async fn a_handler_that_saves_no_response_runs_once_and_is_told_so() {
         );
     }
     assert_eq!(
-        events::seen_with(Level::ERROR, "expected a `SavedResponse`").len(),
+        events::logs_containing(Level::ERROR, "expected a `SavedResponse`").len(),
         1
     );
 }

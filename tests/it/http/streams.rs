@@ -222,11 +222,11 @@ async fn only_the_chosen_methods_are_protected() {
 
 #[test]
 fn a_bad_option_is_found_without_a_request() {
-    events::listen();
+    events::capture_logs();
     let wrong = || layer().wait(Duration::from_secs(777_777));
     assert!(wrong().check().unwrap_err().to_string().contains("`wait`") && layer().check().is_ok());
     wrong().layer(());
-    assert_eq!(events::seen_with(Level::ERROR, "777777").len(), 1);
+    assert_eq!(events::logs_containing(Level::ERROR, "777777").len(), 1);
 }
 
 #[tokio::test]

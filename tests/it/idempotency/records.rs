@@ -9,7 +9,7 @@ mod round_trips;
 use distlock::store::{Lock, Save};
 use distlock::{LockError, LockManager};
 
-use crate::calls::FOR_EVER;
+use crate::calls::FOREVER;
 use crate::fixture::LONG;
 
 #[cfg(feature = "redis")]
@@ -29,7 +29,7 @@ async fn with_record(record: &str) -> LockManager {
     let (locks, mut lock) = (LockManager::in_memory(), Lock::new("k", "", LONG));
     lock.save = Some(Save {
         result: record,
-        keep: FOR_EVER,
+        keep: FOREVER,
         late: true,
     });
     locks.store().renew(&[lock], &|_, _| ()).await;

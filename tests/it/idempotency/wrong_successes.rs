@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tracing::Level;
 
-use crate::events::{listen, seen_with};
+use crate::events::{capture_logs, logs_containing};
 
 fn warnings(text: &str) -> Vec<String> {
-    seen_with(Level::WARN, text)
+    logs_containing(Level::WARN, text)
 }
 
 #[tokio::test]
@@ -27,7 +27,7 @@ async fn a_shared_name_is_warned_of_once_in_one_process_or_two() {
         Ok(3)
     }
 
-    listen();
+    capture_logs();
     let store = distlock::test_util::TestStore::new();
     let connect = || {
         LockManager::builder()
@@ -62,7 +62,7 @@ async fn a_function_that_ignores_the_marks_of_another_is_warned_of_once() {
         Ok(())
     }
 
-    listen();
+    capture_logs();
     let locks = LockManager::in_memory();
     for id in [1, 3] {
         locks.scope(by_an_admin(id)).await.unwrap();
@@ -94,7 +94,7 @@ async fn a_replay_that_drops_a_member_is_warned_of_once() {
             .unwrap()
     }
 
-    listen();
+    capture_logs();
     let locks = LockManager::in_memory();
     call(&locks, "lost", json!([{ "lost_charge": 7 }])).await;
     call(

@@ -18,7 +18,7 @@ async fn clean_carts(key: &'static str) -> Result<(), LockError> {
 
 /// Returns the lock managers of some processes that share a store.
 fn processes<const N: usize>() -> [LockManager; N] {
-    events::listen();
+    events::capture_logs();
     follow_tokio_clock(UNIX_EPOCH + 500_000 * HOUR + Duration::from_secs(30));
 
     let store = TestStore::new();
@@ -33,7 +33,7 @@ fn processes<const N: usize>() -> [LockManager; N] {
 /// Lets the jobs run for an hour, and returns all warnings about `key`.
 async fn warnings(key: &str) -> Vec<String> {
     sleep(HOUR).await;
-    events::seen_with(Level::WARN, key)
+    events::logs_containing(Level::WARN, key)
 }
 
 #[tokio::test(start_paused = true)]

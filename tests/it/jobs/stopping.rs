@@ -6,7 +6,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::events::{listen, seen_with};
+use crate::events::{capture_logs, logs_containing};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -26,7 +26,7 @@ struct World {
 impl World {
     /// `key` has to be unique, because all tests share one log.
     fn new(key: &str) -> World {
-        listen();
+        capture_logs();
         follow_tokio_clock(UNIX_EPOCH + BEGINNING + SECOND);
 
         let store = TestStore::new();
@@ -65,7 +65,7 @@ impl World {
 
     fn assert_no_warning(&self) {
         for level in [Level::WARN, Level::ERROR] {
-            assert_eq!(seen_with(level, &self.key), [""; 0]);
+            assert_eq!(logs_containing(level, &self.key), [""; 0]);
         }
     }
 }
@@ -214,7 +214,7 @@ async fn only_the_replica_of_a_run_logs_it() {
     sleep(150 * SECOND).await;
 
     // Both replicas log their schedule. Each of the two runs logs its start, its end, and a long hold.
-    let mut lines = seen_with(Level::INFO, &world.key);
+    let mut lines = logs_containing(Level::INFO, &world.key);
     lines.retain(|line| !line.contains("held_for"));
     assert_eq!(lines.len(), 2 + 2 * 2, "{lines:#?}");
 }
@@ -226,13 +226,13 @@ async fn an_aborted_run_and_a_wrong_schedule_name_the_job() {
     sleep(65 * SECOND).await;
     job.abort();
     in_time(job).await.unwrap_err();
-    assert!(seen_with(Level::WARN, &world.key)[0].contains("end a job with `stop_job`"));
+    assert!(logs_containing(Level::WARN, &world.key)[0].contains("end a job with `stop_job`"));
 
     in_time(world.start(0, Duration::ZERO))
         .await
         .unwrap()
         .unwrap_err();
-    assert!(seen_with(Level::ERROR, &world.key)[0].contains("job can't be scheduled"));
+    assert!(logs_containing(Level::ERROR, &world.key)[0].contains("job can't be scheduled"));
 }
 
 #[tokio::test(start_paused = true)]

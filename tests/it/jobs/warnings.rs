@@ -8,7 +8,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a lock manager on virtual time, which begins a second after a full hour.
 async fn replica(store: &TestStore) -> LockManager {
-    events::listen();
+    events::capture_logs();
     follow_tokio_clock(UNIX_EPOCH + Duration::from_secs(1_798_761_601));
     LockManager::builder()
         .store(store.clone())
@@ -24,7 +24,9 @@ fn start_job(locks: &LockManager, key: &str) {
 }
 
 fn has_warned(key: &str, text: &str) -> bool {
-    events::seen_with(Level::WARN, key).concat().contains(text)
+    events::logs_containing(Level::WARN, key)
+        .concat()
+        .contains(text)
 }
 
 #[tokio::test(start_paused = true)]

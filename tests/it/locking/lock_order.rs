@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tracing::Level;
 
-use crate::events::{listen, seen_with};
+use crate::events::{capture_logs, logs_containing};
 
 type Work = BoxFuture<'static, Result<(), LockError>>;
 
@@ -123,9 +123,9 @@ async fn consistent_nesting_and_keys_never_warn() {
 
 #[tokio::test]
 async fn the_log_has_the_warning_once() {
-    listen();
+    capture_logs();
     warnings((1..4).map(|id| logged(id, logged(0, done())))).await;
-    assert_eq!(seen_with(Level::WARN, "holds `logged:*`").len(), 1);
+    assert_eq!(logs_containing(Level::WARN, "holds `logged:*`").len(), 1);
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tracing::{Instrument, Level, Span, error_span};
 
 use crate::calls::Body;
-use crate::events::{listen, seen_with, tells, told};
+use crate::events::{capture_logs, events_for, expect_event, logs_containing};
 use crate::fixture::{Fixture, LONG};
 
 #[distributed_lock(key = key)]
@@ -48,7 +48,7 @@ async fn a_lost_outer_lock_is_not_taken_again() {
 async fn a_dropped_call_keeps_span_manager_and_reentrancy() {
     use tracing_subscriber::filter::filter_fn;
     use tracing_subscriber::layer::SubscriberExt;
-    crate::calls::subscribers_are_asked();
+    crate::calls::keep_callsites_enabled();
     // Without the spans of distlock, nothing else links the function to its caller's span.
     let subscriber =
         tracing_subscriber::registry().with(filter_fn(|metadata| metadata.target() != "distlock"));
@@ -108,7 +108,7 @@ async fn a_panic_reaches_the_caller_and_frees_the_lock() {
         tokio::task::yield_now().map(|()| -> Result<(), LockError> { panic!("in the function") });
     let call = tokio::spawn(store.locks.lock("k").on_drop(OnDrop::Finish).run(work));
     assert!(call.await.unwrap_err().is_panic());
-    store.is_freed("k").await;
+    store.until_free("k").await;
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn a_call_finishes_without_a_runtime() {
 
 #[tokio::test]
 async fn only_a_cancelled_idempotent_function_warns() {
-    listen();
+    capture_logs();
     let locks = LockManager::in_memory();
     for (key, on_drop, receipt) in [
         ("dropped:cancel", OnDrop::Cancel, 2),
@@ -156,11 +156,14 @@ async fn only_a_cancelled_idempotent_function_warns() {
     )
     .await;
     assert!(
-        tells("dropped:cancel", "dropped", Level::WARN).await.fields["message"]
+        expect_event("dropped:cancel", "dropped", Level::WARN)
+            .await
+            .fields["message"]
             .contains("`on_drop = finish`")
     );
     assert!(
-        told("dropped:finish", "dropped").is_empty() && told("dropped:plain", "dropped").is_empty()
+        events_for("dropped:finish", "dropped").is_empty()
+            && events_for("dropped:plain", "dropped").is_empty()
     );
 }
 
@@ -206,7 +209,7 @@ async fn methods_of_every_shape_finish() {
             .await;
         assert!(body.is_running() && store.is_locked("order:1").await);
         body.finish();
-        store.is_freed("order:1").await;
+        store.until_free("order:1").await;
     }
 }
 
@@ -220,7 +223,7 @@ fn the_end_of_a_runtime_is_logged_if_it_stops_a_function(
     async fn charge<const CASE: usize>(body: Body) -> Result<(), LockError> {
         body.future(Ok(())).await
     }
-    listen();
+    capture_logs();
     let (locks, body) = (LockManager::in_memory(), Body::default());
     // The log names the function with its generic argument, which tells the cases apart.
     let (case, call) = match (is_detached, has_finished) {
@@ -235,7 +238,7 @@ fn the_end_of_a_runtime_is_logged_if_it_stops_a_function(
         .unwrap();
     runtime.block_on(async {
         let caller = tokio::spawn(locks.scope(call));
-        body.runs().await;
+        body.until_running().await;
         if is_detached {
             caller.abort();
             caller.await.unwrap_err();
@@ -246,7 +249,7 @@ fn the_end_of_a_runtime_is_logged_if_it_stops_a_function(
         }
     });
     drop(runtime);
-    let logged = seen_with(Level::ERROR, &format!("::charge<{case}>"));
+    let logged = logs_containing(Level::ERROR, &format!("::charge<{case}>"));
     assert_eq!(logged.len(), usize::from(!has_finished), "{logged:?}");
     assert!(
         logged

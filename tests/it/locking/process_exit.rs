@@ -10,7 +10,7 @@ use harness::process::Child;
 use harness::server::Server;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::calls::{Call, FOR_EVER, hold};
+use crate::calls::{Call, FOREVER, hold};
 use crate::fixture::connect;
 
 type Case = fn(Runtime, LockManager, Vec<LockGuard>);
@@ -79,7 +79,7 @@ pub(crate) fn exit(arguments: &[&str]) {
         .unwrap();
     let manager = runtime.block_on(connect(url));
     runtime.block_on(join_all((0..100).map(async |key| {
-        Call::holding(&manager, &format!("{case}:call:{key}"), FOR_EVER).await
+        Call::holding(&manager, &format!("{case}:call:{key}"), FOREVER).await
     })));
     let guards = runtime.block_on(join_all(
         (0..5).map(|key| hold(manager.lock(format!("{case}:guard:{key}")))),

@@ -14,7 +14,7 @@ use distlock::{Lease, LockError, LockManager, MemoryStore, distributed_lock};
 use harness::eventually::soon;
 
 use crate::calls::Failure;
-use crate::fixture::patient;
+use crate::fixture::base_builder;
 
 type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -55,7 +55,7 @@ struct Probe {
 impl Probe {
     async fn start() -> Self {
         let store = Arc::new(Recorder::default());
-        let manager = patient().store(store.clone()).build().await.unwrap();
+        let manager = base_builder().store(store.clone()).build().await.unwrap();
         Self { store, manager }
     }
 

@@ -33,7 +33,7 @@ async fn a_panic_reaches_the_caller_and_frees_the_lock() {
         .await
         .unwrap_err();
     assert_eq!(panic.downcast_ref(), Some(&"in the closure"));
-    store.is_freed("k").await;
+    store.until_free("k").await;
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use harness::server::Server;
 use redis::cmd;
 use tokio::sync::watch;
 
-use crate::calls::{cycle, hold};
+use crate::calls::{hold, lock_and_release};
 use crate::events::SECRET;
 use crate::fixture::{LONG, TIMEOUT, builder};
 
@@ -37,7 +37,7 @@ async fn rotate(url: String, set: impl AsyncFn(&str)) -> LockManager {
     .await;
     // The watchdog releases this, over its own connection.
     drop(guard);
-    cycle(&locks, "k").await;
+    lock_and_release(&locks, "k").await;
     locks
 }
 

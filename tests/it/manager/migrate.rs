@@ -2,14 +2,14 @@
 
 use distlock::LockManager;
 
-use crate::calls::cycle;
+use crate::calls::lock_and_release;
 
 #[tokio::test]
 async fn it_is_harmless_on_a_store_without_tables() {
     for value in ["true", "false", r#""True""#] {
         let json = format!(r#"{{"url": "memory://", "migrate": {value}}}"#);
         let builder = LockManager::builder().config(serde_json::from_str(&json).unwrap());
-        cycle(&builder.build().await.unwrap(), "k").await;
+        lock_and_release(&builder.build().await.unwrap(), "k").await;
     }
 
     let error = serde_json::from_str::<distlock::Config>(r#"{"migrate": "always"}"#).unwrap_err();
@@ -23,7 +23,7 @@ mod with_tables {
     use harness::postgres::{Database, Postgres};
     use harness::proxy::Proxy;
 
-    use super::cycle;
+    use super::lock_and_release;
     use crate::fixture::builder;
 
     #[tokio::test]
@@ -63,6 +63,6 @@ mod with_tables {
         let table = "SELECT 1 FROM pg_tables WHERE tablename = 'distlock_locks'";
         eventually("the table", async || !server.query(table).await.is_empty()).await;
         locks.ping().await.unwrap();
-        cycle(&locks, "k").await;
+        lock_and_release(&locks, "k").await;
     }
 }

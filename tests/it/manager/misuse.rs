@@ -10,7 +10,7 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::{Layer, Registry};
 
-use crate::calls::{Failure, subscribers_are_asked};
+use crate::calls::{Failure, keep_callsites_enabled};
 use harness::process::{Child, emit};
 use harness::server::Server;
 
@@ -35,7 +35,7 @@ impl<S: Subscriber> Layer<S> for Log {
 
 impl Log {
     fn begin() -> (Log, tracing::subscriber::DefaultGuard) {
-        subscribers_are_asked();
+        keep_callsites_enabled();
         let log = Log::default();
         let listening = tracing::subscriber::set_default(Registry::default().with(log.clone()));
         (log, listening)
@@ -341,7 +341,7 @@ async fn an_ignored_prefix_of_the_command_is_a_warning() {
 
 #[tokio::test]
 async fn an_ignored_setting_is_logged() {
-    crate::events::listen();
+    crate::events::capture_logs();
     LockManager::builder()
         .store(distlock::MemoryStore::new())
         .prefix("shop:")
@@ -349,8 +349,11 @@ async fn an_ignored_setting_is_logged() {
         .await
         .unwrap();
     assert!(
-        !crate::events::seen_with(Level::WARN, "`prefix` has no effect on a store of your own")
-            .is_empty()
+        !crate::events::logs_containing(
+            Level::WARN,
+            "`prefix` has no effect on a store of your own"
+        )
+        .is_empty()
     );
 }
 

@@ -8,13 +8,13 @@ use harness::process::{Child, emit};
 use harness::server::Server;
 use rustls::crypto::CryptoProvider;
 
-use crate::calls::cycle;
+use crate::calls::lock_and_release;
 use crate::fixture::connect;
 
 /// A role: uses a lock, and says whether the process has a provider then.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn lock_and_report(arguments: &[&str]) {
-    cycle(&connect(arguments[0]).await, "k").await;
+    lock_and_release(&connect(arguments[0]).await, "k").await;
     emit("installed", CryptoProvider::get_default().is_some());
 }
 

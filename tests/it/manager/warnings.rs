@@ -6,13 +6,13 @@ use distlock::LockManager;
 use harness::process::{Child, emit};
 use tracing::Level;
 
-use crate::events::{listen, seen_with, told};
+use crate::events::{capture_logs, events_for, logs_containing};
 
 /// Prints the number of warnings after a `scope`, and after `install`.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn install_in_memory(arguments: &[&str]) {
-    listen();
-    let warnings = || seen_with(Level::WARN, "kept in memory").len();
+    capture_logs();
+    let warnings = || logs_containing(Level::WARN, "kept in memory").len();
     let locks = match arguments {
         ["memory://"] => LockManager::connect("memory://").await.unwrap(),
         _ => LockManager::in_memory(),
@@ -35,7 +35,7 @@ async fn installing_locks_in_memory_warns_once() {
 
 #[tokio::test]
 async fn only_an_intended_skip_is_no_warning() {
-    listen();
+    capture_logs();
     let locks = LockManager::in_memory();
     let lock = || locks.lock("intended skip");
     let _held = lock().acquire().await.unwrap();
@@ -46,6 +46,9 @@ async fn only_an_intended_skip_is_no_warning() {
         (lock(), Level::WARN),
     ] {
         assert!(request.acquire().await.unwrap_err().is_busy());
-        assert_eq!(told("intended skip", "refused").pop().unwrap().level, level);
+        assert_eq!(
+            events_for("intended skip", "refused").pop().unwrap().level,
+            level
+        );
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
-use crate::calls::SHORT;
+use crate::calls::SHORT_TTL;
 use harness::process::Child;
 use harness::server::Server;
 
@@ -49,12 +49,12 @@ pub(crate) fn lock_with_a_broken_recorder(arguments: &[&str]) {
         .unwrap();
     runtime.block_on(async {
         let locks = crate::fixture::connect(arguments[0]).await;
-        let guard = locks.lock("k").ttl(SHORT).acquire().await.unwrap();
+        let guard = locks.lock("k").ttl(SHORT_TTL).acquire().await.unwrap();
         let told = recorder.0.load(Ordering::Relaxed);
         assert!(told > 0, "it was not told of the acquisition");
         assert!(locks.lock("k").acquire().await.unwrap_err().is_busy());
         // For a ttl, in which the watchdog renews, and has something to tell.
-        tokio::time::sleep(SHORT).await;
+        tokio::time::sleep(SHORT_TTL).await;
         assert!(
             recorder.0.load(Ordering::Relaxed) > told + 3,
             "it was not told of renewals"

@@ -10,7 +10,7 @@ use tracing::{Instrument as _, Level, info_span};
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::prelude::*;
 
-use crate::calls::subscribers_are_asked;
+use crate::calls::keep_callsites_enabled;
 
 const KEY: &str = "exported:4711";
 
@@ -29,7 +29,7 @@ fn spans_of_a_call(without_keys: bool, keys_in_spans: bool) -> Vec<SpanData> {
         .enable_all()
         .build()
         .unwrap();
-    subscribers_are_asked();
+    keep_callsites_enabled();
     let exporter = InMemorySpanExporter::default();
     let provider = SdkTracerProvider::builder()
         .with_simple_exporter(exporter.clone())

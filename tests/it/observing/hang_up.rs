@@ -11,7 +11,7 @@ use tracing::{Dispatch, info};
 use tracing_bunyan_formatter::{BunyanFormattingLayer, JsonStorageLayer};
 use tracing_subscriber::layer::SubscriberExt;
 
-use crate::calls::{Body, subscribers_are_asked};
+use crate::calls::{Body, keep_callsites_enabled};
 use crate::fixture::LONG;
 
 const OF_REQUEST: &str = "the card is charged";
@@ -75,11 +75,11 @@ fn set_up(logger: &str) -> Option<Dispatch> {
             None
         }
         "scoped" => {
-            subscribers_are_asked();
+            keep_callsites_enabled();
             Some(subscriber())
         }
         "global, and a muted request" => {
-            subscribers_are_asked();
+            keep_callsites_enabled();
             set_global_default(subscriber()).unwrap();
             Some(Dispatch::none())
         }

@@ -7,40 +7,42 @@ use harness::eventually::eventually;
 use harness::server::Server;
 use tracing::Level;
 
-use crate::calls::{Body, Call, FOR_EVER, SHORT, brisk, hold};
-use crate::events::{listen, seen_with, tells, told};
+use crate::calls::{Body, Call, FOREVER, SHORT_TTL, fast_backoff, hold};
+use crate::events::{capture_logs, events_for, expect_event, logs_containing};
 use crate::fixture::connect;
 
 #[tokio::test]
 async fn each_event_of_a_call_names_its_function() {
-    #[distributed_lock(key = "logs:call", global, ttl = SHORT, permits = 2)]
+    #[distributed_lock(key = "logs:call", global, ttl = SHORT_TTL, permits = 2)]
     async fn watched(body: Body) -> Result<(), LockError> {
         body.future(Ok(())).await
     }
-    listen();
+    capture_logs();
     let body = Body::default();
     tokio::spawn(LockManager::in_memory().scope(watched(body.clone())));
-    let acquired = tells("logs:call", "acquired", Level::DEBUG).await;
+    let acquired = expect_event("logs:call", "acquired", Level::DEBUG).await;
     assert_eq!(
         ["attempt", "kind", "permits"].map(|name| &acquired.fields[name]),
         ["1", "permit", "2"]
     );
     for event in [
         &acquired,
-        &tells("logs:call", "renewed", Level::DEBUG).await,
+        &expect_event("logs:call", "renewed", Level::DEBUG).await,
     ] {
         assert!(event.fields["function"].ends_with("::watched"), "{event:?}");
     }
     body.finish();
     assert_eq!(
-        tells("logs:call", "released", Level::DEBUG).await.fields["token"],
+        expect_event("logs:call", "released", Level::DEBUG)
+            .await
+            .fields["token"],
         acquired.fields["token"]
     );
 }
 
 #[tokio::test]
 async fn a_shutdown_of_a_leader_is_no_error() {
-    listen();
+    capture_logs();
     let locks = LockManager::in_memory();
     let tidy = locks
         .lock("logs:tidy leader")
@@ -48,11 +50,11 @@ async fn a_shutdown_of_a_leader_is_no_error() {
     let deaf = locks
         .lock("logs:deaf leader")
         .lead(|_| std::future::pending::<()>());
-    let (tidy, deaf, ()) = tokio::join!(tidy, deaf, locks.shutdown(SHORT));
+    let (tidy, deaf, ()) = tokio::join!(tidy, deaf, locks.shutdown(SHORT_TTL));
     assert_eq!((tidy.unwrap(), deaf.unwrap()), (Some(()), None));
-    assert!(told("logs:tidy leader", "lost").is_empty());
+    assert!(events_for("logs:tidy leader", "lost").is_empty());
     assert!(
-        told("logs:deaf leader", "lost")
+        events_for("logs:deaf leader", "lost")
             .iter()
             .map(|seen| seen.level)
             .eq([Level::WARN])
@@ -61,7 +63,7 @@ async fn a_shutdown_of_a_leader_is_no_error() {
 
 #[tokio::test]
 async fn only_the_last_refusal_is_a_warning() {
-    listen();
+    capture_logs();
     let locks = LockManager::builder()
         .store(TestStore::new())
         .owner("ours")
@@ -69,15 +71,18 @@ async fn only_the_last_refusal_is_a_warning() {
         .await
         .unwrap();
     let _reader = hold(locks.lock("logs:held").mode(Mode::Read)).await;
-    assert_eq!(told("logs:held", "acquired")[0].fields["kind"], "read");
+    assert_eq!(
+        events_for("logs:held", "acquired")[0].fields["kind"],
+        "read"
+    );
     locks
         .lock("logs:held")
         .retry(2)
-        .backoff(brisk())
+        .backoff(fast_backoff())
         .acquire()
         .await
         .unwrap_err();
-    let refused = told("logs:held", "refused");
+    let refused = events_for("logs:held", "refused");
     let levels: Vec<_> = refused
         .iter()
         .map(|seen| (seen.fields["attempt"].as_str(), seen.level))
@@ -94,17 +99,17 @@ async fn only_the_last_refusal_is_a_warning() {
 
 #[tokio::test]
 async fn failed_renewals_are_one_warning_and_the_loss_is_one_error() {
-    listen();
+    capture_logs();
     let store = TestStore::new();
     let locks = LockManager::builder()
         .store(store.clone())
         .build()
         .await
         .unwrap();
-    let call = Call::holding(&locks, "logs:outage", SHORT).await;
+    let call = Call::holding(&locks, "logs:outage", SHORT_TTL).await;
     store.fail(u32::MAX);
     assert_eq!(call.ended().await.unwrap_err().lost(), LostReason::Expired);
-    let failures = told("logs:outage", "unknown");
+    let failures = events_for("logs:outage", "unknown");
     assert!(
         failures.len() > 1
             && failures
@@ -115,10 +120,12 @@ async fn failed_renewals_are_one_warning_and_the_loss_is_one_error() {
         "{failures:?}"
     );
     assert_eq!(
-        tells("logs:outage", "lost", Level::ERROR).await.fields["reason"],
+        expect_event("logs:outage", "lost", Level::ERROR)
+            .await
+            .fields["reason"],
         "Expired"
     );
-    assert_eq!(told("logs:outage", "lost").len(), 1);
+    assert_eq!(events_for("logs:outage", "lost").len(), 1);
 }
 
 /// Like a subscriber that prints to a closed pipe.
@@ -136,11 +143,11 @@ impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Panics {
 #[tokio::test]
 async fn a_panicking_subscriber_leaves_no_renewed_lock() {
     use tracing_subscriber::layer::SubscriberExt;
-    crate::calls::subscribers_are_asked();
+    crate::calls::keep_callsites_enabled();
     let locks = LockManager::in_memory();
     let logging = tracing::subscriber::set_default(tracing_subscriber::registry().with(Panics));
     assert!(
-        tokio::spawn(hold(locks.lock("k").ttl(SHORT)))
+        tokio::spawn(hold(locks.lock("k").ttl(SHORT_TTL)))
             .await
             .unwrap_err()
             .is_panic()
@@ -152,12 +159,12 @@ async fn a_panicking_subscriber_leaves_no_renewed_lock() {
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
 async fn an_outage_takes_a_few_lines() {
-    listen();
+    capture_logs();
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     server.kill();
     let warnings = |text: &str| {
-        seen_with(Level::WARN, &server.address())
+        logs_containing(Level::WARN, &server.address())
             .iter()
             .filter(|line| line.contains(text))
             .count()
@@ -174,18 +181,18 @@ async fn an_outage_takes_a_few_lines() {
     );
     server.relaunch().await;
     eventually("the end to be logged", async || {
-        !seen_with(Level::INFO, &server.address()).is_empty()
+        !logs_containing(Level::INFO, &server.address()).is_empty()
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_shutdown_names_the_results_that_it_leaves_unsaved() {
-    listen();
+    capture_logs();
     let store = TestStore::new();
     let locks = LockManager::builder()
         .store(store.clone())
-        .ttl(FOR_EVER)
+        .ttl(FOREVER)
         .build()
         .await
         .unwrap();
@@ -195,10 +202,12 @@ async fn a_shutdown_names_the_results_that_it_leaves_unsaved() {
     };
     locks
         .lock("logs:unsaved")
-        .idempotent(FOR_EVER)
+        .idempotent(FOREVER)
         .run(work)
         .await
         .unwrap();
     locks.shutdown(std::time::Duration::ZERO).await;
-    assert!(matches!(&told("logs:unsaved", "not saved")[..], [only] if only.level == Level::ERROR));
+    assert!(
+        matches!(&events_for("logs:unsaved", "not saved")[..], [only] if only.level == Level::ERROR)
+    );
 }

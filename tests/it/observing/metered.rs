@@ -12,7 +12,7 @@ use metrics::{Key, Label};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use tokio::time::sleep;
 
-use crate::calls::{Body, SHORT};
+use crate::calls::{Body, SHORT_TTL};
 use crate::fixture::LONG;
 
 /// Of a metric: the function, its name, and its result.
@@ -111,7 +111,7 @@ impl Said {
     }
 }
 
-#[distributed_lock(key = "gauged:<id>", ttl = SHORT)]
+#[distributed_lock(key = "gauged:<id>", ttl = SHORT_TTL)]
 async fn metered(id: u32, body: Body) -> Result<u32, LockError> {
     body.future(Ok(id)).await
 }

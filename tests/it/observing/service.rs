@@ -15,7 +15,7 @@ use tracing_bunyan_formatter::{BunyanFormattingLayer, JsonStorageLayer};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::prelude::*;
 
-use crate::calls::subscribers_are_asked;
+use crate::calls::keep_callsites_enabled;
 
 #[once(key = "order:<id>")]
 async fn pay(id: u64) -> Result<(), LockError> {
@@ -167,7 +167,7 @@ async fn each_line_of_a_job_names_its_function(#[values("env_logger", "bunyan")]
 
 /// Returns the spans that a part exports, in the order of their ends.
 fn spans_of(part: &str, filter: &str) -> Vec<SpanData> {
-    subscribers_are_asked();
+    keep_callsites_enabled();
     let exporter = InMemorySpanExporter::default();
     let provider = SdkTracerProvider::builder()
         .with_simple_exporter(exporter.clone())

@@ -19,14 +19,14 @@ async fn export(name: &str, time: Duration) -> Result<(), LockError> {
 }
 
 fn start() -> LockManager {
-    events::listen();
+    events::capture_logs();
     follow_tokio_clock(SystemTime::now());
     LockManager::in_memory()
 }
 
 /// Returns the lines at info level about a key that have the field `time`.
 fn lines(key: &str, time: &str) -> Vec<Fields> {
-    let told = events::told(key, "slow").into_iter();
+    let told = events::events_for(key, "slow").into_iter();
     told.filter(|seen| seen.level == Level::INFO && seen.fields.contains_key(time))
         .map(|seen| seen.fields)
         .collect()
@@ -99,5 +99,5 @@ async fn quick_calls_and_leaders_log_nothing() {
         .lead(|_| sleep(120 * SECOND))
         .await
         .unwrap();
-    assert!(events::told("slow:e", "slow").is_empty());
+    assert!(events::events_for("slow:e", "slow").is_empty());
 }

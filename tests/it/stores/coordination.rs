@@ -26,7 +26,7 @@ use harness::server::free_port;
 use harness::tied;
 use tokio::sync::mpsc;
 
-use crate::calls::{FOR_EVER, SHORT, hold, release};
+use crate::calls::{FOREVER, SHORT_TTL, hold, release};
 use crate::events::SECRET;
 use crate::fixture::{LONG, TIMEOUT};
 
@@ -64,7 +64,7 @@ async fn pay(locks: &LockManager, key: &str, receipt: String) -> Result<String, 
     locks
         .lock(key)
         .wait(LONG)
-        .idempotent(FOR_EVER)
+        .idempotent(FOREVER)
         .run(async { Ok(receipt) })
         .await
 }
@@ -101,11 +101,14 @@ async fn a_silent_holder_is_evicted_after_its_ttl(address: &str, url_at: impl Fn
         connect(url_at(&proxy.address())).await,
         connect(url_at(address)).await,
     );
-    let (begin, guard) = (Instant::now(), hold(silent.lock("silent").ttl(SHORT)).await);
+    let (begin, guard) = (
+        Instant::now(),
+        hold(silent.lock("silent").ttl(SHORT_TTL)).await,
+    );
     proxy.blackhole();
     // The holder's ttl counts, and not the caller's.
-    drop(hold(other.lock("silent").ttl(SHORT / 2).wait(LONG)).await);
-    assert!(begin.elapsed() > SHORT && !guard.lease().is_held());
+    drop(hold(other.lock("silent").ttl(SHORT_TTL / 2).wait(LONG)).await);
+    assert!(begin.elapsed() > SHORT_TTL && !guard.lease().is_held());
 }
 
 /// The store removes its own expired nodes. One whose renewal has arrived, but has no answer yet,
@@ -113,7 +116,7 @@ async fn a_silent_holder_is_evicted_after_its_ttl(address: &str, url_at: impl Fn
 async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
     let (store, mut lock) = (
         locks.store(),
-        distlock::store::Lock::new("in-flight", "token", SHORT),
+        distlock::store::Lock::new("in-flight", "token", SHORT_TTL),
     );
     lock.timeout = LONG;
     // On a slow machine, the first lease may end before the renewal, or the second before the
@@ -122,7 +125,7 @@ async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
         let (held, is_extended) = ([lock], std::sync::OnceLock::new());
         store.acquire(&held).await.unwrap();
         // The renewal comes late in the lease.
-        tokio::time::sleep(SHORT * 3 / 4).await;
+        tokio::time::sleep(SHORT_TTL * 3 / 4).await;
         let answer = |_, renewed| {
             _ = is_extended.set(matches!(renewed, Ok(distlock::store::Renewed::Extended)));
         };
@@ -131,10 +134,10 @@ async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
             return false;
         }
         // Its answer is read only after the first lease has ended.
-        tokio::time::sleep(SHORT * 3 / 5).await;
+        tokio::time::sleep(SHORT_TTL * 3 / 5).await;
         renewal.await;
         let is_held = locks.status("in-flight").await.unwrap().is_held();
-        let is_conclusive = is_extended.get() == Some(&true) && sent.elapsed() < SHORT;
+        let is_conclusive = is_extended.get() == Some(&true) && sent.elapsed() < SHORT_TTL;
         assert!(
             is_held || !is_conclusive,
             "the lease was extended, but its node is gone"

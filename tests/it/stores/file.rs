@@ -14,13 +14,13 @@ use harness::folder::Folder;
 use harness::process::Child;
 use rustix::fs::{FlockOperation, flock};
 
-use crate::calls::{FOR_EVER, cycle, hold};
-use crate::fixture::{LONG, TIMEOUT, connect, impatient};
+use crate::calls::{FOREVER, hold, lock_and_release};
+use crate::fixture::{LONG, TIMEOUT, connect, connect_fail_fast};
 
 pub(crate) async fn pay(locks: &LockManager, key: &str, value: u64) -> Result<u64, LockError> {
     locks
         .lock(key)
-        .idempotent(FOR_EVER)
+        .idempotent(FOREVER)
         .name("pay")
         .run(async { Ok(value) })
         .await
@@ -50,7 +50,7 @@ async fn a_damaged_record_stops_its_key_and_no_other() {
                     .contains(&format!("{}` is damaged", path.display())),
             "{error}"
         );
-        cycle(&locks, "order:2").await;
+        lock_and_release(&locks, "order:2").await;
         locks.list("order:1").into_vec().await.unwrap();
         assert_eq!(fs::read_to_string(path).unwrap(), damaged);
     }
@@ -105,7 +105,7 @@ async fn a_paused_writer_blocks_only_its_key() {
         .unwrap();
     let paused = File::open(&folder.files("")[0]).unwrap();
     flock(&paused, FlockOperation::LockExclusive).unwrap();
-    let error = impatient(&folder.url())
+    let error = connect_fail_fast(&folder.url())
         .await
         .lock("stuck")
         .acquire()
@@ -115,9 +115,9 @@ async fn a_paused_writer_blocks_only_its_key() {
     tokio::select! {
         biased;
         _ = locks.lock("stuck").acquire() => panic!("the record was changed under its writer"),
-        () = cycle(&locks, "other") => drop(paused),
+        () = lock_and_release(&locks, "other") => drop(paused),
     }
-    cycle(&locks, "stuck").await;
+    lock_and_release(&locks, "stuck").await;
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use harness::server::Server;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::calls::{SHORT, cycle, hold};
+use crate::calls::{SHORT_TTL, hold, lock_and_release};
 use crate::fixture::{builder, connect};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -104,18 +104,18 @@ async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_redis() {
 
     // On a slow machine, the watchdog notices the reset only after the first calls.
     eventually("both connections", async || {
-        cycle(&locks, "k").await;
+        lock_and_release(&locks, "k").await;
         proxy.open_connections() == 2
     })
     .await;
 
-    let guard = hold(locks.lock("k").ttl(SHORT)).await;
+    let guard = hold(locks.lock("k").ttl(SHORT_TTL)).await;
     let mut operator = redis::Client::open(server.url()).unwrap();
     redis::cmd("CONFIG")
         .arg(&["SET", "maxclients", "1"])
         .exec(&mut operator)
         .unwrap();
-    tokio::time::timeout(SHORT, guard.lease().lost())
+    tokio::time::timeout(SHORT_TTL, guard.lease().lost())
         .await
         .unwrap_err();
 }

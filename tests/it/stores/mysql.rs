@@ -10,7 +10,7 @@ use harness::certificates::Certificates;
 use harness::eventually::eventually;
 use harness::mysql::Mysql;
 
-use crate::calls::{cycle, hold};
+use crate::calls::{hold, lock_and_release};
 use crate::fixture::{LONG, TIMEOUT, builder, connect};
 use crate::stores::file::{has_the_records_of_format_1, pay};
 
@@ -74,7 +74,7 @@ async fn the_table_is_made_once_and_keeps_keys_apart() {
     server
         .run("GRANT DELETE ON shop.distlock_records TO few")
         .await;
-    cycle(&few, "k").await;
+    lock_and_release(&few, "k").await;
 
     server
         .run("UPDATE shop.distlock_records SET record = 'record 2' WHERE name = 'a'; COMMIT")
@@ -181,7 +181,8 @@ async fn a_sweep_wraps_around_under_ascending_keys() {
                 "the sweep never returns to the first key"
             );
             // Writes keep the sweep going through pages without expired rows.
-            join_all((0..20).map(async |key| cycle(&locks, &format!("k{key}")).await)).await;
+            join_all((0..20).map(async |key| lock_and_release(&locks, &format!("k{key}")).await))
+                .await;
             // The pause between two polls.
             tokio::time::sleep(Duration::from_millis(100)).await;
             if page > 5 && count(&server, "name = 'a'").await == 0 {
@@ -245,7 +246,7 @@ async fn tls_is_checked_as_the_url_says() {
         "ssl-mode=REQUIRED".to_owned(),
         format!("ssl-mode=VERIFY_IDENTITY&ssl-ca={ca}"),
     ] {
-        cycle(&connect(&url(&query)).await, "k").await;
+        lock_and_release(&connect(&url(&query)).await, "k").await;
     }
     assert!(
         refusal(url("ssl-mode=DISABLED"))
@@ -269,10 +270,10 @@ async fn tls_is_checked_as_the_url_says() {
         files.path("client.pem"),
         files.path("client.key")
     );
-    cycle(&connect(&url(&identity)).await, "k").await;
+    lock_and_release(&connect(&url(&identity)).await, "k").await;
 
     let plain = Mysql::start("--loose-tls-version= --loose-skip-ssl").await;
-    cycle(&connect(&plain.url()).await, "k").await;
+    lock_and_release(&connect(&plain.url()).await, "k").await;
     assert!(
         refusal(plain.url() + "?ssl-mode=REQUIRED")
             .await

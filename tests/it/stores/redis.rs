@@ -62,9 +62,11 @@ use tracing::Level;
 use self::Mode::{Permits, Plain, Read};
 use self::contenders::Contenders;
 pub(crate) use self::inspect::*;
-use crate::calls::{Body, Call, FOR_EVER, Failure, SHORT, brisk, cycle, hold, release};
+use crate::calls::{
+    Body, Call, FOREVER, Failure, SHORT_TTL, fast_backoff, hold, lock_and_release, release,
+};
 use crate::events;
-use crate::fixture::{LONG, TIMEOUT, builder, connect, impatient, patient};
+use crate::fixture::{LONG, TIMEOUT, base_builder, builder, connect, connect_fail_fast};
 
 /// The value of another process's lock.
 const ANOTHER: &str = "00000000-0000-4000-8000-000000000000/another-host/1";
@@ -98,7 +100,7 @@ async fn owned(server: &Server, owner: &str) -> LockManager {
 }
 
 /// Returns the holder for whom a request is refused.
-async fn is_refused(request: LockRequest) -> String {
+async fn expect_busy(request: LockRequest) -> String {
     match request.acquire().await {
         Err(LockError::Busy { holder, .. }) => holder,
         other => panic!("not busy, but {other:?}"),
@@ -107,10 +109,7 @@ async fn is_refused(request: LockRequest) -> String {
 
 /// An idempotent call that returns `receipt` if it runs.
 async fn pay(request: LockRequest, receipt: u32) -> Result<u32, LockError> {
-    request
-        .idempotent(FOR_EVER)
-        .run(async { Ok(receipt) })
-        .await
+    request.idempotent(FOREVER).run(async { Ok(receipt) }).await
 }
 
 /// Acquires and releases a lock, and returns its fencing token.
@@ -127,7 +126,7 @@ async fn warm_up(manager: &LockManager) {
     manager
         .lock("warm-up")
         .retry(1)
-        .backoff(brisk())
+        .backoff(fast_backoff())
         .acquire()
         .await
         .unwrap_err();
@@ -138,7 +137,7 @@ async fn warm_up(manager: &LockManager) {
 async fn proxied() -> (Server, Proxy, LockManager) {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
-    let manager = impatient(&link.url()).await;
+    let manager = connect_fail_fast(&link.url()).await;
     warm_up(&manager).await;
     (server, link, manager)
 }

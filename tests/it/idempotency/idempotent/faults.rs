@@ -183,7 +183,7 @@ async fn a_panic_while_a_result_is_read_is_an_error() {
 
 #[tokio::test]
 async fn a_shutdown_logs_each_result_that_is_not_saved() {
-    crate::events::listen();
+    crate::events::capture_logs();
     let store = TestStore::new();
     let locks = on(&store).await;
     let paid = locks.lock("unsaved:at-exit").idempotent(DAY).run(async {
@@ -193,7 +193,7 @@ async fn a_shutdown_logs_each_result_that_is_not_saved() {
     assert_eq!(paid.await.unwrap(), 7);
 
     locks.shutdown(Duration::ZERO).await;
-    let errors = crate::events::seen_with(tracing::Level::ERROR, "unsaved:at-exit");
+    let errors = crate::events::logs_containing(tracing::Level::ERROR, "unsaved:at-exit");
     assert!(
         errors.concat().contains("before the shutdown"),
         "{errors:?}"

@@ -15,7 +15,7 @@ use tower::{Layer, ServiceExt, service_fn};
 use tracing::Level;
 
 use super::*;
-use crate::events::{listen, seen_with};
+use crate::events::{capture_logs, logs_containing};
 
 /// Records the steps that have ended.
 #[derive(Default)]
@@ -239,7 +239,7 @@ async fn the_end_of_the_runtime_is_logged() {
         std::future::pending().await
     }
 
-    listen();
+    capture_logs();
     let program = || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -253,7 +253,7 @@ async fn the_end_of_the_runtime_is_logged() {
     };
     tokio::task::spawn_blocking(program).await.unwrap();
 
-    let errors = seen_with(Level::ERROR, "cut_off_by_the_runtime");
+    let errors = logs_containing(Level::ERROR, "cut_off_by_the_runtime");
     assert!(errors.concat().contains("runtime has ended"), "{errors:?}");
 }
 
@@ -291,7 +291,7 @@ macro_rules! borrowing {
 async fn a_function_that_nothing_would_finish_warns_once() {
     borrowing!(without_a_finisher);
     borrowing!(in_a_spawned_task);
-    listen();
+    capture_logs();
     let locks = LockManager::in_memory();
 
     for id in ["1", "2"] {
@@ -302,7 +302,7 @@ async fn a_function_that_nothing_would_finish_warns_once() {
     request.await.unwrap().unwrap();
 
     for function in ["without_a_finisher", "in_a_spawned_task"] {
-        let [warning] = &seen_with(Level::WARN, function)[..] else {
+        let [warning] = &logs_containing(Level::WARN, function)[..] else {
             panic!("`{function}` should have one warning");
         };
         assert!(warning.contains("FinishLayer") && warning.contains("`on_drop = cancel`"));
@@ -325,7 +325,7 @@ async fn a_function_that_would_finish_or_may_be_cancelled_is_quiet() {
         quiet_after_a_drop("2").await
     }
 
-    listen();
+    capture_logs();
     let (store, locks, _) = start().await;
     let calls = async {
         quiet_with_cancel("3").await.unwrap();
@@ -352,16 +352,16 @@ async fn a_function_that_would_finish_or_may_be_cancelled_is_quiet() {
         let status = locks.status(format!("order:{id}")).await.unwrap();
         assert!(status.result.is_some(), "function {id} hasn't run");
     }
-    assert_eq!(seen_with(Level::WARN, "::quiet_"), [""; 0]);
+    assert_eq!(logs_containing(Level::WARN, "::quiet_"), [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_timeout_inside_the_layer_is_named_as_the_cause() {
-    listen();
+    capture_logs();
     let (_, locks, _) = start().await;
     let shop: &Shop = Box::leak(Box::default());
     let causes = |id| {
-        let warnings = seen_with(Level::WARN, id).into_iter();
+        let warnings = logs_containing(Level::WARN, id).into_iter();
         warnings.filter(|it| it.contains("cut off midway")).count()
     };
 

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tracing::Level;
 
 use super::*;
-use crate::events::{listen, seen_with};
+use crate::events::{capture_logs, logs_containing};
 
 /// Calls one version of the function `pay`, which returns the line of the call. Before the `;` stand
 /// further arguments of the attribute.
@@ -268,12 +268,12 @@ async fn refusals_are_warned_of_within_a_limit() {
         Ok(1)
     }
 
-    listen();
+    capture_logs();
     let (_, locks, _) = start().await;
     for cents in 0..100 {
         assert_eq!(locks.scope(pay(1, cents)).await.is_ok(), cents == 0);
     }
-    assert_eq!(seen_with(Level::WARN, "another `often`").len(), 10);
+    assert_eq!(logs_containing(Level::WARN, "another `often`").len(), 10);
 }
 
 /// The payments guide gives this advice.

@@ -138,7 +138,7 @@ mod texts {
     /// This job passes the whole key to the look-up, in place of the id.
     #[tokio::test(start_paused = true)]
     async fn a_wrong_job_is_reported_and_charges_nothing() {
-        events::listen();
+        events::capture_logs();
         let shop = Shop::new().await;
         shop.pay("4712".to_owned()).await.unwrap_err();
         sleep(60 * SECOND).await;
@@ -154,7 +154,7 @@ mod texts {
         assert_eq!(receipt, "receipt of 4712");
         assert_eq!(shop.provider.charges("4712"), 1);
 
-        let warnings = events::seen_with(Level::WARN, "order:4712").concat();
+        let warnings = events::logs_containing(Level::WARN, "order:4712").concat();
         for expected in ["has found nothing after `settle`", "has missed"] {
             assert!(warnings.contains(expected), "{warnings}");
         }

@@ -6,8 +6,8 @@ use distlock::{LockError, LockManager};
 use harness::server::Server;
 use tracing::Level;
 
-use crate::calls::FOR_EVER;
-use crate::events::{listen, tells};
+use crate::calls::FOREVER;
+use crate::events::{capture_logs, expect_event};
 use crate::fixture::{LONG, connect};
 use crate::stores::redis::redis_key;
 
@@ -16,12 +16,12 @@ async fn pay(
     key: &str,
     work: impl Future<Output = &str>,
 ) -> Result<String, LockError> {
-    listen();
+    capture_logs();
     let request = locks
         .lock(key)
         .ttl(Duration::from_secs(6))
         .wait(LONG)
-        .idempotent(FOR_EVER);
+        .idempotent(FOREVER);
     request.run(async { Ok(work.await.to_owned()) }).await
 }
 
@@ -43,12 +43,12 @@ async fn the_lock_is_given_up_and_that_is_reported() {
         "receipt"
     };
     assert_eq!(pay(&locks, key, revoke).await.unwrap(), "receipt");
-    let report = &tells(key, "not saved", Level::ERROR).await.fields["message"];
+    let report = &expect_event(key, "not saved", Level::ERROR).await.fields["message"];
     assert!(
         report.contains("lacks the right") && report.contains("runs the function again"),
         "{report}"
     );
-    crate::stores::redis::is_freed(&server, key).await;
+    crate::stores::redis::until_free(&server, key).await;
 }
 
 #[cfg(feature = "postgres")]
@@ -82,7 +82,7 @@ mod postgres {
         let (_database, locks, other) = refusing().await;
         locks
             .lock("k")
-            .idempotent(FOR_EVER)
+            .idempotent(FOREVER)
             .run(async { Ok::<_, LockError>("first".to_owned()) })
             .await
             .unwrap();
@@ -93,14 +93,14 @@ mod postgres {
     #[tokio::test]
     async fn a_fix_within_the_ttl_saves_the_result() {
         let ((database, locks, other), key) = (refusing().await, "refused:fixed");
-        listen();
+        capture_logs();
         locks
             .lock(key)
-            .idempotent(FOR_EVER)
+            .idempotent(FOREVER)
             .run(async { Ok::<_, LockError>("first".to_owned()) })
             .await
             .unwrap();
-        tells(key, "not saved yet", Level::DEBUG).await;
+        expect_event(key, "not saved yet", Level::DEBUG).await;
         database
             .run("ALTER TABLE distlock_results DROP CONSTRAINT picky")
             .await;

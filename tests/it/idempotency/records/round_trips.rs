@@ -9,7 +9,7 @@ use fastrand::Rng;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::events::{listen, told};
+use crate::events::{capture_logs, events_for};
 use crate::fixture::LONG;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -84,7 +84,7 @@ async fn replays<T: Clone + Debug + PartialEq + Serialize + DeserializeOwned>(
     locks: &LockManager,
     value: T,
 ) -> bool {
-    listen();
+    capture_logs();
     let key = uuid::Uuid::new_v4().to_string();
     let call = |value: Option<T>| {
         locks
@@ -93,7 +93,7 @@ async fn replays<T: Clone + Debug + PartialEq + Serialize + DeserializeOwned>(
             .run(async { Ok(value.expect("it ran again")) })
     };
     call(Some(value.clone())).await.unwrap();
-    let is_reported = !told(&key, "not saved").is_empty();
+    let is_reported = !events_for(&key, "not saved").is_empty();
     match call(None).await {
         Ok(replayed) if !is_reported && replayed == value => true,
         Err(LockError::UnreadableResult { .. }) if is_reported => false,

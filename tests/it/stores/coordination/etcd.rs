@@ -143,7 +143,7 @@ async fn with_a_login_a_lease_has_few_keys() {
     let _guard = hold(
         locks
             .lock_all((0..256).map(|key| key.to_string()))
-            .ttl(FOR_EVER),
+            .ttl(FOREVER),
     )
     .await;
     let mut sizes = Vec::new();
@@ -200,7 +200,7 @@ async fn a_damaged_base_fails_fenced_calls_and_frees_their_keys() {
     let error = locks
         .lock("k")
         .fencing_token(true)
-        .wait(FOR_EVER)
+        .wait(FOREVER)
         .acquire()
         .await
         .unwrap_err();
@@ -235,14 +235,14 @@ async fn watches_leave_streams_for_transactions() {
 #[tokio::test]
 async fn a_revoked_lease_ends_only_its_locks() {
     let (etcd, locks) = single().await;
-    let guard = hold(locks.lock("k").ttl(FOR_EVER)).await;
+    let guard = hold(locks.lock("k").ttl(FOREVER)).await;
     for lease in etcd.post("lease/leases", &json!({})).await["leases"]
         .as_array()
         .unwrap()
     {
         etcd.post("lease/revoke", lease).await;
     }
-    release(hold(locks.lock("next").ttl(FOR_EVER)).await).await;
+    release(hold(locks.lock("next").ttl(FOREVER)).await).await;
     assert!(matches!(
         guard.release().await,
         Err(LockError::Lost {
@@ -301,7 +301,7 @@ async fn a_full_quota_names_compaction_and_allows_releases_and_replays() {
         .start()
         .await;
     let locks = connect(etcd.url()).await;
-    let guard = hold(locks.lock("held").ttl(FOR_EVER)).await;
+    let guard = hold(locks.lock("held").ttl(FOREVER)).await;
     // With `locks`, this call would leave a lease that a later lock can use in a full etcd.
     let payer = connect(etcd.url()).await;
     pay(&payer, "paid", "receipt".to_owned()).await.unwrap();
@@ -483,7 +483,7 @@ async fn no_function_starts_whose_result_the_user_may_not_save() {
 /// Requires that an idempotent call is refused for its rights, before its function starts.
 async fn never_starts(request: distlock::LockRequest) {
     let body = async { panic!("the function has started") };
-    let outcome: Result<(), LockError> = request.idempotent(FOR_EVER).run(body).await;
+    let outcome: Result<(), LockError> = request.idempotent(FOREVER).run(body).await;
     let error = outcome.unwrap_err();
     assert!(
         !error.is_transient() && error.to_string().contains("`readwrite` on the prefix"),

@@ -19,7 +19,7 @@ pub(super) async fn spares_a_newer_result(
         connect(url_at(&proxy.address())).await,
     );
     let pay = async |receipt: u32| {
-        let request = locks.lock("forgotten").wait(LONG).idempotent(FOR_EVER);
+        let request = locks.lock("forgotten").wait(LONG).idempotent(FOREVER);
         request
             .run(async { Ok::<_, LockError>(receipt) })
             .await

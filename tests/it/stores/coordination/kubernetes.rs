@@ -98,11 +98,11 @@ async fn kubectl_proxy_brings_a_kubeconfig(cluster: &Kubernetes, locks: &LockMan
         holder(locks, "proxied").await
     );
     let (next, ()) = tokio::join!(
-        hold(laptop.lock("proxied").ttl(SHORT).wait(LONG)),
+        hold(laptop.lock("proxied").ttl(SHORT_TTL).wait(LONG)),
         release(guard)
     );
     // Only renewals keep the lock for so long.
-    tokio::time::sleep(2 * SHORT).await;
+    tokio::time::sleep(2 * SHORT_TTL).await;
     release(next).await;
 }
 
@@ -113,11 +113,11 @@ async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
         "--secure-port=0 --leader-elect-resource-namespace=shop --leader-elect-resource-name=job --leader-elect-lease-duration=10s \
          --leader-elect-renew-deadline=9s --leader-elect-retry-period=500ms",
     ));
-    let guard = hold(locks.lock("job").ttl(SHORT)).await;
+    let guard = hold(locks.lock("job").ttl(SHORT_TTL)).await;
     let mut scheduler = Peer::start(command).await;
     scheduler.until_it_prints("ttempting to acquire").await;
     // Only renewals keep it out for so long.
-    tokio::time::sleep(2 * SHORT).await;
+    tokio::time::sleep(2 * SHORT_TTL).await;
     assert!(!scheduler.has_printed("uccessfully acquired"));
     release(guard).await;
     scheduler.until_it_prints("uccessfully acquired").await;
@@ -125,8 +125,8 @@ async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
     // Its own duration counts, and its renewals.
     let error = locks
         .lock("job")
-        .ttl(SHORT / 2)
-        .wait(2 * SHORT)
+        .ttl(SHORT_TTL / 2)
+        .wait(2 * SHORT_TTL)
         .acquire()
         .await
         .unwrap_err();
@@ -312,7 +312,7 @@ async fn logins_rotate_and_refusals_name_their_fix(cluster: &Kubernetes) {
 }
 
 async fn a_deleted_lease_stays_deleted(cluster: &Kubernetes, locks: &LockManager) {
-    let guard = hold(locks.lock("deleted").ttl(SHORT)).await;
+    let guard = hold(locks.lock("deleted").ttl(SHORT_TTL)).await;
     cluster
         .request("DELETE", &format!("{}/deleted", leases_path("shop")), None)
         .await
@@ -322,7 +322,7 @@ async fn a_deleted_lease_stays_deleted(cluster: &Kubernetes, locks: &LockManager
 }
 
 async fn odd_leases_do_not_block_their_key(cluster: &Kubernetes, locks: &LockManager) {
-    let guard = hold(locks.lock("finalized").ttl(FOR_EVER)).await;
+    let guard = hold(locks.lock("finalized").ttl(FOREVER)).await;
     let mut finalized = cluster
         .request("GET", &format!("{}/finalized", leases_path("shop")), None)
         .await

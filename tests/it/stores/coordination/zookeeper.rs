@@ -204,7 +204,7 @@ async fn the_end_of_a_session_stops_its_functions() {
     let call = |key| {
         locks
             .lock(key)
-            .ttl(FOR_EVER)
+            .ttl(FOREVER)
             .run(pending::<Result<(), LockError>>())
     };
     let calls = [tokio::spawn(call("a")), tokio::spawn(call("b"))];
@@ -235,11 +235,11 @@ async fn expired_results_are_deleted() {
         locks
             .lock(key.to_string())
             // On a slow machine, 1,000 saves can take longer than the default ttl.
-            .ttl(FOR_EVER / 2)
+            .ttl(FOREVER / 2)
             .idempotent(keep)
             .run(async { Ok::<_, LockError>(1) })
     };
-    let saves = (0..1_000).map(|key| save(key, if key % 2 == 0 { TIMEOUT } else { FOR_EVER }));
+    let saves = (0..1_000).map(|key| save(key, if key % 2 == 0 { TIMEOUT } else { FOREVER }));
     futures_util::future::try_join_all(saves).await.unwrap();
     let count = async |keep: &str| {
         server

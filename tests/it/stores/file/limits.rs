@@ -5,7 +5,7 @@ use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 
 use super::*;
-use crate::calls::SHORT;
+use crate::calls::SHORT_TTL;
 
 /// A role: makes many calls with few descriptors, and then holds locks without any.
 #[tokio::main(flavor = "current_thread")]
@@ -30,14 +30,14 @@ pub(crate) async fn work_within_limits(arguments: &[&str]) {
             .await
             .unwrap();
     }
-    let plain = hold(locks.lock("plain").ttl(SHORT)).await;
-    let fenced = hold(locks.lock("fenced").ttl(SHORT).fencing_token(true)).await;
+    let plain = hold(locks.lock("plain").ttl(SHORT_TTL)).await;
+    let fenced = hold(locks.lock("fenced").ttl(SHORT_TTL).fencing_token(true)).await;
     let mut files = Vec::new();
     // Only renewals keep the locks for so long. Meanwhile, the application takes each descriptor
     // that is free.
     for _ in 0..12 {
         files.extend(std::iter::from_fn(|| File::open("/").ok()));
-        tokio::time::sleep(SHORT / 10).await;
+        tokio::time::sleep(SHORT_TTL / 10).await;
     }
     plain.release().await.unwrap();
     fenced.release().await.unwrap();

@@ -68,7 +68,7 @@ async fn status(server: &Mysql, name: &str) -> u64 {
 
 #[tokio::test]
 async fn a_host_that_takes_writes_beside_the_primary_is_never_used() {
-    events::listen();
+    events::capture_logs();
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     drop((connect(&primary.url()).await, connect(&replica.url()).await));
     let slow = Proxy::start_before(primary.address(), free_port()).await;
@@ -90,7 +90,7 @@ async fn a_host_that_takes_writes_beside_the_primary_is_never_used() {
         "{findings:?}"
     );
     assert_eq!(
-        events::seen_with(Level::WARN, &format!("{} took writes", replica.address())).len(),
+        events::logs_containing(Level::WARN, &format!("{} took writes", replica.address())).len(),
         1
     );
 
@@ -161,7 +161,7 @@ async fn a_galera_node_without_a_quorum_is_left_for_the_next_host() {
     let url = node.url_at(&format!("{},{}", node.address(), healthy.address()));
     healthy.run("SET GLOBAL read_only = 1").await;
     let old = connect(&url).await;
-    cycle(&old, "before").await;
+    lock_and_release(&old, "before").await;
 
     // The node looks for a cluster that doesn't exist.
     let nowhere = format!("gcomm://127.0.0.1:{}?pc.wait_prim=no", free_port());
@@ -283,7 +283,7 @@ async fn a_free_key_takes_two_round_trips_unless_the_clock_has_jumped() {
     // On a slow machine, the estimate of the server's clock may miss.
     eventually("two round trips", async || {
         requests.store(0, SeqCst);
-        cycle(&locks, "key").await;
+        lock_and_release(&locks, "key").await;
         requests.load(SeqCst) == 2
     })
     .await;
@@ -329,7 +329,7 @@ async fn a_write_that_waits_for_a_connection_still_takes_one_round_trip() {
         let locks = connect(&url).await;
         let guard = locks.lock("key").acquire().await.unwrap();
         requests.store(0, SeqCst);
-        let ((), released) = tokio::join!(cycle(&locks, "slow"), guard.release());
+        let ((), released) = tokio::join!(lock_and_release(&locks, "slow"), guard.release());
         released.unwrap();
         requests.load(SeqCst) == 1
     })
@@ -353,7 +353,7 @@ async fn a_prepared_write_takes_one_round_trip_unless_the_clock_has_jumped() {
         eventually(epoch, async || {
             let before = status(&server, "Com_stmt_execute").await;
             for _ in 0..10 {
-                cycle(&locks, "key").await;
+                lock_and_release(&locks, "key").await;
             }
             status(&server, "Com_stmt_execute").await - before == 10 * expected
         })
@@ -446,7 +446,7 @@ async fn only_a_holder_keeps_a_connection() {
     let guard = hold(holder.lock("held").ttl(10 * LONG)).await;
     let proxy = Proxy::start_before(server.address(), free_port()).await;
     let idle = connect(&server.url_at(&proxy.address())).await;
-    cycle(&idle, "k").await;
+    lock_and_release(&idle, "k").await;
 
     server.run("ALTER USER app ACCOUNT LOCK").await;
     eventually("the idle connections to close", async || {
@@ -563,7 +563,7 @@ async fn a_wrong_guess_spares_the_other_writes_of_its_batch() {
     let cycles = async |key: usize| {
         // The calls begin at different times, so that guessed writes meet others.
         tokio::time::sleep(Duration::from_micros(200) * u32::try_from(key).unwrap()).await;
-        cycle(&locks, &format!("k{key:02}")).await;
+        lock_and_release(&locks, &format!("k{key:02}")).await;
     };
     eventually("a batch with both kinds of writes", async || {
         *requests.lock().unwrap() = [0; KEYS];

@@ -11,15 +11,15 @@ use sqlx::{PgPool, Postgres};
 use tokio_postgres::IsolationLevel;
 
 use super::{client, locks};
-use crate::calls::{FOR_EVER, cycle, hold, release};
+use crate::calls::{FOREVER, hold, lock_and_release, release};
 use crate::fixture::LONG;
 
-#[distributed_lock(key = "user:<id>", wait = FOR_EVER, lease = lease)]
+#[distributed_lock(key = "user:<id>", wait = FOREVER, lease = lease)]
 async fn edit(transaction: &mut sqlx::Transaction<'_, Postgres>, id: u32) -> Result<(), LockError> {
     postgres::sqlx_hold!(transaction, &lease).await
 }
 
-#[distributed_lock(key = "user:<id>", wait = FOR_EVER, idempotent = "1h", lease = lease)]
+#[distributed_lock(key = "user:<id>", wait = FOREVER, idempotent = "1h", lease = lease)]
 async fn create(transaction: &tokio_postgres::Transaction<'_>, id: u32) -> Result<u32, LockError> {
     postgres::save(transaction, &lease, &id).await?;
     Ok(id)
@@ -105,7 +105,7 @@ async fn an_old_snapshot_is_named(#[case] level: IsolationLevel, #[case] name: &
         );
     };
     // The snapshot has an earlier holder of the first key, and no row for the second.
-    cycle(&locks, "user:1").await;
+    lock_and_release(&locks, "user:1").await;
     let begin = format!("BEGIN ISOLATION LEVEL {name}; SELECT 1");
     let mut transaction = pool.begin_with(begin).await.unwrap();
     check(locks.scope(edit(&mut transaction, 1)).await.unwrap_err());
@@ -182,7 +182,7 @@ async fn a_second_call_in_one_transaction_fails() {
     }
     // The transaction goes on.
     of_sqlx.commit().await.unwrap();
-    cycle(&locks, "user:1").await;
+    lock_and_release(&locks, "user:1").await;
 }
 
 /// Each transaction stays open for longer than a call waits before it looks for a deadlock.

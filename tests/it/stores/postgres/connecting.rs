@@ -111,7 +111,7 @@ async fn a_stricter_isolation_level_of_the_database_is_no_trouble() {
         tokio::spawn(
             locks
                 .lock("order:42")
-                .wait(crate::calls::FOR_EVER)
+                .wait(crate::calls::FOREVER)
                 .run(async { Ok::<_, LockError>(()) }),
         )
     });

@@ -10,25 +10,25 @@ use harness::proxy::{Proxy, Trip};
 use rstest::rstest;
 
 use super::{fencing_token, locks};
-use crate::calls::{Call, FOR_EVER, SHORT, cycle, hold};
-use crate::fixture::{builder, impatient};
+use crate::calls::{Call, FOREVER, SHORT_TTL, hold, lock_and_release};
+use crate::fixture::{builder, connect_fail_fast};
 
 /// The server gets the request only after the caller has given up, and after the release.
 #[tokio::test]
 async fn a_request_that_comes_too_late_locks_nothing() {
     let server = Postgres::start().await;
-    let locks = impatient(&server.url()).await;
+    let locks = connect_fail_fast(&server.url()).await;
     let elsewhere = super::locks(&server.url()).await;
     server.freeze();
     let given_up = locks
         .lock("order:42")
-        .ttl(FOR_EVER)
+        .ttl(FOREVER)
         .acquire()
         .await
         .unwrap_err();
     assert!(given_up.is_transient(), "{given_up}");
     server.thaw();
-    cycle(&elsewhere, "order:42").await;
+    lock_and_release(&elsewhere, "order:42").await;
     // It stays free.
     tokio::time::sleep(Duration::from_millis(500)).await;
     elsewhere
@@ -51,20 +51,20 @@ async fn a_call_survives_a_connection_that_is_cut(#[case] trip: Trip) {
     // Behind a pooler, no statement is prepared. So each request names its function.
     let pooler = Pooler::start(&server).await;
     let proxy = Proxy::start_before(pooler.address(), harness::server::free_port()).await;
-    let locks = impatient(&server.url_at(&proxy.address())).await;
+    let locks = connect_fail_fast(&server.url_at(&proxy.address())).await;
     for (times, function) in (1..).zip(["distlock_acquire", "distlock_renew", "distlock_release"]) {
         proxy.arm(function, 0, trip);
-        let call = hold(locks.lock("order:42").ttl(SHORT)).await;
+        let call = hold(locks.lock("order:42").ttl(SHORT_TTL)).await;
         if function == "distlock_renew" {
             proxy.tripped(times).await;
             // Another renewal follows.
-            tokio::time::sleep(SHORT).await;
+            tokio::time::sleep(SHORT_TTL).await;
             call.lease().ensure_held().unwrap();
         }
         // An error says only that nobody knows yet.
         let _ = call.release().await;
         proxy.tripped(times).await;
-        cycle(&locks, "order:42").await;
+        lock_and_release(&locks, "order:42").await;
     }
 }
 
@@ -82,8 +82,8 @@ async fn locks_survive_a_failover_to_a_synchronous_standby() {
         builder(&url).build().await.unwrap(),
         builder(&url).build().await.unwrap(),
     );
-    let call = Call::holding(&locks, "order:42", FOR_EVER).await;
-    let waiting = tokio::spawn(elsewhere.lock("order:42").wait(FOR_EVER).acquire());
+    let call = Call::holding(&locks, "order:42", FOREVER).await;
+    let waiting = tokio::spawn(elsewhere.lock("order:42").wait(FOREVER).acquire());
     primary.kill();
     standby.promote().await;
     let still_held = || async {
@@ -110,10 +110,10 @@ async fn locks_survive_a_failover_to_a_synchronous_standby() {
 async fn a_clock_that_is_set_ahead_ends_leases_and_none_gets_two_holders() {
     let server = Postgres::options().own_clock().start().await;
     let locks = locks(&server.url()).await;
-    let call = Call::holding(&locks, "order:42", SHORT).await;
+    let call = Call::holding(&locks, "order:42", SHORT_TTL).await;
     server.clock().unwrap().jump_to(3600);
     assert_eq!(call.ended().await.unwrap_err().lost(), LostReason::Gone);
-    cycle(&locks, "order:42").await;
+    lock_and_release(&locks, "order:42").await;
 }
 
 #[tokio::test]
@@ -137,17 +137,17 @@ async fn a_waiting_call_whose_first_request_had_no_answer_gets_its_lock_and_leav
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
     let (locks, elsewhere) = (
-        impatient(&server.url_at(&proxy.address())).await,
+        connect_fail_fast(&server.url_at(&proxy.address())).await,
         locks(&server.url()).await,
     );
     for (times, idempotent) in [(1, false), (2, true)] {
         let key = format!("key-{times}");
         proxy.arm(&key, 0, trip);
-        let request = locks.lock(&key).ttl(FOR_EVER).wait(FOR_EVER);
+        let request = locks.lock(&key).ttl(FOREVER).wait(FOREVER);
         let call = async {
             if idempotent {
                 request
-                    .idempotent(FOR_EVER)
+                    .idempotent(FOREVER)
                     .run(async { Ok::<_, LockError>(()) })
                     .await
             } else {
@@ -158,7 +158,7 @@ async fn a_waiting_call_whose_first_request_had_no_answer_gets_its_lock_and_leav
         proxy.tripped(times).await;
         // Time for the request that is late.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        cycle(&elsewhere, &key).await;
+        lock_and_release(&elsewhere, &key).await;
     }
 }
 
@@ -193,11 +193,11 @@ async fn the_result_of_a_call_with_several_keys_survives_a_crash() {
 async fn a_clock_that_jumps_there_and_back_makes_no_two_holders() {
     let server = Postgres::options().own_clock().start().await;
     let (locks, elsewhere) = (locks(&server.url()).await, locks(&server.url()).await);
-    let writer = locks.lock("prices").ttl(SHORT).acquire().await.unwrap();
+    let writer = locks.lock("prices").ttl(SHORT_TTL).acquire().await.unwrap();
     server.clock().unwrap().jump_to(3600);
     let reader = elsewhere
         .lock("prices")
-        .ttl(SHORT)
+        .ttl(SHORT_TTL)
         .mode(Mode::Read)
         .retry(100)
         .acquire()
@@ -212,7 +212,7 @@ async fn a_clock_that_jumps_there_and_back_makes_no_two_holders() {
 #[tokio::test]
 async fn all_calls_give_up_in_time_while_the_server_is_frozen() {
     let server = Postgres::start().await;
-    let locks = impatient(&server.url()).await;
+    let locks = connect_fail_fast(&server.url()).await;
     server.freeze();
     let calls =
         (0..200).map(|number| tokio::spawn(locks.lock(format!("order:{number}")).acquire()));
@@ -221,7 +221,7 @@ async fn all_calls_give_up_in_time_while_the_server_is_frozen() {
         assert!(error.is_transient(), "{error}");
     }
     server.thaw();
-    cycle(&locks, "order:0").await;
+    lock_and_release(&locks, "order:0").await;
 }
 
 #[tokio::test]
@@ -234,7 +234,7 @@ async fn an_answer_that_a_pooler_loses_leaves_no_lock() {
     proxy.arm("order:42", 0, Trip::LoseReply(Duration::ZERO));
     drop(locks.lock("order:42").acquire().await);
     proxy.tripped(1).await;
-    cycle(&locks, "order:42").await;
+    lock_and_release(&locks, "order:42").await;
     let error = builder(url.replace("postgres@", "nobody@"))
         .build()
         .await
@@ -249,14 +249,14 @@ async fn a_lost_reply_leaves_no_lock() {
     // Behind a pooler, no statement is prepared, so each request contains its function's name.
     let pooler = Pooler::start(&server).await;
     let proxy = Proxy::start_before(pooler.address(), harness::server::free_port()).await;
-    let locks = impatient(&server.url_at(&proxy.address())).await;
+    let locks = connect_fail_fast(&server.url_at(&proxy.address())).await;
 
     // The server gets the request. The proxy drops the reply, and closes the connection.
     proxy.arm("distlock_acquire", 0, Trip::LoseReply(Duration::ZERO));
-    let guard = hold(locks.lock("k").ttl(FOR_EVER)).await;
+    let guard = hold(locks.lock("k").ttl(FOREVER)).await;
     proxy.tripped(1).await;
 
-    // The lock can't expire during the test, so `cycle` acquires it only if it was released.
+    // The lock can't expire during the test, so `lock_and_release` acquires it only if it was released.
     drop(guard);
-    cycle(&locks, "k").await;
+    lock_and_release(&locks, "k").await;
 }

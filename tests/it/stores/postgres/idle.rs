@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use super::locks;
 use super::pool::{connections, limited};
-use crate::calls::{SHORT, cycle, hold};
+use crate::calls::{SHORT_TTL, hold, lock_and_release};
 use crate::fixture::LONG;
 
 async fn close_all(database: &Database, role: &str) {
@@ -62,7 +62,7 @@ async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_server() {
             .run(&format!("ALTER ROLE {role} CONNECTION LIMIT {limit}"))
             .await;
     };
-    cycle(&locks, "k").await;
+    lock_and_release(&locks, "k").await;
     close_all(&database, &role).await;
 
     limit(1).await;
@@ -78,9 +78,9 @@ async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_server() {
 
     limit(-1).await;
     close_all(&database, &role).await;
-    let guard = hold(locks.lock("k").ttl(SHORT)).await;
+    let guard = hold(locks.lock("k").ttl(SHORT_TTL)).await;
     limit(0).await;
-    timeout(SHORT, guard.lease().lost()).await.unwrap_err();
+    timeout(SHORT_TTL, guard.lease().lost()).await.unwrap_err();
 }
 
 #[tokio::test]

@@ -8,8 +8,8 @@ use harness::proxy::{Proxy, Way};
 use rstest::rstest;
 
 use super::{client, locks};
-use crate::calls::{FOR_EVER, cycle, hold};
-use crate::fixture::{LONG, impatient};
+use crate::calls::{FOREVER, hold, lock_and_release};
+use crate::fixture::{LONG, connect_fail_fast};
 
 #[rstest]
 #[case::locked_row(
@@ -28,7 +28,7 @@ async fn each_statement_ends_on_the_server(
     #[values(false, true)] is_pooled: bool,
 ) {
     let database = Database::create().await;
-    let locks = impatient(&if is_pooled {
+    let locks = connect_fail_fast(&if is_pooled {
         database.pooled_url()
     } else {
         database.url()
@@ -37,7 +37,7 @@ async fn each_statement_ends_on_the_server(
     locks
         .lock("paid")
         .wait(LONG)
-        .idempotent(FOR_EVER)
+        .idempotent(FOREVER)
         .run(async { Ok::<_, LockError>(()) })
         .await
         .unwrap();
@@ -71,7 +71,7 @@ async fn each_statement_ends_on_the_server(
 #[tokio::test]
 async fn commits_that_wait_for_a_standby_do_not_pile_up() {
     let primary = Postgres::start().await;
-    let locks = impatient(&primary.url()).await;
+    let locks = connect_fail_fast(&primary.url()).await;
     primary.standby(true).await.kill();
     for key in 0..8 {
         locks.lock(key.to_string()).acquire().await.unwrap_err();
@@ -94,7 +94,7 @@ async fn a_client_that_does_not_read_keeps_no_row() {
     );
     let pay = |key: u32| {
         deaf.lock(key.to_string())
-            .idempotent(FOR_EVER)
+            .idempotent(FOREVER)
             .run(async { Ok::<_, LockError>("r".repeat(900_000)) })
     };
     // The batch isn't sent at all if its connection has yet to prepare the statement, so this may
@@ -103,10 +103,10 @@ async fn a_client_that_does_not_read_keeps_no_row() {
         join_all((0..16).map(pay)).await;
         // These are several batches, so that each connection prepares it.
         let keys: Vec<_> = (0..300).map(|key| format!("short:{key}")).collect();
-        join_all(keys.iter().map(|key| cycle(&deaf, key))).await;
+        join_all(keys.iter().map(|key| lock_and_release(&deaf, key))).await;
         let key = uuid::Uuid::new_v4().to_string();
         proxy.hold(Way::Replies);
-        let new = deaf.lock(key.clone()).ttl(FOR_EVER).acquire();
+        let new = deaf.lock(key.clone()).ttl(FOREVER).acquire();
         let committed = eventually("the commit", async || {
             other.status(&key).await.unwrap().is_held()
         });
@@ -115,7 +115,7 @@ async fn a_client_that_does_not_read_keeps_no_row() {
             committed = tokio::time::timeout(LONG / 12, committed) => committed.is_ok(),
         };
         proxy.pass();
-        cycle(&other, &key).await;
+        lock_and_release(&other, &key).await;
         is_committed
     };
     eventually("a batch to commit", &commits).await;

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
 use super::{client, locks};
-use crate::calls::{SHORT, cycle, hold};
+use crate::calls::{SHORT_TTL, hold, lock_and_release};
 use crate::fixture::{LONG, builder};
 
 /// Returns the URL of a new user with a connection limit, and its name.
@@ -131,8 +131,8 @@ async fn blocked_releases_leave_a_connection_for_renewals(#[values(-1, 8)] limit
         .await
         .unwrap();
     drop(blocked);
-    let guard = hold(locks.lock("k").ttl(SHORT)).await;
-    tokio::time::timeout(SHORT, guard.lease().lost())
+    let guard = hold(locks.lock("k").ttl(SHORT_TTL)).await;
+    tokio::time::timeout(SHORT_TTL, guard.lease().lost())
         .await
         .unwrap_err();
 }
@@ -145,7 +145,7 @@ async fn a_forwarder_is_no_pooler() {
         .await;
     let proxy = Proxy::before_postgres(&server).await;
     let locks = locks(&server.url_at(&proxy.address())).await;
-    cycle(&locks, "k").await;
+    lock_and_release(&locks, "k").await;
     let (_held, _waiter) = (
         hold(locks.lock("k")).await,
         tokio::spawn(locks.lock("k").wait(LONG).acquire()),
@@ -206,7 +206,7 @@ async fn blocked_runtimes_keep_no_shared_connection() {
         let (locks, unblock) = (locks.clone(), unblock.clone());
         let (sent, was_sent) = oneshot::channel();
         workers.push(on_worker(Box::pin(async move {
-            cycle(&locks, &worker.to_string()).await;
+            lock_and_release(&locks, &worker.to_string()).await;
             let mut request = pin!(locks.status("k"));
             let answered = request.as_mut().now_or_never();
             sent.send(()).unwrap();

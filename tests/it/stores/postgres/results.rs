@@ -10,7 +10,7 @@ use rstest::rstest;
 use tokio_postgres::{Client, IsolationLevel};
 
 use super::{client, locks};
-use crate::calls::SHORT;
+use crate::calls::SHORT_TTL;
 
 /// Pays in a transaction, and ends that as told.
 #[distributed_lock(key = "order:<id>", wait = "30s", idempotent = "24h", skip(receipt, end), lease = lease, manager = locks)]
@@ -187,13 +187,16 @@ async fn recover_stands_in_for_a_refused_result_of_the_same_request() {
     let refusal = "ALTER TABLE distlock_results ADD CHECK (result NOT LIKE '%refuse me%')";
     database.run(refusal).await;
     let pay = |locks: &LockManager, cents: u32| {
-        let request = locks.lock("k").wait(10 * SHORT).idempotent(100 * SHORT);
+        let request = locks
+            .lock("k")
+            .wait(10 * SHORT_TTL)
+            .idempotent(100 * SHORT_TTL);
         let request = request.fingerprint(&cents).at_most_once();
-        let request = request.recover(SHORT, || async { Ok(Some("found".to_owned())) });
+        let request = request.recover(SHORT_TTL, || async { Ok(Some("found".to_owned())) });
         request.run(async { Ok::<_, LockError>("refuse me".to_owned()) })
     };
     assert_eq!(pay(&locks, 100).await.unwrap(), "refuse me");
-    locks.shutdown(10 * SHORT).await;
+    locks.shutdown(10 * SHORT_TTL).await;
     let other = super::locks(&database.url()).await;
     assert_eq!(pay(&other, 100).await.unwrap(), "found");
     let refused = pay(&other, 900).await;
@@ -368,7 +371,7 @@ async fn a_call_that_is_not_idempotent_saves_nothing() {
 #[case(IsolationLevel::Serializable)]
 #[tokio::test]
 async fn a_transaction_may_take_longer_than_the_lease(#[case] level: IsolationLevel) {
-    #[distributed_lock(key = "order:<id>", ttl = SHORT, idempotent = "24h", lease = lease, manager = locks)]
+    #[distributed_lock(key = "order:<id>", ttl = SHORT_TTL, idempotent = "24h", lease = lease, manager = locks)]
     async fn work(
         locks: &LockManager,
         client: &mut Client,
@@ -383,7 +386,7 @@ async fn a_transaction_may_take_longer_than_the_lease(#[case] level: IsolationLe
             .unwrap();
         postgres::hold(&transaction, &lease).await?;
         // The work.
-        tokio::time::sleep(SHORT).await;
+        tokio::time::sleep(SHORT_TTL).await;
         postgres::save(&transaction, &lease, &"receipt").await?;
         transaction.commit().await.unwrap();
         Ok("receipt".to_owned())

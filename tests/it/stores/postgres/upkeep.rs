@@ -7,7 +7,7 @@ use harness::postgres::Database;
 use tracing::Level;
 
 use super::{client, locks};
-use crate::events::{listen, seen_with};
+use crate::events::{capture_logs, logs_containing};
 use crate::fixture::{LONG, builder};
 
 /// Each table has 2,500 expired rows beside those that must stay.
@@ -176,12 +176,12 @@ async fn a_sweep_goes_on_after_its_sweeper_has_died() {
 
 #[tokio::test]
 async fn a_failed_cleaning_is_a_warning() {
-    listen();
+    capture_logs();
     let database = littered().await;
     limit_deletes(&database, 0, "disk_full").await;
     let _locks = locks(&database.url()).await;
     eventually("the warning", async || {
-        seen_with(Level::WARN, "refused with disk_full")
+        logs_containing(Level::WARN, "refused with disk_full")
             .concat()
             .contains("expired rows")
     })
@@ -190,21 +190,21 @@ async fn a_failed_cleaning_is_a_warning() {
 
 #[tokio::test]
 async fn a_search_path_is_reported_and_moves_nothing() {
-    listen();
+    capture_logs();
     let database = Database::create().await;
     let url = format!("{}?options=-csearch_path%3Dtenant_one", database.url());
     builder(&url).schema("public").build().await.unwrap();
-    assert!(seen_with(Level::WARN, "tenant_one").is_empty());
+    assert!(logs_containing(Level::WARN, "tenant_one").is_empty());
     locks(&url).await;
     assert!(
-        matches!(&seen_with(Level::WARN, "tenant_one")[..], [only] if only.contains(".schema()"))
+        matches!(&logs_containing(Level::WARN, "tenant_one")[..], [only] if only.contains(".schema()"))
     );
     database.run("SELECT FROM public.distlock_locks").await;
 }
 
 #[tokio::test]
 async fn results_that_public_roles_can_read_are_reported() {
-    listen();
+    capture_logs();
     let database = Database::create().await;
     database
         .run("CREATE ROLE anon; ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO anon")
@@ -221,7 +221,7 @@ async fn results_that_public_roles_can_read_are_reported() {
             .migrate()
             .await
             .unwrap();
-        let seen = seen_with(Level::WARN, schema);
+        let seen = logs_containing(Level::WARN, schema);
         assert!(
             seen.len() == warnings
                 && seen
@@ -234,7 +234,7 @@ async fn results_that_public_roles_can_read_are_reported() {
 
 #[tokio::test]
 async fn an_unlogged_table_is_reported() {
-    listen();
+    capture_logs();
     let database = Database::create().await;
     let locks = builder(database.url())
         .schema("volatile")
@@ -242,12 +242,12 @@ async fn an_unlogged_table_is_reported() {
         .await
         .unwrap();
     locks.migrate().await.unwrap();
-    assert!(seen_with(Level::WARN, "volatile").is_empty());
+    assert!(logs_containing(Level::WARN, "volatile").is_empty());
     database
         .run("ALTER TABLE volatile.distlock_results SET UNLOGGED")
         .await;
     locks.migrate().await.unwrap();
     assert!(
-        matches!(&seen_with(Level::WARN, "volatile")[..], [only] if only.contains("SET LOGGED"))
+        matches!(&logs_containing(Level::WARN, "volatile")[..], [only] if only.contains("SET LOGGED"))
     );
 }

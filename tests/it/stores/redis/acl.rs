@@ -45,9 +45,9 @@ fn documented_server(user: &str) -> Options {
 
 /// Uses every feature on a key of `server`, and asserts that nothing was refused or warned of.
 async fn does_everything(server: &Server, key: &str, builder: impl Fn() -> LockManagerBuilder) {
-    events::listen();
+    events::capture_logs();
     // An earlier test may have had a server at the same address.
-    let warnings = || events::seen_with(Level::WARN, &server.address());
+    let warnings = || events::logs_containing(Level::WARN, &server.address());
     let earlier = warnings().len();
 
     let (manager, other) = (
@@ -55,8 +55,8 @@ async fn does_everything(server: &Server, key: &str, builder: impl Fn() -> LockM
         builder().build().await.unwrap(),
     );
     for (mode, rival) in [(Plain, Read), (Read, Permits(1)), (Permits(2), Plain)] {
-        let guard = hold(mode.lock(&manager, key).ttl(SHORT)).await;
-        is_refused(rival.lock(&other, key).retry(1)).await;
+        let guard = hold(mode.lock(&manager, key).ttl(SHORT_TTL)).await;
+        expect_busy(rival.lock(&other, key).retry(1)).await;
         let waiter = tokio::spawn(rival.lock(&other, key).wait(LONG).acquire());
         until_renewed(server, key).await;
         guard.release().await.unwrap();
@@ -165,7 +165,7 @@ const FOR_CALLS: [&str; 3] = ["+publish", "+subscribe", "&lock:*"];
 /// Does what needs the right, and returns the error.
 async fn needing(right: &str, server: &Server, manager: &LockManager) -> LockError {
     let lock = || manager.lock("k");
-    let held = async || server.set_for(&redis_key("k"), ANOTHER, FOR_EVER).await;
+    let held = async || server.set_for(&redis_key("k"), ANOTHER, FOREVER).await;
     match right {
         "+set" | "+wait" | "~lock:*" | "+get" | "+del" | "+pexpire" | "+eval" | "+evalsha" => {
             lock().acquire().await.unwrap_err()
@@ -243,16 +243,16 @@ async fn each_missing_rule_is_named() {
 
 #[tokio::test]
 async fn a_forbidden_renewal_is_logged() {
-    events::listen();
+    events::capture_logs();
     let server = Server::options().user(&documented_acl()).start().await;
     let manager = connect(&url(&server)).await;
     server
         .query::<()>(&set_rule("locks", "-pexpire"))
         .await
         .unwrap();
-    let call = Call::holding(&manager, "rights:renewed", SHORT).await;
+    let call = Call::holding(&manager, "rights:renewed", SHORT_TTL).await;
     assert_eq!(call.ended().await.unwrap_err().lost(), LostReason::Expired);
-    let warnings = events::seen_with(Level::WARN, &server.address());
+    let warnings = events::logs_containing(Level::WARN, &server.address());
     assert!(
         warnings.iter().any(|text| text.contains("`+pexpire`")),
         "{warnings:?}"
@@ -262,18 +262,18 @@ async fn a_forbidden_renewal_is_logged() {
 /// Nobody is called for its turn then, and yet the turn is found.
 #[tokio::test]
 async fn waiters_poll_without_pub_sub() {
-    events::listen();
+    events::capture_logs();
     for right in FOR_CALLS {
         let server = Server::options().user(&without(right)).start().await;
         let (holder, waiter) = (connect(&url(&server)).await, connect(&url(&server)).await);
         let guard = holder.lock("k").acquire().await.unwrap();
-        let waiting = tokio::spawn(waiter.lock("k").wait(FOR_EVER).acquire());
+        let waiting = tokio::spawn(waiter.lock("k").wait(FOREVER).acquire());
         let command = right.trim_start_matches('+');
         let told = async || {
             let named = |text: &String| {
                 text.contains(&format!("'{command}'")) || text.contains(&format!("`{right}`"))
             };
-            events::seen_with(Level::WARN, &server.address())
+            events::logs_containing(Level::WARN, &server.address())
                 .iter()
                 .any(named)
         };
@@ -324,7 +324,7 @@ async fn a_missing_key_pattern_is_named() {
     other
         .lock("k")
         .retry(1)
-        .backoff(brisk())
+        .backoff(fast_backoff())
         .acquire()
         .await
         .unwrap()

@@ -34,7 +34,7 @@ async fn a_call_returns_before_the_answer_to_its_release() {
     {
         let server = Server::start().await;
         let manager = builder(server.url())
-            .command_timeout(FOR_EVER)
+            .command_timeout(FOREVER)
             .release(default)
             .build()
             .await
@@ -68,7 +68,7 @@ async fn the_next_call_gets_the_lock() {
             .await
             .unwrap_or_else(|error| panic!("call {round}: {error:?}"));
     }
-    manager.shutdown(FOR_EVER).await;
+    manager.shutdown(FOREVER).await;
     assert_eq!(server.dbsize().await, 0);
 }
 
@@ -143,7 +143,7 @@ async fn another_holder_is_still_refused() {
     let _held = connect(&server.url())
         .await
         .lock("k")
-        .wait(FOR_EVER)
+        .wait(FOREVER)
         .acquire()
         .await
         .unwrap();
@@ -184,7 +184,7 @@ async fn a_shutdown_waits_for_the_release() {
     warm_up(&manager).await;
     delay_release(&link);
     request(&manager).run(done()).await.unwrap();
-    soon("the shutdown", manager.shutdown(FOR_EVER)).await;
+    soon("the shutdown", manager.shutdown(FOREVER)).await;
     assert!(
         !server.exists(&redis_key("k")).await,
         "the lock was still held after the shutdown"
@@ -212,7 +212,7 @@ async fn an_idle_runtime_leaves_no_lock() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let runtime = call_elsewhere(&manager).await;
-    is_freed(&server, "k").await;
+    until_free(&server, "k").await;
     runtime.shutdown_background();
 }
 
@@ -225,7 +225,7 @@ async fn an_idempotent_call_waits_for_its_save() {
     warm_up(&manager).await;
     delay_release(&link);
     request(&manager)
-        .idempotent(FOR_EVER)
+        .idempotent(FOREVER)
         .run(done())
         .await
         .unwrap();

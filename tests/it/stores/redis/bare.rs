@@ -104,11 +104,11 @@ async fn set_nx_and_distlock_exclude_each_other(
             for request in [
                 locks.lock(key),
                 locks.lock(key).fencing_token(true),
-                locks.lock(key).retry(1).backoff(brisk()),
+                locks.lock(key).retry(1).backoff(fast_backoff()),
                 locks.lock_all([key, "other"]),
             ] {
                 assert_eq!(
-                    is_refused(request.retry(3)).await,
+                    expect_busy(request.retry(3)).await,
                     "another program",
                     "{name}"
                 );
@@ -133,7 +133,7 @@ async fn results_and_doubts_work_beside_set_nx(
     let topology = Topology::start(name).await;
     let locks = topology.connect("").await;
     let once = |key: &str, outcome: Result<u32, LockError>| {
-        let request = locks.lock(key).idempotent(FOR_EVER).at_most_once();
+        let request = locks.lock(key).idempotent(FOREVER).at_most_once();
         request.run(async { outcome })
     };
     for key in KEYS {
@@ -275,8 +275,8 @@ async fn the_first_key_that_escaping_changes_gets_a_warning() {
         Ok(())
     }
 
-    events::listen();
-    let warnings = |function| events::seen_with(Level::WARN, function);
+    events::capture_logs();
+    let warnings = |function| events::logs_containing(Level::WARN, function);
     let server = Server::start().await;
     let bare = connect(&format!("{}?keys=bare", server.url())).await;
     let tagged = connect(&server.url()).await;
@@ -332,7 +332,7 @@ async fn a_wrapper_keeps_the_warning_of_an_escaped_key() {
         }
     }
 
-    events::listen();
+    events::capture_logs();
     let server = Server::start().await;
     let inner = connect(&format!("{}?keys=bare", server.url()))
         .await
@@ -341,7 +341,7 @@ async fn a_wrapper_keeps_the_warning_of_an_escaped_key() {
     let locks = builder.command_timeout(LONG).build().await.unwrap();
 
     locks.scope(behind_a_wrapper("mail:high")).await.unwrap();
-    let warnings = events::seen_with(Level::WARN, "::behind_a_wrapper");
+    let warnings = events::logs_containing(Level::WARN, "::behind_a_wrapper");
     assert_eq!(warnings.len(), 1, "{warnings:?}");
 }
 
@@ -375,7 +375,7 @@ async fn waiters_leave_the_key_free_for_other_programs() {
     let managers = join_all((0..2).map(|_| topology.connect(""))).await;
     let contend = async |locks: &LockManager| {
         loop {
-            let guard = hold(locks.lock("k").wait(FOR_EVER)).await;
+            let guard = hold(locks.lock("k").wait(FOREVER)).await;
             sleep(Duration::from_millis(2)).await;
             release(guard).await;
         }
@@ -402,7 +402,7 @@ async fn a_job_shares_its_lock_and_is_listed() {
     let work = body.clone();
     let run = move |_| work.clone().future(Ok::<_, LockError>(()));
     let job = tokio::spawn(locks.lock("report").schedule(schedule, run));
-    body.runs().await;
+    body.until_running().await;
     assert!(!topology.set_nx("report").await);
     assert_eq!(locks.jobs("").await.unwrap()[0].key, "report");
     job.abort();
@@ -420,7 +420,7 @@ async fn layouts_share_neither_locks_nor_results() {
         hold(tagged.lock("k")).await,
         hold(by_builder.lock("k")).await,
     ];
-    is_refused(by_config.lock("k")).await;
+    expect_busy(by_config.lock("k")).await;
     for (locks, receipt, expected) in [(&tagged, 1, 1), (&by_builder, 2, 2), (&by_config, 3, 2)] {
         assert_eq!(pay(locks.lock("paid"), receipt).await.unwrap(), expected);
     }

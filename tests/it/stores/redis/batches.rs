@@ -99,7 +99,7 @@ async fn a_server_that_is_not_known_to_be_standalone_gets_no_batches() {
 async fn a_member_takes_no_lock_of_another() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
-    server.set_for(&redis_key("held"), ANOTHER, FOR_EVER).await;
+    server.set_for(&redis_key("held"), ANOTHER, FOREVER).await;
     let outcomes = join_all(["first", "a", "held", "b"].map(|key| pay(&manager, key, 7))).await;
     assert!(
         matches!(
@@ -119,7 +119,7 @@ async fn a_member_frees_no_lock_of_another() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let guard = hold(manager.lock_all(["a", "lost", "z"]).ttl(10 * LONG)).await;
-    server.set_for(&redis_key("lost"), ANOTHER, FOR_EVER).await;
+    server.set_for(&redis_key("lost"), ANOTHER, FOREVER).await;
     assert!(guard.release().await.unwrap_err().is_lost());
     assert_eq!(
         (server.keys().await, server.get(&redis_key("lost")).await),
@@ -134,7 +134,7 @@ async fn plain_releases_share_scripts() {
     let manager = connect(&server.url()).await;
     let guards = join_all((0..100).map(|id| hold(manager.lock(id.to_string()).ttl(10 * LONG))));
     let guards = guards.await;
-    server.set_for(&redis_key("40"), ANOTHER, FOR_EVER).await;
+    server.set_for(&redis_key("40"), ANOTHER, FOREVER).await;
     let list = redis_key("50");
     server.query::<()>(cmd("DEL").arg(&list)).await.unwrap();
     server

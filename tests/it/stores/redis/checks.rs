@@ -11,7 +11,7 @@ fn sound() -> Options {
 
 /// What was said about a server when somebody connected.
 fn warnings(server: &Server) -> Vec<String> {
-    events::seen_with(Level::WARN, &server.address())
+    events::logs_containing(Level::WARN, &server.address())
         .into_iter()
         .filter(|text| text.contains("\"check\""))
         .collect()
@@ -31,7 +31,7 @@ pub(crate) fn once(server: &Server, check: ServerCheck, part: &str) {
 
 #[tokio::test]
 async fn a_sound_server_has_no_warning() {
-    events::listen();
+    events::capture_logs();
     let server = sound().start().await;
     connect(&server.url()).await;
     assert_eq!(warnings(&server), Vec::<String>::new());
@@ -39,7 +39,7 @@ async fn a_sound_server_has_no_warning() {
 
 #[tokio::test]
 async fn each_risk_is_logged() {
-    events::listen();
+    events::capture_logs();
     let any = sound()
         .directive("maxmemory-policy", "allkeys-lru")
         .start()
@@ -74,7 +74,7 @@ fn all_at_once() -> Options {
 
 #[tokio::test]
 async fn skipped_checks_log_nothing() {
-    events::listen();
+    events::capture_logs();
     let server = all_at_once().start().await;
     server.readonly().await;
     let builder = || builder(server.url());
@@ -114,7 +114,7 @@ async fn skipped_checks_log_nothing() {
 
 #[tokio::test]
 async fn a_reconnect_logs_only_new_risks() {
-    events::listen();
+    events::capture_logs();
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     for _ in 0..5 {
@@ -147,7 +147,7 @@ async fn a_reconnect_logs_only_new_risks() {
 
 #[tokio::test]
 async fn a_forbidden_info_is_only_a_warning() {
-    events::listen();
+    events::capture_logs();
     let server = all_at_once().user(&acl::without("+info")).start().await;
     let builder = builder(format!("redis://locks:password@{}", server.address()));
     let manager = builder.build().await.unwrap();

@@ -9,14 +9,15 @@ use super::*;
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn hold_all_modes(arguments: &[&str]) {
     let manager = connect(arguments[0]).await;
-    let guards =
-        join_all(Mode::ALL.map(|mode| hold(mode.lock(&manager, &format!("{mode:?}")).ttl(SHORT))))
-            .await;
+    let guards = join_all(
+        Mode::ALL.map(|mode| hold(mode.lock(&manager, &format!("{mode:?}")).ttl(SHORT_TTL))),
+    )
+    .await;
     for _ in std::io::stdin().lines() {
         assert!(
             guards
                 .iter()
-                .all(|guard| guard.lease().is_held() && guard.lease().remaining() <= SHORT)
+                .all(|guard| guard.lease().is_held() && guard.lease().remaining() <= SHORT_TTL)
         );
         emit("time", std::time::UNIX_EPOCH.elapsed().unwrap().as_secs());
     }
@@ -58,7 +59,7 @@ async fn a_renewal_follows_a_server_clock_that_was_set_back() {
     let server = Server::options().clock(&clock).start().await;
     let manager = owned(&server, "one").await;
     for (hours, mode) in (1..).zip([LockMode::Exclusive, LockMode::Read, LockMode::Permits(2)]) {
-        let mut lock = Lock::new("k", "00000000-0000-4000-8000-000000000000", SHORT);
+        let mut lock = Lock::new("k", "00000000-0000-4000-8000-000000000000", SHORT_TTL);
         (lock.mode, lock.timeout) = (mode, LONG);
         assert!(matches!(
             manager.store().acquire(&[lock]).await.unwrap(),
@@ -72,7 +73,7 @@ async fn a_renewal_follows_a_server_clock_that_was_set_back() {
             })
             .await;
         // By the old clock, it would last for an hour.
-        cycle(&manager, "k").await;
+        lock_and_release(&manager, "k").await;
     }
 }
 

@@ -81,7 +81,7 @@ async fn notifications_cross_nodes() {
     for home in 0..3 {
         let key = cluster.key_at(home).await;
         let guard = holder.lock(&key).acquire().await.unwrap();
-        let waiting = tokio::spawn(waiter.lock(&key).wait(FOR_EVER).acquire());
+        let waiting = tokio::spawn(waiter.lock(&key).wait(FOREVER).acquire());
         until_waiters(&cluster.nodes[home], &key, 1).await;
         // What the manager hears, this connection hears, too.
         let (node, channel) = subscription(&cluster, &[]).await;
@@ -109,9 +109,9 @@ async fn the_subscription_leaves_a_node_that_is(
     #[values("dead", "frozen", "without slots")] fault: &str,
 ) {
     let cluster = partial(0).await;
-    let manager = impatient(&cluster.url()).await;
+    let manager = connect_fail_fast(&cluster.url()).await;
     let _guard = hold(manager.lock("k")).await;
-    tokio::spawn(manager.lock("k").wait(FOR_EVER).acquire());
+    tokio::spawn(manager.lock("k").wait(FOREVER).acquire());
     let (node, channel) = subscription(&cluster, &[]).await;
     match fault {
         "dead" => cluster.nodes[node].kill(),
@@ -168,7 +168,7 @@ async fn announced_host_names_are_used() {
     let manager = connect(&format!("redis-cluster://{}", node.address())).await;
     manager
         .lock("k")
-        .wait(FOR_EVER)
+        .wait(FOREVER)
         .acquire()
         .await
         .unwrap()

@@ -10,16 +10,16 @@ async fn each_retry_is_one_request() {
     let monitor = server.monitor().await;
     for retry in [0, 1, 3] {
         let key = format!("k{retry}");
-        server.set_for(&redis_key(&key), ANOTHER, FOR_EVER).await;
+        server.set_for(&redis_key(&key), ANOTHER, FOREVER).await;
         let body = Body::default();
-        let request = manager.lock(&key).retry(retry).backoff(brisk());
+        let request = manager.lock(&key).retry(retry).backoff(fast_backoff());
         let outcome: Result<(), Failure> = request.run(body.clone().future(Ok(()))).await;
         let Err(Failure::Lock(error)) = outcome else {
             panic!("{outcome:?}")
         };
         says_who_holds(&error, &key, retry + 1);
         assert_eq!(body.starts(), 0, "the body ran without its lock");
-        let mut tries = asked(&monitor, &key).await;
+        let mut tries = commands_for(&monitor, &key).await;
         // Ours, which made the key, and the questions of a refused caller, who has it and for how
         // long.
         let asks = |line: &str| {
@@ -53,7 +53,7 @@ fn says_who_holds(error: &LockError, held: &str, tries: u32) {
         (held, "another-host/1", tries)
     );
     assert!(
-        *remaining > FOR_EVER / 2 && *remaining <= FOR_EVER,
+        *remaining > FOREVER / 2 && *remaining <= FOREVER,
         "{remaining:?}"
     );
 
@@ -74,7 +74,7 @@ async fn a_replay_is_one_command_and_the_result_expires() {
     pay(manager.lock("k"), 1).await.unwrap();
     let monitor = server.monitor().await;
     assert_eq!(pay(manager.lock("k"), 2).await.unwrap(), 1);
-    assert_eq!(asked(&monitor, "k").await.len(), 1);
+    assert_eq!(commands_for(&monitor, "k").await.len(), 1);
     assert_eq!(server.keys().await, [result_of("k")]);
     assert!((300_000..=600_000).contains(&server.pttl(&result_of("k")).await));
 }
@@ -112,12 +112,12 @@ async fn a_key_expires_after_its_ttl() {
 async fn a_refused_multi_key_call_writes_nothing() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
-    server.set_for(&redis_key("b"), ANOTHER, FOR_EVER).await;
+    server.set_for(&redis_key("b"), ANOTHER, FOREVER).await;
     let monitor = server.monitor().await;
     let outcome = manager
         .lock_all(["a", "b", "c"])
         .retry(2)
-        .backoff(brisk())
+        .backoff(fast_backoff())
         .acquire()
         .await;
     let Err(LockError::Busy {
@@ -221,7 +221,7 @@ async fn flushed_scripts_are_sent_again() {
         server.flush_scripts().await;
         let guard = mode
             .lock(&manager, "k")
-            .ttl(SHORT)
+            .ttl(SHORT_TTL)
             .wait(LONG)
             .acquire()
             .await

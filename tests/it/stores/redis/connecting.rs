@@ -166,7 +166,7 @@ async fn a_dropped_manager_closes_its_connections() {
     for query in ["", "?protocol=resp2"] {
         let manager = connect(&format!("{}{query}", server.url())).await;
         server.kill_clients("normal").await;
-        cycle(&manager, "k").await;
+        lock_and_release(&manager, "k").await;
     }
     eventually("only our own connection", async || {
         statistic(&server, "connected_clients").await == 1
@@ -180,7 +180,7 @@ async fn a_pasted_url_logs_in() {
         .user("app on >a/b?c#d@e ~* +@all")
         .start()
         .await;
-    cycle(
+    lock_and_release(
         &connect(&format!(
             "\"Valkey://app:a/b?c#d@e@{}?family=0\"\n",
             server.address()

@@ -15,7 +15,7 @@ impl Contenders {
         let (turns, mut tasks) = (Arc::new(AtomicUsize::new(0)), tokio::task::JoinSet::new());
         for waits in [true, false] {
             tasks.spawn(contend(
-                impatient(url).await,
+                connect_fail_fast(url).await,
                 key.to_owned(),
                 waits,
                 turns.clone(),
@@ -40,7 +40,7 @@ impl Contenders {
 
 async fn contend(manager: LockManager, key: String, waits: bool, turns: Arc<AtomicUsize>) {
     loop {
-        let request = manager.lock(&key).ttl(SHORT);
+        let request = manager.lock(&key).ttl(SHORT_TTL);
         let request = if waits {
             request.wait(LONG)
         } else {

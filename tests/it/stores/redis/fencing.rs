@@ -25,7 +25,7 @@ async fn a_corrupt_counter_is_named_and_kept() {
     token_of(manager.lock("k")).await;
     let hour = 60 * 60 * 1_000;
     assert!((hour - 60_000..=hour).contains(&server.pttl(&fence).await));
-    let days_ahead = (hours_ahead() + 2 * 24 * 60 * 60 * 1_000_000).to_string();
+    let days_ahead = (future_token() + 2 * 24 * 60 * 60 * 1_000_000).to_string();
     for garbage in [
         "",
         "abc",
@@ -58,7 +58,7 @@ async fn a_corrupt_counter_is_named_and_kept() {
         Some("1e300"),
         "it was left as it is"
     );
-    is_freed(&server, "k").await;
+    until_free(&server, "k").await;
 }
 
 /// It was written by somebody else, or the server's clock was wrong for a while.
@@ -69,7 +69,7 @@ async fn a_corrupt_counter_affects_no_other_key() {
 
     for wrong in [
         9_007_199_253_999_990,
-        hours_ahead() + 2 * 24 * 60 * 60 * 1_000_000,
+        future_token() + 2 * 24 * 60 * 60 * 1_000_000,
     ] {
         server
             .set(&format!("{}:fence", redis_key("666")), &wrong.to_string())
@@ -87,7 +87,7 @@ async fn a_corrupt_counter_affects_no_other_key() {
             );
             let after = token_of(manager.lock("1")).await;
             assert!(
-                before < after && after < hours_ahead(),
+                before < after && after < future_token(),
                 "{after} after {before}, and elsewhere stands {wrong}"
             );
         }
@@ -122,7 +122,7 @@ async fn a_fenced_write_refuses_older_tokens() {
 async fn a_process_remembers_the_tokens_of_local_hand_overs() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
-    server.set(COUNTER, &hours_ahead().to_string()).await;
+    server.set(COUNTER, &future_token().to_string()).await;
     let next = || token_of(manager.lock("k").wait(LONG));
     let (first, second) = tokio::join!(next(), next());
     server.del(COUNTER).await;
@@ -132,7 +132,7 @@ async fn a_process_remembers_the_tokens_of_local_hand_overs() {
 #[tokio::test]
 async fn a_nested_call_raises_the_lagging_counter() {
     for (ahead, behind) in [("a", "b"), ("b", "a")] {
-        let (server, last) = (Server::start().await, hours_ahead());
+        let (server, last) = (Server::start().await, future_token());
         server
             .set(&format!("{}:fence", redis_key(ahead)), &last.to_string())
             .await;

@@ -33,7 +33,10 @@ async fn is_left_alone(server: &Server, what: &str, make: &[Cmd]) {
             let request = match way {
                 0 => mode.lock(&manager, "k"),
                 // Lasting, so it ends the call however much patience is left.
-                1 => mode.lock(&manager, "k").retry(u32::MAX).backoff(brisk()),
+                1 => mode
+                    .lock(&manager, "k")
+                    .retry(u32::MAX)
+                    .backoff(fast_backoff()),
                 _ => mode.lock(&manager, "k").wait(LONG),
             };
             let outcome = soon("the call", request.acquire()).await;
@@ -175,7 +178,7 @@ async fn hand_written_locks_exclude_all_modes() {
         };
         assert_eq!(holder, "another-host/1", "{mode:?}");
         assert!(
-            *remaining > Duration::from_secs(500) && *remaining <= FOR_EVER,
+            *remaining > Duration::from_secs(500) && *remaining <= FOREVER,
             "{mode:?}: {remaining:?}"
         );
         assert_eq!(
@@ -313,7 +316,7 @@ async fn long_values_are_not_transferred() {
         let before = sent().await;
         for mode in [Plain, Permits(1)] {
             for request in [
-                mode.lock(&manager, "k").retry(1).backoff(brisk()),
+                mode.lock(&manager, "k").retry(1).backoff(fast_backoff()),
                 mode.lock(&manager, "k").wait(Duration::from_millis(10)),
                 mode.of(manager.lock_all(["k", "another"])),
             ] {
@@ -350,7 +353,7 @@ async fn an_endless_share_causes_no_busy_polling() {
             .acquire()
             .await;
         assert!(outcome.unwrap_err().is_transient());
-        let asked = asked(&monitor, "k").await;
+        let asked = commands_for(&monitor, "k").await;
         assert!(
             asked.len() < 20,
             "asked {} times in two seconds",
@@ -372,7 +375,7 @@ async fn a_release_keeps_a_foreign_value() {
         "0f8fad5b-d9cb-469f-a165-70867728950e/other/31/+",
     ] {
         let guard = manager.lock("k").acquire().await.unwrap();
-        server.set_for(&redis_key("k"), theirs, FOR_EVER).await;
+        server.set_for(&redis_key("k"), theirs, FOREVER).await;
         let error = guard.release().await.unwrap_err();
         assert!(
             matches!(

@@ -17,7 +17,7 @@ async fn locks_are_renewed_and_handed_over(
         .build()
         .await
         .unwrap();
-    let guard = hold(mode.of(holder.lock_all(["k", "l"])).ttl(SHORT)).await;
+    let guard = hold(mode.of(holder.lock_all(["k", "l"])).ttl(SHORT_TTL)).await;
     let next = if mode == Plain { Read } else { Plain };
     let waiter = tokio::spawn(
         next.lock(&connect(&server.url()).await, "k")
@@ -29,7 +29,7 @@ async fn locks_are_renewed_and_handed_over(
     until_renewed(server, "k").await;
     guard.release().await.unwrap();
     waiter.await.unwrap().unwrap().release().await.unwrap();
-    nothing_is_left(server).await;
+    until_empty(server).await;
 }
 
 /// Out of memory, a share is granted as a whole or not at all, and those there are are freed.
@@ -75,7 +75,7 @@ async fn a_shared_lock_is_granted_whole_or_not_at_all() {
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn hold_until_input(arguments: &[&str]) {
     let manager = connect(arguments[0]).await;
-    let guard = hold(manager.lock("k").ttl(5 * SHORT)).await;
+    let guard = hold(manager.lock("k").ttl(5 * SHORT_TTL)).await;
     emit("holds", "");
 
     std::io::stdin().lines().next();

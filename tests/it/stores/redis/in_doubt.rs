@@ -25,7 +25,7 @@ async fn a_retry_recognises_its_own_lock() {
         assert!(mode == Plain || shares(&server, &key).await.len() == 1);
         release(guard).await;
     }
-    nothing_is_left(&server).await;
+    until_empty(&server).await;
 }
 
 #[rstest]
@@ -47,7 +47,7 @@ async fn no_lock_is_left(#[case] trip: Trip, #[values(Plain, Read)] mode: Mode) 
         monitor.count(&["{k}", write]).await > 0
     })
     .await;
-    nothing_is_left(&server).await;
+    until_empty(&server).await;
 }
 
 /// What the first request has set is released, and then the second sets it again.
@@ -60,7 +60,7 @@ async fn two_requests_in_doubt_are_both_undone() {
     link.arm("{k}", 0, Trip::ResetThenLate(TIMEOUT));
     drop(call.await.unwrap());
     link.tripped(2).await;
-    nothing_is_left(&server).await;
+    until_empty(&server).await;
 }
 
 /// The waiter's release overtakes its heartbeat, and finds a position in the queue or a lock that
@@ -82,7 +82,7 @@ async fn a_late_heartbeat_is_undone(#[values(false, true)] is_handed_over: bool)
     waiter.abort();
     drop(waiter.await);
     link.delivered().await;
-    nothing_is_left(&server).await;
+    until_empty(&server).await;
 }
 
 #[tokio::test]

@@ -22,7 +22,7 @@ pub(super) fn result_of(key: &str) -> String {
 }
 
 /// A fencing token of a server whose clock is some hours ahead.
-pub(crate) fn hours_ahead() -> u64 {
+pub(crate) fn future_token() -> u64 {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap();
@@ -30,14 +30,14 @@ pub(crate) fn hours_ahead() -> u64 {
 }
 
 /// Returns the commands that clients have sent for a lock, without those inside scripts.
-pub(crate) async fn asked(monitor: &Monitor<'_>, key: &str) -> Vec<String> {
+pub(crate) async fn commands_for(monitor: &Monitor<'_>, key: &str) -> Vec<String> {
     let mut lines = monitor.lines_with(&[&redis_key(key)]).await;
     lines.retain(|line| !line.contains(" lua]"));
     lines
 }
 
 /// Waits until the lock's Redis key is gone.
-pub(crate) async fn is_freed(server: &Server, key: &str) {
+pub(crate) async fn until_free(server: &Server, key: &str) {
     let name = redis_key(key);
     eventually(&format!("`{name}` to be freed"), || async {
         !server.exists(&name).await
@@ -68,7 +68,7 @@ pub(super) async fn until_waiters(server: &Server, key: &str, count: u64) {
 }
 
 /// Waits until only fencing counters are left.
-pub(super) async fn nothing_is_left(server: &Server) {
+pub(super) async fn until_empty(server: &Server) {
     eventually("an empty server", async || {
         server
             .keys()

@@ -27,11 +27,11 @@ async fn results(manager: &LockManager, suffix: &str) -> Vec<String> {
 }
 
 async fn save(manager: &LockManager, key: &str) {
-    let mut lock = distlock::store::Lock::new(key, "", FOR_EVER);
+    let mut lock = distlock::store::Lock::new(key, "", FOREVER);
     lock.timeout = LONG;
     manager
         .store()
-        .replace_result(lock, None, "1", FOR_EVER)
+        .replace_result(lock, None, "1", FOREVER)
         .await
         .unwrap();
 }

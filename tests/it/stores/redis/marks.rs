@@ -12,8 +12,8 @@ fn once(request: LockRequest) -> AtMostOnceRequest<'static, u32, LockError> {
 /// Starts a call, and returns when its body runs.
 async fn charge(request: LockRequest) -> (Body, JoinHandle<Result<u32, LockError>>) {
     let body = Body::default();
-    let call = tokio::spawn(once(request.ttl(SHORT)).run(body.clone().future(Ok(7))));
-    body.runs().await;
+    let call = tokio::spawn(once(request.ttl(SHORT_TTL)).run(body.clone().future(Ok(7))));
+    body.until_running().await;
     (body, call)
 }
 
@@ -39,7 +39,7 @@ async fn a_full_server_stops_no_running_call() {
     leave_in_doubt(locks.lock("doubt")).await;
     let (body, call) = charge(locks.lock("k")).await;
     server.config("maxmemory", "1").await;
-    sleep(SHORT).await; // The call has to outlast its first lease.
+    sleep(SHORT_TTL).await; // The call has to outlast its first lease.
     rewrite_mark(&locks).await;
     body.finish();
     assert_eq!(call.await.unwrap().unwrap(), 7);
@@ -63,10 +63,10 @@ async fn a_missing_replica_stops_no_running_call() {
         .unwrap();
     let body = Body::default();
     let failing = body.clone().future(Err(LockError::NotInstalled));
-    let call = tokio::spawn(once(locks.lock("k").ttl(SHORT)).run(failing));
-    body.runs().await;
+    let call = tokio::spawn(once(locks.lock("k").ttl(SHORT_TTL)).run(failing));
+    body.until_running().await;
     servers[1].kill();
-    sleep(SHORT).await; // The call has to outlast its first lease.
+    sleep(SHORT_TTL).await; // The call has to outlast its first lease.
     body.finish();
     assert!(matches!(call.await.unwrap(), Err(LockError::NotInstalled)));
     let reader = connect(&servers[0].url()).await;
@@ -86,7 +86,11 @@ async fn a_lock_that_no_replica_confirms_leaves_no_doubt() {
     let builder = builder(servers[0].url()).replica_acks(1);
     let locks = builder.build().await.unwrap();
     servers[1].kill();
-    let request = locks.lock("k").ttl(SHORT).idempotent(LONG).at_most_once();
+    let request = locks
+        .lock("k")
+        .ttl(SHORT_TTL)
+        .idempotent(LONG)
+        .at_most_once();
     let refused = request.run(async { Ok(7) }).await;
     assert!(
         matches!(refused, Err(LockError::Store { .. })),
@@ -109,7 +113,7 @@ async fn a_dead_node_with_the_mark_stops_no_running_call() {
         }
         let (body, call) = charge(locks.lock(&key)).await;
         cluster.nodes[home].kill();
-        sleep(SHORT).await; // The call has to outlast its first lease.
+        sleep(SHORT_TTL).await; // The call has to outlast its first lease.
         body.finish();
         assert_eq!(call.await.unwrap().unwrap(), 7);
         return;
@@ -214,7 +218,11 @@ async fn no_mark_is_created_while_its_key_is_held() {
         "a mark is no lock"
     );
     let call = |key| {
-        let request = locks.lock(key).ttl(SHORT).idempotent(LONG).at_most_once();
+        let request = locks
+            .lock(key)
+            .ttl(SHORT_TTL)
+            .idempotent(LONG)
+            .at_most_once();
         request.run(async { Ok::<_, LockError>(1) })
     };
     // One call alone, and then a batch.

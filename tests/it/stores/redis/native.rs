@@ -112,7 +112,7 @@ async fn without_lua() -> Server {
 
 #[tokio::test]
 async fn missing_lua_is_logged() {
-    events::listen();
+    events::capture_logs();
     let server = without_lua().await;
     connect(&server.url()).await;
     checks::once(
@@ -127,10 +127,16 @@ async fn plain_locks_work_without_lua() {
     let server = without_lua().await;
     take_and_free(&server, &server.url()).await;
     let locks = connect(&server.url()).await;
-    let call = Call::holding(&locks, "k", SHORT).await;
+    let call = Call::holding(&locks, "k", SHORT_TTL).await;
     until_renewed(&server, "k").await;
     // The second try has to know what the first one has left.
-    let retries = tokio::spawn(locks.lock("k").retry(1_000).backoff(brisk()).acquire());
+    let retries = tokio::spawn(
+        locks
+            .lock("k")
+            .retry(1_000)
+            .backoff(fast_backoff())
+            .acquire(),
+    );
     call.finished().await.unwrap();
     let guard = soon("the call with retry", retries).await.unwrap().unwrap();
     let error = locks.lock("k").wait(LONG).acquire().await.unwrap_err();
@@ -174,7 +180,7 @@ async fn a_reset_release_is_retried_without_lua() {
 async fn a_renewal_without_lua_spares_the_successor() {
     let server = without_lua().await;
     let locks = connect(&server.url()).await;
-    let guard = hold(locks.lock("k").ttl(SHORT)).await;
+    let guard = hold(locks.lock("k").ttl(SHORT_TTL)).await;
     server.set(&redis_key("k"), "successor").await;
 
     soon("the loss", guard.lease().lost()).await;

@@ -13,13 +13,7 @@ async fn dead_waiters_are_skipped_and_expire() {
     let manager = connect(&server.url()).await;
     let guard = hold(manager.lock("k")).await;
     for _ in 0..5 {
-        tokio::spawn(
-            connect(&link.url())
-                .await
-                .lock("k")
-                .wait(FOR_EVER)
-                .acquire(),
-        );
+        tokio::spawn(connect(&link.url()).await.lock("k").wait(FOREVER).acquire());
     }
     until_waiters(&server, "k", 5).await;
     link.blackhole();
@@ -27,7 +21,7 @@ async fn dead_waiters_are_skipped_and_expire() {
     until_waiters(&server, "k", 6).await;
     drop(guard);
     living.await.unwrap();
-    nothing_is_left(&server).await;
+    until_empty(&server).await;
 }
 
 #[tokio::test]
@@ -35,7 +29,7 @@ async fn readers_overtake_a_dead_writer() {
     let (server, link, dead) = proxied().await;
     let manager = connect(&server.url()).await;
     let _reader = hold(Read.lock(&manager, "k")).await;
-    tokio::spawn(dead.lock("k").wait(FOR_EVER).acquire());
+    tokio::spawn(dead.lock("k").wait(FOREVER).acquire());
     until_waiters(&server, "k", 1).await;
     link.blackhole();
     drop(Read.lock(&manager, "k").wait(LONG).acquire().await.unwrap());
@@ -114,7 +108,7 @@ async fn waiters_survive(#[values("closed connections", "a restart without data"
     }
     drop(guard);
     assert!(join_all(waiters).await.iter().all(Result::is_ok));
-    nothing_is_left(&server).await;
+    until_empty(&server).await;
 }
 
 #[tokio::test]

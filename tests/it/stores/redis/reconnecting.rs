@@ -56,7 +56,7 @@ async fn a_stuck_handshake_costs_no_lease() {
         .build()
         .await
         .unwrap();
-    let _guard = hold(manager.lock("k").ttl(2 * SHORT)).await;
+    let _guard = hold(manager.lock("k").ttl(2 * SHORT_TTL)).await;
     link.arm("hello", 0, Trip::Silence);
     link.reset();
     link.tripped(1).await;
@@ -100,12 +100,12 @@ async fn a_release_does_not_wait_for_the_connect_timeout() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
     let manager = builder(link.url())
-        .connect_timeout(FOR_EVER)
+        .connect_timeout(FOREVER)
         .command_timeout(TIMEOUT)
         .build()
         .await
         .unwrap();
-    let call = Call::holding_to_return(&manager, "k", FOR_EVER, Ok(7)).await;
+    let call = Call::holding_with_outcome(&manager, "k", FOREVER, Ok(7)).await;
     link.blackhole();
     link.reset();
     assert_eq!(call.finished().await.unwrap(), 7);
@@ -182,16 +182,16 @@ async fn a_lease_follows_a_dns_failover() {
     let (old, new) = (Server::start().await, Server::start().await);
     let name = Proxy::start(&old).await;
     let manager = connect(&name.url()).await;
-    let call = Call::holding(&manager, "k", SHORT).await;
+    let call = Call::holding(&manager, "k", SHORT_TTL).await;
     let value = old.get(&redis_key("k")).await.unwrap();
-    new.set_for(&redis_key("k"), &value, SHORT).await;
+    new.set_for(&redis_key("k"), &value, SHORT_TTL).await;
     name.lead_to(&new);
     old.readonly().await;
     until_renewed(&new, "k").await;
     let guard = manager
         .lock("another")
         .retry(100)
-        .backoff(brisk())
+        .backoff(fast_backoff())
         .acquire()
         .await
         .unwrap();

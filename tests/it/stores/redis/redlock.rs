@@ -49,7 +49,7 @@ impl Five {
 }
 
 async fn over(links: &[Proxy]) -> LockManager {
-    patient()
+    base_builder()
         .redlock(links.iter().map(Proxy::url))
         .build()
         .await
@@ -88,23 +88,23 @@ async fn a_failed_minority_costs_only_its_votes(
 ) {
     let five = Five::start().await;
     let builder = || {
-        patient()
+        base_builder()
             .redlock(five.links.iter().map(Proxy::url))
-            .connect_timeout(FOR_EVER)
-            .command_timeout(FOR_EVER)
+            .connect_timeout(FOREVER)
+            .command_timeout(FOREVER)
     };
-    let manager = builder().ttl(10 * FOR_EVER).build().await.unwrap();
-    let guard = hold(manager.lock("held").ttl(SHORT)).await;
+    let manager = builder().ttl(10 * FOREVER).build().await.unwrap();
+    let guard = hold(manager.lock("held").ttl(SHORT_TTL)).await;
     until_on_all(&five.servers, "held").await;
     five.fail(fault, 2);
-    soon("a call", cycle(&manager, "k")).await;
+    soon("a call", lock_and_release(&manager, "k")).await;
     soon("a new lock manager", builder().build()).await.unwrap();
     // Only renewals by the majority keep the lock for so long.
-    sleep(SHORT).await;
+    sleep(SHORT_TTL).await;
     five.recover(fault, 2).await;
     until_on_all(&five.servers, "held").await;
     release(guard).await;
-    join_all(five.servers.iter().map(nothing_is_left)).await;
+    join_all(five.servers.iter().map(until_empty)).await;
 }
 
 #[rstest]
@@ -119,9 +119,9 @@ async fn a_failed_majority_grants_and_keeps_nothing(
         .map(Proxy::address)
         .collect::<Vec<_>>()
         .join(",");
-    let manager = impatient(&format!("redlock://{hosts}/0")).await;
+    let manager = connect_fail_fast(&format!("redlock://{hosts}/0")).await;
     let (held, ending) = (
-        Call::holding(&manager, "held", SHORT).await,
+        Call::holding(&manager, "held", SHORT_TTL).await,
         hold(manager.lock("ending")).await,
     );
     five.fail(fault, 3);
@@ -133,8 +133,8 @@ async fn a_failed_majority_grants_and_keeps_nothing(
     assert!(ending.release().await.unwrap_err().is_transient());
     assert_eq!(held.ended().await.unwrap_err().lost(), LostReason::Expired);
     five.recover(fault, 3).await;
-    cycle(&manager, "k").await;
-    join_all(five.servers.iter().map(nothing_is_left)).await;
+    lock_and_release(&manager, "k").await;
+    join_all(five.servers.iter().map(until_empty)).await;
 }
 
 #[tokio::test]
@@ -152,16 +152,16 @@ async fn a_lost_answer_fails_only_one_attempt() {
 
 #[tokio::test]
 async fn four_servers_need_three_votes_and_warn() {
-    events::listen();
+    events::capture_logs();
     let five = Five::start().await;
     let manager = over(&five.links[..4]).await;
     assert!(
-        events::seen_with(Level::WARN, "4")
+        events::logs_containing(Level::WARN, "4")
             .concat()
             .contains(r#""servers": "4""#)
     );
     five.fail(Fault::Dead, 1);
-    cycle(&manager, "k").await;
+    lock_and_release(&manager, "k").await;
     five.fail(Fault::Dead, 2);
     let error = manager.lock("k").acquire().await.unwrap_err();
     assert!(
@@ -173,10 +173,10 @@ async fn four_servers_need_three_votes_and_warn() {
 #[tokio::test]
 async fn a_lost_lock_is_released_on_the_minority() {
     let five = Five::start().await;
-    let guard = hold(over(&five.links).await.lock("k").ttl(SHORT)).await;
+    let guard = hold(over(&five.links).await.lock("k").ttl(SHORT_TTL)).await;
     until_on_all(&five.servers, "k").await;
     for server in &five.servers[..3] {
-        server.set_for(&redis_key("k"), ANOTHER, FOR_EVER).await;
+        server.set_for(&redis_key("k"), ANOTHER, FOREVER).await;
     }
     assert_eq!(
         soon("the loss", guard.lease().lost()).await,
@@ -192,7 +192,7 @@ async fn a_lost_lock_is_released_on_the_minority() {
 #[tokio::test]
 async fn too_few_or_duplicate_servers_are_refused() {
     let refused = async |urls: &[&str]| {
-        let error = patient()
+        let error = base_builder()
             .redlock(urls.iter().copied())
             .build()
             .await

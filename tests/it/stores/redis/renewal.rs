@@ -9,7 +9,7 @@ async fn take(manager: &LockManager, prefix: &str, ttl: Duration) -> Vec<LockGua
 
 async fn assert_renewed(guards: &[LockGuard]) {
     // Only renewals keep the leases for so long.
-    sleep(SHORT).await;
+    sleep(SHORT_TTL).await;
     assert!(guards.iter().all(|guard| guard.lease().is_held()));
 }
 
@@ -20,7 +20,7 @@ async fn assert_renewed(guards: &[LockGuard]) {
 #[tokio::test]
 async fn a_failed_renewal_is_retried(#[case] trip: Trip) {
     let (server, link, manager) = proxied().await;
-    let _guard = hold(manager.lock("k").ttl(2 * SHORT)).await;
+    let _guard = hold(manager.lock("k").ttl(2 * SHORT_TTL)).await;
     link.arm("{k}", 0, trip);
     link.tripped(1).await;
     until_renewed(&server, "k").await;
@@ -31,8 +31,8 @@ async fn a_batch_is_one_script_with_a_ttl_and_an_answer_per_lock() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let (mut guards, longer) = tokio::join!(
-        take(&manager, "k", SHORT),
-        take(&manager, "l", SHORT + SHORT / 100)
+        take(&manager, "k", SHORT_TTL),
+        take(&manager, "l", SHORT_TTL + SHORT_TTL / 100)
     );
     let monitor = server.monitor().await;
     server.del(&redis_key("k0")).await;
@@ -64,7 +64,7 @@ async fn a_batch_is_one_script_with_a_ttl_and_an_answer_per_lock() {
 #[tokio::test]
 async fn a_blocking_closure_keeps_its_lock_renewed() {
     let (server, (_end, ended)) = (Server::start().await, std::sync::mpsc::channel::<()>());
-    let guard = hold(connect(&server.url()).await.lock("k").ttl(SHORT)).await;
+    let guard = hold(connect(&server.url()).await.lock("k").ttl(SHORT_TTL)).await;
     drop(guard.lease().spawn_blocking(move || ended.recv()));
     guard.release().await.unwrap();
     until_renewed(&server, "k").await;
@@ -75,8 +75,10 @@ async fn a_blocking_closure_keeps_its_lock_renewed() {
 async fn a_forbidden_key_does_not_fail_its_batch() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
-    let (_forbidden, guards) =
-        tokio::join!(take(&manager, "other", SHORT), take(&manager, "k", SHORT));
+    let (_forbidden, guards) = tokio::join!(
+        take(&manager, "other", SHORT_TTL),
+        take(&manager, "k", SHORT_TTL)
+    );
     server
         .query::<()>(cmd("ACL").arg(&["SETUSER", "default", "resetkeys", "~lock:{k*"]))
         .await
@@ -87,7 +89,7 @@ async fn a_forbidden_key_does_not_fail_its_batch() {
 #[tokio::test]
 async fn a_forbidden_command_is_no_loss() {
     let server = Server::start().await;
-    let guards = take(&connect(&server.url()).await, "k", SHORT).await;
+    let guards = take(&connect(&server.url()).await, "k", SHORT_TTL).await;
     server
         .query::<()>(cmd("ACL").arg(&["SETUSER", "default", "-get"]))
         .await
@@ -110,7 +112,7 @@ async fn a_forbidden_command_is_no_loss() {
 #[tokio::test]
 async fn crossslot_splits_the_batch() {
     let cluster = Cluster::start(1, 0).await;
-    let guards = take(&connect(&cluster.nodes[0].url()).await, "k", SHORT).await;
+    let guards = take(&connect(&cluster.nodes[0].url()).await, "k", SHORT_TTL).await;
     assert_renewed(&guards).await;
 }
 
@@ -119,7 +121,7 @@ async fn a_restart_without_data_loses_all_locks() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let guards = join_all(
-        Mode::ALL.map(|mode| hold(mode.lock(&manager, &format!("{mode:?}")).ttl(2 * SHORT))),
+        Mode::ALL.map(|mode| hold(mode.lock(&manager, &format!("{mode:?}")).ttl(2 * SHORT_TTL))),
     )
     .await;
     server.restart().await;

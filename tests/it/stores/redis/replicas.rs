@@ -52,7 +52,7 @@ async fn stuck(
 #[tokio::test]
 async fn locks_and_results_are_on_the_replica() {
     let (primary, replica) = with_a_replica().await;
-    cycle(&connect(&primary.url()).await, "k").await;
+    lock_and_release(&connect(&primary.url()).await, "k").await;
     assert_eq!(waits(&primary).await, 0, "nobody asked for it");
     let manager = acks(&primary.url(), 1).build().await.unwrap();
     for (count, mode) in (1..).zip(Mode::ALL) {
@@ -105,7 +105,7 @@ async fn an_unconfirmed_lock_is_released(
         passes_and_says(&request.acquire().await.unwrap_err(), &[]);
     }
     reader.release().await.unwrap();
-    nothing_is_left(&primary).await;
+    until_empty(&primary).await;
 }
 
 #[tokio::test]
@@ -116,7 +116,7 @@ async fn a_pending_wait_blocks_no_other_request() {
         .build()
         .await
         .unwrap();
-    let call = Call::holding(&manager, "renewed", SHORT).await;
+    let call = Call::holding(&manager, "renewed", SHORT_TTL).await;
     let released = manager.lock("released").acquire().await.unwrap();
     replica.freeze();
     let waiting = stuck(&primary, &manager, "k").await;
@@ -143,7 +143,7 @@ async fn a_cancelled_call_leaves_no_lock() {
     let call = stuck(&primary, &manager, "k").await;
     assert!(primary.exists(&redis_key("k")).await);
     call.abort();
-    is_freed(&primary, "k").await;
+    until_free(&primary, "k").await;
 }
 
 #[tokio::test]
@@ -169,7 +169,7 @@ async fn a_lost_confirmation_is_retried() {
             .release()
             .await
             .unwrap();
-        is_freed(&primary, "k").await;
+        until_free(&primary, "k").await;
     }
 }
 
@@ -197,7 +197,7 @@ async fn a_handed_over_lock_is_confirmed() {
     let guard = soon("the waiter", waiting).await.unwrap().unwrap();
     assert!(replica.exists(&redis_key("k")).await);
     drop(guard);
-    is_freed(&primary, "k").await;
+    until_free(&primary, "k").await;
 }
 
 /// Each would take a round trip to the replica, one after another.
@@ -235,7 +235,7 @@ async fn concurrent_locks_share_a_confirmation() {
     }
     let rounds = waits(&primary).await - before;
     assert!(rounds < 50, "{rounds} rounds for 100 locks");
-    is_freed(&primary, "50").await;
+    until_free(&primary, "50").await;
 }
 
 #[tokio::test]
@@ -249,7 +249,7 @@ async fn an_unconfirmed_result_keeps_its_lock_and_is_not_replayed() {
             .unwrap()
     };
     let (locks, other) = (manager().await, manager().await);
-    let paid = locks.lock("k").wait(LONG).idempotent(FOR_EVER).run(async {
+    let paid = locks.lock("k").wait(LONG).idempotent(FOREVER).run(async {
         replica.freeze();
         Ok::<_, LockError>(7)
     });
@@ -262,7 +262,7 @@ async fn an_unconfirmed_result_keeps_its_lock_and_is_not_replayed() {
     assert!(primary.exists(&redis_key("k")).await);
     replica.thaw();
     assert_eq!(pay(other.lock("k").wait(LONG), 8).await.unwrap(), 7);
-    is_freed(&primary, "k").await;
+    until_free(&primary, "k").await;
 }
 
 /// The second replica confirms what the new primary answers.
@@ -323,7 +323,7 @@ async fn a_mark_and_the_result_of_several_keys_are_confirmed() {
 
     let request = locks
         .lock_all(["a", "b"])
-        .idempotent(FOR_EVER)
+        .idempotent(FOREVER)
         .at_most_once();
     let count = async { Ok::<_, LockError>(waits(&primary).await) };
     let before_the_function = request.run(count).await.unwrap();

@@ -28,7 +28,7 @@ async fn a_call_on_an_ended_runtime_blocks_nobody() {
         assert!(!matches!(request.acquire().now_or_never(), Some(Ok(_))));
     })
     .await;
-    cycle(&manager, "k").await;
+    lock_and_release(&manager, "k").await;
 }
 
 /// Two lock managers share a store, and one ends while its watchdog is connecting.
@@ -36,7 +36,7 @@ async fn a_call_on_an_ended_runtime_blocks_nobody() {
 async fn the_end_of_another_watchdog_fails_no_call() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
-    cycle(&manager, "k").await;
+    lock_and_release(&manager, "k").await;
 
     // Nobody drives this runtime, so its attempt to connect lasts until the runtime ends.
     let store = manager.store();
@@ -59,7 +59,7 @@ async fn a_call_dropped_on_an_idle_runtime_is_released() {
     let (server, link, manager) = proxied().await;
     let (idle, _link) = on_thread(move || {
         let idle = Builder::new_current_thread().enable_all().build().unwrap();
-        link.arm("{k}", 0, Trip::LateReply(FOR_EVER));
+        link.arm("{k}", 0, Trip::LateReply(FOREVER));
         idle.block_on(
             futures_util::future::select(
                 Box::pin(hold(manager.lock("k"))),
@@ -70,7 +70,7 @@ async fn a_call_dropped_on_an_idle_runtime_is_released() {
         (idle, link)
     })
     .await;
-    is_freed(&server, "k").await;
+    until_free(&server, "k").await;
     idle.shutdown_background();
 }
 

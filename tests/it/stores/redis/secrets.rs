@@ -76,13 +76,17 @@ async fn stranger() -> String {
 /// Everything that is told is listened to, so this also shows that the ear can hear.
 #[tokio::test]
 async fn a_leak_would_be_noticed() {
-    events::listen();
+    events::capture_logs();
     tracing::info!(target: "secrets::selftest", "this is {SECRET}");
-    assert!(events::leaks().iter().any(|leak| leak.contains("this is")));
+    assert!(
+        events::leaked_secrets()
+            .iter()
+            .any(|leak| leak.contains("this is"))
+    );
 }
 
 fn nothing_was_told() {
-    let leaks = events::leaks();
+    let leaks = events::leaked_secrets();
     let leaks: Vec<_> = leaks
         .iter()
         .filter(|leak| !leak.contains("this is"))
@@ -92,7 +96,7 @@ fn nothing_was_told() {
 
 #[tokio::test]
 async fn in_connection_errors() {
-    events::listen();
+    events::capture_logs();
     let server = server().await;
     let (at, closed) = (server.address(), free_port());
     let frozen = Server::start().await;
@@ -157,7 +161,7 @@ async fn in_connection_errors() {
 /// Such a server quotes what it was sent: `HELLO 3 AUTH <user> <password>`.
 #[tokio::test]
 async fn in_an_echoed_hello() {
-    events::listen();
+    events::capture_logs();
     let old = Server::options().user(&format!("holder on >{PASSWORD} ~* &* +@all"));
     let old = old.directive("rename-command", "HELLO ").start().await;
     let at = old.address();
@@ -179,7 +183,7 @@ async fn in_an_echoed_hello() {
 
 #[tokio::test]
 async fn in_invalid_urls() {
-    events::listen();
+    events::capture_logs();
     for password in [
         PASSWORD, ENCODED, "s3cr3t", "s3cr3t@", "@s3cr3t", "s3cr3t%", "[s3cr3t]",
     ] {
@@ -214,7 +218,7 @@ async fn in_invalid_urls() {
 
 #[tokio::test]
 async fn in_later_errors() {
-    events::listen();
+    events::capture_logs();
     let server = server().await;
     let manager = connect(&format!("redis://holder:{ENCODED}@{}", server.address())).await;
     let guard = manager.lock("k").acquire().await.unwrap();
@@ -229,7 +233,7 @@ async fn in_later_errors() {
         .await
         .unwrap();
     errors.push(manager.lock("list").retry(1).acquire().await.unwrap_err());
-    let call = Call::holding(&manager, "lost", SHORT).await;
+    let call = Call::holding(&manager, "lost", SHORT_TTL).await;
     server
         .query::<()>(cmd("ACL").arg("SETUSER").arg("holder").arg("-evalsha"))
         .await
@@ -286,7 +290,7 @@ async fn in_later_errors() {
 
 #[tokio::test]
 async fn behind_sentinels() {
-    events::listen();
+    events::capture_logs();
     // In a configuration of Redis a number sign would begin a comment.
     let passwords = Passwords {
         servers: Some("server-s3cr3t"),
@@ -339,7 +343,7 @@ async fn with_redlock() {
     let urls = hosts
         .iter()
         .map(|host| format!("redis://locker:geheim@{host}"));
-    let redlock = patient().redlock(urls);
+    let redlock = base_builder().redlock(urls);
     let mut texts = vec![format!("{redlock:?}")];
     let manager = redlock.build().await.unwrap();
     texts.push(format!("{manager:?} {:?}", manager.store()));

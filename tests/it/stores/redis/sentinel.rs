@@ -7,7 +7,7 @@ use harness::sentinel::{Sentinel, behind};
 use super::*;
 
 async fn locks_on(server: &Server, url: &str) {
-    let guard = hold(impatient(url).await.lock("k")).await;
+    let guard = hold(connect_fail_fast(url).await.lock("k")).await;
     assert!(
         server.exists(&redis_key("k")).await,
         "the lock is on another server"
@@ -73,12 +73,12 @@ async fn dead_and_frozen_sentinels_are_skipped() {
 async fn a_known_primary_works_without_sentinels() {
     let guarded = Guarded::start(0).await;
     let manager = connect(&guarded.url()).await;
-    let guard = manager.lock("k").ttl(SHORT).acquire().await.unwrap();
+    let guard = manager.lock("k").ttl(SHORT_TTL).acquire().await.unwrap();
     for sentinel in &guarded.sentinels {
         sentinel.kill();
     }
     // Longer than the lease and than all that the manager waits for.
-    sleep(SHORT).await;
+    sleep(SHORT_TTL).await;
     guard.lease().ensure_held().unwrap();
     manager
         .lock("l")
@@ -129,7 +129,7 @@ async fn a_stale_sentinel_is_ignored() {
     let guarded = with_stubborn_primary().await;
     let old = behind(guarded.primary(), 0).await;
     let url = format!("redis-sentinel://{old},{}#{SERVICE}", guarded.hosts());
-    let manager = impatient(&url).await;
+    let manager = connect_fail_fast(&url).await;
     let successor = guarded.fall(Fall::Frozen).await;
     guarded.names(successor).await;
     until_moved(&manager, successor).await;

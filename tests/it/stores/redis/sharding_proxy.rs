@@ -58,7 +58,7 @@ async fn each_of_several_keys_is_held(#[values("resp2", "resp3")] protocol: &str
 
     let guard = hold(locks.lock_all(&keys).fencing_token(true)).await;
     for key in &keys {
-        is_refused(other.lock(key)).await;
+        expect_busy(other.lock(key)).await;
     }
     release(guard).await;
     release(hold(other.lock_all(&keys).mode(Read)).await).await;
@@ -71,7 +71,7 @@ async fn each_lock_is_renewed(#[values("resp2", "resp3")] protocol: &str) {
     let proxy = Sharded::start(protocol).await;
     let locks = connect(&proxy.url).await;
     let keys = orders(8);
-    let ttl = 3 * SHORT;
+    let ttl = 3 * SHORT_TTL;
     let guards = join_all(keys.iter().map(|key| hold(locks.lock(key).ttl(ttl)))).await;
 
     join_all(keys.iter().map(|key| until_renewed(proxy.home(key), key))).await;
@@ -85,10 +85,10 @@ async fn many_waiters_get_their_heartbeats(#[values("resp2", "resp3")] protocol:
     let proxy = Sharded::start(protocol).await;
     let (locks, other) = (connect(&proxy.url).await, connect(&proxy.url).await);
     let keys = orders(40);
-    let guards = join_all(keys.iter().map(|key| hold(locks.lock(key).ttl(FOR_EVER)))).await;
+    let guards = join_all(keys.iter().map(|key| hold(locks.lock(key).ttl(FOREVER)))).await;
 
     let monitors = join_all(proxy.shards.iter().map(Server::monitor)).await;
-    let waits = keys.iter().map(|key| other.lock(key).wait(FOR_EVER));
+    let waits = keys.iter().map(|key| other.lock(key).wait(FOREVER));
     let waiters: Vec<_> = waits.map(|wait| tokio::spawn(wait.acquire())).collect();
     for monitor in &monitors {
         eventually("a round of heartbeats", async || {
@@ -119,7 +119,7 @@ async fn each_order_is_charged_once(#[values("resp2", "resp3")] protocol: &str) 
 }
 
 async fn charge(locks: &LockManager, key: &str, receipt: u32) -> u32 {
-    let request = locks.lock(key).idempotent(FOR_EVER).at_most_once();
+    let request = locks.lock(key).idempotent(FOREVER).at_most_once();
     let charged = request.run(async { Ok::<_, LockError>(receipt) });
     charged.await.unwrap()
 }
@@ -140,7 +140,7 @@ async fn charge_through_a_wrapper(url: &str) -> LockManager {
     let locks = connect(url).await;
     let inner = locks.store();
     let wrapped = LockManager::builder().store(Wrapper { inner });
-    let wrapped = wrapped.ttl(FOR_EVER).command_timeout(LONG);
+    let wrapped = wrapped.ttl(FOREVER).command_timeout(LONG);
     charge(&wrapped.build().await.unwrap(), "k", 1).await;
     locks
 }

@@ -8,9 +8,9 @@ async fn the_key_lives_as_long_as_its_longest_lease() {
     let manager = connect(&server.url()).await;
     let reader = |ttl| hold(Read.lock(&manager, "k").ttl(ttl));
     let (_before, longest, _after) = (
-        reader(FOR_EVER).await,
-        reader(2 * FOR_EVER).await,
-        reader(FOR_EVER).await,
+        reader(FOREVER).await,
+        reader(2 * FOREVER).await,
+        reader(FOREVER).await,
     );
     assert!((601_000..1_201_000).contains(&server.pttl(&redis_key("k")).await));
     longest.release().await.unwrap();
@@ -25,7 +25,7 @@ async fn a_renewal_revives_no_expired_holder(#[values(Read, Permits(2))] mode: M
     let manager = owned(&server, "ours").await;
     let (kept, expired) = (
         hold(mode.lock(&manager, "k")).await,
-        hold(mode.lock(&manager, "k").ttl(SHORT)).await,
+        hold(mode.lock(&manager, "k").ttl(SHORT_TTL)).await,
     );
     let members = shares(&server, "k").await;
     server
@@ -42,7 +42,7 @@ async fn a_renewal_revives_no_expired_holder(#[values(Read, Permits(2))] mode: M
         LostReason::Gone
     );
     assert_eq!(shares(&server, "k").await, members[1..]);
-    assert_eq!(is_refused(manager.lock("k")).await, "ours");
+    assert_eq!(expect_busy(manager.lock("k")).await, "ours");
     kept.release().await.unwrap();
     assert_eq!(server.dbsize().await, 0);
 }
@@ -67,9 +67,9 @@ async fn expired_permits_are_removed() {
         .arg(living);
     server.query::<()>(&make).await.unwrap();
 
-    assert_eq!(is_refused(Plain.lock(&manager, "k")).await, "living");
+    assert_eq!(expect_busy(Plain.lock(&manager, "k")).await, "living");
     let guard = Permits(2).lock(&manager, "k").acquire().await.unwrap();
-    is_refused(Permits(2).lock(&manager, "k")).await;
+    expect_busy(Permits(2).lock(&manager, "k")).await;
     let left: u64 = server
         .query(cmd("ZCARD").arg(redis_key("k")))
         .await
@@ -90,7 +90,7 @@ async fn a_refusal_names_a_smaller_limit() {
             "one"
         };
         assert_eq!(
-            is_refused(mode.lock(&other, "k")).await,
+            expect_busy(mode.lock(&other, "k")).await,
             expected,
             "{mode:?}"
         );
@@ -114,11 +114,11 @@ async fn owners_may_contain_separators() {
         let (manager, other) = (owned(&server, owner).await, owned(&server, "other").await);
         for mode in [Read, Permits(2)] {
             let first = mode.lock(&manager, "k").acquire().await.unwrap();
-            assert_eq!(is_refused(Plain.lock(&other, "k")).await, owner);
+            assert_eq!(expect_busy(Plain.lock(&other, "k")).await, owner);
             let second = mode.lock(&manager, "k").acquire().await.unwrap();
             assert_eq!(shares(&server, "k").await.len(), 2);
             assert_eq!(
-                is_refused(other.lock("k")).await,
+                expect_busy(other.lock("k")).await,
                 format!("{owner} and 1 other")
             );
             first.release().await.unwrap();
@@ -137,7 +137,7 @@ async fn reservations_cover_all_keys_and_expire_soon() {
     let request = manager
         .lock_all(["a", "b", "c"])
         .retry(1)
-        .backoff(Backoff::new(FOR_EVER, FOR_EVER).unwrap());
+        .backoff(Backoff::new(FOREVER, FOREVER).unwrap());
     tokio::spawn(request.acquire());
     for name in ["a", "b", "c"].map(reservation_of) {
         eventually("the reservation", async || {

@@ -8,7 +8,7 @@ const OURS: &str = "00000000-0000-4000-8000-000000000001";
 const THEIRS: &str = "00000000-0000-4000-8000-000000000002";
 
 fn lock<'a>(key: &'a str, token: &'a str) -> Lock<'a> {
-    Lock::new(key, token, FOR_EVER)
+    Lock::new(key, token, FOREVER)
 }
 
 /// Our lock on `k`, for a request that is meant to time out.
@@ -155,7 +155,7 @@ async fn a_release_does_not_wait_for_a_silent_connection() {
     link.arm("{k}", 0, Trip::Silence);
     assert!(store.acquire(&[hasty()]).await.unwrap_err().is_unanswered());
     let mut patient = lock("k", OURS);
-    patient.timeout = FOR_EVER;
+    patient.timeout = FOREVER;
     granted(&store, patient).await;
     let answers = tokio::time::timeout(4 * TIMEOUT, released(&store, &[patient])).await;
     assert_eq!(
@@ -226,7 +226,7 @@ async fn a_waiter_reports_requests_refusals_and_failures() {
 async fn an_unanswered_redlock_vote_does_not_block_the_next_attempt() {
     let servers = join_all((0..3).map(|_| Server::start())).await;
     let links = join_all(servers.iter().map(Proxy::start)).await;
-    let manager = patient()
+    let manager = base_builder()
         .redlock(links.iter().map(Proxy::url))
         .build()
         .await
@@ -234,7 +234,7 @@ async fn an_unanswered_redlock_vote_does_not_block_the_next_attempt() {
     let store = manager.store();
     let locks = [lock("k", OURS)];
     warm_up(&manager).await;
-    join_all(servers.iter().map(nothing_is_left)).await;
+    join_all(servers.iter().map(until_empty)).await;
     links[0].refuse().await;
     // The server sets the value. Its answer and its connection are lost, and so is the rollback.
     links[1].hold(Way::Replies);
@@ -250,5 +250,5 @@ async fn an_unanswered_redlock_vote_does_not_block_the_next_attempt() {
     assert_eq!(renewed(&store, &locks).await, [Renewed::Extended]);
     links[0].accept().await;
     assert!(released(&store, &locks).await[0].held);
-    join_all(servers.iter().map(nothing_is_left)).await;
+    join_all(servers.iter().map(until_empty)).await;
 }

@@ -90,7 +90,7 @@ async fn a_redis_client_brings_its_own_authority() {
         root_cert: Some(secure.authority.clone()),
     };
     let client = Client::build_with_tls(secure.url.as_str(), certificates).unwrap();
-    let manager = patient().redis_client(client).build().await.unwrap();
+    let manager = base_builder().redis_client(client).build().await.unwrap();
     let guard = manager.lock("k").acquire().await.unwrap();
     assert_eq!(secure.server.keys().await, ["lock:{k}"]);
     guard.release().await.unwrap();
@@ -188,15 +188,9 @@ async fn all_connections_use_tls() {
     let secure = secure().await;
     let manager = || secure.builder().replica_acks(0).build();
     let (holder, waiter) = (manager().await.unwrap(), manager().await.unwrap());
-    let call = Call::holding(&holder, "k", SHORT).await;
+    let call = Call::holding(&holder, "k", SHORT_TTL).await;
     until_renewed(&secure.server, "k").await;
-    let waiting = tokio::spawn(
-        waiter
-            .lock("k")
-            .wait(FOR_EVER)
-            .fencing_token(true)
-            .acquire(),
-    );
+    let waiting = tokio::spawn(waiter.lock("k").wait(FOREVER).fencing_token(true).acquire());
     eventually("the subscription", async || {
         channels(&secure.server).await.len() == 1
     })
@@ -287,7 +281,7 @@ async fn cluster() {
         .await
         .unwrap();
     let held = manager.lock("k").acquire().await.unwrap();
-    let waiting = tokio::spawn(manager.lock("k").wait(FOR_EVER).acquire());
+    let waiting = tokio::spawn(manager.lock("k").wait(FOREVER).acquire());
     held.release().await.unwrap();
     waiting.await.unwrap().unwrap().release().await.unwrap();
     let error = builder().build().await.unwrap_err();
@@ -309,7 +303,7 @@ async fn redlock() {
         .chain(&others)
         .flat_map(|secure| secure.authority.clone())
         .collect();
-    let manager = patient()
+    let manager = base_builder()
         .redlock(urls)
         .root_certificates(all)
         .build()

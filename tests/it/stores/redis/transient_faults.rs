@@ -5,11 +5,11 @@ use super::*;
 #[rstest]
 #[tokio::test]
 async fn calls_and_leases_outlast(#[values("BUSY", "LOADING", "MISCONF", "READONLY")] code: &str) {
-    events::listen();
+    events::capture_logs();
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
-    let ending = Call::holding_to_return(&manager, "ending", FOR_EVER, Ok(7)).await;
-    let held = Call::holding(&manager, code, 2 * SHORT).await;
+    let ending = Call::holding_with_outcome(&manager, "ending", FOREVER, Ok(7)).await;
+    let held = Call::holding(&manager, code, 2 * SHORT_TTL).await;
     match code {
         "BUSY" => server.busy().await,
         "LOADING" => server.loading().await,
@@ -25,12 +25,12 @@ async fn calls_and_leases_outlast(#[values("BUSY", "LOADING", "MISCONF", "READON
     assert_eq!(ending.finished().await.unwrap(), 7);
     let retrying = tokio::spawn(manager.lock("k").retry(u32::MAX).acquire());
     let is_down = || {
-        events::seen_with(Level::WARN, &server.address())
+        events::logs_containing(Level::WARN, &server.address())
             .concat()
             .contains("the store is down")
     };
     eventually("the outage, and a failed renewal", async || {
-        is_down() && !events::told(code, "unknown").is_empty()
+        is_down() && !events::events_for(code, "unknown").is_empty()
     })
     .await;
     match code {
@@ -42,5 +42,5 @@ async fn calls_and_leases_outlast(#[values("BUSY", "LOADING", "MISCONF", "READON
     until_renewed(&server, code).await;
     held.finished().await.unwrap();
     drop(soon("the retry", retrying).await.unwrap().unwrap());
-    is_freed(&server, "ending").await;
+    until_free(&server, "ending").await;
 }

@@ -23,12 +23,12 @@ async fn flagged_locks_are_renewed_and_handed_over(
     let (holder, waiter) = (owned(&server, "holder").await, connect(&server.url()).await);
     // A release skips a waiter that a slow machine has kept silent.
     eventually("a hand-over", async || {
-        let guard = hold(holder.lock_all(keys.to_vec()).ttl(SHORT)).await;
+        let guard = hold(holder.lock_all(keys.to_vec()).ttl(SHORT_TTL)).await;
         assert!(value(&server, "k").await.ends_with('/'));
         let waiting = tokio::spawn(waiter.lock("k").wait(LONG).acquire());
         until_flagged(&server, "k").await;
         assert_eq!(
-            is_refused(waiter.lock("k")).await,
+            expect_busy(waiter.lock("k")).await,
             "holder",
             "the name omits the flag"
         );

@@ -63,7 +63,7 @@ async fn a_new_process_revokes_the_empty_leases_of_others() {
     }
     eventually("the revocations", async || {
         let _starting = connect(etcd.url()).await;
-        sleep(SHORT / 4).await; // The process gets this time for its pass.
+        sleep(SHORT_TTL / 4).await; // The process gets this time for its pass.
         long_leases(&etcd).await.len() == 1
     })
     .await;

@@ -21,7 +21,7 @@ async fn a_clock_that_is_behind_does_not_shorten_a_result() {
     });
     let locks = connect(format!("kubernetes://shop?server=http://{address}")).await;
 
-    let (store, mut lock) = (locks.store(), Lock::new("order", "token", SHORT));
+    let (store, mut lock) = (locks.store(), Lock::new("order", "token", SHORT_TTL));
     lock.timeout = LONG;
     let day = Duration::from_secs(24 * 60 * 60);
     store

@@ -50,15 +50,15 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
 
     let call = async |kind: &str, number: u64| {
         // The ttl outlasts the test, so there are no renewals.
-        let lock = |name: &str| locks.lock(format!("{name}-{number}")).ttl(FOR_EVER);
+        let lock = |name: &str| locks.lock(format!("{name}-{number}")).ttl(FOREVER);
         let work = async { Ok::<_, LockError>(1) };
         match kind {
             "plain" => lock(kind).run(work).await,
             "fenced" => lock(kind).fencing_token(true).run(work).await,
-            "saved" | "replayed" => lock("result").idempotent(FOR_EVER).run(work).await,
+            "saved" | "replayed" => lock("result").idempotent(FOREVER).run(work).await,
             _ => {
                 lock(kind)
-                    .idempotent(FOR_EVER)
+                    .idempotent(FOREVER)
                     .at_most_once()
                     .run(work)
                     .await
@@ -136,7 +136,7 @@ async fn requests_of_unanswered_calls(
     let mut holders = Vec::new();
     if case == Impatience::IsDroppedAtAHeldKey {
         for key in &keys {
-            holders.push(hold(direct.lock(key).ttl(FOR_EVER)).await);
+            holders.push(hold(direct.lock(key).ttl(FOREVER)).await);
         }
     }
 
@@ -183,12 +183,12 @@ pub(super) async fn a_standby_sends_few_requests(cluster: &Kubernetes) {
             requests(cluster, namespace, "dispatched").await > 0
         })
         .await;
-        let guard = hold(leader.lock("job").ttl(FOR_EVER)).await;
+        let guard = hold(leader.lock("job").ttl(FOREVER)).await;
         let (begin, before) = (
             Instant::now(),
             requests(cluster, namespace, "dispatched").await,
         );
-        let waiter = tokio::spawn(hold(standby.lock("job").ttl(FOR_EVER).wait(FOR_EVER)));
+        let waiter = tokio::spawn(hold(standby.lock("job").ttl(FOREVER).wait(FOREVER)));
         // The requests of this time are counted.
         tokio::time::sleep(12 * TIMEOUT).await;
         let sent = requests(cluster, namespace, "dispatched").await - before;
@@ -220,7 +220,7 @@ pub(super) async fn a_list_takes_one_request(cluster: &Kubernetes) {
         let key = format!("paid-{number}");
         pay(&locks, &key, "receipt".to_owned()).await.unwrap();
         if number % 2 == 0 {
-            guards.push(hold(locks.lock(key).ttl(FOR_EVER)).await);
+            guards.push(hold(locks.lock(key).ttl(FOREVER)).await);
         }
     }
 

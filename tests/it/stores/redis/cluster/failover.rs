@@ -22,9 +22,12 @@ async fn fall(cluster: &Cluster, fall: Fall) -> &Server {
 #[tokio::test]
 async fn a_lease_survives(#[values(Fall::Killed, Fall::Frozen, Fall::Commanded)] how: Fall) {
     let cluster = partial(1).await;
-    let (keys, manager) = (cluster.keys_at(0, 2).await, impatient(&cluster.url()).await);
-    let idle = impatient(&cluster.url()).await;
-    cycle(&idle, &keys[1]).await;
+    let (keys, manager) = (
+        cluster.keys_at(0, 2).await,
+        connect_fail_fast(&cluster.url()).await,
+    );
+    let idle = connect_fail_fast(&cluster.url()).await;
+    lock_and_release(&idle, &keys[1]).await;
     let call = Call::holding(&manager, &keys[0], LEASE).await;
     let mut contenders = Contenders::start(&cluster.url(), &keys[0]).await;
     cluster.replicated(0).await;
@@ -49,7 +52,7 @@ async fn a_lease_survives(#[values(Fall::Killed, Fall::Frozen, Fall::Commanded)]
 async fn the_first_call_after_an_idle_time_finds_the_successor() {
     let cluster = partial(1).await;
     let (key, manager) = (cluster.key_at(0).await, connect(&cluster.url()).await);
-    cycle(&manager, &key).await;
+    lock_and_release(&manager, &key).await;
     cluster.replicated(0).await;
     // Until the lock manager has stopped refreshing its view, and no longer trusts it.
     sleep(Duration::from_secs(16)).await;
@@ -62,8 +65,15 @@ async fn the_first_call_after_an_idle_time_finds_the_successor() {
 #[tokio::test]
 async fn a_frozen_node_costs_only_its_own_locks() {
     let cluster = partial(0).await;
-    let (keys, manager) = (spread(&cluster).await, impatient(&cluster.url()).await);
-    let mut calls = join_all(keys.iter().map(|key| Call::holding(&manager, key, SHORT))).await;
+    let (keys, manager) = (
+        spread(&cluster).await,
+        connect_fail_fast(&cluster.url()).await,
+    );
+    let mut calls = join_all(
+        keys.iter()
+            .map(|key| Call::holding(&manager, key, SHORT_TTL)),
+    )
+    .await;
     cluster.nodes[0].freeze();
     assert_eq!(
         calls.remove(0).ended().await.unwrap_err().lost(),
@@ -73,16 +83,16 @@ async fn a_frozen_node_costs_only_its_own_locks() {
     for call in calls {
         call.finished().await.unwrap();
     }
-    cycle(&impatient(&cluster.url()).await, &keys[1]).await;
+    lock_and_release(&connect_fail_fast(&cluster.url()).await, &keys[1]).await;
     cluster.nodes[0].thaw();
-    cycle(&manager, &keys[0]).await;
+    lock_and_release(&manager, &keys[0]).await;
 }
 
 /// Where a node is missing, and the others are told to do nothing without it.
 #[tokio::test]
 async fn clusterdown_is_transient() {
     let cluster = Cluster::start(3, 0).await;
-    let manager = impatient(&cluster.url()).await;
+    let manager = connect_fail_fast(&cluster.url()).await;
     let key = cluster.key_at(1).await;
     cluster.be_impatient().await;
     cluster.nodes[0].kill();
@@ -93,9 +103,9 @@ async fn clusterdown_is_transient() {
     };
     eventually("the cluster to be told to be down", told).await;
     cluster.nodes[0].restart().await;
-    cycle(&manager, &key).await;
+    lock_and_release(&manager, &key).await;
     let key = cluster.key_at(0).await;
-    cycle(&manager, &key).await;
+    lock_and_release(&manager, &key).await;
 }
 
 /// Two locks are held already and the third comes. The request for all of them meets a node that is
@@ -104,9 +114,9 @@ async fn clusterdown_is_transient() {
 async fn a_multi_key_wait_survives_a_frozen_node() {
     let cluster = Cluster::start(3, 0).await;
     let (holder, caller, rival) = (
-        impatient(&cluster.url()).await,
-        impatient(&cluster.url()).await,
-        impatient(&cluster.url()).await,
+        connect_fail_fast(&cluster.url()).await,
+        connect_fail_fast(&cluster.url()).await,
+        connect_fail_fast(&cluster.url()).await,
     );
     let mut keys = Vec::new();
     // One on each node, in the order in which they are taken.
@@ -147,7 +157,7 @@ async fn a_multi_key_wait_survives_a_frozen_node() {
 #[tokio::test]
 async fn failed_requests_share_one_discovery() {
     let cluster = Cluster::start(3, 0).await;
-    let manager = impatient(&cluster.url()).await;
+    let manager = connect_fail_fast(&cluster.url()).await;
     let guards = join_all((0..200).map(|key| hold(manager.lock(key.to_string())))).await;
     let discoveries = async || cluster.nodes[0].calls().await["cluster|nodes"];
     let (before, begin) = (discoveries().await, Instant::now());

@@ -4,7 +4,8 @@ use super::*;
 
 async fn linked() -> (Cluster, Vec<String>, LockManager) {
     let cluster = Cluster::start_with(3, 0, Server::options().linked()).await;
-    let manager = impatient(&format!("redis-cluster://{}", cluster.nodes[0].announced())).await;
+    let manager =
+        connect_fail_fast(&format!("redis-cluster://{}", cluster.nodes[0].announced())).await;
     let keys = spread(&cluster).await;
     // This loads the scripts.
     release(hold(manager.lock_all(&keys)).await).await;

@@ -57,7 +57,7 @@ struct Halfway {
 impl Halfway {
     async fn new() -> Self {
         let cluster = Cluster::start(3, 0).await;
-        let manager = impatient(&cluster.url()).await;
+        let manager = connect_fail_fast(&cluster.url()).await;
         let key = cluster.key_at(0).await;
         let slot = cluster.slot(&key).await;
         Self {
@@ -126,13 +126,13 @@ async fn a_lock_is_renewed_and_released_on_either_side(
     #[values(false, true)] is_moved: bool,
 ) {
     let halfway = Halfway::new().await;
-    let guard = hold(mode.lock(&halfway.manager, &halfway.key).ttl(SHORT)).await;
+    let guard = hold(mode.lock(&halfway.manager, &halfway.key).ttl(SHORT_TTL)).await;
     halfway.begin().await;
     if is_moved {
         halfway.move_keys().await;
     }
     // Only renewals keep the lock for so long.
-    sleep(SHORT).await;
+    sleep(SHORT_TTL).await;
     assert_eq!(
         (halfway.stands(0).await, halfway.stands_at_the_other().await),
         (!is_moved, is_moved)
@@ -161,14 +161,14 @@ async fn a_free_lock_is_set_on_the_target() {
 #[tokio::test]
 async fn waiters_resume_after_the_migration() {
     let halfway = Halfway::new().await;
-    let call = Call::holding(&halfway.manager, &halfway.key, FOR_EVER).await;
+    let call = Call::holding(&halfway.manager, &halfway.key, FOREVER).await;
     halfway.begin().await;
     let other = connect(&halfway.cluster.url()).await;
     let waiting = tokio::spawn(
         other
             .lock(&halfway.key)
             .fencing_token(true)
-            .wait(FOR_EVER)
+            .wait(FOREVER)
             .acquire(),
     );
     let told = || async {
@@ -209,9 +209,9 @@ async fn a_result_is_saved_after_the_migration() {
     let paid = halfway
         .manager
         .lock(&halfway.key)
-        .ttl(SHORT)
+        .ttl(SHORT_TTL)
         .wait(LONG)
-        .idempotent(FOR_EVER)
+        .idempotent(FOREVER)
         .run(async {
             halfway.begin().await;
             Ok::<_, LockError>(1)
@@ -369,7 +369,7 @@ async fn a_new_node_is_found() {
     let key = cluster.key_at(0).await;
 
     cluster.add().await;
-    let call = Call::holding(&manager, &key, SHORT).await;
+    let call = Call::holding(&manager, &key, SHORT_TTL).await;
     let (slot, added) = (cluster.slot(&key).await, &cluster.nodes[3]);
     cluster.move_slot(slot, &cluster.nodes[0], added).await;
     until_renewed(added, &key).await;

@@ -7,7 +7,7 @@ use super::*;
 /// Each lock manager is new, and has seen no token.
 #[tokio::test]
 async fn tokens_rise_across_majorities() {
-    let (five, mut last) = (Five::start().await, hours_ahead());
+    let (five, mut last) = (Five::start().await, future_token());
     five.servers[2]
         .set("lock:{k}:fence", &last.to_string())
         .await;
@@ -37,13 +37,17 @@ async fn a_server_far_ahead_is_ignored() {
                 .set(&format!("{}:fence", redis_key("k")), "9007199253999990")
                 .await;
         }
-        let connect = || patient().redlock(servers.iter().map(Server::url)).build();
+        let connect = || {
+            base_builder()
+                .redlock(servers.iter().map(Server::url))
+                .build()
+        };
         let (manager, another) = (connect().await.unwrap(), connect().await.unwrap());
         let mut last = 0;
         for manager in [&manager, &another, &manager] {
             let token = token_of(manager.lock("k")).await;
             assert!(
-                token > last && token < hours_ahead(),
+                token > last && token < future_token(),
                 "{days} days ahead: {token} after {last}"
             );
             last = token;
@@ -58,7 +62,7 @@ async fn each_key_may_have_another_majority() {
     let urls = servers.iter().map(Server::url);
     let (manager, other) = (
         over(links).await,
-        patient().redlock(urls).build().await.unwrap(),
+        base_builder().redlock(urls).build().await.unwrap(),
     );
     warm_up(&manager).await;
     let held = other.lock("b").acquire().await.unwrap();

@@ -47,7 +47,7 @@ async fn the_votes_of_a_dropped_call_are_undone() {
 #[tokio::test]
 async fn a_vote_that_arrives_after_the_release_is_undone() {
     let five = Five::start().await;
-    let guard = hold(over(&five.links).await.lock("k").ttl(SHORT)).await;
+    let guard = hold(over(&five.links).await.lock("k").ttl(SHORT_TTL)).await;
     let (server, link) = (&five.servers[4], &five.links[4]);
     until_on_all(&five.servers, "k").await;
     server.del(&redis_key("k")).await;
@@ -145,7 +145,7 @@ async fn a_foreign_value_on_a_minority_is_outvoted() {
     let guard = one.lock("k").acquire().await.unwrap();
     let calls = [
         two.lock("k").wait(LONG),
-        one.lock("k").retry(u32::MAX).backoff(brisk()),
+        one.lock("k").retry(u32::MAX).backoff(fast_backoff()),
     ];
     let calls = calls.map(|request| {
         tokio::spawn(async { request.acquire().await.unwrap().release().await.unwrap() })
@@ -159,7 +159,7 @@ async fn a_foreign_value_on_a_minority_is_outvoted() {
 }
 
 fn told(level: Level, server: &Server) -> usize {
-    let about = events::seen_with(level, &server.address());
+    let about = events::logs_containing(level, &server.address());
     about
         .iter()
         .filter(|event| event.contains("one of the servers"))
@@ -168,7 +168,7 @@ fn told(level: Level, server: &Server) -> usize {
 
 #[tokio::test]
 async fn a_lost_vote_is_logged_once() {
-    events::listen();
+    events::capture_logs();
     let mut servers = Vec::new();
     for number in 0..3 {
         let password = if number == 0 { "another" } else { "geheim" };
@@ -178,13 +178,13 @@ async fn a_lost_vote_is_logged_once() {
     let urls = servers
         .iter()
         .map(|server| format!("redis://locker:geheim@{}", server.address()));
-    let manager = patient()
+    let manager = base_builder()
         .redlock(urls)
         .command_timeout(2 * TIMEOUT)
         .build()
         .await
         .unwrap();
-    let work = async || cycle(&manager, "k").await;
+    let work = async || lock_and_release(&manager, "k").await;
     for _ in 0..30 {
         work().await;
         // Over more than the second for which a failure may pass.
@@ -229,7 +229,7 @@ async fn closed_idle_connections_cost_no_call() {
         .servers
         .iter()
         .map(|server| format!("{}?protocol=resp2", server.url()));
-    let manager = patient().redlock(urls).build().await.unwrap();
+    let manager = base_builder().redlock(urls).build().await.unwrap();
     for round in 0..5 {
         for server in &five.servers[..if round % 2 == 0 { 5 } else { 3 }] {
             server.kill_clients("normal").await;
@@ -262,7 +262,7 @@ async fn only_a_renewed_lock_survives_an_early_expiry() {
         .await;
         hold(one.lock(key).ttl(ttl)).await
     };
-    let _renewed = by_three("renewed", SHORT).await;
+    let _renewed = by_three("renewed", SHORT_TTL).await;
     for server in &five.servers[3..] {
         eventually("a late vote", async || {
             server
@@ -273,9 +273,9 @@ async fn only_a_renewed_lock_survives_an_early_expiry() {
         .await;
     }
     five.servers[0].del(&redis_key("renewed")).await;
-    is_refused(other.lock("renewed")).await;
+    expect_busy(other.lock("renewed")).await;
     join_all(five.links[3..].iter().map(Proxy::refuse)).await;
-    let fresh = by_three("fresh", FOR_EVER).await;
+    let fresh = by_three("fresh", FOREVER).await;
     join_all(five.links[3..].iter().map(Proxy::accept)).await;
     five.servers[0].del(&redis_key("fresh")).await;
     assert!(hold(other.lock("fresh")).await.lease().is_held() && fresh.lease().is_held());

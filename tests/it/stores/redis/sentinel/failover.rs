@@ -11,7 +11,7 @@ async fn leases_results_and_waiters_survive(
     #[values(Fall::Killed, Fall::Frozen, Fall::Commanded)] fall: Fall,
 ) {
     let guarded = Guarded::start(1).await;
-    let manager = impatient(&guarded.url()).await;
+    let manager = connect_fail_fast(&guarded.url()).await;
     let (call, _reader) = (
         Call::holding(&manager, "k", LEASE).await,
         hold(Read.lock(&manager, "r").ttl(LEASE)).await,
@@ -33,9 +33,9 @@ async fn leases_results_and_waiters_survive(
 
 #[tokio::test]
 async fn a_frozen_sentinel_hides_no_failover() {
-    events::listen();
+    events::capture_logs();
     let guarded = Guarded::start(1).await;
-    let manager = impatient(&guarded.url()).await;
+    let manager = connect_fail_fast(&guarded.url()).await;
     guarded.servers[1]
         .config("maxmemory-policy", "allkeys-lru")
         .await;
@@ -43,7 +43,7 @@ async fn a_frozen_sentinel_hides_no_failover() {
     let successor = guarded.fall(Fall::Killed).await;
     until_moved(&manager, successor).await;
     let is_checked = async || {
-        events::seen_with(Level::WARN, &successor.address())
+        events::logs_containing(Level::WARN, &successor.address())
             .concat()
             .contains("allkeys-lru")
     };
@@ -53,7 +53,7 @@ async fn a_frozen_sentinel_hides_no_failover() {
 /// A role: acquires a lock as soon as it reads a line.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn lock_on_input(arguments: &[&str]) {
-    let manager = impatient(arguments[0]).await;
+    let manager = connect_fail_fast(arguments[0]).await;
     emit("ready", "");
     std::io::stdin().lines().next();
     std::mem::forget(hold(manager.lock("k")).await);
