@@ -11,9 +11,9 @@ use std::fmt::Write;
 use std::fs;
 use std::path::Path;
 
-use crate::command::{BUILD_DIR, ROOT, TARGET, command, quietly, succeed};
+use crate::command::{BUILD_DIR, ROOT, TARGET, captured, command, quietly, runs, succeed};
 use crate::files::{self, read, write};
-use crate::needs::{self, tool};
+use crate::needs::{self, MDBOOK, tool};
 use crate::run::Run;
 
 /// mdBook's input and output. `xtask/book/book.toml` names both, too.
@@ -33,19 +33,46 @@ const API_CHAPTER: &str = r#"# API reference
 
 /// Builds the site, and checks its links and anchors.
 pub(crate) fn build(run: &Run) {
-    if !needs::provide(run, &["book"]) {
+    let Some(mdbook) = provide_mdbook(run) else {
+        return;
+    };
+
+    // A reader can do without the link checker. The lints install it in any case.
+    let checks_links = runs("micromamba", "--version") || !needs::is_missing("links");
+    if checks_links && !needs::provide(run, &["links"]) {
         return;
     }
 
     run.step("book", "cargo xtask book", || {
         stage()?;
-        succeed(command(&tool("mdbook")).args(["build", "xtask/book"]))?;
+        succeed(command(&mdbook).args(["build", "xtask/book"]))?;
         add_api_reference()?;
-        check_links()?;
+
+        if checks_links {
+            check_links()?;
+        } else {
+            println!("The links weren't checked; to get the link checker, install micromamba");
+        }
 
         println!("The book is in {SITE}/index.html");
         Ok(())
     });
+}
+
+/// Returns the mdBook on the path if its version fits, and otherwise one from conda-forge.
+fn provide_mdbook(run: &Run) -> Option<String> {
+    let wanted = format!("mdbook v{MDBOOK}.");
+    let version = captured(&mut command("mdbook --version"));
+    if version.is_ok_and(|(_, version)| version.starts_with(&wanted)) {
+        return Some("mdbook".to_owned());
+    }
+
+    if needs::is_missing("book") {
+        println!(
+            "mdBook {MDBOOK} isn't on the path; `cargo install mdbook@^{MDBOOK}` puts it there"
+        );
+    }
+    needs::provide(run, &["book"]).then(|| tool("mdbook"))
 }
 
 /// Writes mdBook's input: `docs/`, the attributes' pages, and the other files that `docs/` links to.
@@ -82,18 +109,9 @@ fn stage() -> Result<(), String> {
 }
 
 fn add_api_reference() -> Result<(), String> {
-    // The whole workspace, and the dev-dependencies of an example, turn on the features that Clippy
-    // has checked the dependencies with. With `-p distlock`, Cargo would check dozens of them again.
-    // A wrapper of rustdoc then skips all other packages.
-    let targets = "--workspace --all-features --lib --example quickstart";
     let builds = std::env::var_os(BUILD_DIR).unwrap_or_else(|| TARGET.into());
-    let line = format!("cargo doc {targets} --no-deps --target-dir {API_TARGET}");
-    let rustdoc = Path::new(ROOT).join("xtask/book/rustdoc");
-    succeed(
-        command(&line)
-            .env(BUILD_DIR, builds)
-            .env("RUSTDOC", rustdoc),
-    )?;
+    let line = format!("cargo doc -p distlock --all-features --no-deps --target-dir {API_TARGET}");
+    succeed(command(&line).env(BUILD_DIR, builds))?;
 
     let output = format!("{API_TARGET}/doc");
     read(&format!("{output}/distlock/index.html"))

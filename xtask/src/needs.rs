@@ -26,6 +26,9 @@ pub(crate) const MACOS_RUST: &str = "1.94";
 /// The compiler that builds the standard library for the tests under Wine.
 pub(crate) const WINDOWS_RUST: &str = "1.95";
 
+/// The version that the settings and scripts in `xtask/book` are written for.
+pub(crate) const MDBOOK: &str = "0.5";
+
 /// The folder below `target` in which `tests/macro_parity` looks for its tools.
 const UNPACKED: &str = "tools/debian";
 
@@ -182,8 +185,8 @@ const NEEDS: &[Need] = &[
         Debian(|| runs("pkg-config", "--version")),
     ),
     ("mysql-server", &["mysqld"], Conda("9", "mysqld")),
-    ("mdbook", &["book"], Conda("0.5", "mdbook")),
-    ("lychee", &["lints", "book"], Conda("0.23", "lychee")),
+    ("mdbook", &["book"], Conda(MDBOOK, "mdbook")),
+    ("lychee", &["lints", "links"], Conda("0.23", "lychee")),
     ("cargo-deny", &["lints"], Conda("0.19", "cargo-deny")),
     ("actionlint", &["lints"], Conda("1.7", "actionlint")),
     (
