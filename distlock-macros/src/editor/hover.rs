@@ -20,7 +20,7 @@ pub(super) fn describe(name: &str, page: &str) -> Option<String> {
 /// Returns the last cell of the argument's row in the page's table of arguments.
 fn meaning<'a>(name: &str, page: &'a str) -> Option<&'a str> {
     let (_, table) = page.split_once("# Arguments")?;
-    let starts = [format!("| `{name}` |"), format!("| `{name}(..)` |")];
+    let starts = [format!("| [`{name}`]"), format!("| [`{name}(..)`]")];
     let is_own = |row: &&str| starts.iter().any(|start| row.starts_with(start));
 
     let row = table.lines().find(is_own)?;
