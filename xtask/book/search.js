@@ -2,21 +2,37 @@
 //
 // A term is a stemmed word, or a pair of adjacent words. A section scores for each term of the query
 // by BM25: rare terms count more than common ones, and a heading counts more than the text.
+// The sum is then weighted by the section's chapter and subject, and by how fully it matches the query.
 (() => {
     const CHAPTER_WEIGHTS = [
-        ["recipes/", 1.2],
+        ["recipes/", 1.05],
         ["concepts/", 1.1],
-        ["reference/troubleshooting.", 1.2],
+        ["reference/troubleshooting.", 1.15],
         ["reference/formats.", 0.8],
         ["reference/command.", 0.8],
         ["benchmarks.", 0.7],
         ["upgrading.", 0.7],
         ["files/", 0.4],
     ];
-    const HEADING_WEIGHT = 7;
+    const HEADING_WEIGHT = 8;
     const PAIR_WEIGHT = 0.4;
     const SYNONYM_WEIGHT = 0.8;
     const LIBRARY_WEIGHT = 0.15;
+
+    // A section on one of these subjects seldom answers a query that doesn't mention the subject.
+    const SUBJECTS = [
+        { url: /job|schedule|cron/, query: /job|task|schedul|cron|trigger|fire|interval|every|zone|recurr|period/i },
+        { url: /idempoten|once|result|response|http\./, query: /idempoten|once|result|respon|http|replay|pay|charge/i },
+        { url: /test/, query: /test|mock|fake/i },
+        { url: /postgres|mysql/, query: /postgres|pg|sql|maria|table|schema|transaction/i },
+        { url: /etcd|zookeeper|kubernetes/, query: /etcd|zookeeper|curator|kubernetes|k8s/i },
+        { url: /stores\/file/, query: /file|windows/i },
+    ];
+    const OTHER_SUBJECT_WEIGHT = 0.75;
+
+    // The rewards for a heading that says little besides the query, and for having many of the query's words.
+    const HEADING_MATCH_BONUS = 1.2;
+    const WORD_COUNT_EXPONENT = 0.25;
 
     // BM25's parameters: how soon repeats stop counting, and how much a long text is discounted.
     const K1 = 3;
@@ -24,7 +40,10 @@
 
     // Where an identifier is split, and the names that only look like identifiers.
     const WORD_BOUNDARY = /_|(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z]{2})/g;
-    const PRODUCT_NAMES = /ShedLock|RedLock|ZooKeeper|ElastiCache|PostgreSQL|MySQL|SQLite|[A-Z][a-z]+DB/g;
+    const PRODUCT_NAMES = /CronJob|ShedLock|RedLock|ZooKeeper|ElastiCache|PostgreSQL|MySQL|SQLite|[A-Z][a-z]+DB/g;
+
+    // Nearly every code sample has these, so they would make it match "distributed lock", "result" and "error".
+    const BOILERPLATE = /\buse \w+::[^;]*;|Result&lt;|LockError(?=&gt;)|distributed_lock(?=\()|&\w+;/g;
 
     const FILLERS = new Set(VOCABULARY.fillers.split(/\s+/));
     const LIBRARIES = new Set(words(VOCABULARY.libraries));
@@ -42,8 +61,9 @@
         const postings = new Map();
 
         for (const [ref, { title, breadcrumbs, body }] of Object.entries(sections)) {
+            const content = body.replace(BOILERPLATE, " ");
             const bodyWeight = 1 / (1 - B + (B * body.length) / averageLength);
-            for (const [text, weight] of [[title, HEADING_WEIGHT], [breadcrumbs, 1], [body, bodyWeight]]) {
+            for (const [text, weight] of [[title, HEADING_WEIGHT], [breadcrumbs, 1], [content, bodyWeight]]) {
                 for (const term of terms(text)) {
                     postings.set(term, add(postings.get(term) ?? new Map(), ref, weight));
                 }
@@ -53,15 +73,26 @@
     }
 
     function search(index, query) {
+        const queryTerms = distinct(terms(query.replace(/feature request|\[feature\]/i, "")));
+
         const scores = new Map();
-        for (const term of distinct(terms(query.replace(/feature request|\[feature\]/i, "")))) {
+        const wordCounts = new Map();
+        for (const term of queryTerms) {
             for (const [ref, score] of scoreTerm(index, term)) {
-                add(scores, ref, score * termWeight(term) * chapterWeight(ref));
+                add(scores, ref, score * termWeight(term));
+                add(wordCounts, ref, isPair(term) ? 0 : 1);
             }
         }
 
-        const ranked = [...scores].sort(([, a], [, b]) => b - a);
-        return ranked.map(([ref]) => ({ ref, doc: index.sections[ref] }));
+        const askedTerms = new Set(queryTerms.flatMap((term) => [term, ...synonyms(term)]));
+        const hits = [...scores].map(([ref, score]) => {
+            const doc = index.sections[ref];
+            const url = window.search.doc_urls[ref];
+            const coverage = Math.max(1, wordCounts.get(ref)) ** WORD_COUNT_EXPONENT;
+            const weight = chapterWeight(url) * subjectWeight(url, query) * headingMatch(doc.title, askedTerms);
+            return { ref, doc, score: score * coverage * weight };
+        });
+        return hits.sort((a, b) => b.score - a.score);
     }
 
     // A query such as "scheduled task" says one thing twice, which must not outweigh its other words.
@@ -116,9 +147,21 @@
         return isPair(term) ? PAIR_WEIGHT : 1;
     }
 
-    function chapterWeight(ref) {
-        const url = window.search.doc_urls[ref];
+    function chapterWeight(url) {
         return CHAPTER_WEIGHTS.find(([prefix]) => url.startsWith(prefix))?.[1] ?? 1;
+    }
+
+    function subjectWeight(url, query) {
+        const subjects = SUBJECTS.filter((subject) => subject.url.test(url));
+        const isRelevant = subjects.length === 0 || subjects.some((subject) => subject.query.test(query));
+        return isRelevant ? 1 : OTHER_SUBJECT_WEIGHT;
+    }
+
+    // Adding 2 keeps a heading of a single word from getting the whole bonus.
+    function headingMatch(heading, askedTerms) {
+        const headingWords = words(heading);
+        const matches = headingWords.filter((word) => askedTerms.has(word));
+        return 1 + (HEADING_MATCH_BONUS * matches.length) / (headingWords.length + 2);
     }
 
     // An identifier such as `tryLock` or `max_hold` counts both as a whole and by its parts.

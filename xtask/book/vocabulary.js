@@ -3,12 +3,13 @@ const VOCABULARY = {
     // These say nothing about a question's subject.
     fillers: `a about am an and any are as at be because been being but by can could did do does for from had has have how i if
         in into is it its me my of on or our s should so some than that the their then there these they this to us via was we were
-        what when where which while why will with would you your ability able allow bug docs document documentation cause might even get
-        getting happen happens handling help issue just like need please possible problem provide question seems sometimes
-        still support use used using want way correctly properly behavior behaviour case mechanism implement implementation`,
+        what when where which while why will with would you your ability able allow bug docs document documentation cause causes causing might even get
+        getting happen happens handling help issue issues just like need please possible problem provide question seems sometimes
+        still support use used using want way correctly properly behavior behaviour case mechanism implement implementation
+        feat proposal option explain clarify consider make able specify whether expected during until particular certain really actually specific`,
 
     // A question that was written for another library names it, but is seldom about it.
-    libraries: "shedlock redisson redsync rslock distributed distlock spring java net lambda",
+    libraries: "shedlock redisson redsync rslock distributed distlock spring java net lambda quartz hangfire apscheduler gocron agenda celery powertools",
 
     // Each line has terms of the same meaning. A term has one or two words.
     synonyms: [
@@ -19,7 +20,7 @@ const VOCABULARY = {
         "ttl, expiry, expire, lease time, duration, lifetime",
         "hold, held, holder, owner",
         "busy, taken, already locked, contention",
-        "lost, lose, loss",
+        "lost, lose, loss, no longer",
         "stuck, stale, hang, orphaned, abandoned, unreleased, not released, not expire",
         "forever, indefinitely, infinite, unlimited",
         "early, premature",
@@ -30,9 +31,9 @@ const VOCABULARY = {
         "process, instance, replica, node, pod, application, app, machine, worker, client, thread",
         "crash, die, dies, died, dead, kill, terminate",
         "shutdown, shut down, sigterm, exit",
-        "down, outage, unavailable, unreachable, offline",
+        "down, outage, unavailable, unreachable, offline, not available",
         "error, err, exception, throw, thrown, raise, panic",
-        "fail, failure",
+        "fail, failure, unsuccessful",
         "not, doesnt, dont, cant, wont, isnt",
         "record, row, entry",
         "function, method",
@@ -42,15 +43,15 @@ const VOCABULARY = {
         "twice, duplicate, double, again, repeat, multiple times",
         "same time, simultaneously, concurrently, parallel, overlap, race",
         "another, different, other",
-        "job, task, scheduler, cron",
-        "run, execute, fire",
+        "job, task, scheduler, cron, cronjob",
+        "run, execute, fire, trigger",
         "now, immediately, trigger, demand",
         "interval, period, recurring, fixed rate",
-        "dynamically, runtime",
+        "dynamically, runtime, on the fly",
         "missed, misfire, catch up",
-        "stop, cancel, abort, interrupt",
+        "stop, cancel, abort, interrupt, kill, terminate",
         "time zone, timezone, tz, utc",
-        "daylight saving, dst",
+        "daylight saving, dst, summer time, winter time",
         "skew, drift",
         "store, database, db, backend, storage, redis",
         "parameter, argument, field",
@@ -58,7 +59,7 @@ const VOCABULARY = {
         "remaining, time left",
         "one, single",
         "tenant, tenancy, multitenancy",
-        "length, size, too long, too large",
+        "length, size, too long, too large, too much",
         "cpu, processor",
         "host, hostname",
         "postgresql, postgres, pg",
@@ -74,15 +75,24 @@ const VOCABULARY = {
         "settings, configuration, config",
         "delete, remove, clear, cleanup, clean, purge",
         "result, response, return value",
-        "saved, cached",
+        "saved, cached, replayed",
         "fingerprint, payload",
-        "check, know, detect, determine, status",
+        "check, know, detect, determine, status, identify, distinguish",
         "listener, callback, hook, event, notify",
         "log, logger",
         "performance, speed, slow, latency, throughput",
         "maximum, max",
         "minimum, min, least",
         "synchronous, sync",
+        "show, list, view, see, inspect",
+        "restart, reboot, relaunch, redeploy",
+        "late, delayed, lag",
+        "wrong, incorrect",
+        "day, daily, everyday",
+        "lock manager, factory",
+        "timeout, timed out",
+        "connection pool, data source, datasource",
+        "zookeeper, zk",
         "safe, safety, guarantee",
     ],
 };
