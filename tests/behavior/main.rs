@@ -156,6 +156,9 @@ const ENGINE_SAMPLE: &[&str] = &[
 /// The modules with tests that wait for half a minute or more.
 const LONG_WAITS: &[&str] = &["::names::", "::bystanders::", "::outages::", "::aging::"];
 
+/// These tests listen on 127.0.0.2 and replace `getaddrinfo`, so other systems ignore them.
+const NEEDS_LINUX: &str = "names::";
+
 /// Most tests wait, so far more of them fit side by side than there are cores. [`admission`] keeps
 /// the load down.
 const THREADS: usize = 24;
@@ -187,6 +190,9 @@ fn main() -> ExitCode {
             !stores.is_empty(),
             "this build has no store `{family}`; postgres, mysql, etcd, zookeeper and kubernetes need the feature of their name"
         );
+    }
+    if !cfg!(target_os = "linux") {
+        eprintln!("the tests in `{NEEDS_LINUX}` need Linux, so they can't run");
     }
     let trials = schedule(stores);
     // The build comes first, because it may take longer than a test's timeout.
@@ -278,7 +284,7 @@ impl Store {
     fn trials(self) -> Vec<Trial> {
         if self.is_missing {
             eprintln!(
-                "the server of `{}` is missing, so its tests can't run; `cargo xtask needs` installs it",
+                "the server of `{}` is missing or too old, so its tests can't run; see CONTRIBUTING.md",
                 self.name
             );
         }
@@ -307,6 +313,7 @@ impl Store {
         // A build without features needs no server. A feature asks for its servers.
         let is_required = is_set("CI") && (self.name != "redis" || cfg!(feature = "redis"));
         let is_ignored = self.is_missing && !is_required
+            || !cfg!(target_os = "linux") && name_of(test).starts_with(NEEDS_LINUX)
             || !test
                 .needs
                 .iter()
@@ -327,7 +334,7 @@ impl Store {
     async fn run(&self, test: &Test) {
         assert!(
             !self.is_missing,
-            "the server is missing; `cargo xtask needs` installs it"
+            "the server is missing or too old; `cargo xtask needs` installs it"
         );
         admission::admit();
 

@@ -179,13 +179,7 @@ pub(crate) fn check_each<T: Send>(
 fn externs() -> Vec<String> {
     let mut cargo = Command::new(env!("CARGO"));
     cargo
-        .args([
-            "build",
-            "--features=api",
-            "--test",
-            "macro_parity",
-            "--message-format=json",
-        ])
+        .args(["build", "--test", "macro_parity", "--message-format=json"])
         .current_dir(root());
     let output = cargo.output().unwrap();
     assert!(

@@ -75,21 +75,10 @@ pub(crate) fn relative(path: &Path) -> String {
     below_root.unwrap_or(&path).display().to_string()
 }
 
-/// Shows a command's output only if it fails. Otherwise it shows the lines that begin with `NOTE`,
-/// such as repeats and excuses.
+/// Shows a command's output only if it fails.
 pub(crate) fn quietly(command: &mut Command) -> Result<(), String> {
     let (is_success, output) = captured(command)?;
-    if !is_success {
-        return Err(output);
-    }
-    print!(
-        "{}",
-        output
-            .split_inclusive('\n')
-            .filter(|line| line.starts_with("NOTE "))
-            .collect::<String>()
-    );
-    Ok(())
+    if is_success { Ok(()) } else { Err(output) }
 }
 
 /// Runs a command on this terminal.

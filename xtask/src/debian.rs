@@ -13,15 +13,18 @@ pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
     }
     if !runs("apt-get", "--version") {
         return Err(format!(
-            "there is no apt-get here; install {} by hand",
+            "there is no apt-get to install {}",
             packages.join(", ")
         ));
     }
+
+    let failed = |why| format!("running apt-get as root has failed ({why})");
     let before = services();
-    succeed(&mut as_root(&["apt-get", "update"]))?;
+    succeed(&mut as_root(&["apt-get", "update"])).map_err(failed)?;
     let installed = succeed(
         as_root(&["apt-get", "install", "--yes", "--no-install-recommends"]).args(packages),
     );
+
     // A dependency may add a service too, and so may an installation that fails halfway.
     for file in services().difference(&before) {
         let name = &*file.file_name().unwrap_or_default().to_string_lossy();
@@ -38,7 +41,7 @@ pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
             }
         }
     }
-    installed
+    installed.map_err(failed)
 }
 
 /// Unpacks the packages into `folder`, with the dependencies that the machine lacks.

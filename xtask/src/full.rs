@@ -84,7 +84,7 @@ fn whole_suite(run: &Run) {
 fn features(run: &Run) {
     run.command(
         "Clippy with default features",
-        "cargo clippy --features api --all-targets -- --deny warnings",
+        "cargo clippy --all-targets -- --deny warnings",
     );
     for feature in FEATURES {
         let line = format!(

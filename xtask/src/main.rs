@@ -38,7 +38,7 @@ const HELP: &str = "\
 Usage: cargo xtask <command>
 
   check     before a commit: formatting, Clippy, and the quick tests that need no server
-  test      the quick tier: the default features, on memory, files and one Redis
+  test      the quick tier: the default features, on memory, files and, if it is available, one Redis
   test all  lints, older Rust, other systems, the released API, and all tests with all features
   test lints, test promises, test stores
             the three parts of that
@@ -107,6 +107,14 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
         [] | ["help" | "--help" | "-h", ..] | [.., "--help" | "-h"] => println!("{HELP}"),
         ["book"] => book::build(run),
         ["check"] => tiers::check(run),
+        ["test"] => {
+            let left_out = tiers::quick(run);
+            let has_passed = run.finish()?;
+            if let Some(left_out) = left_out {
+                println!("\n{left_out}");
+            }
+            return Ok(has_passed);
+        }
         ["test", tier @ ..] => test(run, tier)?,
         ["full"] => full::PARTS.iter().for_each(|(_, part)| part(run)),
         ["full", names @ ..] => {
@@ -140,7 +148,6 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
 
 fn test(run: &Run, tier: &[&str]) -> Result<(), String> {
     match tier {
-        [] => tiers::quick(run),
         ["all"] => {
             lints::all(run);
             promises::all(run);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use self::Source::{Cargo, Conda, Debian, Unpacked};
-use crate::command::{TARGET, cargo, relative, runs, succeed};
+use crate::command::{TARGET, cargo, output_of, relative, runs, succeed};
 use crate::debian;
 use crate::run::Run;
 
@@ -19,6 +19,9 @@ pub(crate) const STORES: &[&str] = &[
 ];
 
 pub(crate) const OLDEST_RUST: &str = env!("CARGO_PKG_RUST_VERSION");
+
+/// The oldest Redis that the tests work with. The harness has the same limit.
+pub(crate) const MIN_REDIS_VERSION: u32 = 7;
 
 /// conda-forge has no standard library for macOS in the oldest version.
 pub(crate) const MACOS_RUST: &str = "1.94";
@@ -60,16 +63,8 @@ type Need = (&'static str, &'static [&'static str], Source);
 
 const NEEDS: &[Need] = &[
     // On every store, the random faults move clocks, and the locks guard counters in a Redis.
-    (
-        "redis-server",
-        WITH_FILE,
-        Debian(|| runs("redis-server", "--version")),
-    ),
-    (
-        "redis-server",
-        &["quick", "windows"],
-        Debian(|| runs("redis-server", "--version")),
-    ),
+    ("redis-server", WITH_FILE, Debian(has_redis)),
+    ("redis-server", &["quick", "windows"], Debian(has_redis)),
     (
         "libfaketime",
         WITH_FILE,
@@ -237,11 +232,23 @@ pub(crate) fn provide(run: &Run, users: &[&str]) -> bool {
 /// Installs what these stores or commands need. Without `micromamba`, it leaves out the servers
 /// from conda-forge, except with `CI=true`.
 pub(crate) fn install(users: &[&str]) -> Result<(), String> {
-    let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     let mut wanted = missing(users);
+
+    // An installed Redis may be in use, so its upgrade is left to its owner.
+    let is_redis = |need: &&Need| matches!(need, ("redis-server", _, Debian(_)));
+    if wanted.iter().any(is_redis)
+        && let Some(version) = redis_version()
+    {
+        return Err(format!(
+            "redis-server has version {version}, and the tests need {MIN_REDIS_VERSION} or later"
+        ));
+    }
+
     if !runs("micromamba", "--version") {
         wanted.retain(|(_, users, source)| {
-            is_ci || !matches!(source, Conda(..)) || !users.iter().any(|user| STORES.contains(user))
+            is_ci()
+                || !matches!(source, Conda(..))
+                || !users.iter().any(|user| STORES.contains(user))
         });
         if wanted
             .iter()
@@ -257,7 +264,7 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
         return Ok(());
     }
     println!("The tests need these packages:\n{}", list(&wanted));
-    if !is_ci && stdin().is_terminal() {
+    if !is_ci() && stdin().is_terminal() {
         ask()?;
     }
     let of_debian = wanted
@@ -307,11 +314,16 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
     if wanted.is_empty() {
         Ok(())
     } else {
+        let packages: Vec<_> = wanted.iter().map(|(package, ..)| *package).collect();
         Err(format!(
-            "still missing after the installation:\n{}",
-            list(&wanted)
+            "the installation has left {} missing or too old",
+            packages.join(", ")
         ))
     }
+}
+
+pub(crate) fn is_ci() -> bool {
+    std::env::var("CI").is_ok_and(|ci| ci == "true")
 }
 
 pub(crate) fn is_missing(user: &str) -> bool {
@@ -352,10 +364,7 @@ fn ask() -> Result<(), String> {
     eprint!("Install them? [y/N] ");
     match stdin().lines().next() {
         Some(Ok(answer)) if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) => Ok(()),
-        _ => Err(
-            "nothing was installed; `cargo test --features api` needs none of these packages"
-                .to_owned(),
-        ),
+        _ => Err("the installation was declined".to_owned()),
     }
 }
 
@@ -388,6 +397,17 @@ fn cache(version: &str) -> PathBuf {
         .unwrap_or_else(|| TARGET.into())
         .join(".cache/distlock")
         .join(version)
+}
+
+fn has_redis() -> bool {
+    redis_version().is_some_and(|version| version >= MIN_REDIS_VERSION)
+}
+
+/// Reads the major version from a line such as `Redis server v=7.0.15 sha=..`.
+fn redis_version() -> Option<u32> {
+    let line = output_of("redis-server --version").ok()?;
+    let (_, version) = line.split_once(" v=")?;
+    version.split('.').next()?.parse().ok()
 }
 
 fn exists(path: &str) -> bool {

@@ -17,7 +17,7 @@ const REPEAT: &str = "cargo xtask full newest";
 const UPDATE: &str = "cargo update --ignore-rust-version";
 
 /// The quick tier has no metrics, so these tests need a build of their own.
-const CARGO_TEST: &str = "cargo test --features api,metrics --lib --test it";
+const CARGO_TEST: &str = "cargo test --features metrics --lib --test it";
 
 /// Each subject, and the filters that select its tests.
 const SUBJECTS: [(&str, &str); 2] = [("cron", "cron"), ("metrics", "observing:: meters metrics")];

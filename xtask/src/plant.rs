@@ -87,9 +87,8 @@ fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
     let (target, test) = selection
         .rsplit_once(' ')
         .ok_or_else(|| format!("`{selection}` names no test program"))?;
-    let line = format!(
-        "CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=false cargo test --features api {target} -- --exact {test}"
-    );
+    let line =
+        format!("CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=false cargo test {target} -- --exact {test}");
     let (_, output) = captured(&mut copy::command_in(copy, &line))?;
     if output.contains(&format!("test {test} ... {outcome}")) {
         Ok(())

@@ -156,7 +156,7 @@ impl Program {
                 return Err(without_successes(&output));
             }
             for line in output.lines() {
-                if line.starts_with("NOTE ") || line.starts_with("test result: ") {
+                if line.starts_with("NOTE not run") {
                     println!("{line}");
                 }
             }

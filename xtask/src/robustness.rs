@@ -1,6 +1,6 @@
 //! Runs the random faults of `tests/robustness`.
 
-use crate::command::{built, command, quietly};
+use crate::command::{built, command, logged};
 use crate::needs;
 use crate::run::{Run, two_at_a_time};
 
@@ -43,16 +43,20 @@ pub(crate) fn test(run: &Run, topologies: &[&str], options: &str) {
 
 fn test_topology(run: &Run, topology: &str, options: &str) {
     let line = line(&format!("--topology {topology} {options}"));
-    run.detailed_step(&format!("random faults: {topology}"), &line, |step| {
+    let name = format!("random faults: {topology}");
+    run.detailed_step(&name, &line, |step| {
+        let (has_passed, output) = logged(&mut command(&line), &name)?;
+        if has_passed {
+            return Ok(());
+        }
+
         // A seed repeats the faults, but not their timing. So the summary quotes the causes, too.
-        quietly(&mut command(&line)).inspect_err(|output| {
-            let is_cause =
-                |line: &&str| line.contains("NOT PASSED:") || line.contains("IN THE END:");
-            let causes = output.lines().filter(is_cause);
-            step.repeats.push(line.clone());
-            step.repeats
-                .extend(causes.map(|cause| format!("# {}", cause.trim())));
-        })
+        let is_cause = |line: &&str| line.contains("NOT PASSED:") || line.contains("IN THE END:");
+        let causes = output.lines().filter(is_cause);
+        step.repeats.push(line.clone());
+        step.repeats
+            .extend(causes.map(|cause| format!("# {}", cause.trim())));
+        Err(output)
     });
 }
 

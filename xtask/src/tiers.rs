@@ -5,18 +5,18 @@
 
 use crate::command::built;
 use crate::lints;
-use crate::needs::{self, STORES};
+use crate::needs::{self, MIN_REDIS_VERSION, STORES};
 use crate::programs::{self, Program};
 use crate::robustness::{self, FIXED_SEED, REDIS_TOPOLOGIES, TOPOLOGIES};
 use crate::run::{Run, two_at_a_time};
 
 /// CI builds only these two configurations. Any other choice of packages or features costs a
 /// further build.
-pub(crate) const DEFAULT_FEATURES: &str = "cargo test --features api";
+pub(crate) const DEFAULT_FEATURES: &str = "cargo test";
 pub(crate) const ALL_FEATURES: &str = "cargo test --workspace --all-features";
 
 /// The integration tests of the quick tier. It also has the unit tests.
-const QUICK_PROGRAMS: &[&str] = &["behavior", "it", "portable"];
+const QUICK_PROGRAMS: &[&str] = &["behavior", "it", "portable", "recipes"];
 
 /// The longest simulations, which the quick tier leaves to `test all`.
 const LONG_TESTS: &[&str] = &[
@@ -51,11 +51,11 @@ const DEPEND_ON_FEATURES: &[&str] = &[
 ];
 
 const LEFT_OUT: &str = "\
-This was the quick tier. It left out:
+This was the quick tier, and its whole output is in target/logs. It left out:
+  doc tests and the longest simulations                                                 cargo test
   PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, TLS, Sentinel, Cluster and Redlock    cargo xtask test <store>
-  all of those, the command, the example services, clock faults, doc tests,
-  the longest tests, the macros' shapes and messages, lints, older Rust, other systems
-  and released programs                                                                 cargo xtask test all";
+  all of those, the command, the example services, clock faults, the macros' shapes
+  and messages, lints, older Rust, other systems and released programs                  cargo xtask test all";
 
 /// The stores with servers from conda-forge, their tests in `it` that need those, and the servers.
 const OF_CONDA: [[&str; 3]; 2] = [
@@ -80,22 +80,38 @@ pub(crate) fn check(run: &Run) {
     }
 }
 
-/// Runs the default members, without the features that need further servers.
-pub(crate) fn quick(run: &Run) {
-    if !needs::provide(run, &["quick"]) {
-        return;
+/// Runs the default members, without the features that need further servers. Returns a text that
+/// says what it has left out, or `None` if no test could run.
+pub(crate) fn quick(run: &Run) -> Option<String> {
+    // Only CI fails without Redis. Elsewhere, the behaviour suite ignores its tests on Redis.
+    if needs::is_ci() && !needs::provide(run, &["quick"]) {
+        return None;
     }
-    let Some(programs) = programs::build(run, "quick", DEFAULT_FEATURES, "--bins --tests") else {
-        return;
-    };
+    let redis = needs::install(&["quick"]);
+    if let Err(why) = &redis {
+        println!("Going on without Redis, because {why}.");
+    }
 
+    let programs = programs::build(run, "quick", DEFAULT_FEATURES, "--bins --tests")?;
     test_quick(run, programs, |_| true);
-    robustness::test(
-        run,
-        &["single", "bare"],
-        &format!("--no-clock-faults {FIXED_SEED}"),
-    );
-    println!("\n{LEFT_OUT}");
+
+    let mut left_out = vec![LEFT_OUT.to_owned()];
+    if !cfg!(target_os = "linux") {
+        left_out.push(
+            "It also left out the tests that need Linux. tests/README.md lists them.".to_owned(),
+        );
+    }
+
+    let options = format!("--no-clock-faults {FIXED_SEED}");
+    match redis {
+        Ok(()) => robustness::test(run, &["single", "bare"], &options),
+        Err(why) => left_out.push(format!(
+            "It also left out the tests on Redis and the random faults, because {why}.\n\
+             To run them, put redis-server {MIN_REDIS_VERSION} or later on the PATH: `apt-get install redis-server`, \
+             `brew install redis`,\nor without root, the package `redis-server` of conda-forge."
+        )),
+    }
+    Some(left_out.join("\n\n"))
 }
 
 fn test_quick(run: &Run, mut programs: Vec<Program>, is_wanted: fn(&str) -> bool) {
@@ -150,7 +166,7 @@ pub(crate) fn memory(run: &Run) {
 pub(crate) fn store(run: &Run, store: &str) {
     // The names of the store's tests in `it` contain one of `words`. Most tests there can use Redis.
     let (features, words, topologies): (&str, &[&str], &[&str]) = match store {
-        "file" => ("api", &["file::"], &[store]),
+        "file" => (store, &["file::"], &[store]),
         "redis" => ("redis,tls,new-servers", &[""], REDIS_TOPOLOGIES),
         "postgres" => (store, &[store, "http::sqlx::"], &[store]),
         "mysql" => (store, &[store], &[store]),
@@ -166,7 +182,7 @@ pub(crate) fn store(run: &Run, store: &str) {
         return;
     }
 
-    let cargo_test = format!("BEHAVIOR_STORE={store} {DEFAULT_FEATURES},{features}");
+    let cargo_test = format!("BEHAVIOR_STORE={store} {DEFAULT_FEATURES} --features {features}");
     let Some(programs) = programs::build(run, store, &cargo_test, "--bins --tests") else {
         return;
     };

@@ -405,6 +405,7 @@ pub(crate) fn fork_and_install(_arguments: &[&str]) {
     std::process::exit(0);
 }
 
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 #[tokio::test]
 async fn a_forked_child_installs_its_own_manager_once() {
     assert_eq!(

@@ -59,7 +59,7 @@ async fn a_damaged_record_stops_its_key_and_no_other() {
 }
 
 /// A power failure leaves a file that wasn't synced empty, or filled with zeros.
-#[cfg(target_os = "linux")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 #[tokio::test]
 async fn only_a_file_without_a_result_or_a_token_may_be_lost() {
     for (has_result, has_token) in [(false, false), (true, false), (false, true)] {
@@ -183,6 +183,7 @@ async fn no_link_is_followed_and_a_deleted_folder_is_noticed() {
     assert!(error.to_string().contains("was deleted"), "{error}");
 }
 
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 #[tokio::test]
 async fn only_what_has_expired_is_swept() {
     let folder = Folder::new();

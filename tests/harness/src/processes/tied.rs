@@ -1,6 +1,6 @@
 //! Processes that can't outlive the test process.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process, waitid};
@@ -53,7 +53,8 @@ fn with_privileges(arguments: &[&str], program: &Path) -> Command {
     command
 }
 
-pub(crate) fn on_path(name: &str) -> Option<PathBuf> {
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+pub(crate) fn on_path(name: &str) -> Option<std::path::PathBuf> {
     std::env::split_paths(&std::env::var_os("PATH")?)
         .find_map(|folder| folder.join(name).canonicalize().ok())
 }

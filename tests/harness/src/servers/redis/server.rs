@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,9 @@ use crate::waiting::admission::admit;
 use crate::waiting::eventually::{SOON, eventually};
 
 const SOCKET: &str = "redis.sock";
+
+/// The oldest Redis that the tests work with. xtask has the same limit.
+const MIN_VERSION: u32 = 7;
 
 /// A running server; killed on drop, by process id, also when it is frozen.
 pub struct Server {
@@ -160,10 +163,10 @@ impl Options {
         panic!("redis-server ended at once, five times; its log is above");
     }
 
-    /// Whether the server's program is missing.
+    /// Whether the server's program is missing, or too old for the tests.
     pub fn is_missing(&self) -> bool {
         self.program.map_or_else(
-            || tied::on_path("redis-server").is_none(),
+            || installed_version().is_none_or(|version| version < MIN_VERSION),
             |program| !Path::new(program).exists(),
         )
     }
@@ -376,4 +379,12 @@ fn next_port_offset() -> u16 {
     // A child that was forked meanwhile would keep the lock after the file is closed.
     flock(&counter, FlockOperation::Unlock).unwrap();
     offset.try_into().unwrap()
+}
+
+/// Reads the major version from a line such as `Redis server v=7.0.15 sha=..`.
+fn installed_version() -> Option<u32> {
+    let output = Command::new("redis-server").arg("--version").output();
+    let line = String::from_utf8(output.ok()?.stdout).ok()?;
+    let (_, version) = line.split_once(" v=")?;
+    version.split('.').next()?.parse().ok()
 }
