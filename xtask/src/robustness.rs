@@ -47,6 +47,12 @@ fn test_topology(run: &Run, topology: &str, options: &str) {
     run.detailed_step(&name, &line, |step| {
         let (has_passed, output) = logged(&mut command(&line), &name)?;
         if has_passed {
+            // Nobody sees the log files of CI, and many repeats or excuses may hide a fault.
+            if needs::is_ci() {
+                for note in output.lines().filter(|line| line.starts_with("NOTE ")) {
+                    println!("{note}");
+                }
+            }
             return Ok(());
         }
 

@@ -54,6 +54,7 @@ const LEFT_OUT: &str = "\
 This was the quick tier, and its whole output is in target/logs. It left out:
   doc tests and the longest simulations                                                 cargo test
   PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, TLS, Sentinel, Cluster and Redlock    cargo xtask test <store>
+  the tests of the Redis client itself                                                  cargo xtask test redis
   all of those, the command, the example services, clock faults, the macros' shapes
   and messages, lints, older Rust, other systems and released programs                  cargo xtask test all";
 

@@ -203,7 +203,7 @@ impl Replica<'_> {
 
             if signal == Signal::TERM && !self.program.drain {
                 note(
-                    "SIGTERM interrupts the run, so it will be repeated; `--drain` would let it finish",
+                    "SIGTERM interrupts the run, so it may be repeated; `--drain` would let it finish",
                 );
             }
         }

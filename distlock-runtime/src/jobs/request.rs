@@ -26,8 +26,9 @@ impl LockRequest {
     /// an interruption.
     ///
     /// With `lock_all`, the first key names the job, and its runs hold all keys. If two jobs have
-    /// one key, only one runs at a due time of both, and distlock warns if their functions differ, or one process has both. Between due
-    /// times, the jobs of a lock manager share one request a second, to learn of triggers. The builder's
+    /// one key, only one runs at a due time of both, and distlock warns if their functions differ, or
+    /// one process has both. Between due times, the jobs of a lock manager share one request a second,
+    /// to learn of triggers. The builder's
     /// [`trigger_poll`](crate::LockManagerBuilder::trigger_poll) changes that. If more jobs are due
     /// than a replica can start, they take turns, and the rest is skipped.
     ///

@@ -16,6 +16,9 @@ tests![
 /// Leaves time to notice the silence and to reconnect, also on a slow machine.
 const RENEWED_TTL: Duration = Duration::from_secs(12);
 
+/// Long enough for batches to overlap, and short enough for an impatient lock manager.
+const SHORT_DELAY: Duration = Duration::from_millis(120);
+
 async fn before_a_renewal(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let guard = hold(locks.lock("k").ttl(RENEWED_TTL)).await;
@@ -31,7 +34,7 @@ async fn before_a_renewal(cx: &Context) {
 
 /// Each retry could take another silent connection, and the silent requests could fill the pool.
 async fn before_the_renewals_of_a_busy_process(cx: &Context) {
-    fill_pool(cx, &cx.locks).await;
+    fill_pool(cx, &cx.locks, Duration::from_millis(200)).await;
     let lock = |key: u32| hold(cx.locks.lock(key.to_string()).ttl(RENEWED_TTL));
     let guards = join_all((0..20).map(lock)).await;
 
@@ -42,7 +45,7 @@ async fn before_the_renewals_of_a_busy_process(cx: &Context) {
 
 async fn before_a_save(cx: &Context) {
     let locks = cx.impatient().await;
-    fill_pool(cx, &locks).await;
+    fill_pool(cx, &locks, SHORT_DELAY).await;
     let call = Call::idempotent(locks.lock("k").wait(LONG)).await;
 
     silence_connections(cx);
@@ -55,7 +58,7 @@ async fn before_a_save(cx: &Context) {
 
 async fn before_a_release(cx: &Context) {
     let locks = cx.impatient().await;
-    fill_pool(cx, &locks).await;
+    fill_pool(cx, &locks, SHORT_DELAY).await;
     let call = Call::start(locks.lock("k").wait(LONG)).await;
 
     silence_connections(cx);
@@ -71,15 +74,15 @@ fn silence_connections(cx: &Context) {
 }
 
 /// Makes overlapping calls on a slow link, so that a store with a pool opens several connections.
-async fn fill_pool(cx: &Context, locks: &LockManager) {
+async fn fill_pool(cx: &Context, locks: &LockManager, delay: Duration) {
     let proxies = cx.servers().proxies();
     for proxy in &proxies {
-        proxy.delay(Way::Replies, Duration::from_millis(200));
+        proxy.delay(Way::Replies, delay);
     }
 
     let call = async |number: u32| {
         // Calls that began together would share one batch.
-        sleep(number * Duration::from_millis(50)).await;
+        sleep(number * delay / 4).await;
         under(locks.lock(format!("fill:{number}")).wait(LONG), yield_now()).await;
     };
     join_all((0..30).map(call)).await;

@@ -3,7 +3,7 @@
 //! 1. It reads the [`Start`] message, becomes a subreaper, and starts the witness.
 //! 2. It starts the command, unless the deadline has passed already.
 //! 3. It leaves the session of `distlock`. The witness and the command stay in their process group.
-//!    For a command with its own group, the supervisor leaves before step 2.
+//!    For a command with its own group, the supervisor starts in a new session.
 //! 4. It waits until the work has ended, and meanwhile forwards signals and reads new deadlines. If
 //!    the deadline passes or the socket closes, it sends SIGKILL until no descendant is left.
 //! 5. It writes its [`Report`] and exits. Only then does `distlock` release the lock.

@@ -188,7 +188,7 @@ async fn a_busy_lower_lock_reports_no_doubt() {
 }
 
 /// With `on_lost = finish`, nothing would stop the function once it has started.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_function_starts_if_one_lock_is_lost_during_the_recovery_of_another() {
     #[distributed_lock(
         key = "request:<request>", idempotent = "1h", skip(order),
@@ -208,12 +208,10 @@ async fn no_function_starts_if_one_lock_is_lost_during_the_recovery_of_another()
         std::future::ready(Ok(None))
     }
 
-    let store = TestStore::new();
-    let locks = LockManager::builder()
-        .store(store.clone())
-        .build()
-        .await
-        .unwrap();
+    let (store, locks, _) = start().await;
+    // The watchdog has to begin, so that it hears of the loss.
+    sleep(SECOND).await;
+
     locks.scope(pay(&store, 1, 1)).await.unwrap_err();
 
     let error = locks.scope(pay(&store, 2, 1)).await.unwrap_err();
