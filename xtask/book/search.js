@@ -45,14 +45,28 @@
     // Nearly every code sample has these, so they would make it match "distributed lock", "result" and "error".
     const BOILERPLATE = /\buse \w+::[^;]*;|Result&lt;|LockError(?=&gt;)|distributed_lock(?=\()|&\w+;/g;
 
+    // The labels of an issue's title, and the beginning of a pasted panic.
+    const QUERY_BOILERPLATE = /feature request|\[feature\]|called `Result::unwrap\(\)` on an `Err` value/gi;
+
     const FILLERS = new Set(VOCABULARY.fillers.split(/\s+/));
     const LIBRARIES = new Set(words(VOCABULARY.libraries));
     const SYNONYMS = VOCABULARY.synonyms.map((line) => line.split(",").map((term) => words(term).join(" ")));
 
     elasticlunr.Index.load = (saved) => {
+        const results = document.getElementById("mdbook-searchresults");
+        new MutationObserver(() => results.querySelectorAll("a").forEach(limitHighlights)).observe(results, { childList: true });
+
         const index = buildIndex(saved.documentStore.docs);
         return { search: (query) => search(index, query) };
     };
+
+    // mdBook highlights each word of the query on the page that it opens, even an "a" inside other words.
+    function limitHighlights(link) {
+        const url = new URL(link.href);
+        const queryWords = url.searchParams.get("highlight")?.toLowerCase().match(/\w{3,}/g) ?? [];
+        url.search = `highlight=${queryWords.filter((word) => !FILLERS.has(word)).join("%20")}`;
+        link.href = url;
+    }
 
     // Maps each term to the sections that have it, each with the term's weighted frequency.
     function buildIndex(sections) {
@@ -73,7 +87,7 @@
     }
 
     function search(index, query) {
-        const queryTerms = distinct(terms(query.replace(/feature request|\[feature\]/i, "")));
+        const queryTerms = distinct(terms(query.replace(QUERY_BOILERPLATE, "")));
 
         const scores = new Map();
         const wordCounts = new Map();

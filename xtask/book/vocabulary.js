@@ -6,7 +6,8 @@ const VOCABULARY = {
         what when where which while why will with would you your ability able allow bug docs document documentation cause causes causing might even get
         getting happen happens handling help issue issues just like need please possible problem provide question seems sometimes
         still support use used using want way correctly properly behavior behaviour case mechanism implement implementation
-        feat proposal option explain clarify consider make able specify whether expected during until particular certain really actually specific`,
+        feat proposal option explain clarify consider make able specify whether expected during until particular certain really actually specific
+        supports supporting looking allows allowing uses gets needs making implementing specifying questions problems`,
 
     // A question that was written for another library names it, but is seldom about it.
     libraries: "shedlock redisson redsync rslock distributed distlock spring java net lambda quartz hangfire apscheduler gocron agenda celery powertools",

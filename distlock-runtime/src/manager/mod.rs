@@ -64,7 +64,10 @@ use crate::call::Engine;
 /// use distlock::{LockError, LockManager};
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
-/// let locks = LockManager::in_memory();
+/// # let url = "memory://";
+/// let locks = LockManager::connect(url).await?; // such as "redis://127.0.0.1"
+/// locks.install()?; // for the functions with an attribute
+///
 /// let receipt: Result<u32, LockError> = locks.lock("order:42").run(async { Ok(7) }).await;
 /// assert_eq!(receipt?, 7);
 /// # Ok(()) }
