@@ -42,7 +42,7 @@ const VOCABULARY = {
         "change, update, modify, override",
         "two, multiple, several, multi, both",
         "twice, duplicate, double, again, repeat, multiple times",
-        "same time, simultaneously, concurrently, parallel, overlap, race",
+        "same time, simultaneously, concurrently, parallel, overlap, race, mutual exclusion",
         "another, different, other",
         "job, task, scheduler, cron, cronjob",
         "run, execute, fire, trigger",
