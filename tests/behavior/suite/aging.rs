@@ -43,6 +43,10 @@ async fn nothing_piles_up(test: &Context) {
             begin.elapsed() < LONG / 2,
             "objects pile up: {first:?} after one period, and {second:?} after two"
         );
+
+        // PostgreSQL deletes a lock's row only after those of its waiters, which can take a second
+        // sweep. A new process begins that sweep only when time has passed.
+        cx.fixture.age(&cx.namespace).await;
     }
     if cx.has(Capability::Results) {
         let objects = cx.fixture.inventory(&cx.namespace).await;
