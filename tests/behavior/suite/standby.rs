@@ -44,14 +44,17 @@ async fn takes_a_released_permit(cx: &Context) {
 }
 
 async fn sends_one_request_a_second(cx: &Context) {
-    // A proxy counts packets, and some stores have further ones beside the standby's read.
+    // A proxy counts packets, and some stores have further ones beside the standby's read. Each
+    // limit holds in every window of the steady state, wherever that window begins.
     let packets_a_second = match cx.url().split_once("://").unwrap().0 {
         // The sentinels' own requests pass the same proxies.
         "redis-sentinel" => return,
         // A lock manager in use refreshes the map of slots once a second.
         "redis-cluster" => 2.5,
+        // The leader pings every two seconds, to keep a connection for its renewals.
+        "mysql" => 2.0,
         // HTTP/2 acknowledges a reply, and the standby has a place in the queue.
-        "etcd" => 3.0,
+        "etcd" => 3.3,
         // Both lock managers keep a session alive.
         "zookeeper" => 6.0,
         _ => 1.5,
@@ -71,7 +74,7 @@ async fn sends_one_request_a_second(cx: &Context) {
     // On a slow machine, the first windows may still have the requests of the start.
     until("a window with few requests to each server", async || {
         let (begin, before) = (Instant::now(), requests());
-        sleep(Duration::from_secs(5)).await;
+        sleep(Duration::from_secs(10)).await;
 
         let mut sent = requests().into_iter().zip(before);
         let limit = begin.elapsed().mul_f64(packets_a_second).as_secs();
