@@ -50,14 +50,11 @@ impl Context {
     pub(crate) async fn on_other_servers(&self) -> Context {
         self.deadline.set(None);
         let fixture = (self.start)(Route::Direct).await;
+        let (namespace, start) = (self.namespace.clone(), self.start.clone());
+        let other = Context::of(namespace, fixture, self.capabilities, start).await;
+
         self.restart_deadline();
-        Context::of(
-            self.namespace.clone(),
-            fixture,
-            self.capabilities,
-            self.start.clone(),
-        )
-        .await
+        other
     }
 
     async fn of(

@@ -16,9 +16,10 @@ use super::errors::EPHEMERAL_ON_LOCAL_SESSION;
 use super::layout::Layout;
 use super::liveness::{HEARTBEAT, Liveness, MARGIN};
 use crate::base::clock::Time;
+use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
-use crate::builtin::net::link::Connection;
+use crate::builtin::net::link::{Connection, Task};
 use crate::store::StoreError;
 
 /// The limit on heartbeats in flight.
@@ -65,7 +66,10 @@ impl Session {
             clock: Mutex::default(),
         };
 
+        // A task has this timer, because `handshake` takes each wakeup for a reply of the server.
         let client = &session.client;
+        let _waking = Task::of(&session.runtime.spawn(boxed(wake_server(client.clone()))));
+
         let results = session.layout.results();
         let write = || {
             join(
@@ -190,5 +194,17 @@ impl Session {
         let (then, answered) = *self.clock.lock();
         let since = i64::try_from(answered.age().as_millis()).unwrap_or_default();
         Duration::from_millis((then + since - stat.mtime).try_into().unwrap_or_default())
+    }
+}
+
+/// Sends a read at each [`HEARTBEAT`], and never returns.
+///
+/// ZooKeeper 3.8.0 and some older versions can leave a write unanswered until the server's next request
+/// (ZOOKEEPER-4537). Once a session is open, its heartbeats end such a stall.
+async fn wake_server(client: Client) {
+    loop {
+        sleep(HEARTBEAT).await;
+        // The client crate sends a request at once, without a poll.
+        drop(client.check_stat("/"));
     }
 }

@@ -13,6 +13,7 @@ use harness::zookeeper::client::{
     Acl, Acls, AuthId, Client, CreateMode, CreateOptions, Error, Permission,
 };
 use harness::zookeeper::{JAVA, Options, ZooKeeper, class_path};
+use tokio::task::JoinSet;
 
 use super::*;
 
@@ -86,6 +87,23 @@ async fn a_failover_loses_nothing() {
         &format!("{}?session_timeout=600", ensemble.url()),
     )
     .await;
+}
+
+/// ZooKeeper 3.8.0 can leave a write unanswered until its next request (ZOOKEEPER-4537).
+#[tokio::test]
+async fn a_stuck_first_write_is_followed_by_further_requests() {
+    let (server, _locks) = shared().await;
+    let proxy = Proxy::start_before(server.addresses[0].clone(), free_port()).await;
+    proxy.arm("%results", 0, Trip::LateReply(FOREVER));
+
+    let url = format!("zookeeper://{}?session_timeout=600", proxy.address());
+    let _connecting = JoinSet::from_iter([builder(url).connect_timeout(FOREVER).build()]);
+    proxy.tripped(1).await;
+
+    // The second write may still be on its way, and the client crate sends one late ping.
+    let others = proxy.traffic().requests + 2;
+    eventually("a request", async || proxy.traffic().requests > others).await;
+    assert_eq!(proxy.connections(), 1);
 }
 
 #[tokio::test]
