@@ -119,7 +119,8 @@ impl ZooKeeper {
             let folders: Vec<_> = numbers.take(FOLDERS).collect();
             let sweep = async {
                 let Ok(connection) = self.link.get_within(SWEEP_PAUSE).await else {
-                    return false;
+                    // The sweep hasn't begun, so it is still due.
+                    return true;
                 };
                 connection.sweep(&folders).await.unwrap_or_else(|error| {
                     debug!(target: "distlock", %error, "expired results were not deleted");

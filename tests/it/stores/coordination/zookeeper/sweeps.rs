@@ -18,7 +18,7 @@ async fn litter(client: &Client, prepare: impl AsyncFn(&str)) {
     join_all(folders).await;
 }
 
-/// Runs a process until it has finished a folder, and deleted its expired result.
+/// Waits until a process has finished a folder, and deleted its expired result.
 async fn until_one_is_swept(server: &ZooKeeper) {
     let client = server.client().await;
     let is_swept = async |number: u8| {
@@ -27,7 +27,6 @@ async fn until_one_is_swept(server: &ZooKeeper) {
         stat.data_length == 0 && !names.contains(&"expired".to_owned())
     };
 
-    let _locks = connect(server.url()).await;
     eventually("the sweep", async || {
         join_all((0..=u8::MAX).map(&is_swept)).await.contains(&true)
     })
@@ -44,6 +43,20 @@ async fn a_shutdown_waits_for_the_sweep() {
 }
 
 #[tokio::test]
+async fn a_slow_first_connect_only_delays_the_sweep() {
+    let server = Options::single("").start().await;
+    litter(&server.client().await, async |_| {}).await;
+    let proxy = Proxy::start_before(server.addresses[0].clone(), free_port()).await;
+
+    // This is longer than a sweep waits for a connection.
+    proxy.arm("%results", 0, Trip::LateReply(Duration::from_secs(7)));
+    let locks = builder(format!("zookeeper://{}", proxy.address()));
+    let _locks = locks.build_lazy().unwrap();
+
+    until_one_is_swept(&server).await;
+}
+
+#[tokio::test]
 async fn an_unreadable_result_is_skipped() {
     let server = Options::single("").start().await;
     let client = server.client().await;
@@ -57,6 +70,8 @@ async fn an_unreadable_result_is_skipped() {
         }
     })
     .await;
+
+    let _locks = connect(server.url()).await;
     until_one_is_swept(&server).await;
 }
 
@@ -69,6 +84,8 @@ async fn only_a_finished_sweep_counts_for_an_hour() {
         client.set_data(folder, b"sweeping", None).await.unwrap();
     })
     .await;
+
+    let _locks = connect(server.url()).await;
     until_one_is_swept(&server).await;
 }
 
