@@ -182,7 +182,7 @@ impl LockManager {
 
         let mut keys = self
             .store()
-            .list_results(prefix, LISTED, PATIENCE)
+            .list_results(prefix, LISTED, self.operator_timeout())
             .try_concat()
             .await
             .map_err(|source| self.engine.store_error("list the jobs", 1, source))?;

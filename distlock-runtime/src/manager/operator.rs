@@ -134,7 +134,7 @@ impl LockManager {
         Err(failed("revoke", &key, StoreError::permanent(text)))
     }
 
-    pub(super) fn operator_timeout(&self) -> Duration {
+    pub(crate) fn operator_timeout(&self) -> Duration {
         self.engine.defaults.command_timeout.max(MIN_TIMEOUT)
     }
 

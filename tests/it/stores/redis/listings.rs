@@ -106,3 +106,16 @@ async fn a_stalled_or_dropped_listing_harms_no_other(#[values(false, true)] is_d
         assert_eq!(stalled.await.len(), 20_000);
     }
 }
+
+#[tokio::test]
+async fn the_list_of_jobs_waits_for_the_command_timeout() {
+    let server = Server::start().await;
+    let proxy = Proxy::start(&server).await;
+    let manager = connect(&proxy.url()).await;
+
+    // This is longer than the shortest timeout of a listing.
+    proxy.arm("SCAN", 0, Trip::LateReply(Duration::from_secs(6)));
+
+    assert!(manager.jobs("").await.unwrap().is_empty());
+    proxy.tripped(1).await;
+}
