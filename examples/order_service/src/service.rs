@@ -48,6 +48,10 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
 
     let listener = TcpListener::bind(&config.listen).await?;
     let app = Arc::new(App::connect(config).await?);
+
+    // Until its handler exists, a signal kills the process. So the handlers come before the server.
+    let mut sigterm = signal(SignalKind::terminate())?;
+    let mut sigint = signal(SignalKind::interrupt())?;
     println!("listening on http://{}", listener.local_addr()?);
 
     app.locks.spawn_job(reconcile::nightly(app.clone()));
@@ -58,7 +62,10 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
         let _ = told.await;
     });
     let mut server = JoinSet::from_iter([server.into_future()]);
-    told_to_end().await;
+    tokio::select! {
+        _ = sigterm.recv() => {}
+        _ = sigint.recv() => {}
+    }
 
     // Drain the server first, because the requests that it has accepted still need locks.
     drop(tell);
@@ -122,16 +129,4 @@ async fn in_time(State(app): State<Arc<App>>, request: Request, next: Next) -> R
     app.in_time(async { Ok(next.run(request).await) })
         .await
         .unwrap_or_else(IntoResponse::into_response)
-}
-
-/// Waits for SIGINT from a terminal, or SIGTERM from a service manager.
-async fn told_to_end() {
-    let Ok(mut terminate) = signal(SignalKind::terminate()) else {
-        return std::future::pending().await;
-    };
-
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = tokio::signal::ctrl_c() => {}
-    }
 }
