@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use distlock::{JobOutcome, LockManager};
+use distlock::JobOutcome;
 use harness::proxy::{Proxy, Trip};
 
 use super::interrupted::{IDEMPOTENT, TIDY, is_done, outcomes};
@@ -15,7 +15,7 @@ const SCHEDULE: &str = "schedule job --drain --every 1s --attempts 3";
 #[tokio::test]
 async fn a_drained_run_counts_by_its_exit_code() {
     let server = Server::start().await;
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = connect(&server).await;
     for code in [0, 3] {
         let key = format!("exit:{code}");
         let options = format!("{key} {IDEMPOTENT} --drain --at-most-once --definite 3");
@@ -116,7 +116,7 @@ async fn a_run_that_loses_its_lock_during_the_drain_is_stopped_and_not_restarted
 #[tokio::test]
 async fn the_wait_for_the_lock_ends_at_once() {
     let server = Server::start().await;
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = connect(&server).await;
     let _held = locks.lock("k").acquire().await.unwrap();
     let waiter = distlock(&server.url(), "run k --drain --wait 1h true")
         .spawn()

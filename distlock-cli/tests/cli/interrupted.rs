@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distlock::{JobOutcome, LockManager};
+use distlock::JobOutcome;
 use harness::proxy::{Proxy, Trip, Way};
 
 use super::*;
@@ -110,7 +110,7 @@ async fn an_interrupted_exit_code_is_not_definite() {
 
     let Ended { code, stderr, .. } = ended(child).await;
     assert_eq!(code, Some(1), "{stderr}");
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = connect(&server).await;
     assert!(locks.doubt("k").await.unwrap().is_some(), "{stderr}");
 }
 
@@ -268,8 +268,14 @@ pub(super) async fn is_done(server: &Server, key: &str) -> bool {
     again.stdout.is_empty()
 }
 
+/// Returns the job's outcomes in their order. A slow start may skip due times before the first run,
+/// and those are left out.
 pub(super) async fn outcomes(server: &Server) -> Vec<JobOutcome> {
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = connect(&server).await;
     let job = locks.job_status("job").await.unwrap().unwrap();
-    job.history.iter().map(|run| run.outcome).collect()
+
+    let outcomes = job.history.iter().rev().map(|run| run.outcome);
+    outcomes
+        .skip_while(|outcome| *outcome == JobOutcome::Skipped)
+        .collect()
 }

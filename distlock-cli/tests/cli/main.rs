@@ -28,7 +28,8 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use harness::eventually::{eventually, soon};
+use distlock::LockManager;
+use harness::eventually::{SOON, eventually, soon};
 use harness::machine::{has_namespaces, skip};
 use harness::server::Server;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -58,6 +59,13 @@ fn distlock(url: &str, line: &str) -> Command {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     command
+}
+
+/// Connects with limits that a slow machine doesn't reach.
+async fn connect(server: &Server) -> LockManager {
+    let builder = LockManager::builder().url(server.url()).owner("web-1");
+    let builder = builder.connect_timeout(SOON).command_timeout(SOON);
+    builder.ttl(10 * SOON).build().await.unwrap()
 }
 
 struct Ended {

@@ -4,7 +4,6 @@ use std::future::pending;
 use std::time::Duration;
 
 use distlock::{LockError, LockManager, Schedule};
-use harness::eventually::SOON;
 use serde_json::{Value, json};
 
 use super::*;
@@ -17,13 +16,6 @@ async fn run(server: &Server, line: &str) -> Ended {
 
 async fn json_of(server: &Server, line: &str) -> Value {
     serde_json::from_str(&run(server, &format!("{line} --json")).await.stdout).unwrap()
-}
-
-/// Connects with limits that a slow machine doesn't reach.
-async fn connect(server: &Server) -> LockManager {
-    let builder = LockManager::builder().url(server.url()).owner("web-1");
-    let builder = builder.connect_timeout(SOON).command_timeout(SOON);
-    builder.ttl(10 * SOON).build().await.unwrap()
 }
 
 /// Starts a yearly job whose runs return `result`, and waits until it is listed.

@@ -12,7 +12,7 @@ async fn keys_cannot_control_the_terminal() {
     const KEY: &str = "a\u{1b}[2J\u{9b}\u{7f}\r\n\tb\u{202e}";
     let server = Server::start().await;
     let run = async |line: &str| output(distlock(&server.url(), line).arg(KEY)).await;
-    let locks = distlock::LockManager::builder()
+    let locks = LockManager::builder()
         .url(server.url())
         .connect_timeout(LONG)
         .ttl(LONG)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distlock::{LockManager, Schedule};
+use distlock::Schedule;
 use harness::proxy::{Proxy, Way};
 
 use super::*;
@@ -17,7 +17,7 @@ async fn a_function_takes_over_from_a_command_that_a_signal_ends() {
         .spawn()
         .unwrap();
     let due = humantime::parse_rfc3339(&next_line(&mut child).await).unwrap();
-    let locks = LockManager::connect(server.url()).await.unwrap();
+    let locks = connect(&server).await;
     signal(&child, Signal::TERM);
     assert_eq!(child.wait().await.unwrap().code(), Some(0));
     assert_eq!(

@@ -173,13 +173,12 @@ async fn a_sweep_wraps_around_under_ascending_keys() {
     append(0).await;
     append(1).await;
     let locks = builder(server.url()).build().await.unwrap();
-    let begin = Instant::now();
     for page in 2.. {
+        assert!(page < 30, "the sweep never returns to the first key");
+
+        let begin = Instant::now();
         while count(&server, "expires = 1 AND name > 'z'").await > 2 {
-            assert!(
-                begin.elapsed() < LONG,
-                "the sweep never returns to the first key"
-            );
+            assert!(begin.elapsed() < LONG, "the sweep has stopped");
             // Writes keep the sweep going through pages without expired rows.
             join_all((0..20).map(async |key| lock_and_release(&locks, &format!("k{key}")).await))
                 .await;

@@ -25,8 +25,20 @@ pub(crate) struct Deployment {
 }
 
 impl Deployment {
-    /// Starts both replicas at once, and waits until their readiness probes pass.
+    /// Starts both replicas. The short form also waits until they have created the tables, which on a
+    /// slow machine takes longer than a webhook waits.
     pub(crate) async fn start(store: Store) -> Deployment {
+        let deployment = Deployment::start_replicas(store).await;
+        if !is_full() {
+            for address in &deployment.addresses {
+                until_ok(address, "/health/store").await;
+            }
+        }
+        deployment
+    }
+
+    /// Starts both replicas at once, and waits until their readiness probes pass.
+    pub(crate) async fn start_replicas(store: Store) -> Deployment {
         let folder = tempfile::tempdir().unwrap();
         let addresses = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
         let replicas = tokio::join!(
@@ -101,13 +113,14 @@ async fn launch(folder: &Path, address: &str, store: &Store) -> Program {
     }
     let replica = replica::spawn(folder, &variables).await;
 
-    eventually("the readiness probe", async || {
-        let response = client()
-            .get(format!("http://{address}/health"))
-            .send()
-            .await;
+    until_ok(address, "/health").await;
+    replica
+}
+
+async fn until_ok(address: &str, path: &str) {
+    eventually(path, async || {
+        let response = client().get(format!("http://{address}{path}")).send().await;
         response.is_ok_and(|response| response.status() == 200)
     })
     .await;
-    replica
 }

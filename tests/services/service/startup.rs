@@ -14,7 +14,7 @@ on_both_stores![replicas_start_in_an_outage];
 
 async fn replicas_start_in_an_outage(store: Store) {
     store.kill();
-    let deployment = Deployment::start(store).await;
+    let deployment = Deployment::start_replicas(store).await;
     let payments = clients::start(&deployment);
     let url = format!("{}/health/store", deployment.balancer.url);
     let ping = async || client().get(&url).send().await.unwrap().status();

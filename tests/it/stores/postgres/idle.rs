@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use harness::eventually::eventually;
+use harness::eventually::{eventually, soon};
 use harness::postgres::{Database, Postgres};
 use harness::proxy::Proxy;
 use tokio::time::{sleep, timeout};
 
 use super::locks;
 use super::pool::{connections, limited};
-use crate::calls::{SHORT_TTL, hold, lock_and_release};
+use crate::calls::{SHORT_TTL, hold, lock_and_release, release};
 use crate::fixture::LONG;
 
 async fn close_all(database: &Database, role: &str) {
@@ -62,11 +62,23 @@ async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_server() {
             .run(&format!("ALTER ROLE {role} CONNECTION LIMIT {limit}"))
             .await;
     };
-    lock_and_release(&locks, "k").await;
-    close_all(&database, &role).await;
 
-    limit(1).await;
-    let error = locks.lock("unrenewable").acquire().await.unwrap_err();
+    // On a slow machine, a call can come before the watchdog has seen its connection close.
+    let refusal = async {
+        loop {
+            lock_and_release(&locks, "k").await;
+            close_all(&database, &role).await;
+            limit(1).await;
+
+            let guard = match locks.lock("unrenewable").acquire().await {
+                Ok(guard) => guard,
+                Err(error) => return error,
+            };
+            limit(-1).await;
+            release(guard).await;
+        }
+    };
+    let error = soon("a refused call", refusal).await;
     assert!(error.to_string().contains("two connections"), "{error}");
 
     // Another replica may need just that connection, also after a ping has reopened it.

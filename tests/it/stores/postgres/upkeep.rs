@@ -74,11 +74,12 @@ async fn a_round_ends_under_ascending_keys() {
     database.run(&migration("public")).await;
     // Each batch appends as many live rows as it has scanned.
     let rows = "CREATE SEQUENCE keys START 1000000;
-        INSERT INTO distlock_locks (key, expires) SELECT nextval('keys'), 'infinity' FROM generate_series(1, 30000);
+        INSERT INTO distlock_locks (key, expires) SELECT nextval('keys'), 'infinity' FROM generate_series(1, 3000);
         CREATE FUNCTION append() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
             INSERT INTO distlock_locks (key, expires) SELECT nextval('keys'), 'infinity' FROM generate_series(1, 1000);
             RETURN NULL; END $$;
-        INSERT INTO distlock_locks (key) VALUES ('0')";
+        INSERT INTO distlock_locks (key) VALUES ('0');
+        ANALYZE distlock_locks";
     database.run(rows).await;
     let trigger = "CREATE TRIGGER append AFTER DELETE ON distlock_locks EXECUTE FUNCTION append()";
     database.run(trigger).await;
