@@ -121,6 +121,22 @@ async fn on_mysql() {
     .await;
 }
 
+/// The ping finds its connection closed, and is refused another one.
+#[cfg(feature = "mysql")]
+#[tokio::test]
+async fn an_outdated_password_is_named_on_mysql() {
+    let server = harness::mysql::Mysql::start("").await;
+    let locks = crate::fixture::connect(&server.url()).await;
+    server.run("ALTER USER app IDENTIFIED BY 'another'").await;
+
+    eventually("the server's refusal", async || {
+        server.disconnect().await;
+        let answer = locks.ping().await;
+        answer.is_err_and(|error| error.to_string().contains("Access denied"))
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn a_broken_callback_is_named() {
     let server = Server::start().await;

@@ -286,6 +286,9 @@ impl Worker {
             if !(may_repeat && error.is_interrupted()) {
                 return result;
             }
+
+            // After a refused login, the pool would wait for this connection to return.
+            drop(connection);
             next = self.pool.get().await;
         }
     }
