@@ -268,10 +268,10 @@ pub(super) async fn is_done(server: &Server, key: &str) -> bool {
     again.stdout.is_empty()
 }
 
-/// Returns the job's outcomes in their order. A slow start may skip due times before the first run,
+/// Returns the job's outcomes, oldest first. A slow start may skip due times before the first run,
 /// and those are left out.
 pub(super) async fn outcomes(server: &Server) -> Vec<JobOutcome> {
-    let locks = connect(&server).await;
+    let locks = connect(server).await;
     let job = locks.job_status("job").await.unwrap().unwrap();
 
     let outcomes = job.history.iter().rev().map(|run| run.outcome);

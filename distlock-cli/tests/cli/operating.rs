@@ -176,7 +176,10 @@ async fn status_exits_with_1_for_each_problem() {
     let each_second = || Schedule::every(Duration::from_secs(1));
     let never_ends = |_| pending::<Result<(), String>>();
     tokio::spawn(locks.lock("hangs").schedule(each_second(), never_ends));
-    let gone = LockManager::connect(server.url()).await.unwrap();
+    let gone = LockManager::builder()
+        .url(server.url())
+        .connect_timeout(SOON);
+    let gone = gone.build().await.unwrap();
     let stopped = tokio::spawn(
         gone.lock("stopped")
             .schedule(each_second(), |_| async { Err("") }),

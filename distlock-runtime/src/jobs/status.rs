@@ -12,7 +12,7 @@ use super::value::SharedValue;
 use crate::base::erased::sort_by;
 use crate::{LockError, LockManager};
 
-/// How long an operator's request is repeated, and the timeout for each page of the list.
+/// How long an operator's request is repeated.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The number of jobs that `jobs` reads at once.

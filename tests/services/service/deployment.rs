@@ -25,8 +25,8 @@ pub(crate) struct Deployment {
 }
 
 impl Deployment {
-    /// Starts both replicas. The short form also waits until they have created the tables, which on a
-    /// slow machine takes longer than a webhook waits.
+    /// Starts both replicas, and waits until they have created the tables. On a slow machine, that
+    /// takes longer than a webhook waits. `REPLICAS_FULL` has an idle machine, and skips this wait.
     pub(crate) async fn start(store: Store) -> Deployment {
         let deployment = Deployment::start_replicas(store).await;
         if !is_full() {

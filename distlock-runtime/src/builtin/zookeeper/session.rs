@@ -66,7 +66,8 @@ impl Session {
             clock: Mutex::default(),
         };
 
-        // A task has this timer, because `handshake` takes each wakeup for a reply of the server.
+        // `wake_server` needs its own task, because `handshake` would count each tick of its timer as
+        // a reply from the server.
         let client = &session.client;
         let _waking = Task::of(&session.runtime.spawn(boxed(wake_server(client.clone()))));
 
@@ -199,8 +200,8 @@ impl Session {
 
 /// Sends a read at each [`HEARTBEAT`], and never returns.
 ///
-/// ZooKeeper 3.8.0 and some older versions can leave a write unanswered until the server's next request
-/// (ZOOKEEPER-4537). Once a session is open, its heartbeats end such a stall.
+/// ZooKeeper 3.8.0 and some older versions can leave a write unanswered until they receive another
+/// request (ZOOKEEPER-4537). Once a session is open, its heartbeats end such a stall.
 async fn wake_server(client: Client) {
     loop {
         sleep(HEARTBEAT).await;

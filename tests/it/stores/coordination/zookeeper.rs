@@ -89,7 +89,7 @@ async fn a_failover_loses_nothing() {
     .await;
 }
 
-/// ZooKeeper 3.8.0 can leave a write unanswered until its next request (ZOOKEEPER-4537).
+/// ZooKeeper 3.8.0 can leave a write unanswered until it receives another request (ZOOKEEPER-4537).
 #[tokio::test]
 async fn a_stuck_first_write_is_followed_by_further_requests() {
     let (server, _locks) = shared().await;
@@ -100,7 +100,7 @@ async fn a_stuck_first_write_is_followed_by_further_requests() {
     let _connecting = JoinSet::from_iter([builder(url).connect_timeout(FOREVER).build()]);
     proxy.tripped(1).await;
 
-    // The second write may still be on its way, and the client crate sends one late ping.
+    // Even without our reads, two requests could follow: the second write and one ping.
     let others = proxy.traffic().requests + 2;
     eventually("a request", async || proxy.traffic().requests > others).await;
     assert_eq!(proxy.connections(), 1);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use harness::eventually::{eventually, soon};
+use harness::eventually::eventually;
 use harness::postgres::{Database, Postgres};
 use harness::proxy::Proxy;
 use tokio::time::{sleep, timeout};
@@ -65,7 +65,7 @@ async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_server() {
 
     // On a slow machine, a call can come before the watchdog has seen its connection close.
     let refusal = async {
-        loop {
+        for _ in 0..3 {
             lock_and_release(&locks, "k").await;
             close_all(&database, &role).await;
             limit(1).await;
@@ -77,8 +77,9 @@ async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_server() {
             limit(-1).await;
             release(guard).await;
         }
+        panic!("each call got a lock that can't be renewed");
     };
-    let error = soon("a refused call", refusal).await;
+    let error = refusal.await;
     assert!(error.to_string().contains("two connections"), "{error}");
 
     // Another replica may need just that connection, also after a ping has reopened it.

@@ -52,6 +52,7 @@ async fn a_slow_first_connect_only_delays_the_sweep() {
     proxy.arm("%results", 0, Trip::LateReply(Duration::from_secs(7)));
     let locks = builder(format!("zookeeper://{}", proxy.address()));
     let _locks = locks.build_lazy().unwrap();
+    proxy.tripped(1).await;
 
     until_one_is_swept(&server).await;
 }
