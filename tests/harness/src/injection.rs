@@ -1,5 +1,6 @@
 //! Fault injection outside of a server: in the network, DNS, the clock, the disk or a wrapped store.
 
+pub mod network;
 pub mod proxy;
 pub mod sharding_proxy;
 pub mod dns;

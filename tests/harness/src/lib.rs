@@ -12,7 +12,7 @@ pub mod machine;
 pub mod runtime;
 
 // Tests name each module without its folder, as in `harness::proxy::Proxy`.
-pub use injection::{dns, faketime, proxy, sharding_proxy, tmpfs};
+pub use injection::{dns, faketime, network, proxy, sharding_proxy, tmpfs};
 pub use processes::{daemon, holders, process, program, tied};
 #[cfg(feature = "mysql")]
 pub use servers::mysql;

@@ -2,6 +2,7 @@
 //! the repository's root.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,6 +13,7 @@ use rustix::process::geteuid;
 use tempfile::TempDir;
 use tokio::sync::OnceCell;
 
+use crate::injection::network::Host;
 use crate::processes::daemon::{Daemon, words};
 use crate::processes::tied::{finish, on_path};
 use crate::servers::folder::{in_memory, kinds};
@@ -22,25 +24,31 @@ use crate::waiting::eventually::soon;
 /// A running server with the database `shop`, on which the user `app` has all privileges.
 pub struct Mysql {
     daemon: Daemon,
-    port: u16,
+    address: SocketAddrV4,
     folder: TempDir,
 }
 
 impl Mysql {
     /// Starts a server. Its data is in memory if possible, so that no test waits for the disk.
     pub async fn start(flags: &str) -> Mysql {
-        Mysql::start_in(in_memory(), flags).await
+        Mysql::start_in(in_memory(), None, flags).await
+    }
+
+    /// Starts a server on a host of a network, at the default port.
+    pub async fn on(host: &Host, flags: &str) -> Mysql {
+        Mysql::start_in(in_memory(), Some(host), flags).await
     }
 
     pub async fn on_disk() -> Mysql {
         Mysql::start_in(
             tempfile::tempdir().unwrap(),
+            None,
             "--innodb-buffer-pool-size=256M",
         )
         .await
     }
 
-    async fn start_in(folder: TempDir, flags: &str) -> Mysql {
+    async fn start_in(folder: TempDir, host: Option<&Host>, flags: &str) -> Mysql {
         static TEMPLATE: OnceCell<PathBuf> = OnceCell::const_new();
         admit();
 
@@ -49,17 +57,29 @@ impl Mysql {
         copy.arg("-r").arg(template).arg(folder.path().join("data"));
         finish(copy).await;
 
-        let (program, port) = (Program::find(), free_port());
+        let program = Program::find();
+        let (ip, port) = match host {
+            Some(host) => (host.address, 3306),
+            None => (Ipv4Addr::LOCALHOST, free_port()),
+        };
         let line = format!(
-            "{} --bind-address=127.0.0.1 --port={port} --socket={}/socket --skip-name-resolve \
+            "{} --bind-address={ip} --port={port} --socket={}/socket --skip-name-resolve \
              --performance-schema=0 --default-time-zone=+05:30 {flags}",
             program.flags_in(folder.path()),
             folder.path().display()
         );
-        let daemon = Daemon::start(program.server, words(&line), folder.path().join("log")).await;
+
+        let log = folder.path().join("log");
+        let daemon = match host {
+            Some(host) => {
+                host.daemon(&format!("{} {line}", program.server.display()), log)
+                    .await
+            }
+            None => Daemon::start(program.server, words(&line), log).await,
+        };
         let server = Mysql {
             daemon,
-            port,
+            address: SocketAddrV4::new(ip, port),
             folder,
         };
 
@@ -69,7 +89,7 @@ impl Mysql {
     }
 
     pub fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
+        self.address.to_string()
     }
 
     pub fn socket(&self) -> String {
@@ -82,6 +102,28 @@ impl Mysql {
 
     pub fn url_at(&self, address: &str) -> String {
         format!("mysql://app:secret@{address}/shop")
+    }
+
+    /// Makes this MariaDB a replica of `primary`. Both must be new, and need `--log-bin` and a
+    /// `--server-id` of their own.
+    pub async fn follow(&self, primary: &Mysql) {
+        // Each server has already created its database and its user, so replication starts here.
+        primary
+            .run("CREATE USER copier; GRANT REPLICATION SLAVE ON *.* TO copier; RESET MASTER")
+            .await;
+
+        let (ip, port) = (primary.address.ip(), primary.address.port());
+        self.run(&format!(
+            "RESET MASTER; CHANGE MASTER TO MASTER_HOST = '{ip}', MASTER_PORT = {port}, \
+             MASTER_USER = 'copier', MASTER_USE_GTID = slave_pos; START SLAVE"
+        ))
+        .await;
+    }
+
+    /// Makes a replica the primary.
+    pub async fn promote(&self) {
+        self.run("STOP SLAVE; RESET SLAVE ALL; SET GLOBAL read_only = 0")
+            .await;
     }
 
     async fn ready(&self) {

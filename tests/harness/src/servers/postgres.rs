@@ -1,4 +1,4 @@
-//! Real PostgreSQL servers on free ports of the loopback interface.
+//! Real PostgreSQL servers on free ports of the loopback interface, or on a [`Host`].
 //!
 //! Most tests take a [`Database`] of their own on a server that all share. A test that breaks the
 //! server starts a [`Postgres`].
@@ -10,7 +10,9 @@ mod pooler;
 mod replication;
 mod sql;
 
-use std::process::{Child, Stdio};
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -19,6 +21,7 @@ pub use pooler::Pooler;
 pub use sql::{Rows, Session, query_at};
 
 use crate::injection::faketime::FakeClock;
+use crate::injection::network::{Host, SUBNET};
 use crate::processes::tied;
 use crate::servers::redis::server::free_port;
 use crate::waiting::admission::admit;
@@ -54,6 +57,7 @@ pub struct Options {
     /// A certificate and its key.
     tls: Option<[Vec<u8>; 2]>,
     has_own_clock: bool,
+    host: Option<Host>,
 }
 
 impl Options {
@@ -79,6 +83,12 @@ impl Options {
     pub fn own_clock(mut self) -> Self {
         self.has_own_clock = true;
         self
+    }
+
+    /// Runs the server on a host of a network, at the default port.
+    pub fn on(mut self, host: &Host) -> Self {
+        self.host = Some(host.clone());
+        self.setting("listen_addresses", &host.address.to_string())
     }
 
     /// Starts a server with these options.
@@ -117,7 +127,11 @@ impl Options {
         // Another process may bind the port before the server does. Five failures in a row must
         // have another cause.
         for _ in 0..5 {
-            server.port = free_port();
+            server.port = server
+                .options
+                .host
+                .as_ref()
+                .map_or_else(free_port, |_| 5432);
             if server.launch().await {
                 return server;
             }
@@ -142,7 +156,20 @@ impl Options {
         } else {
             "trust"
         };
-        format!("local all,replication all trust\n{kind} all all 127.0.0.1/32 {method}\n")
+        format!(
+            "local all,replication all trust\n\
+             {kind} all all 127.0.0.1/32 {method}\n\
+             {kind} all,replication all {SUBNET} {method}\n"
+        )
+    }
+
+    /// Returns a command that runs a program as the server's user, on the server's host.
+    fn command(&self, program: impl AsRef<Path>) -> Command {
+        let command = tied::tied_as_postgres(program);
+        match &self.host {
+            Some(host) => host.enter(&command),
+            None => command,
+        }
     }
 }
 
@@ -157,9 +184,11 @@ impl Postgres {
         Options::default()
     }
 
-    /// `127.0.0.1:port`, for proxies.
+    /// The IP address and the port, for proxies and URLs.
     pub fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
+        let host = self.options.host.as_ref();
+        let ip = host.map_or(Ipv4Addr::LOCALHOST, |host| host.address);
+        format!("{ip}:{}", self.port)
     }
 
     /// The URL of the database `postgres`, as the user `postgres`.
@@ -193,7 +222,7 @@ impl Postgres {
     async fn launch(&self) -> bool {
         let folder = self.folder.path();
         // The clock is for the server alone, and not for `setpriv`.
-        let mut command = tied::tied_as_postgres("/usr/bin/env");
+        let mut command = self.options.command("/usr/bin/env");
         let clock = self.clock.iter().flat_map(FakeClock::environment);
         command.args(clock.map(|(name, value)| format!("{name}={value}")));
         command

@@ -1,5 +1,5 @@
-//! A pgbouncer in front of a server. It gives a connection to a client for one transaction at a
-//! time.
+//! A pgbouncer in front of a server. By default, it gives a connection to a client for one
+//! transaction at a time.
 
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
@@ -24,11 +24,22 @@ impl Pooler {
 
     /// Starts a pgbouncer that connects to the server through `address`, such as a proxy's.
     pub async fn via(server: &Postgres, address: &str) -> Pooler {
+        Pooler::with_settings(server, address, "").await
+    }
+
+    /// Starts a pgbouncer in session mode, which queues all clients beyond the first `sessions`.
+    pub async fn of_sessions(server: &Postgres, sessions: usize) -> Pooler {
+        let settings = format!("pool_mode = session\ndefault_pool_size = {sessions}");
+        Pooler::with_settings(server, &server.address(), &settings).await
+    }
+
+    /// Starts a pgbouncer with `overrides` at the end of its configuration.
+    async fn with_settings(server: &Postgres, address: &str, overrides: &str) -> Pooler {
         for _ in 0..5 {
             let port = free_port();
             let mut pooler = Pooler {
                 port,
-                process: launch(server, address, port).await,
+                process: launch(server, address, port, overrides).await,
             };
             if pooler.wait_until_ready().await {
                 return pooler;
@@ -77,7 +88,7 @@ impl Drop for Pooler {
     }
 }
 
-async fn launch(server: &Postgres, address: &str, port: u16) -> Child {
+async fn launch(server: &Postgres, address: &str, port: u16, overrides: &str) -> Child {
     let folder = server.folder.path();
     // Connections that nobody uses are closed soon, since each test has a database of its own.
     let settings = format!(
@@ -92,6 +103,7 @@ auth_file = {}
 pool_mode = transaction
 max_client_conn = 1000
 server_idle_timeout = 3
+{overrides}
 ",
         address.rsplit_once(':').unwrap().1,
         folder.join("users").display()

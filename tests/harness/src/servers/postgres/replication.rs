@@ -2,8 +2,9 @@
 
 use uuid::Uuid;
 
-use super::Postgres;
 use super::folder::{Folder, program};
+use super::{Options, Postgres};
+use crate::injection::network::Host;
 use crate::processes::tied;
 use crate::waiting::eventually::eventually;
 
@@ -11,14 +12,63 @@ impl Postgres {
     /// Starts a standby with the same options. With `synchronous`, a commit waits from now on until
     /// the standby has it, too.
     pub async fn standby(&self, synchronous: bool) -> Postgres {
+        self.start_standby(self.options.clone(), synchronous).await
+    }
+
+    /// Like [`Self::standby`], on another host of this server's network.
+    pub async fn standby_on(&self, host: &Host, synchronous: bool) -> Postgres {
+        self.start_standby(self.options.clone().on(host), synchronous)
+            .await
+    }
+
+    async fn start_standby(&self, options: Options, synchronous: bool) -> Postgres {
         let folder = Folder::create().await;
+        let name = self.copy_to(&folder, &options).await;
+        let standby = options.start_in(folder).await;
+
+        if synchronous {
+            self.wait_for(&name).await;
+        }
+        self.until_followed(&name, synchronous).await;
+        standby
+    }
+
+    /// Discards this server's data, and restarts it at the same address as a standby of `primary`.
+    pub async fn rejoin(&self, primary: &Postgres) {
+        self.discard_data();
+        let name = primary.copy_to(&self.folder, &self.options).await;
+        self.restart().await;
+        primary.until_followed(&name, false).await;
+    }
+
+    /// Discards this server's data, and restarts it at the same address as it was first installed,
+    /// on the first timeline.
+    pub async fn restore(&self) {
+        self.discard_data();
+        self.folder.fill_from_template().await;
+        self.restart().await;
+    }
+
+    fn discard_data(&self) {
+        self.kill();
+        std::fs::remove_dir_all(self.folder.path().join("data")).unwrap();
+    }
+
+    /// Makes a base backup for a standby with these options, and returns the standby's name.
+    async fn copy_to(&self, folder: &Folder, options: &Options) -> String {
         let name = format!("standby_{}", Uuid::new_v4().simple());
+
+        // On a network, the standby uses TCP, so that a partition cuts off its replication.
+        let host = match &self.options.host {
+            Some(host) => host.address.to_string(),
+            None => self.folder.path().display().to_string(),
+        };
         let source = format!(
-            "host={} port={} user=postgres application_name={name}",
-            self.folder.path().display(),
+            "host={host} port={} user=postgres application_name={name}",
             self.port
         );
-        let mut copy = tied::tied_as_postgres(program("pg_basebackup"));
+
+        let mut copy = options.command(program("pg_basebackup"));
         copy.args([
             "--checkpoint=fast",
             "--no-sync",
@@ -29,20 +79,19 @@ impl Postgres {
         ]);
         copy.arg(folder.path().join("data")).current_dir("/");
         tied::finish(copy).await;
-        let standby = self.options.clone().start_in(folder).await;
-        if synchronous {
-            self.wait_for(&name).await;
-        }
+        name
+    }
+
+    async fn until_followed(&self, standby: &str, synchronous: bool) {
         let state = if synchronous { "sync" } else { "async" };
         let follows = format!(
             "SELECT FROM pg_stat_replication
-                WHERE application_name = '{name}' AND state = 'streaming' AND sync_state = '{state}'"
+                WHERE application_name = '{standby}' AND state = 'streaming' AND sync_state = '{state}'"
         );
         eventually("the standby to follow", || async {
             !self.query(&follows).await.is_empty()
         })
         .await;
-        standby
     }
 
     /// Makes a standby the primary. Returns when it takes writes.

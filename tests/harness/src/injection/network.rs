@@ -1,0 +1,209 @@
+//! Hosts in network namespaces, and a switch between them that can drop their packets.
+//!
+//! A proxy or a paused process can't imitate packet loss, because the kernel still acknowledges
+//! every packet. Here the packets really disappear.
+//!
+//! The switch is a bridge in a namespace of its own, which also holds the nftables rules. No
+//! interface leads to the machine's own network, so its routes and firewall stay untouched. The
+//! namespaces have no names, and disappear with their last process.
+
+use std::io::{BufRead, BufReader};
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use rustix::process::geteuid;
+
+use crate::machine::skip;
+use crate::processes::daemon::{Daemon, words};
+use crate::processes::tied;
+use crate::waiting::admission::admit;
+
+/// The addresses of all hosts. Every network can use the same ones.
+pub const SUBNET: &str = "192.0.2.0/24";
+
+/// A switch with its hosts. Each fault is in effect from when its call returns until [`heal`](Self::heal).
+pub struct Network {
+    switch: Namespace,
+    hosts: AtomicU8,
+}
+
+/// A machine on a [`Network`].
+#[derive(Clone)]
+pub struct Host {
+    pub address: Ipv4Addr,
+    /// The name of the host's interface on the switch.
+    port: String,
+    namespace: Arc<Namespace>,
+}
+
+/// A network namespace, which a process keeps alive until its standard input is closed.
+struct Namespace {
+    keeper: Child,
+}
+
+impl Network {
+    /// Creates a network without hosts. If the machine doesn't allow that, skips the test and
+    /// returns `None`.
+    pub async fn create() -> Option<Network> {
+        admit();
+
+        if !geteuid().is_root() {
+            skip("dropping packets in network namespaces needs root");
+            return None;
+        }
+        let Some(switch) = Namespace::create() else {
+            skip("this machine doesn't allow network namespaces");
+            return None;
+        };
+
+        switch.run("ip link add switch up type bridge").await;
+        switch.run("nft add table bridge faults").await;
+        switch
+            .run("nft add chain bridge faults drops { type filter hook forward priority 0 ; }")
+            .await;
+        Some(Network {
+            switch,
+            hosts: AtomicU8::new(0),
+        })
+    }
+
+    pub async fn add_host(&self) -> Host {
+        let number = self.hosts.fetch_add(1, Ordering::Relaxed) + 1;
+        let address = Ipv4Addr::new(192, 0, 2, number);
+        let port = format!("host{number}");
+        let namespace = Namespace::create().expect("the switch got a namespace");
+
+        let keeper = namespace.keeper.id();
+        let cable =
+            format!("ip link add {port} up master switch type veth peer eth0 netns {keeper}");
+        self.switch.run(&cable).await;
+
+        namespace
+            .run(&format!("ip address add {address}/24 dev eth0"))
+            .await;
+        namespace.run("ip link set eth0 up").await;
+        namespace.run("ip link set lo up").await;
+        Host {
+            address,
+            port,
+            namespace: Arc::new(namespace),
+        }
+    }
+
+    /// Drops all packets between `side` and the other hosts, which makes a black hole. The hosts of
+    /// `side` can still reach each other.
+    ///
+    /// To make a host vanish, isolate it and then kill its processes. Its peers never learn that
+    /// the connections were closed.
+    pub async fn isolate(&self, side: &[&Host]) {
+        let ports: Vec<_> = side.iter().map(|host| host.port.as_str()).collect();
+        let ports = ports.join(" , ");
+        self.drop_packets(&[
+            format!("iifname {{ {ports} }} oifname != {{ {ports} }}"),
+            format!("oifname {{ {ports} }} iifname != {{ {ports} }}"),
+        ])
+        .await;
+    }
+
+    /// Drops all packets on their way to `host`. Its own packets still arrive.
+    pub async fn cut_incoming(&self, host: &Host) {
+        self.drop_packets(&[format!("oifname {}", host.port)]).await;
+    }
+
+    /// Drops the packets of the connections that `client` has open, like a firewall that has lost
+    /// its state. New connections work.
+    pub async fn forget_connections(&self, client: &Host) {
+        // Each line has two queue lengths, the local address and the peer's address.
+        let connections = client.run("ss --no-header -tn state established").await;
+        let local_ports: Vec<_> = connections
+            .lines()
+            .filter_map(|line| Some(line.split_whitespace().nth(2)?.rsplit_once(':')?.1))
+            .collect();
+        assert!(!local_ports.is_empty(), "the host has no connections");
+
+        let (port, local_ports) = (&client.port, local_ports.join(" , "));
+        self.drop_packets(&[
+            format!("iifname {port} tcp sport {{ {local_ports} }}"),
+            format!("oifname {port} tcp dport {{ {local_ports} }}"),
+        ])
+        .await;
+    }
+
+    /// Ends all faults.
+    pub async fn heal(&self) {
+        self.switch.run("nft flush chain bridge faults drops").await;
+    }
+
+    /// Adds a rule for each condition, all in one transaction. ARP still passes, because a sender
+    /// would otherwise get the error "no route to host" instead of silence.
+    async fn drop_packets(&self, conditions: &[String]) {
+        let rule =
+            |condition| format!("add rule bridge faults drops ether type ip {condition} drop");
+        let rules: Vec<_> = conditions.iter().map(rule).collect();
+        self.switch.run(&format!("nft {}", rules.join(" ; "))).await;
+    }
+}
+
+impl Host {
+    /// Returns a command that runs the program and arguments of `command` on this host. Set its
+    /// environment and its output afterwards.
+    pub fn enter(&self, command: &Command) -> Command {
+        let mut entered = self.namespace.nsenter();
+        entered.arg(command.get_program()).args(command.get_args());
+        entered
+    }
+
+    /// Runs a command line without quotes, and returns its output. Panics if it fails.
+    pub async fn run(&self, line: &str) -> String {
+        self.namespace.run(line).await
+    }
+
+    /// Starts a server from a command line without quotes.
+    pub async fn daemon(&self, line: &str, log: PathBuf) -> Daemon {
+        let arguments = format!("{} {line}", self.namespace.nsenter_arguments());
+        Daemon::start("nsenter", words(&arguments), log).await
+    }
+}
+
+impl Namespace {
+    fn create() -> Option<Namespace> {
+        let keeper = Command::new("unshare")
+            .args(["--net", "sh", "-c", "echo && exec cat"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn();
+        let mut namespace = Namespace {
+            keeper: keeper.ok()?,
+        };
+
+        // Until it has printed its line, the keeper may still be in the machine's own namespace.
+        let output = namespace.keeper.stdout.take()?;
+        BufReader::new(output).lines().next()?.ok()?;
+        Some(namespace)
+    }
+
+    async fn run(&self, line: &str) -> String {
+        let mut command = self.nsenter();
+        command.args(words(line));
+        tied::finish(command).await
+    }
+
+    fn nsenter(&self) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(words(&self.nsenter_arguments()));
+        command
+    }
+
+    fn nsenter_arguments(&self) -> String {
+        format!("--target {} --net --", self.keeper.id())
+    }
+}
+
+impl Drop for Namespace {
+    fn drop(&mut self) {
+        tied::end(&mut self.keeper);
+    }
+}
