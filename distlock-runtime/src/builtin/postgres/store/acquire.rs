@@ -1,0 +1,170 @@
+//! Acquires locks without waiting. That takes up to three requests:
+//!
+//! 1. A single exclusive lock first tries `distlock_acquire_free`, the fast path for a free key
+//!    without waiters.
+//! 2. Any other acquisition, or one that the fast path didn't grant, calls
+//!    `distlock_acquire_or_queue` (see `queue`).
+//! 3. If the key has a long saved result, the reply has only its length, and another request
+//!    downloads the result.
+
+use std::slice::from_ref;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use serde_json::json;
+use tokio_postgres::Row;
+
+use super::{PostgresStore, fencing_token, millis};
+use crate::base::erased::boxed;
+use crate::builtin::Result;
+use crate::builtin::postgres::queries::rows::MaybeRow;
+use crate::builtin::postgres::queries::{Query, Rows, Values};
+use crate::store::{Acquired, Grant, Lock, Refusal, WILL_QUEUE};
+
+/// How many acquisitions call the function at once, after a plain `INSERT` has found a row.
+const SKIPPED_INSERTS: u8 = 16;
+
+impl PostgresStore {
+    /// Acquires all of `locks`, or none.
+    pub(super) async fn try_acquire(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
+        if let [lock] = locks
+            && lock.expects_refusal
+            && let Some(remaining) = boxed(self.busy_for(lock)).await?
+        {
+            return Ok(Acquired::Refused(Refusal::by_another_caller(remaining)));
+        }
+
+        if let [lock] = locks
+            && !lock.mode.is_shared()
+        {
+            let rows = self.acquire_free(lock).await?;
+            let row = MaybeRow(rows.first());
+            if lock.idempotent
+                && let Some(result) = self.result_in(&row, lock).await?
+            {
+                return Ok(Acquired::Done(result));
+            }
+
+            if let Some(fence) = row.get("fence")? {
+                self.leases.insert(locks);
+                if let Some(mark) = lock.mark
+                    && row.get("is_marked")? == Some(true)
+                {
+                    mark.confirm();
+                }
+                return Ok(Acquired::Granted(Grant {
+                    fencing_token: fencing_token(fence, lock),
+                    contended: false,
+                }));
+            }
+
+            // A caller that will queue needn't know the holder, so skip the second request. But
+            // not if the lock is unanswered: a late request of this same call may have had the
+            // row locked just now.
+            if lock.next_try == WILL_QUEUE && !self.has_unanswered(locks) {
+                return Ok(Acquired::Refused(Refusal::by_another_caller(
+                    Duration::ZERO,
+                )));
+            }
+        }
+
+        self.ask(locks, /* waits */ false).await.map(Acquired::from)
+    }
+
+    /// Calls `distlock_acquire_free` for an exclusive lock, and creates its mark with a grant.
+    async fn acquire_free(&self, lock: &Lock<'_>) -> Rows {
+        let Lock {
+            key,
+            token,
+            owner,
+            idempotent,
+            timeout,
+            ..
+        } = *lock;
+        let locks = from_ref(lock);
+        let ttl = millis(lock.ttl);
+
+        let Some(mark) = lock.mark else {
+            let values: Values<'_> = &[&key, &token, &owner, &ttl, &idempotent];
+            let member = || {
+                json!({
+                    "key": key, "token": token, "owner": owner, "ttl": ttl,
+                    "idempotent": idempotent,
+                })
+            };
+            let query = self.acquire_query(lock);
+            let rows = self
+                .query_for(locks, query, values, member, timeout)
+                .await?;
+            self.note_reused_key(&rows);
+            return Ok(rows);
+        };
+
+        let keep = millis(mark.keep);
+        let values: Values<'_> = &[
+            &key,
+            &token,
+            &owner,
+            &ttl,
+            &idempotent,
+            &mark.key,
+            &mark.text,
+            &keep,
+        ];
+        let member = || {
+            json!({
+                "key": key, "token": token, "owner": owner, "ttl": ttl, "idempotent": idempotent,
+                "mark_key": mark.key, "mark": mark.text, "keep": keep,
+            })
+        };
+
+        mark.note_sent();
+        self.query_for(
+            locks,
+            &self.queries.acquire_marking,
+            values,
+            member,
+            timeout,
+        )
+        .await
+    }
+
+    /// Returns the rest of the lease that keeps the caller from a lock, or `None` if the lock may be free.
+    async fn busy_for(&self, lock: &Lock<'_>) -> Result<Option<Duration>> {
+        let max_holders = i64::try_from(lock.mode.max_holders()).unwrap_or(i64::MAX);
+        let values: Values<'_> = &[&lock.key, &max_holders];
+        let member = || json!({ "key": lock.key, "max_holders": max_holders });
+        let rows = self
+            .query_for(&[], &self.queries.busy_for, values, member, lock.timeout)
+            .await?;
+
+        let remaining = MaybeRow(rows.first()).get::<i64>("remaining")?;
+        Ok(remaining.map(|millis| Duration::from_millis(millis.unsigned_abs())))
+    }
+
+    /// Chooses between two equivalent statements, by whether the key is likely to be new.
+    fn acquire_query(&self, lock: &Lock<'_>) -> &Query {
+        let to_skip = self.inserts_to_skip.load(Ordering::Relaxed);
+        if to_skip == 0 && !lock.idempotent {
+            return &self.queries.acquire_plain;
+        }
+
+        self.inserts_to_skip
+            .store(to_skip.saturating_sub(1), Ordering::Relaxed);
+        &self.queries.acquire
+    }
+
+    fn note_reused_key(&self, rows: &[Row]) {
+        // Only the reply of `acquire_plain.sql` has this column.
+        if let [row] = rows
+            && row
+                .columns()
+                .iter()
+                .any(|column| column.name() == "had_row")
+            && matches!(row.try_get("had_row"), Ok(true))
+        {
+            self.inserts_to_skip
+                .store(SKIPPED_INSERTS, Ordering::Relaxed);
+        }
+    }
+}

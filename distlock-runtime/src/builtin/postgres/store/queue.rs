@@ -1,0 +1,183 @@
+//! Calls `distlock_acquire_or_queue`, which grants any kind of lock, names the holder of a busy one,
+//! and maintains the queue of waiters. Heartbeats keep the waiters' places in that queue.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::{PostgresStore, fencing_token, keys_and_tokens, millis};
+use crate::builtin::Result;
+use crate::builtin::postgres::queries::rows::MaybeRow;
+use crate::builtin::postgres::queries::{Values, owner};
+use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
+use crate::builtin::wait::pace::waiter_timeout;
+use crate::builtin::wait::waiters;
+use crate::store::{Grant, Lock, LockMode, Refusal};
+
+impl PostgresStore {
+    /// Calls `distlock_acquire_or_queue` for all `locks`. With `waits`, a refused caller joins the
+    /// queue, or refreshes its entry.
+    pub(super) async fn ask(
+        &self,
+        locks: &[Lock<'_>],
+        waits: bool,
+    ) -> Result<waiters::AcquireReply> {
+        let Some(lock) = locks.first() else {
+            return Ok(waiters::AcquireReply::Granted(Grant::default()));
+        };
+
+        let (keys, tokens) = keys_and_tokens(locks);
+        let idempotent: Vec<_> = locks
+            .iter()
+            .filter(|lock| lock.idempotent)
+            .map(|lock| lock.key)
+            .collect();
+        // How long the server keeps the caller's queue entry or reservation.
+        let patience = millis(if waits {
+            waiter_timeout(lock)
+        } else {
+            lock.reserved_pause()
+        });
+
+        let owner = owner::stored(lock);
+        let mode = mode_code(lock.mode);
+        let ttl = millis(lock.ttl);
+        let values: Values<'_> = &[
+            &keys,
+            &tokens,
+            &owner,
+            &mode,
+            &ttl,
+            &idempotent,
+            &waits,
+            &patience,
+        ];
+
+        // `ask_share.sql` and `batch_ask.sql` have a fast path for plain shares. It issues no
+        // fencing token, and looks for no result.
+        let is_plain_share =
+            locks.len() == 1 && lock.mode.is_shared() && !lock.fenced && !lock.idempotent;
+        let member = || {
+            json!({
+                "keys": keys, "tokens": tokens, "owner": owner, "mode": mode, "ttl": ttl,
+                "idempotent": idempotent, "waits": waits, "patience": patience,
+                "is_plain_share": is_plain_share,
+            })
+        };
+
+        // Without notifications, a waiter paces its polls by its position, which `poll.sql`
+        // returns.
+        let polls = waits && !self.waiters.wakeups.may_come();
+        let query = if polls {
+            &self.queries.poll
+        } else if is_plain_share {
+            &self.queries.ask_share
+        } else {
+            &self.queries.ask
+        };
+
+        let rows = self
+            .query_for(locks, query, values, member, lock.timeout)
+            .await?;
+        let row = MaybeRow(rows.first());
+
+        if let Some(result) = self
+            .result_in(
+                &row,
+                locks.iter().find(|lock| lock.idempotent).unwrap_or(lock),
+            )
+            .await?
+        {
+            return Ok(waiters::AcquireReply::Done(result));
+        }
+        if row.get::<i32>("result_bytes")?.is_some() {
+            // The result has expired between the reply and its download.
+            return Box::pin(self.ask(locks, waits)).await;
+        }
+
+        self.grant_or_refusal(&row, lock, locks, polls)
+    }
+
+    /// Reads a reply to [`ask`](Self::ask) that has no result. `lock` is the first of `locks`, and `polls`
+    /// says whether the reply has the caller's position.
+    fn grant_or_refusal(
+        &self,
+        row: &MaybeRow<'_>,
+        lock: &Lock<'_>,
+        locks: &[Lock<'_>],
+        polls: bool,
+    ) -> Result<waiters::AcquireReply> {
+        if let Some(fence) = row.get("fence")? {
+            self.leases.insert(locks);
+            let contended = row.get("contended")?.unwrap_or_default();
+            return Ok(waiters::AcquireReply::Granted(Grant {
+                fencing_token: fencing_token(fence, lock),
+                contended,
+            }));
+        }
+
+        // The server counts the locks from 1.
+        let place: i32 = row.get("refused")?.unwrap_or(1);
+        let remaining: i64 = row.get("remaining")?.unwrap_or_default();
+        let refusal = Refusal {
+            index: usize::try_from(place - 1).unwrap_or_default(),
+            holder: owner::split(row.get("holder")?.unwrap_or_default()).0,
+            remaining: Duration::from_millis(remaining.unsigned_abs()),
+            unsettled: self.has_unanswered(locks),
+        };
+
+        let ahead = match row.get("is_first")? {
+            Some(true) => Some(0),
+            _ if polls => row
+                .get::<i64>("ahead")?
+                .and_then(|ahead| ahead.max(1).try_into().ok()),
+            _ => None,
+        };
+        Ok(waiters::AcquireReply::Refused { refusal, ahead })
+    }
+}
+
+impl SendHeartbeats for PostgresStore {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
+        let (keys, tokens) = keys_and_tokens(locks);
+        let idempotent: Vec<_> = locks
+            .iter()
+            .filter(|lock| lock.idempotent)
+            .map(|lock| lock.token)
+            .collect();
+
+        let Some(first) = locks.first() else {
+            return Ok(Refusals::new());
+        };
+        let keep = millis(waiter_timeout(first) + extra);
+
+        let mut refusals = HashMap::new();
+        for row in self
+            .query(
+                &self.queries.heartbeat,
+                &[&keys, &tokens, &idempotent, &keep],
+                first.timeout,
+            )
+            .await?
+        {
+            let row = MaybeRow(Some(&row));
+            let remaining =
+                Duration::from_millis(row.get("remaining")?.map_or(0, i64::unsigned_abs));
+            if let (Some(holder), Some(token)) = (row.get("holder")?, row.get::<String>("token")?) {
+                refusals.insert(token, Refusal::by(owner::split(holder).0, remaining));
+            }
+        }
+
+        Ok(tokens.iter().map(|token| refusals.remove(*token)).collect())
+    }
+}
+
+/// Encodes a mode as `schema.sql` expects it.
+fn mode_code(mode: LockMode) -> i32 {
+    match mode {
+        LockMode::Exclusive => 0,
+        LockMode::Read => -1,
+        LockMode::Permits(permits) => i32::try_from(permits).unwrap_or(i32::MAX),
+    }
+}

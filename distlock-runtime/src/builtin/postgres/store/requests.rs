@@ -1,0 +1,96 @@
+//! Sends the store's queries, and remembers the acquisitions that got no reply.
+//!
+//! Requests use several connections, so an acquisition without a reply may reach the server after
+//! its own release. Its locks are therefore recorded as *unanswered*. Their release leaves a
+//! tombstone row (the state `left`), for which the server refuses the late acquisition.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::PostgresStore;
+use crate::builtin::expiring_map::ExpiringMap;
+use crate::builtin::postgres::errors::is_connection_limit;
+use crate::builtin::postgres::pooling::pools::Purpose;
+use crate::builtin::postgres::queries::{Query, Rows, Values};
+use crate::store::{Lock, StoreError};
+
+impl PostgresStore {
+    /// Sends a query that is safe to repeat, outside any batch.
+    pub(super) async fn query(&self, query: &Query, values: Values<'_>, time: Duration) -> Rows {
+        self.pools.query(Purpose::Other, query, values, time).await
+    }
+
+    /// Sends a query that may acquire `locks`, in a batch if possible. Retries once if the
+    /// connection turns out to be closed.
+    ///
+    /// If a request gets no reply, or this future is dropped, `locks` are recorded as unanswered.
+    pub(super) async fn query_for(
+        &self,
+        locks: &[Lock<'_>],
+        query: &Query,
+        values: Values<'_>,
+        member: impl Fn() -> Value,
+        time: Duration,
+    ) -> Rows {
+        self.cleaning.note_use();
+        self.pools.stop_yielding();
+        if !locks.is_empty() {
+            self.pools.connect_watchdog().await?;
+        }
+
+        let mut guard = UnansweredGuard {
+            unanswered: &self.unanswered,
+            locks,
+        };
+
+        let mut rows = self.pools.query_once(query, values, &member, time).await;
+        if rows.as_ref().is_err_and(StoreError::is_interrupted) {
+            // Even if the retry succeeds, the first request may still arrive later.
+            guard.record();
+            rows = self
+                .pools
+                .query_once(query, values, &member, time)
+                .await
+                .map_err(StoreError::after_unanswered);
+        }
+
+        if rows.as_ref().is_err_and(is_connection_limit) {
+            self.pools.yield_connections(&self.leases);
+        }
+
+        if !rows.as_ref().is_err_and(StoreError::is_unanswered) {
+            // Disarm the guard.
+            guard.locks = &[];
+        }
+        rows
+    }
+
+    /// Returns whether an earlier request for any of `locks` may still arrive.
+    pub(super) fn has_unanswered(&self, locks: &[Lock<'_>]) -> bool {
+        !self.unanswered.is_empty()
+            && locks
+                .iter()
+                .any(|lock| self.unanswered.change(lock, |entry| entry.is_some()))
+    }
+}
+
+/// Records `locks` as unanswered when dropped. Emptying `locks` disarms the guard.
+struct UnansweredGuard<'a> {
+    unanswered: &'a ExpiringMap<()>,
+    locks: &'a [Lock<'a>],
+}
+
+impl UnansweredGuard<'_> {
+    fn record(&self) {
+        for lock in self.locks {
+            self.unanswered.change(lock, |entry| *entry = Some(()));
+        }
+    }
+}
+
+impl Drop for UnansweredGuard<'_> {
+    fn drop(&mut self) {
+        self.record();
+    }
+}
