@@ -6,7 +6,8 @@
 //!    error, the schedule retries it until its deadline.
 //! 3. A slow reply isn't given up early, because a retry would be no faster. So the timeout is all
 //!    the time that the leases have left. Meanwhile, pings tell a slow store from a dead
-//!    connection: if a later ping is answered and the renewal isn't, the renewal is retried.
+//!    connection: if a later ping is answered and the renewal isn't, the renewal is retried
+//!    immediately.
 //!
 //! A store without shards has no pings. Its timeout is half of the time left instead.
 //!
@@ -34,7 +35,7 @@ use crate::request::key_only;
 use crate::store::{Lock, Renewed, StoreError};
 use crate::types::options::COMMAND_TIMEOUT;
 
-/// The pause after a ping that has failed.
+/// The shortest time from the start of a ping that fails to the start of the next one.
 const PING_PAUSE: Duration = Duration::from_millis(200);
 
 /// One batch of renewals in flight.
@@ -130,7 +131,7 @@ impl Renewals {
 
         let answer = |index: usize, answer| {
             if let Some((renewal, key)) = origins.get(index) {
-                self.answered(renewal, *key, answer);
+                self.answered(renewal, *key, answer, Verdict::Unknown);
             }
         };
 
@@ -146,7 +147,7 @@ impl Renewals {
             let mut unanswered = usize::MAX;
             while self.unanswered().count() < unanswered {
                 unanswered = self.unanswered().count();
-                self.until_overtaken(ping_timeout, left / 2).await;
+                self.until_overtaken(ping_timeout, left).await;
             }
         });
 
@@ -155,7 +156,7 @@ impl Renewals {
                 "the store has answered a later request, but not the renewal",
             );
             for renewal in self.unanswered() {
-                self.answered(renewal, 0, Err(error.clone()));
+                self.answered(renewal, 0, Err(error.clone()), Verdict::Overtaken);
             }
         }
     }
@@ -164,9 +165,10 @@ impl Renewals {
     ///
     /// A ping that times out makes the store replace its connection. The next successful ping then
     /// shows that the renewal was lost with the old connection. If no ping fails, the store may
-    /// only be slow to write, so it gets at least `half_time` from when the renewal was sent.
-    async fn until_overtaken(&self, timeout: Duration, half_time: Duration) {
-        let mut earliest = self.sent.saturating_add(half_time);
+    /// only be slow to write, so it gets at least half of the time that was `left` when the
+    /// renewal was sent.
+    async fn until_overtaken(&self, timeout: Duration, left: Duration) {
+        let mut earliest = self.sent.saturating_add(left / 2);
 
         sleep(timeout).await;
         loop {
@@ -185,8 +187,10 @@ impl Renewals {
                 ..key_only(key.as_str(), timeout)
             };
             let Err(error) = self.shared.store.ping(lock).await else {
-                // The renewal may need one more round trip than the ping.
-                let round_trip = sent.age().min(timeout);
+                // The renewal may need one more round trip than the ping. The ping's time can
+                // include a login, though, so most of the lease is left for the retry.
+                let end = self.sent.saturating_add(left);
+                let round_trip = sent.age().min(timeout).min(end.remaining() / 4);
                 return sleep(round_trip.max(earliest.remaining())).await;
             };
 
@@ -194,7 +198,7 @@ impl Renewals {
 
             // After a failed ping, the renewal may be lost, so the store gets no extra time.
             earliest = self.sent;
-            sleep(PING_PAUSE.min(timeout / 4)).await;
+            sleep(PING_PAUSE.min(timeout / 4).saturating_sub(sent.age())).await;
         }
     }
 
@@ -204,8 +208,15 @@ impl Renewals {
             .filter(|renewal| !renewal.is_over.load(Ordering::Acquire))
     }
 
-    /// Applies the reply for one lock. `key` is the lock's index in its lease.
-    fn answered(&self, renewal: &Renewal, key: usize, answer: Result<Renewed, StoreError>) {
+    /// Applies the reply for one lock. `key` is the lock's index in its lease, and `on_error` is the
+    /// verdict if the reply is an error.
+    fn answered(
+        &self,
+        renewal: &Renewal,
+        key: usize,
+        answer: Result<Renewed, StoreError>,
+        on_error: Verdict,
+    ) {
         let (answer, reason) = match answer {
             Err(error) if error.is_revoked() => (Ok(Renewed::Lost), LostReason::Revoked),
             answer => (answer, LostReason::Gone),
@@ -222,7 +233,7 @@ impl Renewals {
             Ok(Renewed::Extended) if renewal.open.fetch_sub(1, Ordering::AcqRel) > 1 => return,
             Ok(Renewed::Extended) => Verdict::Extended,
             Ok(Renewed::Lost) => Verdict::Lost,
-            Err(_) => Verdict::Unknown,
+            Err(_) => on_error,
         };
 
         let now = Time::now();

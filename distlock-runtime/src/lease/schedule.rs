@@ -95,7 +95,7 @@ impl Schedule {
             Verdict::Extended => {
                 lease.extend(progress.end(), now) || lease.has_ended() && now < end
             }
-            Verdict::Unknown => true,
+            Verdict::Unknown | Verdict::Overtaken => true,
             Verdict::Lost => false,
         };
 

@@ -36,6 +36,9 @@ pub(super) enum Verdict {
     Lost,
     /// The request has failed or timed out, which says nothing about the lock.
     Unknown,
+    /// The request seems to be lost, but the store has answered a later one. A retry needs no pause,
+    /// because finding that out has already taken a while.
+    Overtaken,
 }
 
 /// The watchdog's next step for a lease.
@@ -180,6 +183,7 @@ impl Progress {
                 self.renewal = Some(sent.saturating_add(period(self.ttl)));
             }
             Verdict::Unknown => self.renewal = Some(now.saturating_add(pause(self.ttl, jitter))),
+            Verdict::Overtaken => self.renewal = Some(now),
             Verdict::Lost => {}
         }
     }
@@ -300,6 +304,15 @@ mod tests {
             progress.action(after(2_968)),
             Some(Action::GiveUp(LostReason::Expired))
         );
+    }
+
+    #[test]
+    fn an_overtaken_renewal_is_retried_without_a_pause() {
+        let mut progress = Progress::start(SENT, &settings(Options::new()), 1.0);
+        progress.sent(after(1_000));
+        progress.answered(Verdict::Overtaken, after(1_000), after(2_500), 1.0);
+        assert_eq!(progress.next(), after(2_500));
+        assert_eq!(progress.end(), after(2_968));
     }
 
     #[test]
