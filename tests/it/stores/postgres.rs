@@ -11,8 +11,10 @@ mod lone_calls;
 mod migrations;
 pub(crate) mod payments;
 mod pool;
+mod primaries;
 mod results;
 mod shares;
+mod silence;
 mod transactions;
 mod upkeep;
 

@@ -22,7 +22,7 @@ use crate::base::erased::boxed;
 use crate::store::{Boxed, StoreError};
 
 /// The longest time that an attempt runs before the next one starts beside it.
-const HEAD_START: Duration = Duration::from_millis(250);
+pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
 
 /// The limit on the round trips of a handshake. TLS and a login take fewer.
 pub(crate) const MAX_ROUND_TRIPS: u32 = 8;
@@ -68,6 +68,13 @@ pub(crate) async fn resolve(host: impl ToSocketAddrs) -> io::Result<Vec<SocketAd
     } else {
         Ok(addresses)
     }
+}
+
+/// Returns whether the addresses of a host may belong to different servers. One server often has an
+/// address for IPv4 and one for IPv6, so those don't count.
+pub(crate) fn may_be_several_servers(addresses: &[SocketAddr]) -> bool {
+    let ipv4 = addresses.iter().filter(|it| it.is_ipv4()).count();
+    ipv4 > 1 || addresses.len() - ipv4 > 1
 }
 
 /// Opens a TCP connection with `TCP_NODELAY` and [`keepalive`].

@@ -93,6 +93,17 @@ impl Names {
         time: Duration,
     ) -> io::Result<Vec<SocketAddr>> {
         let answer = resolve((host, port)).await;
+        self.order(host, port, answer, time).await
+    }
+
+    /// Does the same as [`addresses`](Self::addresses) with the `answer` of the caller's own lookup.
+    pub(crate) async fn order(
+        &self,
+        host: &str,
+        port: u16,
+        answer: io::Result<Vec<SocketAddr>>,
+        time: Duration,
+    ) -> io::Result<Vec<SocketAddr>> {
         let (in_use, trial) = self.in_use(host, port);
         let Some(&old) = in_use.first() else {
             return answer;

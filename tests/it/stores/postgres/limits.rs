@@ -70,6 +70,7 @@ async fn each_statement_ends_on_the_server(
 
 #[tokio::test]
 async fn commits_that_wait_for_a_standby_do_not_pile_up() {
+    crate::events::capture_logs();
     let primary = Postgres::start().await;
     let locks = connect_fail_fast(&primary.url()).await;
     primary.standby(true).await.kill();
@@ -79,6 +80,13 @@ async fn commits_that_wait_for_a_standby_do_not_pile_up() {
     let ours = "SELECT FROM pg_stat_activity WHERE application_name = 'distlock'";
     eventually("at most 5 backends", async || {
         primary.query(ours).await.len() <= 5
+    })
+    .await;
+
+    eventually("the log to name the cause", async || {
+        locks.lock("k").acquire().await.unwrap_err();
+        let warnings = crate::events::logs_containing(tracing::Level::WARN, &primary.address());
+        warnings.concat().contains("synchronous standby")
     })
     .await;
 }

@@ -39,6 +39,34 @@ async fn pages(locks: &LockManager) -> usize {
     pages.len()
 }
 
+/// With this setting, the server cancels a statement whose client has gone.
+#[tokio::test]
+async fn the_build_survives_its_process_despite_connection_checks() {
+    let database = unindexed().await;
+    let backup = client(&database.url()).await;
+    let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM distlock_results LIMIT 1";
+    backup.batch_execute(snapshot).await.unwrap();
+
+    let url = format!(
+        "{}?options=-cclient_connection_check_interval%3D10",
+        database.url()
+    );
+    let process = tokio::runtime::Runtime::new().unwrap();
+    let migration = process.spawn(async move { locks(&url).await });
+    drop(migration.await.unwrap());
+    let builds = format!("SELECT {BUILDS}");
+    eventually("the build", async || {
+        !database.query(&builds).await.is_empty()
+    })
+    .await;
+    process.shutdown_background();
+
+    // The server would check the connection many times meanwhile.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    backup.batch_execute("COMMIT").await.unwrap();
+    eventually("the index", async || is_indexed(&database).await).await;
+}
+
 #[tokio::test]
 async fn replicas_start_and_save_while_a_backup_delays_the_index() {
     let database = unindexed().await;

@@ -3,13 +3,14 @@
 use std::pin::pin;
 use std::slice::from_ref;
 use std::sync::{Arc, Barrier};
+use std::time::Instant;
 
 use distlock::store::{Lock, Renewed};
 use distlock::{LockError, LockManager};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, try_join_all};
 use harness::eventually::{eventually, soon};
-use harness::postgres::{Database, Postgres};
+use harness::postgres::{Database, Pooler, Postgres};
 use harness::proxy::{Proxy, Trip};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
@@ -17,7 +18,7 @@ use tokio::task::spawn_blocking;
 
 use super::{client, locks};
 use crate::calls::{SHORT_TTL, hold, lock_and_release};
-use crate::fixture::{LONG, builder};
+use crate::fixture::{LONG, TIMEOUT, builder};
 
 /// Returns the URL of a new user with a connection limit, and its name.
 pub(super) async fn limited(database: &Database, limit: i32) -> (String, String) {
@@ -188,6 +189,32 @@ async fn a_renewal_takes_a_connection_that_returns_while_it_connects() {
         () = renewal => {}
     }
     proxy.tripped(1).await;
+}
+
+/// The pooler makes a further session wait instead of rejecting it, here for the whole test.
+#[tokio::test]
+async fn calls_use_their_connection_while_a_pooler_queues_another() {
+    let server = Postgres::start().await;
+    drop(locks(&server.url()).await);
+    let pooler = Pooler::of_sessions(&server, 2).await;
+    let builder = builder(server.url_at(&pooler.address())).connect_timeout(10 * LONG);
+    let locks = builder.pool_size(4).build().await.unwrap();
+
+    let guard = hold(locks.lock("k").ttl(SHORT_TTL)).await;
+    let third_session = client(&server.url_at(&pooler.address())).await;
+    let is_queued = tokio::time::timeout(TIMEOUT, third_session.simple_query("SELECT 1")).await;
+    assert!(is_queued.is_err(), "the pooler isn't full");
+
+    // These requests are never batched, so each of them needs a connection.
+    let reads = || try_join_all((0..20).map(|_| locks.status("k")));
+    soon("the reads", reads()).await.unwrap();
+
+    // A lease that isn't renewed ends meanwhile.
+    let begin = Instant::now();
+    while begin.elapsed() < SHORT_TTL {
+        soon("the calls", burst(&locks)).await;
+    }
+    guard.lease().ensure_held().unwrap();
 }
 
 /// More workers block with a request in flight than the shared pool has connections.

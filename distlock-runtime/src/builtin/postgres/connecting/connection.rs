@@ -27,6 +27,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::backend_pid;
+use super::health::{BackendId, Health};
 use super::limits::{Limits, settings};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
@@ -36,59 +37,24 @@ use crate::builtin::Result;
 use crate::builtin::postgres::errors::explain;
 use crate::builtin::postgres::queries::{PREPARED, Query, Rows, Values};
 use crate::store::StoreError;
-use crate::types::options::COMMAND_TIMEOUT;
 
-/// The lower bound of [`Health::grace`].
-const MIN_GRACE: Duration = Duration::from_millis(300);
-
-/// Identifies a server process, as an SQL row value: its pid, and its start in microseconds
-/// since 1970. The pid alone may be reused, or belong to another client after a failover.
-type BackendId = String;
-
-/// The state that all connections of a store share.
-#[derive(Default)]
-pub(crate) struct Health {
-    /// The number of requests that have timed out.
-    timeouts: AtomicU64,
-    /// The round-trip time of the latest reply.
-    latency: Mutex<Duration>,
-    /// When the latest reply has arrived.
-    last_reply: Mutex<Time>,
-    /// The backend processes of connections that were closed while busy, each with its host.
-    abandoned: Mutex<Vec<(String, BackendId)>>,
-}
-
-impl Health {
-    /// Records the reply to a request that was sent at `sent`.
-    fn replied(&self, sent: Time) {
-        let now = Time::now();
-        *self.latency.lock() = now.saturating_since(sent);
-        *self.last_reply.lock() = now;
-    }
-
-    /// Makes all connections suspect, unless the request had too little `time` for this server, and
-    /// other requests still get replies.
-    fn timed_out(&self, time: Duration) {
-        let expected = (2 * *self.latency.lock()).min(COMMAND_TIMEOUT);
-        if time.max(self.last_reply.lock().age()) >= expected {
-            self.timeouts.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    /// Returns how long a busy or suspect connection gets to reply before it is closed. A slow
-    /// server gets more time, because a new connection would take several round trips.
-    fn grace(&self) -> Duration {
-        (2 * *self.latency.lock()).clamp(MIN_GRACE, COMMAND_TIMEOUT)
-    }
+/// A client that has logged in, with the task that drives its socket.
+pub(super) struct Driven {
+    pub(super) client: Arc<Client>,
+    pub(super) driver: AbortHandle,
+    pub(super) address: String,
+    pub(super) has_moved: Arc<AtomicBool>,
 }
 
 /// A connection, which a task of its runtime drives.
 pub(crate) struct Connection {
     client: Arc<Client>,
-    /// The host and port, for messages and for [`Health::abandoned`].
+    /// The host and port, for messages and for [`Health::abandon`].
     address: String,
     /// Whether the host name has left this server.
     has_moved: Arc<AtomicBool>,
+    /// The [`Health::term`] in which this connection may be used.
+    term: u64,
     /// Whether a ping hasn't been answered.
     is_suspect: AtomicBool,
     /// The task that drives the socket. Aborting it closes the connection.
@@ -122,25 +88,21 @@ struct Session {
 impl Connection {
     /// Sets up a connection after its login: checks that the server can keep locks, detects a
     /// pooler, and applies the session settings.
-    pub(crate) async fn open(
-        client: Client,
-        driver: AbortHandle,
-        address: &str,
-        has_moved: Arc<AtomicBool>,
-        health: Arc<Health>,
-    ) -> Result<Connection> {
+    pub(super) async fn open(driven: Driven, health: Arc<Health>) -> Result<Connection> {
+        let address = driven.address.as_str();
         let mut connection = Connection {
-            client: Arc::new(client),
+            client: driven.client,
             address: address.to_owned(),
-            has_moved,
+            has_moved: driven.has_moved,
+            term: health.term(),
             is_suspect: AtomicBool::new(false),
-            driver,
+            driver: driven.driver,
             session: None,
             statement_timeout: None,
             // Until the set-up has ended, a request may be in flight.
             is_busy: AtomicBool::new(true),
             is_saving: AtomicBool::new(false),
-            survived: health.timeouts.load(Ordering::Relaxed).into(),
+            survived: health.timeouts().into(),
             health,
             ping: Mutex::default(),
         };
@@ -160,7 +122,11 @@ impl Connection {
 
         let pid = row.get(0);
         let is_direct = backend_pid::at_login(&connection.client) == Some(pid);
-        check(&row, address, is_direct)?;
+        if let Err(error) = check(&row, address, is_direct) {
+            // Standbys are visited regularly, so close properly, which keeps their logs clean.
+            *connection.is_busy.get_mut() = false;
+            return Err(error);
+        }
 
         connection.statement_timeout = Duration::try_from_secs_f64(row.get(4))
             .ok()
@@ -171,13 +137,16 @@ impl Connection {
                 "SET default_transaction_isolation = 'read committed'; {}",
                 settings("SESSION")
             );
-            join(
-                connection.client.batch_execute(&settings),
-                connection.terminate_abandoned(),
+            let client = &connection.client;
+
+            // Only the settings are essential. Locks also work if the server rejects the rest.
+            let (is_set, ..) = join3(
+                client.batch_execute(&settings),
+                client.batch_execute(include_str!("../sql/keepalive.sql")),
+                connection.health.terminate_abandoned(client, address),
             )
-            .await
-            .0
-            .map_err(explained)?;
+            .await;
+            is_set.map_err(explained)?;
 
             let backend = row
                 .get::<_, Option<i64>>(5)
@@ -193,42 +162,33 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Terminates the abandoned backend processes on this host. That is needed because no timeout
-    /// ends a commit that waits for a standby.
-    async fn terminate_abandoned(&self) {
-        let is_here = |(address, _): &mut (String, BackendId)| *address == self.address;
-        let backends: Vec<_> = self
-            .health
-            .abandoned
-            .lock()
-            .extract_if(.., is_here)
-            .map(|(_, backend)| backend)
-            .collect();
-
-        if !backends.is_empty() {
-            let sql = format!(
-                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
-                 WHERE (pid, (date_part('epoch', backend_start) * 1e6)::bigint) IN ({})",
-                backends.join(",")
-            );
-            // Ignore a failure: our user may have changed since, or may lack the privilege.
-            let _ = self.client.batch_execute(&sql).await;
-        }
-    }
-
     /// Returns whether the connection goes to the server itself, without a pooler.
     pub(crate) fn is_direct(&self) -> bool {
         self.session.is_some()
     }
 
-    /// Returns whether the connection has ended, or has to, because its host name has moved.
+    /// Marks this as a connection to the primary that is chosen now.
+    pub(super) fn in_current_term(mut self) -> Connection {
+        self.term = self.health.term();
+        self
+    }
+
+    /// Returns whether the connection has ended, or has to, because its host name has moved or
+    /// another primary was chosen.
     pub(crate) fn is_closed(&self) -> bool {
-        self.client.is_closed() || self.has_moved.load(Ordering::Relaxed)
+        self.client.is_closed()
+            || self.has_moved.load(Ordering::Relaxed)
+            || self.term != self.health.term()
+    }
+
+    /// Returns whether the last request is still waiting for its reply.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.is_busy.load(Ordering::Relaxed)
     }
 
     /// Starts a ping if any request has timed out since this connection's last reply.
     pub(crate) fn ping_if_suspect(&self) {
-        let timeouts = self.health.timeouts.load(Ordering::Relaxed);
+        let timeouts = self.health.timeouts();
         if self.survived.swap(timeouts, Ordering::Relaxed) != timeouts {
             let client = self.client.clone();
             let time = self.health.grace();
@@ -252,8 +212,7 @@ impl Connection {
 
         // The server handles a connection's requests in order, so the reply to an empty query
         // proves that the earlier request is over.
-        let has_answered = !self.is_busy.load(Ordering::Relaxed)
-            || self.run("", self.health.grace()).await.is_ok();
+        let has_answered = !self.is_busy() || self.run("", self.health.grace()).await.is_ok();
         has_answered && !self.is_closed()
     }
 
@@ -348,10 +307,8 @@ impl Connection {
         let reply = timeout(time, boxed(request)).await.map_err(late)?;
 
         self.health.replied(sent);
-        self.survived.store(
-            self.health.timeouts.load(Ordering::Relaxed),
-            Ordering::Relaxed,
-        );
+        self.survived
+            .store(self.health.timeouts(), Ordering::Relaxed);
         self.is_busy.store(false, Ordering::Relaxed);
         reply.map_err(|error| self.close_after(error))
     }
@@ -389,10 +346,7 @@ impl Drop for Connection {
             && let Some(session) = &mut self.session
             && let Some(backend) = session.backend.take()
         {
-            self.health
-                .abandoned
-                .lock()
-                .push((self.address.clone(), backend));
+            self.health.abandon(&self.address, backend);
         }
     }
 }

@@ -1,31 +1,40 @@
-//! The validated connection settings, and the code that connects with them. If there are several
-//! hosts, the first that turns out to be writable is used.
+//! The validated connection settings, and the code that connects with them.
+
+mod primary;
+mod survey;
+mod election;
+mod server;
 
 use std::future::poll_fn;
-use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
+use futures_util::future::join;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
+#[cfg(unix)]
+use tokio_postgres::config::SslMode;
+use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 use tokio_postgres::{AsyncMessage, Config};
 
-use super::connection::{Connection, Health};
+use self::primary::Primary;
+use self::server::Introduction;
+use super::connection::{Connection, Driven};
 use super::handshake::Handshake;
+use super::health::Health;
+use super::hosts::{Host, hosts};
 use super::sslmode;
 use super::url::{Parameters, bad};
 use crate::LockError;
-use crate::base::erased::{boxed, join_all};
+use crate::base::erased::boxed;
 use crate::base::gauge::Gauge;
 use crate::builtin::Result;
 use crate::builtin::config::{CONNECT_TIMEOUT, StoreConfig};
-use crate::builtin::net::dial::{connect, dial, first_of, handshake};
+use crate::builtin::net::dial::{connect, dial, handshake, may_be_several_servers, resolve};
 use crate::builtin::net::names::{NameWatch, Names, Trial};
 use crate::builtin::net::tls::Tls;
-use crate::builtin::net::url::ENCODE;
 use crate::builtin::postgres::errors::explain_connect;
 use crate::builtin::wait::wakeups::Wakeups;
 use crate::builtin::{Credentials, CredentialsProvider};
@@ -41,22 +50,18 @@ pub(crate) struct Target {
     pub(crate) connect_timeout: Duration,
     health: Arc<Health>,
     names: Names,
+    primary: Primary,
     /// Counts the connections whose sockets are open.
     pub(crate) open: Gauge,
     /// The waiters that notifications wake.
     pub(crate) wakeups: Arc<Wakeups>,
 }
 
-/// One host of the URL.
-#[derive(Clone)]
-pub(crate) struct Host {
-    /// The name that the server's certificate must have.
-    name: String,
-    /// A name, an IP address, or the folder of a Unix socket.
-    pub(crate) address: String,
-    port: u16,
-    /// The name of the host in messages.
-    label: String,
+/// The result of a login at one of several addresses.
+struct Login {
+    introduction: Introduction,
+    /// An error if the login has failed, or if the server can't store locks.
+    connection: Result<Connection>,
 }
 
 impl Target {
@@ -88,6 +93,7 @@ impl Target {
             connect_timeout,
             health: Arc::default(),
             names: Names::default(),
+            primary: Primary::new(),
             open: Gauge::default(),
             wakeups,
         })
@@ -102,28 +108,22 @@ impl Target {
             .join(",")
     }
 
-    /// Opens a connection. The hosts are tried in order, and a slow host is raced against the next
-    /// one.
+    /// Opens a connection. If the URL leads to several addresses, `primary` decides which one to use.
     pub(crate) async fn connect(self: &Arc<Self>) -> Result<Connection> {
-        let time = self.connect_timeout;
         let config = self.with_credentials().await?;
-        let attempts = first_of(
-            self.hosts.iter().collect(),
-            time,
-            |_| false,
-            |host| self.connect_to(&config, host),
-        );
 
-        let late = || {
-            let address = self.address();
-            StoreError::transient(format!(
-                "{address} could not be connected to within {time:?}"
-            ))
+        let mut connection = None;
+        if let [host] = &self.hosts[..]
+            && !self.primary.is_needed()
+        {
+            let attempt = boxed(self.connect_to_only_server(&config, host));
+            let attempt = handshake(self.connect_timeout, attempt).await;
+            connection = attempt.ok_or_else(|| self.too_slow(&host.label))??;
+        }
+        let connection = match connection {
+            Some(connection) => connection,
+            None => boxed(self.connect_to_primary(config)).await?,
         };
-        let connection = handshake(time, boxed(attempts))
-            .await
-            .ok_or_else(late)?
-            .map_err(StoreError::of_all)?;
 
         if !connection.is_direct() {
             self.wakeups.never_come();
@@ -131,12 +131,11 @@ impl Target {
         Ok(connection)
     }
 
-    /// Returns a connection to each host that takes writes.
-    pub(crate) async fn connect_to_all(self: &Arc<Self>) -> Result<Vec<Connection>> {
-        let config = self.with_credentials().await?;
-        let connect = |host| handshake(self.connect_timeout, boxed(self.connect_to(&config, host)));
-        let attempts = join_all(self.hosts.iter().map(connect)).await;
-        Ok(attempts.into_iter().flatten().flatten().collect())
+    fn too_slow(&self, address: &str) -> StoreError {
+        let time = self.connect_timeout;
+        StoreError::transient(format!(
+            "{address} could not be connected to within {time:?}"
+        ))
     }
 
     async fn with_credentials(&self) -> Result<Config> {
@@ -151,37 +150,102 @@ impl Target {
         Ok(config)
     }
 
-    /// Connects to one host, over TCP or a Unix socket.
-    async fn connect_to(self: &Arc<Self>, config: &Config, host: &Host) -> Result<Connection> {
+    /// Connects to the URL's only host. Returns `None` if its name may lead to several servers.
+    async fn connect_to_only_server(
+        self: &Arc<Self>,
+        config: &Config,
+        host: &Host,
+    ) -> Result<Option<Connection>> {
+        if host.is_socket() {
+            let driven = self.log_in_to(None, config, host).await?;
+            return Connection::open(driven, self.health.clone())
+                .await
+                .map(Some);
+        }
+
+        let answer = resolve((host.address.as_str(), host.port)).await;
+        if answer.as_deref().is_ok_and(may_be_several_servers) {
+            return Ok(None);
+        }
+
+        let time = self.connect_timeout;
         let failed = |error| host.not_connected(&error);
+        let addresses = self
+            .names
+            .order(&host.address, host.port, answer, time)
+            .await;
+        let greet = async |stream| {
+            let driven = self.log_in_to(Some(stream), config, host).await?;
+            Connection::open(driven, self.health.clone()).await
+        };
+        dial(addresses.map_err(failed)?, time, failed, greet)
+            .await
+            .map(Some)
+            .map_err(StoreError::of_all)
+    }
+
+    /// Logs in like [`log_in_to`](Self::log_in_to), and also asks the server who it is.
+    async fn log_in_and_identify(
+        self: &Arc<Self>,
+        stream: Option<TcpStream>,
+        config: &Config,
+        host: &Host,
+    ) -> Login {
+        let driven = match self.log_in_to(stream, config, host).await {
+            Ok(driven) => driven,
+            Err(error) => {
+                return Login {
+                    introduction: Introduction::default(),
+                    connection: Err(error),
+                };
+            }
+        };
+
+        // The introduction is requested first, because a failed `open` closes the connection.
+        let client = driven.client.clone();
+        let (introduction, connection) = join(
+            boxed(Introduction::read(&client)),
+            boxed(Connection::open(driven, self.health.clone())),
+        )
+        .await;
+        Login {
+            introduction,
+            connection,
+        }
+    }
+
+    /// Logs in over a TCP `stream` to the host, or else over the host's Unix socket.
+    async fn log_in_to(
+        self: &Arc<Self>,
+        stream: Option<TcpStream>,
+        config: &Config,
+        host: &Host,
+    ) -> Result<Driven> {
+        let failed = |error| host.not_connected(&error);
+        if let Some(stream) = stream {
+            let address = stream.peer_addr().map_err(failed)?;
+            let peer = self.names.watch(&host.address, address, self.trial(host));
+            return self.log_in(stream, peer, config, host).await;
+        }
+
+        #[cfg(not(unix))]
+        return Err(failed(std::io::ErrorKind::Unsupported.into()));
+
         #[cfg(unix)]
-        if host.address.starts_with('/') {
-            let stream =
-                tokio::net::UnixStream::connect(format!("{}/.s.PGSQL.{}", host.address, host.port))
-                    .await
-                    .map_err(failed)?;
+        {
+            let path = format!("{}/.s.PGSQL.{}", host.address, host.port);
+            let stream = tokio::net::UnixStream::connect(path)
+                .await
+                .map_err(failed)?;
 
             // As for libpq, `sslmode` doesn't apply to a Unix socket.
             let mut config = config.clone();
             config
                 .ssl_mode(SslMode::Disable)
                 .ssl_negotiation(SslNegotiation::Postgres);
-            return self
-                .log_in(stream, NameWatch::default(), &config, host, &self.health)
-                .await;
+            self.log_in(stream, NameWatch::default(), &config, host)
+                .await
         }
-
-        let greet = async |stream: TcpStream| {
-            let address = stream.peer_addr().map_err(failed)?;
-            let peer = self.names.watch(&host.address, address, self.trial(host));
-            self.log_in(stream, peer, config, host, &self.health).await
-        };
-
-        let time = self.connect_timeout;
-        let addresses = self.names.addresses(&host.address, host.port, time).await;
-        dial(addresses.map_err(failed)?, time, failed, greet)
-            .await
-            .map_err(StoreError::of_all)
     }
 
     fn trial(self: &Arc<Self>, host: &Host) -> Trial {
@@ -195,11 +259,12 @@ impl Target {
         let stream = connect(address).await;
         let stream = stream.map_err(|error| host.not_connected(&error))?;
 
+        let driven = self
+            .log_in(stream, NameWatch::default(), &config, &host)
+            .await?;
+
         // The latency and the abandoned backends of the server in use don't apply to this one.
-        let health = Arc::default();
-        self.log_in(stream, NameWatch::default(), &config, &host, &health)
-            .await
-            .map(drop)
+        Connection::open(driven, Arc::default()).await.map(drop)
     }
 
     /// Logs in over `stream`, and spawns the connection's driver task. That task also wakes the
@@ -210,8 +275,7 @@ impl Target {
         peer: NameWatch,
         config: &Config,
         host: &Host,
-        health: &Arc<Health>,
-    ) -> Result<Connection> {
+    ) -> Result<Driven> {
         let address = host.label.as_str();
         let tls = Handshake {
             tls: &self.tls,
@@ -240,23 +304,12 @@ impl Target {
             drop((open, peer));
         }));
 
-        Connection::open(
-            client,
-            driver.abort_handle(),
-            address,
+        Ok(Driven {
+            client: Arc::new(client),
+            driver: driver.abort_handle(),
+            address: address.to_owned(),
             has_moved,
-            health.clone(),
-        )
-        .await
-    }
-}
-
-impl Host {
-    fn not_connected(&self, error: &io::Error) -> StoreError {
-        StoreError::transient(format!(
-            "{} could not be connected to ({error})",
-            self.label
-        ))
+        })
     }
 }
 
@@ -295,68 +348,4 @@ fn login(parameters: &Parameters) -> Result<Config, LockError> {
             "`disable` or `prefer`, because distlock has no GSSAPI",
         )),
     }
-}
-
-/// Combines the lists `host`, `hostaddr` and `port` into hosts.
-fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
-    let list = |name| {
-        parameters
-            .get(name)
-            .unwrap_or_default()
-            .split(',')
-            .map(str::trim)
-            .collect::<Vec<_>>()
-    };
-    let names = list("host");
-    let addresses = list("hostaddr");
-    let ports = list("port");
-    let count = names.len().max(addresses.len());
-    if ports.len() != 1 && ports.len() != count {
-        return Err(bad("port", "one number, or one for each host"));
-    }
-
-    let host = |index: usize| {
-        let [name, address, port] = [&names, &addresses, &ports].map(|list| {
-            list.get(index)
-                .or(list.first())
-                .copied()
-                .filter(|text| !text.is_empty())
-        });
-        let port = port
-            .map_or(Ok(5432), str::parse)
-            .map_err(|_| bad("port", &format!("a number up to 65535; {ENCODE}")))?;
-
-        if address.is_some_and(|address| address.parse::<IpAddr>().is_err()) {
-            return Err(bad("hostaddr", "an IP address"));
-        }
-
-        let name = name.or(address).unwrap_or("localhost");
-        if !name.starts_with('/')
-            && !name
-                .chars()
-                .all(|c| c.is_alphanumeric() || "-._:%".contains(c))
-        {
-            return Err(bad(
-                "host",
-                &format!("a name, an IP address or a folder; {ENCODE}"),
-            ));
-        }
-
-        let address = address.unwrap_or(name).to_owned();
-        // With an unescaped character in the password, the supposed host may be a part of that
-        // password.
-        let label = if parameters.is_ambiguous {
-            format!("the URL's host (not shown, because an `@` follows it; {ENCODE})")
-        } else {
-            format!("{address}:{port}")
-        };
-        Ok(Host {
-            name: name.to_owned(),
-            address,
-            port,
-            label,
-        })
-    };
-
-    (0..count).map(host).collect()
 }

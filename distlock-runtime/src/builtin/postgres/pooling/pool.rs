@@ -121,26 +121,43 @@ impl Pool {
                 open.connection.ping_if_suspect();
             }
 
-            let (open, _) = self.idle.lock().pop()?;
+            let open = self.take_idle()?;
             if open.connection.is_reusable().await {
                 return Some(open);
             }
         }
     }
 
-    /// Waits until a connection returns and a slot is free for it, and takes both.
-    pub(crate) async fn next_returned(self: &Arc<Self>) -> Pooled {
-        self.returned.notified().await;
+    /// Takes the newest idle connection. One whose request was abandoned comes last, because it may
+    /// be dead, and finding that out takes time.
+    fn take_idle(&self) -> Option<Arc<Tracked>> {
+        let mut idle = self.idle.lock();
+        let newest = idle.len().checked_sub(1)?;
+        let ready = idle
+            .iter()
+            .rposition(|(open, _)| !open.connection.is_busy());
+        Some(idle.remove(ready.unwrap_or(newest)).0)
+    }
+
+    /// Waits until a connection is idle and a slot is free for it, and takes both. The slot is
+    /// awaited in FIFO order, so a steady stream of other requests can't starve the caller.
+    pub(crate) async fn next_idle(self: &Arc<Self>) -> Pooled {
         loop {
             // Register first, so that a return during the check of another connection counts.
             let returned = self.returned.notified();
-            if let Ok(slot) = self.slots.clone().try_acquire_owned()
+            if let Ok(slot) = self.slots.clone().acquire_owned().await
                 && let Some(open) = self.reuse().await
             {
                 return self.lend(open, slot);
             }
             returned.await;
         }
+    }
+
+    /// Waits until a connection returns and a slot is free for it, and takes both.
+    pub(crate) async fn next_returned(self: &Arc<Self>) -> Pooled {
+        self.returned.notified().await;
+        self.next_idle().await
     }
 
     pub(crate) fn has_waiting_renewals(&self) -> bool {

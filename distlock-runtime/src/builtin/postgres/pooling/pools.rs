@@ -3,8 +3,9 @@
 //! [`Pools::get`] takes these steps:
 //!
 //! 1. Take a slot of the current runtime's pool.
-//! 2. Reuse an idle connection if there is one, or else open a new one. A renewal takes a
-//!    connection that returns meanwhile, because opening one takes several round trips.
+//! 2. Reuse an idle connection if there is one, or else open a new one. A request takes a
+//!    connection that returns meanwhile, because opening one takes several round trips, and a full
+//!    pooler makes it wait indefinitely.
 //! 3. If the server refuses the connection, the pool stops growing for a while, and requests queue
 //!    in FIFO order for its open connections. Renewals skip that queue.
 //! 4. At the server's connection limit, a request is *urgent* if its pool has no connection, or if
@@ -69,6 +70,10 @@ pub(crate) enum Purpose {
     Renewal,
     Other,
 }
+
+/// The result of opening a connection. If the connect fails, the slot comes back with the error. The
+/// outer error means that the runtime has ended.
+type Opened = Result<Result<Pooled, (StoreError, OwnedSemaphorePermit)>>;
 
 impl Pools {
     pub(crate) fn new(target: Target, size: usize) -> Pools {
@@ -171,6 +176,7 @@ impl Pools {
     /// the connection.
     pub(crate) async fn get(&self, purpose: Purpose) -> Result<Pooled> {
         let mut pool = self.pool()?;
+        self.target.confirm_primary().await;
         loop {
             match self.get_from(&pool, purpose).await {
                 // The pool has been retired in the meantime.
@@ -262,7 +268,7 @@ impl Pools {
             if is_urgent || pool.may_grow() {
                 drop(turn.take());
                 let error;
-                (error, slot) = match self.open(pool, slot).await? {
+                (error, slot) = match self.open_or_take_idle(pool, slot).await? {
                     Ok(pooled) => return Ok(pooled),
                     Err(failed) => failed,
                 };
@@ -330,18 +336,28 @@ impl Pools {
     /// Returns the error for a request that got no connection in time.
     fn busy(&self) -> StoreError {
         StoreError::transient(format!(
-            "all connections to {} are busy: the server is slow, or `pool_size` too small",
+            "all connections to {} are busy: the server is slow or waiting for a synchronous \
+             standby, or `pool_size` is too small",
             self.target.address()
         ))
     }
 
-    /// Opens a connection in a task, which outlives a cancelled caller. If the connect fails,
-    /// returns the slot with the error. The outer error means that the runtime has ended.
-    async fn open(
-        &self,
-        pool: &Arc<Pool>,
-        slot: OwnedSemaphorePermit,
-    ) -> Result<Result<Pooled, (StoreError, OwnedSemaphorePermit)>> {
+    /// Does the same as [`open`](Self::open), but takes a connection that becomes idle sooner.
+    async fn open_or_take_idle(&self, pool: &Arc<Pool>, slot: OwnedSemaphorePermit) -> Opened {
+        // The new connection keeps its slot meanwhile, so in the watchdog's pool, the request would
+        // take the second slot, which is reserved for renewals.
+        if pool.unreserved.is_some() {
+            return self.open(pool, slot).await;
+        }
+
+        match select(pin!(self.open(pool, slot)), pin!(pool.next_idle())).await {
+            Either::Left((opened, _)) => opened,
+            Either::Right((idle, _)) => Ok(Ok(idle)),
+        }
+    }
+
+    /// Opens a connection in a task, which outlives a cancelled caller.
+    async fn open(&self, pool: &Arc<Pool>, slot: OwnedSemaphorePermit) -> Opened {
         let target = self.target.clone();
         let pool = pool.clone();
         let counted = pool.connections.count();

@@ -1,6 +1,5 @@
 //! The checks of `doctor` for PostgreSQL.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,34 +30,23 @@ pub(crate) async fn diagnose(pools: &Arc<Pools>, schema: &str, time: Duration) -
     };
     let mut findings = of_server(pools, schema, time).await.unwrap_or_else(unknown);
 
-    if pools.target.hosts.len() > 1 {
-        let primaries = primaries(&pools.target, schema, time).await;
-        findings.extend(primaries.map_or_else(unknown, Vec::from_iter));
-    }
-
+    let primaries = primaries(&pools.target).await;
+    findings.extend(primaries.map_or_else(unknown, Vec::from_iter));
     findings.push(transport(&pools.target));
     findings
 }
 
 /// Returns an error if the URL's hosts lead to several servers that take writes.
-async fn primaries(target: &Arc<Target>, schema: &str, time: Duration) -> Result<Option<Finding>> {
-    let query = Query::new(
-        "SELECT pg_postmaster_start_time()::text AS start",
-        schema,
-        &[],
-    );
-
-    let mut starts = HashSet::new();
-    for connection in target.connect_to_all().await? {
-        let rows = connection.ask(&query, &[], Limits::within(time)).await?;
-        starts.insert(MaybeRow(rows.first()).get::<String>("start")?);
-    }
-
-    Ok((starts.len() > 1).then(|| {
+async fn primaries(target: &Arc<Target>) -> Result<Option<Finding>> {
+    let servers = target.writable_servers().await?;
+    Ok((servers.len() > 1).then(|| {
         Finding::error(
             "replicas",
-            "several of the URL's hosts take writes, so a lock can have two holders",
-            "list only one primary and its standbys",
+            format!(
+                "{} accept writes, so a lock can have two holders",
+                servers.join(" and ")
+            ),
+            "stop or demote the former primary, and list only one primary and its standbys",
         )
     }))
 }
@@ -209,11 +197,12 @@ fn pooler(is_direct: bool) -> Finding {
         return Finding::ok("pooler", "none");
     }
 
-    let found = "a pooler passes on no notifications, so waiting calls poll: slower, but safe";
+    let found = "behind a pooler, waiting calls poll, and locks can be lost if renewals queue behind \
+        your application's queries";
     Finding::warning(
         "pooler",
         found,
-        "connect to PostgreSQL itself if calls often wait",
+        "give distlock its own database user, so that it has its own pool, or connect to PostgreSQL directly",
     )
 }
 

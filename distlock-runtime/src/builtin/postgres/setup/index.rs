@@ -161,6 +161,9 @@ async fn build(connection: &Connection, schema: &str) -> Result<()> {
     let [table, index] = names(schema);
     for sql in [
         "SET statement_timeout = 0; SET lock_timeout = 0; SET max_parallel_maintenance_workers = 0",
+        // This check would cancel the build when the process exits. It is new in PostgreSQL 14.
+        "SELECT set_config('client_connection_check_interval', '0', false) \
+         WHERE current_setting('client_connection_check_interval', true) IS NOT NULL",
         // An interrupted build leaves an invalid index.
         &format!("DROP INDEX CONCURRENTLY IF EXISTS {index}"),
         &format!("CREATE INDEX CONCURRENTLY {}", definition(&table)),

@@ -61,6 +61,16 @@ END $$;\n\n"
 /// Creates the missing objects, and replaces functions that differ. Needs no privileges if the
 /// schema is up to date.
 pub(crate) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
+    // Calls may be waiting for this migration, so a dead connection must not hold it up for long. If
+    // the catalog is merely slow, the attempt below reads it with the full timeout.
+    let connection = pools.get(Purpose::Other).await?;
+    let catalog = Catalog::read(&connection, schema, pools.target.connect_timeout).await;
+    drop(connection);
+    let repairs = catalog.and_then(|catalog| catalog.repairs(Functions::Replace));
+    if repairs.is_ok_and(|repairs| repairs.is_empty()) {
+        return Ok(());
+    }
+
     let migrated = match attempt(pools, schema, Functions::Replace).await {
         // `CREATE OR REPLACE` can't change a function's result type or parameter names.
         Err(error) if has_code(&error, &SqlState::INVALID_FUNCTION_DEFINITION) => {

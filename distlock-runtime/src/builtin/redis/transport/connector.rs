@@ -20,7 +20,7 @@ use super::trial;
 use super::trial::open;
 use crate::base::erased::boxed;
 use crate::base::task::{self, TaskSet};
-use crate::builtin::net::dial::{handshake, resolve};
+use crate::builtin::net::dial::{handshake, may_be_several_servers, resolve};
 use crate::builtin::net::names::NameWatch;
 use crate::builtin::redis::protocol::errors::{explain_connect, not_connected_within};
 use crate::builtin::redis::protocol::value;
@@ -181,10 +181,11 @@ impl Connector {
         }
 
         if let Target::Server(info) = &self.target
-            && let ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } = info.addr()
-            && let Ok(Ok(addresses)) = timeout(self.connect_timeout(), resolve((host.as_str(), *port))).await
-            // One server often has an address for IPv4, and one for IPv6.
-            && [true, false].iter().any(|is_v4| addresses.iter().filter(|one| one.is_ipv4() == *is_v4).count() > 1)
+            && let ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } =
+                info.addr()
+            && let Ok(Ok(addresses)) =
+                timeout(self.connect_timeout(), resolve((host.as_str(), *port))).await
+            && may_be_several_servers(&addresses)
         {
             findings.push(Finding::unknown(
                 "replicas",

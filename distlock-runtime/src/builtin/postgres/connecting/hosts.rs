@@ -1,0 +1,110 @@
+//! The hosts of a URL.
+
+use std::io;
+use std::net::IpAddr;
+
+use super::url::{Parameters, bad};
+use crate::LockError;
+use crate::builtin::net::url::ENCODE;
+use crate::store::StoreError;
+
+/// One host of the URL.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Host {
+    /// The name that the server's certificate must have.
+    pub(super) name: String,
+    /// A name, an IP address, or the folder of a Unix socket.
+    pub(crate) address: String,
+    pub(super) port: u16,
+    /// The name of the host in messages.
+    pub(super) label: String,
+    /// Whether messages must not show the host, because it may be part of a password.
+    is_hidden: bool,
+}
+
+impl Host {
+    pub(super) fn is_socket(&self) -> bool {
+        cfg!(unix) && self.address.starts_with('/')
+    }
+
+    /// Returns this host with a label that also names one of its IP addresses.
+    pub(super) fn at(&self, ip: IpAddr) -> Host {
+        let mut host = self.clone();
+        if !self.is_hidden && self.address.parse() != Ok(ip) {
+            host.label = format!("{} ({ip})", self.label);
+        }
+        host
+    }
+
+    pub(super) fn not_connected(&self, error: &io::Error) -> StoreError {
+        StoreError::transient(format!(
+            "{} could not be connected to ({error})",
+            self.label
+        ))
+    }
+}
+
+/// Combines the lists `host`, `hostaddr` and `port` into hosts.
+pub(super) fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
+    let list = |name| {
+        parameters
+            .get(name)
+            .unwrap_or_default()
+            .split(',')
+            .map(str::trim)
+            .collect::<Vec<_>>()
+    };
+    let names = list("host");
+    let addresses = list("hostaddr");
+    let ports = list("port");
+    let count = names.len().max(addresses.len());
+    if ports.len() != 1 && ports.len() != count {
+        return Err(bad("port", "one number, or one for each host"));
+    }
+
+    let host = |index: usize| {
+        let [name, address, port] = [&names, &addresses, &ports].map(|list| {
+            list.get(index)
+                .or(list.first())
+                .copied()
+                .filter(|text| !text.is_empty())
+        });
+        let port = port
+            .map_or(Ok(5432), str::parse)
+            .map_err(|_| bad("port", &format!("a number up to 65535; {ENCODE}")))?;
+
+        if address.is_some_and(|address| address.parse::<IpAddr>().is_err()) {
+            return Err(bad("hostaddr", "an IP address"));
+        }
+
+        let name = name.or(address).unwrap_or("localhost");
+        if !name.starts_with('/')
+            && !name
+                .chars()
+                .all(|c| c.is_alphanumeric() || "-._:%".contains(c))
+        {
+            return Err(bad(
+                "host",
+                &format!("a name, an IP address or a folder; {ENCODE}"),
+            ));
+        }
+
+        let address = address.unwrap_or(name).to_owned();
+        // With an unescaped character in the password, the supposed host may be a part of that
+        // password.
+        let label = if parameters.is_ambiguous {
+            format!("the URL's host (not shown, because an `@` follows it; {ENCODE})")
+        } else {
+            format!("{address}:{port}")
+        };
+        Ok(Host {
+            name: name.to_owned(),
+            address,
+            port,
+            label,
+            is_hidden: parameters.is_ambiguous,
+        })
+    };
+
+    (0..count).map(host).collect()
+}

@@ -1,0 +1,230 @@
+//! Decides which of several servers is the primary. This module reads no clock and does no I/O.
+//!
+//! A former primary that nobody has demoted still accepts writes, so being writable isn't enough.
+//!
+//! # Data
+//!
+//! The input is a [`Sighting`] for each address that has answered. Between elections, a [`History`]
+//! remembers the last winner, and which standbys were seen with which primary.
+//!
+//! # Rules
+//!
+//! 1. One server *supersedes* another if it is on a later timeline of the same cluster. If the
+//!    timelines don't decide, it does so if this process has seen it as the other's standby.
+//! 2. The winner is the writable server that supersedes all other writable servers. Without such a
+//!    server, nobody wins, because another process might guess differently.
+//! 3. A server that the last winner supersedes can't win, even while the last winner is down.
+//! 4. Rule 3 is lifted once every address has answered and no server is on a later timeline. The
+//!    cluster has then been restored from a backup.
+
+use std::cmp::Ordering;
+
+use super::server::Server;
+
+/// How many pairs of a standby and its primary are remembered. Each restart makes a new pair.
+const MAX_STANDBYS: usize = 16;
+
+/// A server that has answered at one address.
+#[derive(Clone)]
+pub(super) struct Sighting {
+    /// The address, for messages.
+    pub(super) label: String,
+    pub(super) server: Server,
+    pub(super) is_writable: bool,
+}
+
+/// What this process has learned in earlier elections.
+#[derive(Default)]
+pub(super) struct History {
+    winner: Option<Sighting>,
+    /// Pairs of a read-only server and the server that was the primary at that time, oldest first.
+    standbys: Vec<(Server, Server)>,
+}
+
+/// The result of an election.
+pub(super) enum Outcome<'a> {
+    /// No server accepts writes.
+    Nobody,
+    /// `winner` is the primary. `former` is another server that still accepts writes.
+    Elected {
+        winner: &'a Sighting,
+        former: Option<&'a Sighting>,
+    },
+    /// The best writable server is `former`, which `successor` has replaced.
+    Stale {
+        former: &'a Sighting,
+        successor: String,
+    },
+    /// These servers accept writes, and neither supersedes the other.
+    Undecided(&'a Sighting, &'a Sighting),
+}
+
+impl History {
+    /// Applies the rules. `is_complete` says whether every address has answered. If several
+    /// addresses lead to the winner, the first of them is returned.
+    pub(super) fn elect<'a>(&self, sightings: &'a [Sighting], is_complete: bool) -> Outcome<'a> {
+        let writable = || sightings.iter().filter(|sighting| sighting.is_writable);
+        let better = |best: &'a Sighting, next: &'a Sighting| {
+            if self.supersedes(next.server, best.server) {
+                next
+            } else {
+                best
+            }
+        };
+        let Some(best) = writable().reduce(better) else {
+            return Outcome::Nobody;
+        };
+
+        let mut others = writable().filter(|other| !other.server.is(best.server));
+        let is_unbeaten = |other: &&Sighting| !self.supersedes(best.server, other.server);
+        if let Some(rival) = others.clone().find(is_unbeaten) {
+            return Outcome::Undecided(best, rival);
+        }
+
+        let is_ahead =
+            |it: &Sighting| it.server.compare_timelines(best.server) == Some(Ordering::Greater);
+        let is_restored = is_complete && !sightings.iter().any(is_ahead);
+        match &self.winner {
+            Some(last) if self.supersedes(last.server, best.server) && !is_restored => {
+                Outcome::Stale {
+                    former: best,
+                    successor: last.label.clone(),
+                }
+            }
+            _ => Outcome::Elected {
+                winner: best,
+                former: others.next(),
+            },
+        }
+    }
+
+    /// Records the winner of an election among `sightings`.
+    pub(super) fn record(&mut self, winner: &Sighting, sightings: &[Sighting]) {
+        self.winner = Some(winner.clone());
+
+        for standby in sightings.iter().filter(|sighting| !sighting.is_writable) {
+            // A server that is read-only now may be promoted again, so its earlier roles are void.
+            let standby = standby.server;
+            self.standbys
+                .retain(|(old, primary)| !old.is(standby) && !primary.is(standby));
+            self.standbys.push((standby, winner.server));
+        }
+
+        let excess = self.standbys.len().saturating_sub(MAX_STANDBYS);
+        self.standbys.drain(..excess);
+    }
+
+    /// Applies rule 1.
+    fn supersedes(&self, one: Server, other: Server) -> bool {
+        let is_this_pair =
+            |(standby, primary): &(Server, Server)| standby.is(one) && primary.is(other);
+        match one.compare_timelines(other) {
+            Some(Ordering::Greater) => true,
+            Some(Ordering::Less) => false,
+            _ => !one.is(other) && self.standbys.iter().any(is_this_pair),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Holds a series of elections, and describes the outcome of the last one.
+    ///
+    /// `A2` is the writable server A on timeline 2, and `a2` is the same server while it is
+    /// read-only. In `A?`, the timeline is unknown. `A2'` belongs to another cluster, and `.` is an
+    /// address that hasn't answered.
+    fn outcome(elections: &[&str]) -> String {
+        let mut history = History::default();
+        let mut description = String::new();
+
+        for answers in elections {
+            let words = answers.split(' ').filter(|word| *word != ".");
+            let sightings: Vec<_> = words.map(sighting).collect();
+
+            description = match history.elect(&sightings, !answers.contains('.')) {
+                Outcome::Nobody => "nobody".to_owned(),
+                Outcome::Stale { former, .. } => format!("{} is stale", former.label),
+                Outcome::Undecided(one, other) => format!("{} or {}", one.label, other.label),
+                Outcome::Elected { winner, former } => {
+                    history.record(winner, &sightings);
+                    let former = former.map(|former| format!(", not {}", former.label));
+                    format!("{}{}", winner.label, former.unwrap_or_default())
+                }
+            };
+        }
+        description
+    }
+
+    fn sighting(word: &str) -> Sighting {
+        let name = word.as_bytes()[0];
+        let server = Server {
+            started: Some(name.to_ascii_uppercase().into()),
+            system: Some(word.ends_with('\'').into()),
+            timeline: word[1..2].parse().ok(),
+        };
+        Sighting {
+            label: word[..1].to_owned(),
+            server,
+            is_writable: name.is_ascii_uppercase(),
+        }
+    }
+
+    #[test]
+    fn the_only_writable_server_wins() {
+        assert_eq!(outcome(&["a1 B1"]), "B");
+        assert_eq!(outcome(&[". B?"]), "B");
+        assert_eq!(outcome(&["A1 A1"]), "A");
+        assert_eq!(outcome(&["A? A?"]), "A");
+        assert_eq!(outcome(&["a1 ."]), "nobody");
+    }
+
+    #[test]
+    fn the_later_timeline_wins() {
+        assert_eq!(outcome(&["A1 B2"]), "B, not A");
+        assert_eq!(outcome(&["A3 B2"]), "A, not B");
+        assert_eq!(outcome(&["A1 B1 C2"]), "C, not A");
+        assert_eq!(outcome(&["A1 b1", "A1 B2"]), "B, not A");
+    }
+
+    #[test]
+    fn a_promotion_that_was_witnessed_needs_no_timeline() {
+        assert_eq!(outcome(&["A? b?", "A? B?"]), "B, not A");
+        assert_eq!(outcome(&["A? b?", ". B?", "A? ."]), "A is stale");
+        assert_eq!(outcome(&["A? b?", "a? B?", "A? B?"]), "A, not B");
+    }
+
+    #[test]
+    fn nobody_wins_without_evidence() {
+        assert_eq!(outcome(&["A? B?"]), "A or B");
+        assert_eq!(outcome(&["A2 B2"]), "A or B");
+        assert_eq!(outcome(&["A1 B2'"]), "A or B");
+        assert_eq!(outcome(&["A1 B2 C2"]), "B or C");
+        assert_eq!(outcome(&[". B?", "A? B?"]), "A or B");
+    }
+
+    #[test]
+    fn a_former_primary_is_no_fallback() {
+        assert_eq!(outcome(&[". B2", "A1 ."]), "A is stale");
+        assert_eq!(outcome(&[". B2", "A1 b2"]), "A is stale");
+        assert_eq!(outcome(&[". B2", "A1 .", "A1 B2"]), "B, not A");
+    }
+
+    #[test]
+    fn a_failback_a_restore_and_a_new_cluster_are_followed() {
+        assert_eq!(outcome(&["A1 b1", ". B2", "A3 ."]), "A");
+        assert_eq!(outcome(&["A? b?", ". B?", "A? b?"]), "A");
+        assert_eq!(outcome(&[". B2", "A1 b1"]), "A");
+        assert_eq!(outcome(&[". B2", "A1' ."]), "A");
+    }
+
+    #[test]
+    fn the_history_is_bounded() {
+        let mut history = History::default();
+        for name in 'b'..='z' {
+            history.record(&sighting("A1"), &[sighting(&format!("{name}1"))]);
+        }
+        assert_eq!(history.standbys.len(), MAX_STANDBYS);
+    }
+}

@@ -1,0 +1,340 @@
+//! Keeps all connections on one primary when a URL has several hosts, or a host has several
+//! addresses. A URL with a single address never uses this module.
+//!
+//! A `survey` logs in everywhere, and an `election` picks the *chosen* server from the answers. That
+//! happens in three situations:
+//!
+//! 1. For the first connection.
+//! 2. When the chosen server doesn't accept a new connection promptly, or is no longer writable.
+//! 3. When a *check* finds another writable server. A standby can be promoted without breaking any
+//!    of our connections, so a request starts a check of the other addresses every [`CHECK_PERIOD`].
+//!    An idle store checks nothing, and its next request waits for the check instead.
+//!
+//! # Invariants
+//!
+//! - Only connections to the chosen server are handed out. When the choice changes, all earlier
+//!   connections are treated as closed.
+//! - While two writable servers can't be ranked, no server is chosen.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_postgres::Config;
+use tracing::{error, info};
+
+use super::Target;
+use super::election::{History, Outcome, Sighting};
+use super::survey::{Endpoint, HANDSHAKE_GRACE, Survey};
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::base::sync::Mutex;
+use crate::base::task;
+use crate::builtin::Result;
+use crate::builtin::net::dial::HEAD_START;
+use crate::builtin::postgres::connecting::connection::Connection;
+use crate::store::StoreError;
+
+/// The interval between two checks, while there are requests.
+const CHECK_PERIOD: Duration = Duration::from_secs(5);
+
+/// How long a check may be overdue before requests wait for it, and how long they then wait at most.
+const MAX_CHECK_DELAY: Duration = Duration::from_secs(2);
+
+/// How long a survey that has found a primary waits for the other servers' logins.
+const LOGIN_GRACE: Duration = Duration::from_secs(1);
+
+/// The interval at which the same error is logged again.
+const REPORT_PERIOD: Duration = Duration::from_secs(30);
+
+/// The choice of a primary for one store.
+pub(super) struct Primary {
+    /// When the next check is due, in nanoseconds. It is never due before the first survey.
+    next_check: AtomicU64,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    history: History,
+    /// The chosen server, and the endpoint that new connections try first.
+    chosen: Option<(Sighting, Endpoint)>,
+    /// When the choice last changed.
+    changed: Time,
+    /// When the latest check began, and a channel that closes when requests may stop waiting for it.
+    check: Option<(Time, watch::Receiver<()>)>,
+    /// Whether a login hung in the last survey. A frozen standby would otherwise delay every survey
+    /// by [`LOGIN_GRACE`].
+    is_stalled: bool,
+    /// The last error that was logged, and when.
+    report: Option<(String, Time)>,
+}
+
+impl Primary {
+    pub(super) fn new() -> Primary {
+        Primary {
+            next_check: Time::FAR_FUTURE.as_nanos().into(),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Returns whether the URL has ever led to several addresses.
+    pub(super) fn is_needed(&self) -> bool {
+        self.next_check() != Time::FAR_FUTURE
+    }
+
+    fn next_check(&self) -> Time {
+        Time::from_nanos(self.next_check.load(Ordering::Relaxed))
+    }
+
+    fn check_after(&self, delay: Duration) {
+        let time = Time::after(delay).as_nanos();
+        self.next_check.store(time, Ordering::Relaxed);
+    }
+
+    fn chosen(&self) -> Option<(Sighting, Endpoint)> {
+        self.state.lock().chosen.clone()
+    }
+
+    /// Gives the remaining attempts of a survey their grace period.
+    async fn settle(&self, survey: &mut Survey) {
+        let is_stalled = self.state.lock().is_stalled;
+        let grace = if is_stalled {
+            HANDSHAKE_GRACE
+        } else {
+            LOGIN_GRACE
+        };
+
+        survey.settle(grace).await;
+        self.state.lock().is_stalled = survey.is_stalled();
+    }
+
+    /// Logs an error about two primaries, unless the same one was logged recently.
+    fn report(&self, text: &str) {
+        let mut state = self.state.lock();
+        let is_recent = |(last, time): &(String, Time)| last == text && time.age() < REPORT_PERIOD;
+        if state.report.as_ref().is_some_and(is_recent) {
+            return;
+        }
+        state.report = Some((text.to_owned(), Time::now()));
+        drop(state);
+
+        let advice = "stop the former primary, or make it a standby";
+        error!(target: "distlock", advice, "{text}");
+    }
+}
+
+impl State {
+    fn elect<'a>(&self, survey: &'a Survey) -> Outcome<'a> {
+        // Answers from before the last change can't prove that the chosen server is gone.
+        let is_complete = survey.is_complete() && survey.began >= self.changed;
+        self.history.elect(&survey.sightings, is_complete)
+    }
+}
+
+impl Target {
+    /// Opens a connection to the chosen server, and holds an election if that doesn't work promptly.
+    pub(super) async fn connect_to_primary(self: &Arc<Self>, config: Config) -> Result<Connection> {
+        let mut survey = Survey::new(self, config);
+
+        if let Some((_, endpoint)) = self.primary.chosen() {
+            survey.visit_only(&endpoint);
+            let _ = timeout(HEAD_START, survey.finish()).await;
+
+            // The choice may have changed during the login.
+            let state = self.primary.state.lock();
+            if let Some((chosen, _)) = &state.chosen
+                && let Some((_, connection)) = survey.take(chosen.server)
+            {
+                return Ok(connection.in_current_term());
+            }
+        }
+
+        self.hold_election(&mut survey).await
+    }
+
+    /// Extends a survey to all addresses, chooses a server, and returns the connection to it.
+    async fn hold_election(&self, survey: &mut Survey) -> Result<Connection> {
+        survey.visit_all();
+        loop {
+            let is_open = matches!(
+                self.primary.state.lock().elect(survey),
+                Outcome::Nobody | Outcome::Stale { .. }
+            );
+            if !is_open || !survey.advance().await {
+                break;
+            }
+        }
+        self.primary.settle(survey).await;
+
+        // A check waits longer than this survey did, and so finds a server that is merely slow.
+        let delay = if survey.is_finished() {
+            CHECK_PERIOD
+        } else {
+            Duration::ZERO
+        };
+        self.primary.check_after(delay);
+
+        let (connection, conflict) = self.choose(survey);
+        if let Some(text) = &conflict {
+            self.primary.report(text);
+        }
+        connection.ok_or_else(|| conflict.map_or_else(|| survey.error(), StoreError::transient))
+    }
+
+    /// Applies the outcome of an election. Returns the connection to the winner, and a message if a
+    /// server accepts writes although it isn't the winner.
+    fn choose(&self, survey: &mut Survey) -> (Option<Connection>, Option<String>) {
+        let mut state = self.primary.state.lock();
+        let outcome = state.elect(survey);
+        let conflict = describe_conflict(&outcome);
+
+        let winner = match outcome {
+            Outcome::Nobody | Outcome::Stale { .. } => return (None, conflict),
+            Outcome::Undecided(..) => None,
+            Outcome::Elected { winner, .. } => Some(winner.clone()),
+        };
+
+        let previous = state.chosen.take().map(|(chosen, _)| chosen);
+        let is_same =
+            matches!((&previous, &winner), (Some(old), Some(new)) if old.server.is(new.server));
+        if !is_same {
+            state.changed = Time::now();
+            self.health.end_term();
+        }
+
+        let Some(winner) = winner else {
+            return (None, conflict);
+        };
+        state.history.record(&winner, &survey.sightings);
+        let (endpoint, connection) = survey.take(winner.server).unzip();
+        let connection = connection.map(Connection::in_current_term);
+        state.chosen = endpoint.map(|endpoint| (winner.clone(), endpoint));
+        drop(state);
+
+        if let Some(previous) = previous.filter(|it| !is_same && it.label != winner.label) {
+            let (from, to) = (previous.label, winner.label);
+            info!(target: "distlock", from, to, "following PostgreSQL's new primary");
+        }
+        (connection, conflict)
+    }
+
+    /// Starts a check if one is due, and waits for it if the last one is too old to rely on. Every
+    /// request calls this before it takes a connection.
+    pub(crate) async fn confirm_primary(self: &Arc<Self>) {
+        let due = self.primary.next_check();
+        if due == Time::FAR_FUTURE || due > Time::now() {
+            return;
+        }
+
+        let (began, mut done) = self.join_check();
+        if due.age() > MAX_CHECK_DELAY {
+            // The check may run on a runtime that is blocked, so the wait needs a limit.
+            let time = began.saturating_add(MAX_CHECK_DELAY).remaining();
+            let _ = timeout(time, boxed(done.changed())).await;
+        }
+    }
+
+    /// Returns the check that is running, or else starts one.
+    fn join_check(self: &Arc<Self>) -> (Time, watch::Receiver<()>) {
+        let mut state = self.primary.state.lock();
+        if let Some((began, done)) = &state.check
+            && done.has_changed().is_ok()
+            && began.age() < CHECK_PERIOD
+        {
+            return (*began, done.clone());
+        }
+
+        let (sender, done) = watch::channel(());
+        task::spawn(self.clone().check(sender));
+        state.check.insert((Time::now(), done)).clone()
+    }
+
+    /// Looks for a writable server at the addresses that aren't in use. Drops `done` once the
+    /// servers that respond promptly have been dealt with.
+    async fn check(self: Arc<Self>, done: watch::Sender<()>) {
+        // Without a chosen server, there are no connections, and each new one holds an election.
+        let (Some((chosen, endpoint)), Ok(config)) =
+            (self.primary.chosen(), self.with_credentials().await)
+        else {
+            return self.primary.check_after(CHECK_PERIOD);
+        };
+
+        let mut survey = Survey::new(&self, config);
+        survey.skip(&endpoint);
+        survey.visit_all();
+        self.primary.settle(&mut survey).await;
+        let is_decided = self.review(&mut survey, &chosen, &endpoint).await;
+
+        self.primary.check_after(CHECK_PERIOD);
+        drop(done);
+
+        if !is_decided {
+            let _ = timeout(CHECK_PERIOD, survey.finish()).await;
+            self.primary.state.lock().is_stalled = survey.is_stalled();
+            self.review(&mut survey, &chosen, &endpoint).await;
+        }
+    }
+
+    /// Holds an election if a check has found another writable server, and returns whether it did.
+    async fn review(&self, survey: &mut Survey, chosen: &Sighting, endpoint: &Endpoint) -> bool {
+        let is_other = |it: &Sighting| it.is_writable && !it.server.is(chosen.server);
+        if survey.sightings.iter().any(is_other) {
+            // The chosen server may have been demoted or restarted, so it has to answer, too.
+            survey.unskip(endpoint);
+            let _ = boxed(self.hold_election(survey)).await;
+            return true;
+        }
+
+        let mut state = self.primary.state.lock();
+        if survey.began >= state.changed {
+            state.history.record(chosen, &survey.sightings);
+        }
+        false
+    }
+
+    /// Returns the address of each distinct server that accepts writes, for `doctor`. The list is
+    /// empty if the URL has only one address.
+    pub(crate) async fn writable_servers(self: &Arc<Self>) -> Result<Vec<String>> {
+        if !self.primary.is_needed() {
+            return Ok(Vec::new());
+        }
+
+        let mut survey = Survey::new(self, self.with_credentials().await?);
+        survey.visit_all();
+        survey.finish().await;
+
+        let mut servers: Vec<&Sighting> = Vec::new();
+        for sighting in survey.sightings.iter().filter(|it| it.is_writable) {
+            if !servers.iter().any(|known| known.server.is(sighting.server)) {
+                servers.push(sighting);
+            }
+        }
+        Ok(servers.iter().map(|it| it.label.clone()).collect())
+    }
+}
+
+/// Returns the message for an election in which a server other than the winner accepts writes.
+fn describe_conflict(outcome: &Outcome<'_>) -> Option<String> {
+    Some(match outcome {
+        Outcome::Nobody => return None,
+        Outcome::Elected { winner, former } => format!(
+            "both {} and {1} accept writes; distlock uses {1}, because it was promoted last",
+            (*former)?.label,
+            winner.label
+        ),
+        Outcome::Stale { former, successor } => format!(
+            "{} accepts writes, but distlock won't return to it, because it was replaced by \
+             {successor}, which is unavailable; if you have restored it from a backup, restart \
+             this process",
+            former.label
+        ),
+        Outcome::Undecided(one, other) => format!(
+            "both {} and {} accept writes, so a lock can have two holders; distlock can't tell \
+             which was promoted last, and uses neither until one is stopped or made read-only",
+            one.label, other.label
+        ),
+    })
+}

@@ -1,0 +1,285 @@
+//! Logs in at all addresses of a URL concurrently, and collects what the servers say.
+//!
+//! Each address goes through three stages: the lookup of its host, the TCP handshake and the login.
+//! A survey doesn't wait for a host that is down, but a promoted server must not be overlooked just
+//! because it is slower than a former primary. The stage tells the two apart: the kernel of a live
+//! host completes the handshake promptly, however busy the server is.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_postgres::Config;
+
+use super::election::Sighting;
+use super::server::Server;
+use super::{Login, Target};
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::builtin::net::dial::{connect, handshake};
+use crate::builtin::postgres::connecting::connection::Connection;
+use crate::builtin::postgres::connecting::hosts::Host;
+use crate::store::{Boxed, StoreError};
+
+/// How long a survey that has found a primary waits for another host's TCP handshake.
+pub(super) const HANDSHAKE_GRACE: Duration = Duration::from_millis(150);
+
+/// One address of a host.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Endpoint {
+    host: Host,
+    /// `None` for a Unix socket.
+    address: Option<SocketAddr>,
+}
+
+/// The attempts of one survey, and their results so far.
+pub(super) struct Survey {
+    target: Arc<Target>,
+    config: Arc<Config>,
+    pub(super) began: Time,
+    attempts: FuturesUnordered<Boxed<'static, Event>>,
+    /// The endpoints that have had an attempt, or are skipped.
+    visited: Vec<Endpoint>,
+    /// When the latest TCP handshake began.
+    last_dial: Time,
+    /// The number of lookups and logins in progress.
+    in_progress: usize,
+    /// Whether a lookup or a login has timed out.
+    has_timed_out: bool,
+    /// Whether an address has failed without saying which server is behind it.
+    has_gaps: bool,
+    pub(super) sightings: Vec<Sighting>,
+    /// The connections to the writable servers, in the order of their replies.
+    connections: Vec<(Server, Endpoint, Connection)>,
+    errors: Vec<StoreError>,
+}
+
+/// The end of a stage. Its result is `None` after a timeout.
+enum Event {
+    Resolved(Host, Option<io::Result<Vec<SocketAddr>>>),
+    Dialed(Endpoint, Option<io::Result<TcpStream>>),
+    LoggedIn(Endpoint, Option<Box<Login>>),
+}
+
+impl Survey {
+    /// Creates a survey that has no attempts yet.
+    pub(super) fn new(target: &Arc<Target>, config: Config) -> Survey {
+        Survey {
+            target: target.clone(),
+            config: Arc::new(config),
+            began: Time::now(),
+            attempts: FuturesUnordered::new(),
+            visited: Vec::new(),
+            last_dial: Time::default(),
+            in_progress: 0,
+            has_timed_out: false,
+            has_gaps: false,
+            sightings: Vec::new(),
+            connections: Vec::new(),
+            errors: Vec::new(),
+        }
+    }
+
+    /// Starts an attempt for each address that hasn't had one.
+    pub(super) fn visit_all(&mut self) {
+        for host in self.target.hosts.clone() {
+            self.look_up(host, None);
+        }
+    }
+
+    /// Starts an attempt for one endpoint, unless its host name has moved elsewhere.
+    pub(super) fn visit_only(&mut self, endpoint: &Endpoint) {
+        self.look_up(endpoint.host.clone(), endpoint.address);
+    }
+
+    /// Treats an endpoint as visited, until [`unskip`](Self::unskip) is called.
+    pub(super) fn skip(&mut self, endpoint: &Endpoint) {
+        self.visited.push(endpoint.clone());
+    }
+
+    pub(super) fn unskip(&mut self, endpoint: &Endpoint) {
+        self.visited.retain(|visited| visited != endpoint);
+    }
+
+    /// Waits for all attempts. This is cancel safe, like the other methods that wait.
+    pub(super) async fn finish(&mut self) {
+        while self.advance().await {}
+    }
+
+    /// Waits for the remaining attempts, but at most `login_grace` for lookups and logins, and
+    /// [`HANDSHAKE_GRACE`] for a host that doesn't respond at all.
+    pub(super) async fn settle(&mut self, login_grace: Duration) {
+        let logins_end = Time::after(login_grace);
+        while !self.is_finished() {
+            let end = if self.in_progress > 0 {
+                logins_end
+            } else {
+                self.last_dial.saturating_add(HANDSHAKE_GRACE)
+            };
+
+            if timeout(end.remaining(), self.advance()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Waits for the end of the next stage of any attempt. Returns `false` if there is none.
+    pub(super) async fn advance(&mut self) -> bool {
+        match self.attempts.next().await {
+            Some(Event::Resolved(host, addresses)) => self.resolved(&host, addresses),
+            Some(Event::Dialed(endpoint, Some(Ok(stream)))) => self.log_in(endpoint, Some(stream)),
+            Some(Event::Dialed(endpoint, failed)) => {
+                self.fail(&endpoint.labeled(), failed.and_then(Result::err));
+            }
+            Some(Event::LoggedIn(endpoint, login)) => self.logged_in(endpoint, login),
+            None => return false,
+        }
+        true
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.attempts.is_empty()
+    }
+
+    /// Returns whether every address has said which server is behind it.
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_finished() && !self.has_gaps
+    }
+
+    /// Returns whether a lookup or a login is still in progress, or has timed out.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.in_progress > 0 || self.has_timed_out
+    }
+
+    /// Takes a connection to `server`. If several endpoints lead to it, takes the one whose host
+    /// comes first in the URL.
+    pub(super) fn take(&mut self, server: Server) -> Option<(Endpoint, Connection)> {
+        let hosts = &self.target.hosts;
+        let (index, _) = (self.connections.iter().enumerate())
+            .filter(|(_, (found, ..))| found.is(server))
+            .min_by_key(|(_, (_, endpoint, _))| hosts.iter().position(|it| *it == endpoint.host))?;
+
+        let (_, endpoint, connection) = self.connections.swap_remove(index);
+        Some((endpoint, connection))
+    }
+
+    /// Returns an error that says what went wrong at each address.
+    pub(super) fn error(&self) -> StoreError {
+        StoreError::of_all(self.errors.clone())
+    }
+
+    /// Starts to resolve a host. With `only`, its other addresses are ignored.
+    fn look_up(&mut self, host: Host, only: Option<SocketAddr>) {
+        if host.is_socket() {
+            let address = None;
+            return self.visit(Endpoint { host, address });
+        }
+
+        let target = self.target.clone();
+        self.in_progress += 1;
+        self.attempts.push(boxed(async move {
+            let time = target.connect_timeout;
+            let lookup = target.names.addresses(&host.address, host.port, time);
+            let mut addresses = timeout(time, boxed(lookup)).await.ok();
+
+            if let (Some(Ok(addresses)), Some(only)) = (&mut addresses, only) {
+                addresses.retain(|address| *address == only);
+            }
+            Event::Resolved(host, addresses)
+        }));
+    }
+
+    fn resolved(&mut self, host: &Host, addresses: Option<io::Result<Vec<SocketAddr>>>) {
+        self.in_progress -= 1;
+        self.has_timed_out |= addresses.is_none();
+
+        match addresses {
+            Some(Ok(addresses)) => {
+                for address in addresses.into_iter().map(Some) {
+                    let host = host.clone();
+                    self.visit(Endpoint { host, address });
+                }
+            }
+            failed => self.fail(host, failed.and_then(Result::err)),
+        }
+    }
+
+    /// Starts to connect to an endpoint, unless it has been visited.
+    fn visit(&mut self, endpoint: Endpoint) {
+        if self.visited.contains(&endpoint) {
+            return;
+        }
+        self.visited.push(endpoint.clone());
+
+        let Some(address) = endpoint.address else {
+            return self.log_in(endpoint, None);
+        };
+        let time = self.target.connect_timeout;
+        self.last_dial = Time::now();
+        self.attempts.push(boxed(async move {
+            Event::Dialed(endpoint, timeout(time, connect(address)).await.ok())
+        }));
+    }
+
+    /// Starts to log in over `stream`, or else over the endpoint's Unix socket.
+    fn log_in(&mut self, endpoint: Endpoint, stream: Option<TcpStream>) {
+        let (target, config) = (self.target.clone(), self.config.clone());
+        self.in_progress += 1;
+        self.attempts.push(boxed(async move {
+            let host = endpoint.labeled();
+            let login = target.log_in_and_identify(stream, &config, &host);
+            let login = handshake(target.connect_timeout, boxed(login)).await;
+            Event::LoggedIn(endpoint, login.map(Box::new))
+        }));
+    }
+
+    fn logged_in(&mut self, endpoint: Endpoint, login: Option<Box<Login>>) {
+        self.in_progress -= 1;
+        let host = endpoint.labeled();
+        let Some(login) = login else {
+            self.has_timed_out = true;
+            return self.fail(&host, None);
+        };
+
+        let server = login.introduction.server;
+        let is_writable = login.connection.is_ok();
+        if is_writable || login.introduction.is_read_only {
+            self.sightings.push(Sighting {
+                label: host.label,
+                server,
+                is_writable,
+            });
+        } else {
+            self.has_gaps = true;
+        }
+
+        match login.connection {
+            Ok(connection) => self.connections.push((server, endpoint, connection)),
+            Err(error) => self.errors.push(error),
+        }
+    }
+
+    /// Records that a host couldn't be reached. Without an `error`, it has timed out.
+    fn fail(&mut self, host: &Host, error: Option<io::Error>) {
+        self.has_gaps = true;
+        self.errors.push(match error {
+            Some(error) => host.not_connected(&error),
+            None => self.target.too_slow(&host.label),
+        });
+    }
+}
+
+impl Endpoint {
+    /// Returns the host with a label that tells its addresses apart.
+    fn labeled(&self) -> Host {
+        match self.address {
+            Some(address) => self.host.at(address.ip()),
+            None => self.host.clone(),
+        }
+    }
+}

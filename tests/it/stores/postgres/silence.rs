@@ -1,0 +1,105 @@
+//! Connections that stop responding without being closed.
+
+use std::time::Duration;
+
+use distlock::{Credentials, LockManager};
+use harness::eventually::{eventually, soon};
+use harness::postgres::{Database, Postgres};
+use harness::proxy::{Proxy, Trip, Way};
+use rstest::rstest;
+use tokio::time::{sleep, timeout};
+
+use super::{client, locks};
+use crate::calls::{hold, lock_and_release};
+use crate::fixture::{LONG, TIMEOUT, builder};
+
+/// `tests/partitions` shows that these settings end the sessions of a vanished process.
+#[rstest]
+#[case::default("", ["15", "5"])]
+#[case::own("?options=-ctcp_keepalives_idle%3D7200%20-ctcp_keepalives_interval%3D9", ["7200", "9"])]
+#[tokio::test]
+async fn the_server_sends_keepalives(#[case] query: &str, #[case] expected: [&str; 2]) {
+    let database = Database::create().await;
+    let locks = locks(&format!("{}{query}", database.url())).await;
+
+    // The defaults of these columns record the settings of the session that inserts a lock.
+    let columns = "ALTER TABLE distlock_locks
+        ADD idle text DEFAULT current_setting('tcp_keepalives_idle'),
+        ADD pause text DEFAULT current_setting('tcp_keepalives_interval')";
+    database.run(columns).await;
+    lock_and_release(&locks, "k").await;
+
+    let recorded = "SELECT idle, pause FROM distlock_locks WHERE key = 'k'";
+    let expected = expected.map(|value| Some(value.to_owned()));
+    assert_eq!(database.query(recorded).await, [expected]);
+}
+
+/// A firewall forgets both of the watchdog's connections, and a login takes a seventh of the ttl.
+#[tokio::test]
+async fn forgotten_connections_cost_no_lock_although_logins_are_slow() {
+    const TTL: Duration = Duration::from_secs(14);
+
+    let server = Postgres::start().await;
+    drop(locks(&server.url()).await);
+    let proxy = Proxy::before_postgres(&server).await;
+    let slow_login = async || {
+        sleep(TTL / 7).await;
+        Ok(Credentials::password("unused"))
+    };
+    let builder = LockManager::builder().url(server.url_at(&proxy.address()));
+    let builder = builder.credentials(slow_login).connect_timeout(TTL / 3);
+    let locks = builder.build().await.unwrap();
+
+    // No event tells that the first sweep for expired rows has freed the watchdog's connection.
+    sleep(TTL / 5).await;
+    let guard = hold(locks.lock("k").ttl(TTL)).await;
+
+    // While a renewal has no reply, the watchdog opens its second connection for a ping.
+    proxy.hold(Way::Replies);
+    eventually("another connection", async || proxy.open_connections() > 2).await;
+    proxy.pass();
+    eventually("a renewal", async || {
+        guard.lease().remaining() > TTL * 5 / 6
+    })
+    .await;
+
+    // The second login has to finish, too. The next renewal is due after a third of the ttl.
+    sleep(TTL / 7).await;
+    proxy.forget();
+    timeout(TTL, guard.lease().lost()).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_silent_first_connection_does_not_block_a_lazy_migration() {
+    let server = Postgres::start().await;
+    let proxy = Proxy::before_postgres(&server).await;
+    proxy.arm("pg_attribute", 0, Trip::Silence);
+
+    let builder = builder(server.url_at(&proxy.address())).connect_timeout(TIMEOUT);
+    let locks = builder.migrate(true).build_lazy().unwrap();
+
+    // The migration's own timeout is a minute.
+    let call = timeout(LONG * 3 / 4, hold(locks.lock("k"))).await;
+    assert!(
+        call.is_ok(),
+        "the call has waited for the silent connection"
+    );
+    proxy.tripped(1).await;
+}
+
+#[tokio::test]
+async fn a_slow_catalog_is_read_eventually() {
+    let database = Database::create().await;
+    database.run(&distlock::postgres::migration("public")).await;
+    let builder = builder(database.url()).connect_timeout(3 * TIMEOUT);
+    let locks = builder.build().await.unwrap();
+
+    let other = client(&database.url()).await;
+    let block = "BEGIN; LOCK pg_description IN ACCESS EXCLUSIVE MODE";
+    other.batch_execute(block).await.unwrap();
+    let mut migration = tokio::spawn(async move { locks.migrate().await });
+    timeout(5 * TIMEOUT, &mut migration).await.unwrap_err();
+
+    other.batch_execute("COMMIT").await.unwrap();
+    soon("the migration", migration).await.unwrap().unwrap();
+}
