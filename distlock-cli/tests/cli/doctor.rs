@@ -266,6 +266,21 @@ async fn etcd() {
 }
 
 #[tokio::test]
+async fn sentinel_needs_a_limit_for_an_isolated_primary() {
+    let guarded = harness::sentinel::Guarded::start(1).await;
+    let recommends_it = async |line| {
+        let stdout = output(&mut distlock(&guarded.url(), line)).await.stdout;
+        assert!(stdout.contains("replicas"), "{stdout}");
+        stdout.contains("min-replicas-to-write")
+    };
+    assert!(recommends_it("doctor").await);
+    assert!(!recommends_it("doctor --replica-acks 1").await);
+
+    guarded.primary().config("min-replicas-to-write", "1").await;
+    assert!(!recommends_it("doctor").await);
+}
+
+#[tokio::test]
 async fn independent_servers_in_one_url() {
     let (one, other) = tokio::join!(Postgres::start(), Postgres::start());
     let (first, second) = tokio::join!(

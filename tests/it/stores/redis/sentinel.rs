@@ -1,6 +1,7 @@
 //! Finding the primary through sentinels that are down, wrong or out of date.
 
 pub(crate) mod failover;
+mod isolation;
 
 use harness::sentinel::{Sentinel, behind};
 

@@ -27,7 +27,13 @@ impl Connection {
     ) -> Vec<Finding> {
         let info = self.request(&Command::new("INFO"), timeout).await;
         let mut findings = match info.and_then(|info| self.text(&info)) {
-            Ok(info) => judge(&Info(&info), replication),
+            Ok(info) => {
+                let mut findings = judge(&Info(&info), replication);
+                if self.endpoint.primary.is_some() {
+                    findings.extend(isolation(&Info(&info), replication));
+                }
+                findings
+            }
             Err(error) => {
                 let fix = "grant `+info`; it shows the version, eviction, persistence and replicas";
                 vec![Finding::unknown("settings", error.to_string(), fix)]
@@ -164,6 +170,24 @@ fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
             format!("{connected}, of which {acks} confirm each lock"),
         ),
     }
+}
+
+/// Warns if a Sentinel primary would keep granting locks after it has been cut off from its replicas.
+fn isolation(info: &Info<'_>, replication: Replication) -> Option<Finding> {
+    let has_replicas = info.field("connected_slaves")? != "0";
+    // Redis reports this field only if `min-replicas-to-write` is in effect.
+    let has_limit = info.field("min_slaves_good_slaves").is_some();
+
+    let is_exposed = has_replicas && !has_limit && matches!(replication, Replication::Acks(0));
+    is_exposed.then(|| {
+        Finding::warning(
+            "replicas",
+            "an isolated primary keeps granting locks, so a lock can have two holders until the \
+             partition heals",
+            "set `min-replicas-to-write 1` and `min-replicas-max-lag 3` on each server, and run \
+             two replicas, or set `replica_acks`",
+        )
+    })
 }
 
 #[cfg(test)]

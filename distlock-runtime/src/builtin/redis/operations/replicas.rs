@@ -33,7 +33,11 @@ use crate::builtin::redis::protocol::scripts::{Script, millis};
 use crate::builtin::redis::transport::ack_batch::Renewal;
 use crate::builtin::redis::transport::connection::{Connection, left, timeout_of};
 use crate::builtin::redis::transport::pool::Pool;
+use crate::builtin::redis::transport::sentinel::Primary;
 use crate::store::{Lock, StoreError};
+
+/// How long a renewal waits for replicas. Other renewals and pings queue behind it meanwhile.
+const MAX_RENEWAL_WAIT: Duration = Duration::from_millis(300);
 
 /// The number of replicas that must acknowledge a lock, and the connections for `WAIT`.
 pub(crate) struct Replicas {
@@ -81,6 +85,39 @@ impl Replicas {
             }
             reply => reply,
         }
+    }
+
+    /// Fails if a Sentinel primary seems to be isolated, so that the renewals which were just sent
+    /// over `connection` don't count. A successor may be granting the same locks.
+    ///
+    /// Replicas are asked only while most sentinels are silent, so a dead replica alone costs no
+    /// lock. `WAIT` uses the renewals' own connection, because a new one would need a sentinel.
+    pub(crate) async fn check_isolation(
+        &self,
+        connection: &Connection,
+        timeout: Duration,
+    ) -> Result<()> {
+        let primary = connection.endpoint.primary.as_ref();
+        let has_majority = || primary.is_none_or(Primary::has_majority);
+        if has_majority() {
+            return Ok(());
+        }
+
+        let wait = Command::new("WAIT")
+            .number(u64::from(self.count))
+            .number(millis(MAX_RENEWAL_WAIT.min(timeout / 2)));
+        let confirmed = connection.number(&connection.request(&wait, timeout).await?)?;
+
+        // The watcher may only have been late, and has had time for another poll.
+        if confirmed >= i64::from(self.count) || has_majority() {
+            return Ok(());
+        }
+        Err(StoreError::transient(format!(
+            "{} may be isolated: most sentinels don't answer, and {confirmed} of {} replicas \
+             confirmed the renewal",
+            connection.address(),
+            self.count
+        )))
     }
 
     /// Joins the connection's batch, and sends it unless an earlier leader has settled this member.

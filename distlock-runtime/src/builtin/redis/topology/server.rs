@@ -273,7 +273,8 @@ impl Server {
         }
     }
 
-    /// Renews each lock. Waits for replicas only if a single lock has a result to save.
+    /// Renews each lock. Waits for replicas only if a single lock has a result to save, or if the
+    /// primary may be isolated.
     pub(crate) async fn renew_all(&self, locks: &[Lock<'_>]) -> Vec<Result<Renewed>> {
         if let ([lock], Some(replicas)) = (locks, &self.replicas)
             && lock.save.is_some()
@@ -294,10 +295,23 @@ impl Server {
 
     async fn renew_unconfirmed(&self, locks: &[Lock<'_>]) -> Vec<Result<i64>> {
         let begin = Time::now();
-        match self.connection(timeout_of(locks)).await {
-            Ok(connection) => connection.renew(locks, begin).await,
-            Err(error) => vec![Err(error); locks.len()],
+        let connection = match self.connection(timeout_of(locks)).await {
+            Ok(connection) => connection,
+            Err(error) => return vec![Err(error); locks.len()],
+        };
+        let mut replies = connection.renew(locks, begin).await;
+
+        let is_extended = |reply: &Result<i64>| matches!(reply, Ok(it) if RenewReply::parse(*it) == RenewReply::Extended);
+        if let Some(replicas) = &self.replicas
+            && replies.iter().any(is_extended)
+            && let Err(error) =
+                boxed(replicas.check_isolation(&connection, timeout_of(locks))).await
+        {
+            for reply in replies.iter_mut().filter(|reply| is_extended(reply)) {
+                *reply = Err(error.clone());
+            }
         }
+        replies
     }
 
     /// Renews one lock.

@@ -9,11 +9,13 @@
 //! 4. The winner becomes the known primary. If its address is new, connections to the old primary
 //!    become unusable.
 //!
-//! Each new connection begins with a search. Between searches, `watch.rs` polls the sentinels.
+//! Each new connection begins with a search. Between searches, `watch.rs` polls the sentinels,
+//! and `isolation.rs` notices when the primary may have been replaced behind a partition.
 
 mod query;
 mod election;
 mod watch;
+mod isolation;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -54,6 +56,11 @@ pub(crate) struct Service {
     /// The start of the latest search or poll that has left the known primary standing, in
     /// nanoseconds.
     confirmed: AtomicU64,
+    /// The start of the latest search or poll in which a majority of the sentinels named the known
+    /// primary, in nanoseconds.
+    backed: AtomicU64,
+    /// Held by the one watcher that reports an isolated primary.
+    reporter: tokio::sync::Mutex<()>,
 }
 
 /// The primary that was found last.
@@ -102,6 +109,8 @@ impl Service {
             setup,
             known: latest::Sender::default(),
             confirmed: AtomicU64::new(0),
+            backed: AtomicU64::new(0),
+            reporter: tokio::sync::Mutex::default(),
         }
     }
 
@@ -138,6 +147,7 @@ impl Service {
                 election.winner(self.predecessor(begin).as_ref(), is_over)
             {
                 self.remember(&address, epoch, begin);
+                self.count_backers(election.votes_for(&address), begin);
                 return Ok((
                     Primary {
                         service: self.clone(),
@@ -157,8 +167,8 @@ impl Service {
                         queries.push(boxed(handshake(
                             time,
                             boxed(async move {
-                                let link = query::primary(self, &address, login).await;
-                                Event::Server(address, link)
+                                let found = query::primary(self, &address, login).await;
+                                Event::Server(address, found.map(|(link, _)| link))
                             }),
                         )));
                     }

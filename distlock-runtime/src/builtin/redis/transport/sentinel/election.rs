@@ -134,6 +134,12 @@ impl<C: Clone> PrimaryElection<C> {
         }
     }
 
+    /// Returns how many sentinels name the server at `address`.
+    pub(super) fn votes_for(&self, address: &Host) -> usize {
+        let candidate = self.servers.iter().find(|it| it.address == *address);
+        candidate.map_or(0, |candidate| candidate.support.votes)
+    }
+
     /// Returns `true` if any candidate has reported the role of a primary.
     pub(super) fn has_primary(&self) -> bool {
         self.servers

@@ -67,12 +67,12 @@ pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) 
     explain_connect(error, &address)
 }
 
-/// Connects to a server, and fails unless its `ROLE` is `master`.
+/// Connects to a server, and fails unless its `ROLE` is `master`. Also returns that reply.
 pub(super) async fn primary(
     service: &Service,
     address: &Host,
     login: Option<&Credentials>,
-) -> Result<Link> {
+) -> Result<(Link, Value)> {
     let failed = |error| explain_connect(error, &address.to_string());
     let link = open(
         &address.with_settings(&service.primary),
@@ -89,7 +89,7 @@ pub(super) async fn primary(
 
     let role = elements(&reply).first().and_then(text);
     match role.as_deref() {
-        Some("master") => Ok(link),
+        Some("master") => Ok((link, reply)),
         Some("slave") => Err(StoreError::transient(format!("{address} is a replica"))),
         role => Err(StoreError::transient(format!(
             "{address} is no primary, but a {}",

@@ -9,9 +9,10 @@
 //! search that left this primary standing is younger than [`MAX_AGE`].
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::election::Vote;
@@ -22,7 +23,7 @@ use crate::base::erased::{boxed, join_all};
 use crate::builtin::net::url::Host;
 
 /// The interval between polls. Sentinels notice a promotion within a second.
-const PERIOD: Duration = Duration::from_millis(500);
+pub(super) const PERIOD: Duration = Duration::from_millis(500);
 
 /// The time after which an unconfirmed primary is no longer trusted. The process may have been
 /// paused during a failover.
@@ -66,9 +67,14 @@ impl Primary {
 }
 
 impl Service {
+    /// Watches for failovers and partitions, and never returns.
+    pub(crate) async fn watch(self: Arc<Self>) {
+        join(boxed(self.keep_polling()), boxed(self.report_isolation())).await;
+    }
+
     /// Polls the sentinels, and never returns. Each runtime has a watcher, which skips its poll if
     /// another has just polled.
-    pub(crate) async fn watch(self: Arc<Self>) {
+    async fn keep_polling(self: &Arc<Self>) {
         let mut connections = vec![None; self.sentinels.len()];
         // The dissenting votes that the last search has overruled, and when.
         let mut settled: Option<(Vec<Nomination>, Instant)> = None;
@@ -89,7 +95,7 @@ impl Service {
             }
 
             let begin = Time::now();
-            let mut others = self.poll(&mut connections).await;
+            let mut others = self.poll(&mut connections, &known.address).await;
             others.retain(|(_, address, _)| *address != known.address);
 
             let is_settled = |(before, at): &(Vec<Nomination>, Instant)| {
@@ -116,7 +122,10 @@ impl Service {
 
     /// Queries all sentinels concurrently, and returns their nominations in the order of the list.
     /// Keeps the connections that have worked for the next poll.
-    async fn poll(&self, connections: &mut [Option<Link>]) -> Vec<Nomination> {
+    async fn poll(&self, connections: &mut [Option<Link>], known: &Host) -> Vec<Nomination> {
+        let begin = Time::now();
+        let backers = &AtomicUsize::new(0);
+
         let mut queries = Vec::new();
         for (index, (sentinel, connection)) in self.sentinels.iter().zip(connections).enumerate() {
             queries.push(boxed(async move {
@@ -141,6 +150,11 @@ impl Service {
                 let Vote::For(address, epoch) = vote else {
                     return None;
                 };
+
+                // Count each vote as it arrives, because a silent sentinel delays the end of the poll.
+                if address == *known {
+                    self.count_backers(backers.fetch_add(1, Ordering::Relaxed) + 1, begin);
+                }
                 Some((index, address, epoch))
             }));
         }

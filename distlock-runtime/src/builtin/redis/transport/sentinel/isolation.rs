@@ -1,0 +1,119 @@
+//! Notices a primary that is cut off together with this process.
+//!
+//! Such a primary keeps accepting writes, while the sentinels on the other side promote a replica.
+//! It shows two symptoms: most sentinels don't answer, and no replica acknowledges its writes.
+//! Either symptom alone is harmless. A majority of the sentinels would tell us about a failover, and
+//! a replica that still follows the primary hasn't been promoted.
+//!
+//! This module tracks the first symptom, and logs an error when it sees both. With `replica_acks`,
+//! renewals also check for the second one, in `operations/replicas.rs`.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use redis::Value;
+use tokio::time::{sleep, timeout};
+use tracing::error;
+
+use super::watch::PERIOD;
+use super::{Primary, Service, query};
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::builtin::net::url::Host;
+use crate::builtin::redis::protocol::address::{elements, text};
+
+/// How long a majority's answer counts. It allows for one poll that is late.
+const MAX_MAJORITY_AGE: Duration = PERIOD.saturating_mul(2);
+
+/// How long the replicas get to acknowledge a write. They do so once a second.
+const MAX_ACK_DELAY: Duration = Duration::from_secs(3);
+
+/// The interval at which the error is logged again.
+const REPORT_PERIOD: Duration = Duration::from_secs(30);
+
+/// The positions in a primary's stream of writes.
+struct Offsets {
+    written: i64,
+    /// The furthest position that any replica has acknowledged. `None` without replicas.
+    acknowledged: Option<i64>,
+}
+
+impl Primary {
+    /// Returns whether a majority of the sentinels has recently named this server.
+    pub(crate) fn has_majority(&self) -> bool {
+        self.service.has_majority() && !self.has_moved()
+    }
+}
+
+impl Service {
+    /// Records that `votes` sentinels named the known primary, in a poll that began at `begin`.
+    pub(super) fn count_backers(&self, votes: usize, begin: Time) {
+        if votes * 2 > self.sentinels.len() {
+            self.backed.fetch_max(begin.as_nanos(), Ordering::Relaxed);
+        }
+    }
+
+    fn has_majority(&self) -> bool {
+        Time::from_nanos(self.backed.load(Ordering::Relaxed)).age() < MAX_MAJORITY_AGE
+    }
+
+    /// Logs an error while the known primary shows both symptoms, and never returns. It sends
+    /// nothing as long as a majority of the sentinels answers.
+    pub(super) async fn report_isolation(&self) {
+        let _only_reporter = self.reporter.lock().await;
+
+        let mut previous: Option<(Host, Offsets)> = None;
+        loop {
+            sleep(MAX_ACK_DELAY).await;
+            let before = previous.take();
+            let known = self.known.borrow().clone();
+            let Some(known) = known.filter(|_| !self.has_majority()) else {
+                continue;
+            };
+
+            let address = known.address;
+            let Ok(Some(now)) = timeout(MAX_ACK_DELAY, boxed(self.offsets(&address))).await else {
+                continue;
+            };
+
+            let is_unacknowledged = |(host, before): (Host, Offsets)| {
+                host == address && now.acknowledged < Some(before.written)
+            };
+            if before.is_some_and(is_unacknowledged) {
+                self.log_isolation(&address);
+                sleep(REPORT_PERIOD).await;
+            } else {
+                previous = Some((address, now));
+            }
+        }
+    }
+
+    /// Reads a primary's offsets from its `ROLE`, which needs no further ACL right.
+    async fn offsets(&self, address: &Host) -> Option<Offsets> {
+        let login = self.setup.config.credentials().await.ok()?;
+        let (_, role) = query::primary(self, address, login.as_ref()).await.ok()?;
+
+        let [_, Value::Int(written), replicas] = elements(&role) else {
+            return None;
+        };
+        // Each replica is a list of its host, its port and its offset.
+        let offset = |replica| text(elements(replica).get(2)?)?.parse().ok();
+        Some(Offsets {
+            written: *written,
+            acknowledged: elements(replicas).iter().filter_map(offset).max(),
+        })
+    }
+
+    fn log_isolation(&self, address: &Host) {
+        let advice = if self.setup.config.replica_acks > 0 {
+            "check the network; this process can't acquire or renew locks until it reaches a \
+             replica or the sentinels"
+        } else {
+            "check the network; to prevent two holders, set `replica_acks`, or \
+             `min-replicas-to-write 1` on the servers"
+        };
+        let text = "this process may be isolated with a Redis primary that has been replaced: most \
+            sentinels don't answer, and no replica acknowledges the primary's writes";
+        error!(target: "distlock", %address, service = self.name, advice, "{text}");
+    }
+}

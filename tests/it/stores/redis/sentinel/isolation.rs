@@ -1,0 +1,53 @@
+//! A primary counts as isolated only if both its replicas and most sentinels are out of reach.
+//! `tests/partitions` has the real partition.
+
+use super::*;
+
+#[rstest]
+#[case::dead_replica(true, 0)]
+#[case::dead_replica_and_its_sentinel(true, 1)]
+#[case::dead_sentinels(false, 3)]
+#[tokio::test]
+async fn one_symptom_costs_no_lock(
+    #[case] is_replica_dead: bool,
+    #[case] dead_sentinels: usize,
+    #[values(0, 1)] acks: u32,
+) {
+    events::capture_logs();
+    let guarded = Guarded::start(1).await;
+    let manager = builder(guarded.url())
+        .replica_acks(acks)
+        .build()
+        .await
+        .unwrap();
+    let guard = hold(manager.lock("k").ttl(SHORT_TTL)).await;
+
+    if is_replica_dead {
+        guarded.servers[1].kill();
+    }
+    for sentinel in &guarded.sentinels[..dead_sentinels] {
+        sentinel.freeze();
+    }
+
+    // A lease that isn't renewed ends meanwhile.
+    sleep(SHORT_TTL * 3 / 2).await;
+    guard.lease().ensure_held().unwrap();
+    let errors = events::logs_containing(Level::ERROR, &guarded.primary().address());
+    assert!(!errors.concat().contains("isolated"), "{errors:?}");
+}
+
+#[tokio::test]
+async fn both_symptoms_end_a_lease_with_replica_acks() {
+    let guarded = Guarded::start(1).await;
+    let manager = builder(guarded.url())
+        .replica_acks(1)
+        .build()
+        .await
+        .unwrap();
+    let guard = hold(manager.lock("k").ttl(SHORT_TTL)).await;
+
+    guarded.servers[1].freeze();
+    guarded.sentinels[1].freeze();
+    guarded.sentinels[2].freeze();
+    soon("the lease to end", guard.lease().lost()).await;
+}
