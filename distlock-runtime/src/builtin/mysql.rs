@@ -11,6 +11,7 @@ mod diagnose;
 mod batcher;
 mod pool;
 mod servers;
+mod promotion;
 mod connection;
 mod relay;
 mod cache;

@@ -11,7 +11,8 @@
 //! A *rival* is a server that was writable while the chosen server committed a write. A periodic
 //! probe of the other hosts finds rivals. A rival is never chosen until a probe has seen it
 //! read-only. If a rival comes earlier in the URL, new processes would choose it, so this process
-//! fails all requests until a probe finds the rival down or read-only.
+//! fails all requests until a probe finds the rival down or read-only. It does the same if the
+//! rival was promoted to replace the chosen server, which only MariaDB reveals (see `promotion`).
 //!
 //! In two cases this process follows the new processes instead:
 //!
@@ -24,12 +25,13 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use tokio::time::{Instant, timeout};
-use tracing::warn;
+use tracing::{error, warn};
 
 use super::connection::{Connection, Dialer, Endpoint};
 use super::errors::{is_refusal, read_only};
+use super::promotion::Replication;
 use super::url::Address;
-use crate::base::erased::{join_all, sort_by_key};
+use crate::base::erased::{boxed, join_all, sort_by_key};
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::builtin::net::dial::resolve;
@@ -48,8 +50,8 @@ pub(super) struct Servers {
     chosen: Mutex<Option<(Endpoint, Vec<u8>)>>,
     /// The message about each rival, by the rival's identity.
     pub(super) rivals: Mutex<HashMap<Vec<u8>, String>>,
-    /// The message about a rival that comes before the chosen server in the URL. While this is set,
-    /// no connection is handed out.
+    /// The message about a rival that comes before the chosen server in the URL, or has replaced it.
+    /// While this is set, no connection is handed out.
     conflict: Mutex<Option<String>>,
     /// Whether each endpoint has accepted our login when it was last probed or chosen.
     pub(super) reachable: Mutex<HashMap<Endpoint, bool>>,
@@ -70,6 +72,8 @@ enum Writable {
     Member(Endpoint, Box<Connection>),
     /// A rival, with the message about it.
     Rival(String),
+    /// A rival that was promoted to replace the chosen server, with the message about it.
+    Successor(String),
 }
 
 impl Servers {
@@ -260,9 +264,11 @@ impl Servers {
             .iter()
             .position(|endpoint| *endpoint == chosen)
             .unwrap_or_default();
-        let first = others.into_iter().take(earlier).flatten().next();
-        *self.conflict.lock() = match first {
-            Some(Writable::Rival(text)) => Some(text),
+        let matters = |(index, other): (usize, Option<Writable>)| {
+            other.filter(|other| index < earlier || matches!(other, Writable::Successor(_)))
+        };
+        *self.conflict.lock() = match others.into_iter().enumerate().find_map(matters) {
+            Some(Writable::Rival(text) | Writable::Successor(text)) => Some(text),
             Some(Writable::Member(endpoint, connection)) => {
                 let _ = self.choose(endpoint, *connection, Some(&identity));
                 None
@@ -309,6 +315,21 @@ impl Servers {
         if clusters.is_ok_and(|(ours, theirs)| ours.is_some() && ours == theirs) {
             self.rivals.lock().remove(&other.identity);
             return Some(Writable::Member(endpoint.clone(), Box::new(other)));
+        }
+
+        let states = join(Replication::read(&mut ours), Replication::read(&mut other));
+        if let Ok((Some(our_state), Some(their_state))) = timeout(time, boxed(states)).await
+            && their_state.has_replaced(&our_state)
+        {
+            // The successor is no rival, because it has to be chosen once the former primary is gone.
+            self.rivals.lock().remove(&other.identity);
+
+            let text = format!(
+                "{} still accepts writes, but {} was promoted to replace it",
+                ours.server, other.server
+            );
+            error!(target: "distlock", advice = FIX, "{text}");
+            return Some(Writable::Successor(text));
         }
 
         // The other server is a rival only if the chosen one can commit. A primary that has lost

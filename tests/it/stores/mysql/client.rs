@@ -209,6 +209,46 @@ async fn doctor_names_a_host_that_could_not_take_over() {
     );
 }
 
+/// Only a replica that has stopped replicating and has writes of its own looks promoted.
+#[tokio::test]
+async fn a_writable_mariadb_replica_stops_no_call_until_it_is_promoted() {
+    let (primary, replica) = tokio::join!(
+        Mysql::start("--log-bin=changes --server-id=1"),
+        Mysql::start("--log-bin=changes --server-id=2")
+    );
+    replica.follow(&primary).await;
+    let locks =
+        connect(&primary.url_at(&format!("{},{}", primary.address(), replica.address()))).await;
+    eventually("the table to replicate", async || {
+        !replica.query("SHOW TABLES FROM shop").await.is_empty()
+    })
+    .await;
+
+    // `diagnose` checks the other host immediately.
+    let still_works = async || {
+        locks.diagnose().await;
+        locks.status("k").await.unwrap();
+    };
+    replica.run("STOP SLAVE").await;
+    still_works().await;
+
+    replica.run("START SLAVE").await;
+    eventually("the replica to reconnect", async || {
+        replica.query("SHOW STATUS LIKE 'Slave_running'").await[0][1] == "ON"
+    })
+    .await;
+    replica.run("CREATE DATABASE reports").await;
+    still_works().await;
+
+    replica.promote().await;
+    pay(&connect(&replica.url()).await, "order", 1)
+        .await
+        .unwrap();
+    locks.diagnose().await;
+    let error = locks.status("k").await.unwrap_err().to_string();
+    assert!(error.contains("was promoted"), "{error}");
+}
+
 #[tokio::test]
 async fn a_primary_that_refuses_the_login_is_not_passed_over() {
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
