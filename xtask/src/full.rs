@@ -31,6 +31,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("load", load),
     ("drill", drill),
     ("replicas", replicas),
+    ("partitions", partitions),
     ("simulation", simulation),
     ("new-seeds", new_seeds),
     ("faulty-stores", faulty_stores),
@@ -220,6 +221,14 @@ fn replicas(run: &Run) {
         let arguments = "--test replicas -- --test-threads 2 --show-output";
         let line = format!("REPLICAS_FULL=true {ALL_FEATURES} {arguments}");
         test_selection(run, "replicas", &line);
+    }
+}
+
+/// Runs all scenarios with packet loss, and prints their measurements.
+fn partitions(run: &Run) {
+    if needs::provide(run, &["redis", "postgres", "mysql", "etcd", "partitions"]) {
+        let arguments = "--test partitions -- --include-ignored --test-threads 5 --show-output";
+        run.command("partitions", &format!("{ALL_FEATURES} {arguments}"));
     }
 }
 

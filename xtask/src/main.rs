@@ -128,7 +128,7 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
         ["setups", commits @ ..] => setups::record_and_compare(run, commits),
         ["plant"] => plant::all(run, ""),
         ["plant", text] => plant::all(run, text),
-        ["needs"] => needs::install(&[STORES, &["alerts"]].concat())?,
+        ["needs"] => needs::install(&[STORES, &["alerts", "partitions"]].concat())?,
         ["report"] if !run.has_journal() => {
             return Err("`report` sums up the other commands of .ci/run, so run that".to_owned());
         }

@@ -164,6 +164,12 @@ const NEEDS: &[Need] = &[
         &["compare"],
         Debian(|| exists("/usr/include/google/protobuf/descriptor.proto")),
     ),
+    ("iproute2", &["partitions"], Debian(|| runs("ip", "-V"))),
+    (
+        "nftables",
+        &["partitions"],
+        Debian(|| runs("nft", "--version") || exists("/usr/sbin/nft")),
+    ),
     (
         "prometheus",
         &["alerts"],

@@ -47,6 +47,11 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
         tier: "full dashboard",
     },
     Exception {
+        path: "tests/partitions/main.rs long::",
+        reason: "each of its scenarios takes half a minute, and needs an idle machine",
+        tier: "full partitions",
+    },
+    Exception {
         path: "tests/macro_parity/main.rs coverage::llvm_cov",
         reason: "it needs LLVM's tools",
         tier: "full coverage",

@@ -133,7 +133,7 @@ pub(crate) enum Suite {
 /// Runs the workspace with all features. It leaves out the tests that the quick tier has had in the
 /// same run.
 pub(crate) fn stores(run: &Run, suite: Suite) {
-    if !needs::provide(run, &[STORES, &["alerts"]].concat()) {
+    if !needs::provide(run, &[STORES, &["alerts", "partitions"]].concat()) {
         return;
     }
     let cargo_test = format!("BEHAVIOR_SAMPLE={} {ALL_FEATURES}", suite == Suite::Sample);
@@ -217,7 +217,7 @@ impl Phase {
     fn of(program: &Program) -> Phase {
         if program.is_unit || program.name == "year" {
             Phase::Computing
-        } else if ["portable", "replicas", "service"].contains(&&*program.name) {
+        } else if ["partitions", "portable", "replicas", "service"].contains(&&*program.name) {
             Phase::ShortLeases
         } else {
             Phase::Servers

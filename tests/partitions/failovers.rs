@@ -1,0 +1,104 @@
+//! Failovers after which the former primary still accepts writes.
+
+use std::time::Duration;
+
+use harness::eventually::eventually;
+use rstest::rstest;
+use tokio::time::sleep;
+
+use crate::history::{LEADER, now};
+use crate::service::Service;
+use crate::stores::Setup;
+
+/// A replica makes this many payments in about five seconds.
+const MANY_PAYMENTS: usize = 40;
+
+/// The primary is cut off and replaced, and becomes reachable again before anyone has demoted it.
+#[rstest]
+#[case::two_hosts(Setup::Postgres)]
+#[case::one_name(Setup::PostgresByName)]
+#[case::synchronous(Setup::PostgresSynchronous)]
+#[tokio::test]
+async fn a_former_postgres_primary_is_not_used(#[case] setup: Setup) {
+    let Some(mut service) = Service::start(setup).await else {
+        return;
+    };
+    service.network.isolate(&[service.store.primary()]).await;
+    service.store.promote().await;
+    let promoted = now();
+    service.until_working(promoted).await;
+
+    service.network.heal().await;
+    let healed = now();
+    service.add_replica().await;
+    for replica in service.alive() {
+        service.until_paid(replica, MANY_PAYMENTS, healed).await;
+    }
+
+    // An asynchronous standby may lack the last results from before its promotion.
+    assert_eq!(service.history().double_charges(promoted), 0);
+    assert_eq!(service.history().overlaps(healed), []);
+
+    let [former, current] = [0, 1].map(|index| service.store.hosts[index].address.to_string());
+    for replica in service.alive() {
+        service.until_error(replica, &[&former, &current]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_new_replica_does_not_use_a_former_mariadb_primary() {
+    let Some(mut service) = Service::start(Setup::Mariadb).await else {
+        return;
+    };
+    service.network.isolate(&[service.store.primary()]).await;
+    service.store.promote().await;
+    service.until_working(now()).await;
+
+    service.network.heal().await;
+    let fresh = service.add_replica().await;
+    let [former, current] = [0, 1].map(|index| service.store.hosts[index].address.to_string());
+    service.until_error(fresh, &[&former, &current]).await;
+
+    // On a slow machine, the first calls can overtake the check of the other host. Give them time
+    // to finish, and then watch the later calls fail.
+    sleep(Duration::from_secs(2)).await;
+    let reported = now();
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(service.history().payments(fresh, reported), []);
+
+    service.store.stop_former_primary();
+    service.until_paid(fresh, 1, reported).await;
+}
+
+#[tokio::test]
+async fn with_replica_acks_a_leader_stops_beside_an_isolated_sentinel_primary() {
+    let Some(service) = Service::start(Setup::SentinelWithAcks).await else {
+        return;
+    };
+    let isolated = service.leader().await;
+    service.isolate_with_primary(isolated).await;
+    let cut = now();
+
+    let is_replaced = async || {
+        let history = service.history();
+        history.has_begun(LEADER, cut) && !history.leaders().contains(&isolated)
+    };
+    eventually("the isolated leader to make way", is_replaced).await;
+
+    service.network.heal().await;
+    service.until_working(now()).await;
+    assert_eq!(service.history().double_charges(cut), 0);
+}
+
+#[tokio::test]
+async fn without_replica_acks_an_isolated_sentinel_primary_is_reported() {
+    let Some(service) = Service::start(Setup::Sentinel).await else {
+        return;
+    };
+    service.isolate_with_primary(0).await;
+
+    let primary = service.store.primary().address.to_string();
+    service
+        .until_error(0, &[&primary, "min-replicas-to-write"])
+        .await;
+}

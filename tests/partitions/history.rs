@@ -1,0 +1,142 @@
+//! What the replicas have done, according to their output.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// A time on the wall clock, since 1970.
+pub(crate) type Time = Duration;
+
+/// The key of the leader's lock.
+pub(crate) const LEADER: &str = "outbox";
+
+pub(crate) fn now() -> Time {
+    UNIX_EPOCH.elapsed().unwrap()
+}
+
+#[derive(Default)]
+pub(crate) struct History {
+    /// The times at which each order was charged.
+    charges: BTreeMap<String, Vec<Time>>,
+    /// The replica and the time of each call to `pay` that has succeeded.
+    payments: Vec<(usize, Time)>,
+    pub(crate) sections: Vec<Section>,
+}
+
+/// The work that one replica did under one lock.
+pub(crate) struct Section {
+    pub(crate) key: String,
+    pub(crate) replica: usize,
+    pub(crate) time: Range<Time>,
+    pub(crate) is_running: bool,
+}
+
+impl History {
+    /// Adds the output of a replica. `killed` is when the replica was killed, if it was.
+    pub(crate) fn add(&mut self, replica: usize, output: &str, killed: Option<Time>) {
+        // The replica may be in the middle of writing its last line.
+        let (complete, _) = output.rsplit_once('\n').unwrap_or_default();
+
+        let mut running = BTreeMap::new();
+        for line in complete.lines() {
+            let words: Vec<_> = line.split(' ').collect();
+            let time = Duration::from_micros(words[0].parse().unwrap());
+            let subject = words[2].to_owned();
+
+            match words[1] {
+                "charge" => self.charges.entry(subject).or_default().push(time),
+                "paid" => self.payments.push((replica, time)),
+                "begin" => _ = running.insert(subject, time),
+                _ => self.sections.push(Section {
+                    time: running.remove(&subject).unwrap()..time,
+                    key: subject,
+                    replica,
+                    is_running: false,
+                }),
+            }
+        }
+
+        for (key, begin) in running {
+            self.sections.push(Section {
+                key,
+                replica,
+                time: begin..killed.unwrap_or_else(now),
+                is_running: killed.is_none(),
+            });
+        }
+    }
+
+    /// Returns the times of a replica's successful payments after `since`.
+    pub(crate) fn payments(&self, replica: usize, since: Time) -> Vec<Time> {
+        let payments = self.payments.iter();
+        payments
+            .filter(|(payer, time)| *payer == replica && *time > since)
+            .map(|(_, time)| *time)
+            .collect()
+    }
+
+    /// Returns the replicas that are acting as the leader.
+    pub(crate) fn leaders(&self) -> Vec<usize> {
+        let sections = self.sections.iter();
+        sections
+            .filter(|section| section.key == LEADER && section.is_running)
+            .map(|section| section.replica)
+            .collect()
+    }
+
+    /// Returns whether any replica has begun to work under this lock after `since`.
+    pub(crate) fn has_begun(&self, key: &str, since: Time) -> bool {
+        let mut sections = self.sections.iter();
+        sections.any(|section| section.key == key && section.time.start > since)
+    }
+
+    /// Counts the orders that were first charged after `since`, and then again.
+    pub(crate) fn double_charges(&self, since: Time) -> usize {
+        let is_double = |times: &&Vec<Time>| times.len() > 1 && times.iter().all(|it| *it > since);
+        self.charges.values().filter(is_double).count()
+    }
+
+    /// Returns the length of each period after `since` in which two replicas worked under one lock.
+    pub(crate) fn overlaps(&self, since: Time) -> Vec<Duration> {
+        let mut overlaps = Vec::new();
+        for (index, one) in self.sections.iter().enumerate() {
+            for other in self.sections[..index].iter().filter(|it| it.key == one.key) {
+                let start = one.time.start.max(other.time.start).max(since);
+                let end = one.time.end.min(other.time.end);
+                overlaps.extend(end.checked_sub(start));
+            }
+        }
+        overlaps
+    }
+
+    /// Returns the longest time after `since` in which no replica completed a payment.
+    pub(crate) fn longest_outage(&self, since: Time) -> Duration {
+        let mut times: Vec<_> = self.payments.iter().map(|(_, time)| *time).collect();
+        times.retain(|time| *time > since);
+        times.push(since);
+        times.sort();
+
+        let gaps = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0]));
+        gaps.max().unwrap_or_default()
+    }
+}
+
+#[test]
+fn overlaps_and_double_charges_are_found() {
+    let mut history = History::default();
+    history.add(
+        0,
+        "10 begin a\n20 charge 7\n40 end a\n50 begin b\n",
+        Some(Time::from_micros(60)),
+    );
+    history.add(
+        1,
+        "30 begin a\n35 charge 7\n36 charge 8\n45 end a\n70 begin b\n80 end",
+        None,
+    );
+
+    assert_eq!(history.overlaps(Time::ZERO), [Duration::from_micros(10)]);
+    assert_eq!(history.overlaps(Time::from_micros(41)), []);
+    assert_eq!(history.double_charges(Time::ZERO), 1);
+    assert_eq!(history.double_charges(Time::from_micros(21)), 0);
+}

@@ -1,0 +1,176 @@
+//! The scenarios that take too long for CI. They assert times, so they need an idle machine.
+
+use std::time::Duration;
+
+use harness::eventually::within;
+use rstest::rstest;
+use tokio::time::sleep;
+
+use crate::history::{Time, now};
+use crate::service::Service;
+use crate::stores::Setup;
+
+/// How long a fault lasts before the network heals.
+const FAULT_TIME: Duration = Duration::from_secs(15);
+
+/// How long an operator takes to promote a standby.
+const PROMOTION_DELAY: Duration = Duration::from_secs(2);
+
+/// How long a former primary stays writable after the network has healed.
+const DEMOTION_DELAY: Duration = Duration::from_secs(10);
+
+/// The replicas' `ttl`.
+const TTL: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    /// The store's primary is cut off from everyone, and replaced if the setup has a standby.
+    BlackHole,
+    /// The same, but the leader is on the primary's side of the cut.
+    Split,
+    /// The leader's packets arrive, but it receives none.
+    OneWay,
+    /// The leader's host disappears for good.
+    Vanish,
+    /// A firewall forgets the open connections of all replicas.
+    Forget,
+}
+
+/// Prints a row of the table in `docs/benchmarks.md`, and checks what `docs/guarantees.md` promises.
+#[rstest]
+#[ignore = "run by `cargo xtask full partitions`"]
+#[tokio::test]
+async fn each_fault(
+    #[values(
+        Setup::Redis,
+        Setup::Sentinel,
+        Setup::SentinelWithAcks,
+        Setup::Cluster,
+        Setup::Postgres,
+        Setup::PostgresSynchronous,
+        Setup::Mariadb,
+        Setup::Etcd
+    )]
+    setup: Setup,
+    #[values(
+        Fault::BlackHole,
+        Fault::Split,
+        Fault::OneWay,
+        Fault::Vanish,
+        Fault::Forget
+    )]
+    fault: Fault,
+) {
+    let Some(mut service) = Service::start(setup).await else {
+        return;
+    };
+    let leader = service.leader().await;
+    let begin = now();
+    inject(&mut service, fault, leader).await;
+
+    let healed = if matches!(fault, Fault::Vanish | Fault::Forget) {
+        begin
+    } else {
+        heal(&mut service, fault).await
+    };
+    service.until_working(now()).await;
+    report(&service, &format!("{setup:?} | {fault:?}"), begin, healed);
+
+    let history = service.history();
+    if fault == Fault::Forget {
+        assert!(
+            !history.has_begun(crate::history::LEADER, begin),
+            "the leader lost its lock"
+        );
+    }
+
+    // An isolated primary of these setups keeps granting locks to the replica on its side.
+    let is_split = fault == Fault::Split
+        && matches!(
+            setup,
+            Setup::Sentinel | Setup::Cluster | Setup::Postgres | Setup::Mariadb
+        );
+    if !is_split {
+        assert_eq!(history.double_charges(begin + PROMOTION_DELAY), 0);
+        let longest = history.overlaps(begin).into_iter().max();
+        assert!(longest < Some(TTL / 3 + Duration::from_secs(1)));
+    } else if setup != Setup::Mariadb {
+        assert_eq!(history.overlaps(healed + DEMOTION_DELAY), []);
+    }
+}
+
+/// Starts a fault, and returns after [`FAULT_TIME`].
+async fn inject(service: &mut Service, fault: Fault, leader: usize) {
+    match fault {
+        Fault::BlackHole => service.network.isolate(&[service.store.primary()]).await,
+        Fault::Split => service.isolate_with_primary(leader).await,
+        Fault::OneWay => {
+            let host = &service.replicas[leader].host;
+            service.network.cut_incoming(host).await;
+        }
+        Fault::Vanish => service.vanish(leader).await,
+        Fault::Forget => {
+            for replica in &service.replicas {
+                service.network.forget_connections(&replica.host).await;
+            }
+        }
+    }
+
+    sleep(PROMOTION_DELAY).await;
+    if matches!(fault, Fault::BlackHole | Fault::Split) {
+        service.store.promote().await;
+    }
+    sleep(FAULT_TIME.saturating_sub(PROMOTION_DELAY)).await;
+}
+
+/// Heals the network, and returns when it did so. After a failover, a new replica starts while the
+/// former primary is still running.
+async fn heal(service: &mut Service, fault: Fault) -> Time {
+    service.network.heal().await;
+    let healed = now();
+
+    if fault != Fault::OneWay {
+        service.add_replica().await;
+        sleep(DEMOTION_DELAY).await;
+        service.store.stop_former_primary();
+    }
+    healed
+}
+
+fn report(service: &Service, scenario: &str, begin: Time, healed: Time) {
+    let history = service.history();
+    let overlaps = history.overlaps(begin);
+    let longest_overlap = overlaps.iter().max().copied().unwrap_or_default();
+
+    let first_payment = |replica| history.payments(replica, healed)[0];
+    let recovered = service.alive().into_iter().map(first_payment).max();
+
+    println!(
+        "| {scenario} | {} overlaps, at most {:.1} s | {} double charges | {:.1} s without payments \
+         | all replicas pay after {:.1} s |",
+        overlaps.len(),
+        longest_overlap.as_secs_f64(),
+        history.double_charges(Time::ZERO),
+        history.longest_outage(begin).as_secs_f64(),
+        recovered.unwrap().saturating_sub(healed).as_secs_f64(),
+    );
+}
+
+/// A session's row locks end with it, so this also frees the key of an interrupted request.
+#[ignore = "run by `cargo xtask full partitions`"]
+#[tokio::test]
+async fn postgres_ends_the_sessions_of_a_vanished_replica() {
+    let Some(mut service) = Service::start(Setup::Postgres).await else {
+        return;
+    };
+    service.vanish(0).await;
+
+    let server = service.store.postgres().unwrap();
+    let address = service.replicas[0].host.address;
+    let sessions = format!("SELECT FROM pg_stat_activity WHERE client_addr = '{address}'");
+    assert!(!server.query(&sessions).await.is_empty());
+
+    let have_ended = async || server.query(&sessions).await.is_empty();
+    let time = within(Duration::from_secs(60), "the sessions to end", have_ended).await;
+    println!("The sessions of a vanished replica ended after {time:.0?}.");
+}

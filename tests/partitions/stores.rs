@@ -1,0 +1,186 @@
+//! The setups of each store, with every server on its own host.
+
+mod redis;
+
+use std::path::Path;
+
+use harness::daemon::Daemon;
+use harness::eventually::eventually;
+use harness::mysql::Mysql;
+use harness::network::{Host, Network};
+use harness::postgres::Postgres;
+use tempfile::TempDir;
+
+/// A host name that resolves to all servers of the store.
+pub(crate) const NAME: &str = "store.locks.test";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Setup {
+    /// One server.
+    Redis,
+    /// A primary and two replicas, with a sentinel on each of the three hosts.
+    Sentinel,
+    /// The same servers, with `replica_acks(1)`.
+    SentinelWithAcks,
+    /// Three primaries with one replica each.
+    Cluster,
+    /// A primary and an asynchronous standby, both listed in the URL.
+    Postgres,
+    /// The same servers, behind [`NAME`].
+    PostgresByName,
+    /// A primary and a synchronous standby, both listed in the URL.
+    PostgresSynchronous,
+    /// A primary and an asynchronous replica, both listed in the URL.
+    Mariadb,
+    /// Three members.
+    Etcd,
+}
+
+pub(crate) struct Store {
+    setup: Setup,
+    servers: Servers,
+    /// The servers' hosts, beginning with the one that grants the leader's lock.
+    pub(crate) hosts: Vec<Host>,
+    _folder: TempDir,
+}
+
+enum Servers {
+    /// Servers that elect a new primary themselves, or have none to elect.
+    Automatic {
+        _daemons: Vec<Daemon>,
+    },
+    Postgres(Box<[Postgres; 2]>),
+    Mariadb(Box<[Mysql; 2]>),
+}
+
+impl Store {
+    pub(crate) async fn start(setup: Setup, network: &Network) -> Store {
+        let count = match setup {
+            Setup::Redis => 1,
+            Setup::Sentinel | Setup::SentinelWithAcks | Setup::Etcd => 3,
+            Setup::Cluster => 6,
+            _ => 2,
+        };
+        let mut hosts = Vec::new();
+        for _ in 0..count {
+            hosts.push(network.add_host().await);
+        }
+
+        let temporary = tempfile::tempdir().unwrap();
+        let folder = temporary.path();
+        let automatic = |daemons| Servers::Automatic { _daemons: daemons };
+        let servers = match setup {
+            Setup::Redis => automatic(vec![redis::server(&hosts[0], folder, "").await]),
+            Setup::Sentinel | Setup::SentinelWithAcks => {
+                automatic(redis::sentinel(&hosts, folder).await)
+            }
+            Setup::Cluster => automatic(redis::cluster(&mut hosts, folder).await),
+            Setup::Etcd => automatic(etcd(&mut hosts, folder).await),
+            Setup::Postgres | Setup::PostgresByName => postgres(&hosts, false).await,
+            Setup::PostgresSynchronous => postgres(&hosts, true).await,
+            Setup::Mariadb => mariadb(&hosts).await,
+        };
+
+        Store {
+            setup,
+            servers,
+            hosts,
+            _folder: temporary,
+        }
+    }
+
+    /// Returns the environment variables that connect a replica to this store.
+    pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
+        let hosts = list(&self.hosts, |host| host.address.to_string());
+        let url = match self.setup {
+            Setup::Redis => format!("redis://{hosts}"),
+            Setup::Sentinel | Setup::SentinelWithAcks => format!("redis-sentinel://{hosts}#shop"),
+            Setup::Cluster => format!("redis-cluster://{hosts}"),
+            Setup::Etcd => format!("etcd://{hosts}"),
+            Setup::Postgres | Setup::PostgresSynchronous => {
+                format!("postgres://postgres@{hosts}/postgres")
+            }
+            Setup::PostgresByName => format!("postgres://postgres@{NAME}/postgres"),
+            Setup::Mariadb => format!("mysql://app:secret@{hosts}/shop"),
+        };
+
+        let mut variables = vec![("DISTLOCK_URL", url)];
+        if self.setup == Setup::SentinelWithAcks {
+            variables.push(("DISTLOCK_REPLICA_ACKS", "1".to_owned()));
+        }
+        variables
+    }
+
+    /// Returns the host of the original primary.
+    pub(crate) fn primary(&self) -> &Host {
+        &self.hosts[0]
+    }
+
+    /// Returns the original primary of a PostgreSQL setup.
+    pub(crate) fn postgres(&self) -> Option<&Postgres> {
+        match &self.servers {
+            Servers::Postgres(servers) => Some(&servers[0]),
+            _ => None,
+        }
+    }
+
+    /// Promotes the standby, in the setups where an operator has to do that.
+    pub(crate) async fn promote(&self) {
+        match &self.servers {
+            Servers::Automatic { .. } => {}
+            Servers::Postgres(servers) => servers[1].promote().await,
+            Servers::Mariadb(servers) => servers[1].promote().await,
+        }
+    }
+
+    /// Stops the former primary, in the setups where an operator has to do that.
+    pub(crate) fn stop_former_primary(&self) {
+        match &self.servers {
+            Servers::Automatic { .. } => {}
+            Servers::Postgres(servers) => servers[0].kill(),
+            Servers::Mariadb(servers) => servers[0].kill(),
+        }
+    }
+}
+
+async fn postgres(hosts: &[Host], is_synchronous: bool) -> Servers {
+    let primary = Postgres::options().on(&hosts[0]).start().await;
+    let standby = primary.standby_on(&hosts[1], is_synchronous).await;
+    Servers::Postgres(Box::new([primary, standby]))
+}
+
+async fn mariadb(hosts: &[Host]) -> Servers {
+    let primary = Mysql::on(&hosts[0], "--log-bin=changes --server-id=1").await;
+    let replica = Mysql::on(&hosts[1], "--log-bin=changes --server-id=2 --read-only").await;
+    replica.follow(&primary).await;
+    Servers::Mariadb(Box::new([primary, replica]))
+}
+
+/// Starts a cluster, and moves the host of its leader to the front.
+async fn etcd(hosts: &mut [Host], folder: &Path) -> Vec<Daemon> {
+    let cluster = list(hosts, |host| format!("{0}=http://{0}:2380", host.address));
+    let mut members = Vec::new();
+    for host in &*hosts {
+        let (ip, data) = (host.address, folder.join(host.address.to_string()));
+        let line = format!(
+            "etcd --name {ip} --data-dir {} --unsafe-no-fsync --pre-vote --initial-cluster {cluster} \
+             --listen-client-urls http://{ip}:2379 --advertise-client-urls http://{ip}:2379 \
+             --listen-peer-urls http://{ip}:2380 --initial-advertise-peer-urls http://{ip}:2380",
+            data.display()
+        );
+        members.push(host.daemon(&line, folder.join(format!("{ip}.log"))).await);
+    }
+
+    let leader = || {
+        let mut members = members.iter();
+        members.position(|member| member.log().contains("became leader"))
+    };
+    eventually("etcd to elect a leader", async || leader().is_some()).await;
+    hosts.swap(0, leader().unwrap());
+    members
+}
+
+/// Joins a string for each host with commas.
+fn list(hosts: &[Host], item: impl Fn(&Host) -> String) -> String {
+    hosts.iter().map(item).collect::<Vec<_>>().join(",")
+}
