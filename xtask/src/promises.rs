@@ -12,7 +12,7 @@ use crate::tiers::DEFAULT_FEATURES;
 use crate::{programs, weight};
 
 /// The last commit that counts as released.
-pub(crate) const RELEASED: &str = "7c5745b";
+pub(crate) const RELEASED: &str = "2411fc7";
 
 const CHECK: &str = "check --package distlock --package distlock-cli --all-features";
 
