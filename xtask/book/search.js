@@ -10,6 +10,7 @@
         ["reference/troubleshooting.", 1.15],
         ["reference/formats.", 0.8],
         ["reference/command.", 0.8],
+        ["reference/edge-cases.", 0.7],
         ["benchmarks.", 0.7],
         ["upgrading.", 0.7],
         ["files/", 0.4],
