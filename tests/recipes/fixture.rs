@@ -51,6 +51,30 @@ pub(crate) async fn until(prefix: &str) {
     panic!("`{prefix}` hasn't happened");
 }
 
+/// Drops `call` when `moment` completes, as a server does when its client disconnects.
+pub(crate) async fn drop_at(moment: impl Future, call: impl Future) {
+    tokio::select! {
+        _ = moment => {}
+        _ = call => panic!("the call ended too early"),
+    }
+}
+
+/// Crashes `call` when `moment` completes, and leaves its lock on `key` to expire.
+pub(crate) async fn crash_at(moment: impl Future, store: &TestStore, key: &str, call: impl Future) {
+    let locks = replica(store).await;
+    let mut remaining = Duration::ZERO;
+    let moment = async {
+        moment.await;
+        let status = locks.status(key).await.unwrap();
+        remaining = status.holders[0].remaining.unwrap();
+    };
+    drop_at(moment, store.crash(|_| call)).await;
+
+    // `TestStore::crash` frees the lock immediately, which a real crash doesn't.
+    let lock = locks.lock(key).ttl(remaining).watchdog(false);
+    std::mem::forget(lock.acquire().await.unwrap());
+}
+
 /// Records each line of the log as an effect, such as `WARN the message key="value"`.
 pub(crate) fn record_log() {
     static INSTALLED: std::sync::Once = std::sync::Once::new();

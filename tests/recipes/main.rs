@@ -35,6 +35,8 @@ mod locks;
 mod limits;
 mod results;
 mod email;
+mod refresh_token;
+mod long_task;
 mod jobs;
 mod setup;
 mod testing;

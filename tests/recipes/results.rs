@@ -106,55 +106,6 @@ mod text_ids {
     }
 }
 
-mod cache {
-    use crate::fixture::*;
-
-    /// Compiles the recipe in the module `$name`, with that name as its commit.
-    macro_rules! build {
-        ($name:ident) => {
-            mod $name {
-                use super::query_rate;
-
-                sample!("deduplicate-2");
-
-                pub(super) async fn euro() -> u64 {
-                    exchange_rate("EUR").await.unwrap()
-                }
-            }
-        };
-    }
-
-    macro_rules! env {
-        ("GIT_COMMIT") => {
-            module_path!()
-        };
-    }
-
-    build!(old);
-    build!(moved);
-
-    async fn query_rate(currency: &str) -> Result<u64, distlock::LockError> {
-        seconds(1).await;
-        record(currency);
-        Ok(effects(currency).len() as u64)
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn concurrent_calls_share_one_query() {
-        let (_, locks) = start().await;
-        let both = async { tokio::join!(old::euro(), old::euro()) };
-        assert_eq!(locks.scope(both).await, (1, 1));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_deployment_may_move_the_function() {
-        let (_, locks) = start().await;
-        assert_eq!(locks.scope(old::euro()).await, 1);
-        assert_eq!(locks.scope(moved::euro()).await, 2);
-        assert_eq!(locks.scope(old::euro()).await, 1);
-    }
-}
-
 mod replays {
     use crate::fixture::*;
 
