@@ -45,6 +45,24 @@ async fn a_former_postgres_primary_is_not_used(#[case] setup: Setup) {
     }
 }
 
+/// No connection breaks, and the replicas opened theirs while the name had only one address.
+#[tokio::test]
+async fn a_postgres_standby_that_joins_the_name_later_is_followed() {
+    let Some(service) = Service::start(Setup::PostgresByNewName).await else {
+        return;
+    };
+    service.resolve_name(2);
+    service.store.promote().await;
+
+    let promoted = service.store.hosts[1].address.to_string();
+    for replica in service.alive() {
+        service
+            .until_error(replica, &[&promoted, "promoted last"])
+            .await;
+    }
+    service.until_working(now()).await;
+}
+
 #[tokio::test]
 async fn a_new_replica_does_not_use_a_former_mariadb_primary() {
     let Some(mut service) = Service::start(Setup::Mariadb).await else {

@@ -95,7 +95,8 @@ async fn each_fault(
         let longest = history.overlaps(begin).into_iter().max();
         assert!(longest < Some(TTL / 3 + Duration::from_secs(1)));
     } else if setup != Setup::Mariadb {
-        assert_eq!(history.overlaps(healed + DEMOTION_DELAY), []);
+        // A check of the other hosts takes up to 5 s, and the next renewal a third of the ttl.
+        assert_eq!(history.overlaps(healed + Duration::from_secs(8)), []);
     }
 }
 

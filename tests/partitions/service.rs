@@ -39,21 +39,30 @@ impl Service {
         let store = Store::start(setup, &network).await;
 
         let folder = tempfile::tempdir().unwrap();
-        let entry = |host: &Host| format!("{} {NAME}\n", host.address);
-        let entries: Vec<_> = store.hosts.iter().map(entry).collect();
-        fs::write(folder.path().join("hosts"), entries.concat()).unwrap();
-
         let mut service = Service {
             replicas: Vec::new(),
             store,
             network,
             folder,
         };
+        service.resolve_name(if setup == Setup::PostgresByNewName {
+            1
+        } else {
+            2
+        });
+
         for _ in 0..3 {
             service.add_replica().await;
         }
         service.until_working(Time::ZERO).await;
         Some(service)
+    }
+
+    /// Makes [`NAME`] resolve to the first `count` hosts of the store.
+    pub(crate) fn resolve_name(&self, count: usize) {
+        let entry = |host: &Host| format!("{} {NAME}\n", host.address);
+        let entries: Vec<_> = self.store.hosts.iter().take(count).map(entry).collect();
+        fs::write(self.folder.path().join("hosts"), entries.concat()).unwrap();
     }
 
     /// Starts another replica, and returns its index.

@@ -28,6 +28,8 @@ pub(crate) enum Setup {
     Postgres,
     /// The same servers, behind [`NAME`].
     PostgresByName,
+    /// The same, but the name resolves only to the primary at first.
+    PostgresByNewName,
     /// A primary and a synchronous standby, both listed in the URL.
     PostgresSynchronous,
     /// A primary and an asynchronous replica, both listed in the URL.
@@ -76,7 +78,9 @@ impl Store {
             }
             Setup::Cluster => automatic(redis::cluster(&mut hosts, folder).await),
             Setup::Etcd => automatic(etcd(&mut hosts, folder).await),
-            Setup::Postgres | Setup::PostgresByName => postgres(&hosts, false).await,
+            Setup::Postgres | Setup::PostgresByName | Setup::PostgresByNewName => {
+                postgres(&hosts, false).await
+            }
             Setup::PostgresSynchronous => postgres(&hosts, true).await,
             Setup::Mariadb => mariadb(&hosts).await,
         };
@@ -100,7 +104,9 @@ impl Store {
             Setup::Postgres | Setup::PostgresSynchronous => {
                 format!("postgres://postgres@{hosts}/postgres")
             }
-            Setup::PostgresByName => format!("postgres://postgres@{NAME}/postgres"),
+            Setup::PostgresByName | Setup::PostgresByNewName => {
+                format!("postgres://postgres@{NAME}/postgres")
+            }
             Setup::Mariadb => format!("mysql://app:secret@{hosts}/shop"),
         };
 

@@ -30,7 +30,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
-use super::dial::{first_of, handshake, resolve};
+use super::dial::{first_of, handshake, may_be_several_servers, resolve};
 use crate::base::erased::{boxed, sort_by_key};
 use crate::base::sync::{Mutex, when};
 use crate::builtin::Result;
@@ -53,6 +53,8 @@ type Peers = Mutex<HashMap<(String, SocketAddr), Peer>>;
 #[derive(Default)]
 pub(crate) struct Names {
     peers: Arc<Peers>,
+    /// Whether the thread has seen an answer that may lead to several servers.
+    has_several_servers: Arc<AtomicBool>,
     /// Set once the thread runs. Dropping this ends the thread.
     thread: Mutex<Option<oneshot::Sender<()>>>,
 }
@@ -141,6 +143,11 @@ impl Names {
         Ok(())
     }
 
+    /// Returns whether a name that is in use has had addresses that may belong to different servers.
+    pub(crate) fn has_several_servers(&self) -> bool {
+        self.has_several_servers.load(Ordering::Relaxed)
+    }
+
     /// Returns the addresses of a host that are in use, and the trial of one of their connections.
     fn in_use(&self, host: &str, port: u16) -> (Vec<SocketAddr>, Option<Trial>) {
         let mut addresses = Vec::new();
@@ -202,10 +209,10 @@ impl Names {
         }
 
         let (alive, mut dropped) = oneshot::channel();
-        let peers = self.peers.clone();
+        let (peers, several) = (self.peers.clone(), self.has_several_servers.clone());
         let rounds = boxed(async move {
             while timeout(PERIOD, &mut dropped).await.is_err() {
-                check_all(&peers).await;
+                check_all(&peers, &several).await;
             }
         });
         let watch = move || match runtime::Builder::new_current_thread().enable_all().build() {
@@ -255,8 +262,9 @@ pub(crate) fn may_move(host: &str) -> bool {
     host != "localhost" && host.parse::<IpAddr>().is_err()
 }
 
-/// Makes one round over all addresses that are in use.
-async fn check_all(peers: &Peers) {
+/// Makes one round over all addresses that are in use. Sets `several` if a name may lead to several
+/// servers.
+async fn check_all(peers: &Peers, several: &AtomicBool) {
     let mut watched = Vec::new();
     peers.lock().retain(|key, peer| {
         peer.is_destination = false;
@@ -266,14 +274,14 @@ async fn check_all(peers: &Peers) {
     });
 
     for (key, trial) in watched {
-        check(peers, &key, &trial).await;
+        check(peers, &key, &trial, several).await;
     }
 }
 
 /// Tells the connections to an address if their name has left it for a better one.
-async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial) {
+async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial, several: &AtomicBool) {
     let (host, from) = (&key.0, key.1);
-    let Some(answer) = answer_without(host, from) else {
+    let Some(answer) = answer_without(host, from, several) else {
         if let Some(peer) = peers.lock().get_mut(key) {
             peer.has_warned = false;
         }
@@ -314,10 +322,11 @@ async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial) {
 }
 
 /// Returns the addresses of `host`, if [`LOOKUPS`] answers in a row lack `old`.
-fn answer_without(host: &str, old: SocketAddr) -> Option<Vec<SocketAddr>> {
+fn answer_without(host: &str, old: SocketAddr, several: &AtomicBool) -> Option<Vec<SocketAddr>> {
     let mut addresses = Vec::new();
     for _ in 0..LOOKUPS {
         addresses = (host, old.port()).to_socket_addrs().ok()?.collect();
+        several.fetch_or(may_be_several_servers(&addresses), Ordering::Relaxed);
         if addresses.iter().any(|address| address.ip() == old.ip()) {
             return None;
         }

@@ -205,9 +205,14 @@ async fn calls_use_their_connection_while_a_pooler_queues_another() {
     let is_queued = tokio::time::timeout(TIMEOUT, third_session.simple_query("SELECT 1")).await;
     assert!(is_queued.is_err(), "the pooler isn't full");
 
-    // These requests are never batched, so each of them needs a connection.
-    let reads = || try_join_all((0..20).map(|_| locks.status("k")));
-    soon("the reads", reads()).await.unwrap();
+    // These requests are never batched. The first task never leaves its connection idle for long.
+    let reader = locks.clone();
+    let steady_reads = tokio::spawn(async move { while reader.status("k").await.is_ok() {} });
+    for _ in 0..20 {
+        soon("another read", locks.status("k")).await.unwrap();
+    }
+    assert!(!steady_reads.is_finished());
+    steady_reads.abort();
 
     // A lease that isn't renewed ends meanwhile.
     let begin = Instant::now();

@@ -114,7 +114,6 @@ impl Connection {
             .query_typed(include_str!("../sql/look.sql"), &[])
             .await
             .map_err(explained)?;
-        connection.health.replied(sent);
         let Ok([row]) = <[Row; 1]>::try_from(rows) else {
             let text = format!("{address} didn't describe the session in one row");
             return Err(StoreError::unanswered(text).nothing_done());
@@ -127,6 +126,7 @@ impl Connection {
             *connection.is_busy.get_mut() = false;
             return Err(error);
         }
+        connection.health.replied(sent);
 
         connection.statement_timeout = Duration::try_from_secs_f64(row.get(4))
             .ok()

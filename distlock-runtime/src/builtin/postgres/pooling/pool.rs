@@ -49,6 +49,8 @@ pub(crate) struct Pool {
     pub(crate) turn: tokio::sync::Mutex<()>,
     /// Notified when a connection becomes idle.
     pub(crate) returned: Notify,
+    /// Counts the requests that are waiting in [`next_idle`](Self::next_idle).
+    pub(crate) waiting: Gauge,
     pub(crate) batches: Batches,
     pub(crate) downloads: Downloads,
     /// The renewals that wait for a connection, with the channel to each caller.
@@ -91,6 +93,7 @@ impl Pool {
             established: Gauge::default(),
             turn: tokio::sync::Mutex::default(),
             returned: Notify::new(),
+            waiting: Gauge::default(),
             batches: Batches::default(),
             downloads: Downloads::default(),
             renewals: Mutex::default(),
@@ -139,9 +142,9 @@ impl Pool {
         Some(idle.remove(ready.unwrap_or(newest)).0)
     }
 
-    /// Waits until a connection is idle and a slot is free for it, and takes both. The slot is
-    /// awaited in FIFO order, so a steady stream of other requests can't starve the caller.
+    /// Waits until a connection is idle and a slot is free for it, and takes both.
     pub(crate) async fn next_idle(self: &Arc<Self>) -> Pooled {
+        let _waiting = self.waiting.count();
         loop {
             // Register first, so that a return during the check of another connection counts.
             let returned = self.returned.notified();

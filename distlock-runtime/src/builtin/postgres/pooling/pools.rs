@@ -192,9 +192,9 @@ impl Pools {
         let deadline = Instant::now() + self.target.connect_timeout;
 
         // A task that sends one request after another, such as the cleaning, would take its
-        // connection back before a waiting renewal could run. The return has already woken that
-        // renewal on the watchdog's only thread, so one yield lets it go first.
-        if purpose != Purpose::Renewal && pool.has_waiting_renewals() {
+        // connection back before a waiting renewal or call could run. The return has already woken
+        // that request, so one yield lets it go first.
+        if purpose != Purpose::Renewal && (pool.waiting.get() > 0 || pool.has_waiting_renewals()) {
             yield_now().await;
         }
 

@@ -5,7 +5,8 @@
 //! # Data
 //!
 //! The input is a [`Sighting`] for each address that has answered. Between elections, a [`History`]
-//! remembers the last winner, and which standbys were seen with which primary.
+//! remembers the last winner, the primaries that it has replaced, and which standbys were seen with
+//! which primary.
 //!
 //! # Rules
 //!
@@ -13,16 +14,19 @@
 //!    timelines don't decide, it does so if this process has seen it as the other's standby.
 //! 2. The winner is the writable server that supersedes all other writable servers. Without such a
 //!    server, nobody wins, because another process might guess differently.
-//! 3. A server that the last winner supersedes can't win, even while the last winner is down.
-//! 4. Rule 3 is lifted once every address has answered and no server is on a later timeline. The
-//!    cluster has then been restored from a backup.
+//! 3. A server can't win if a standby is on a later timeline, because that standby follows a newer
+//!    primary.
+//! 4. A server that the last winner supersedes can't win, even while the last winner is down.
+//! 5. Rule 4 is lifted once every address has answered, because the cluster has then been restored
+//!    from a backup. A restore restarts the server, so a replaced primary that is still running also
+//!    has to wait until the last winner is seen to be read-only.
 
 use std::cmp::Ordering;
 
 use super::server::Server;
 
-/// How many pairs of a standby and its primary are remembered. Each restart makes a new pair.
-const MAX_STANDBYS: usize = 16;
+/// The limit on each list in a [`History`]. A server that restarts needs a new entry.
+const MAX_ENTRIES: usize = 16;
 
 /// A server that has answered at one address.
 #[derive(Clone)]
@@ -37,6 +41,8 @@ pub(super) struct Sighting {
 #[derive(Default)]
 pub(super) struct History {
     winner: Option<Sighting>,
+    /// The servers that were writable, and that a winner has superseded, oldest first.
+    replaced: Vec<Server>,
     /// Pairs of a read-only server and the server that was the primary at that time, oldest first.
     standbys: Vec<(Server, Server)>,
 }
@@ -50,7 +56,7 @@ pub(super) enum Outcome<'a> {
         winner: &'a Sighting,
         former: Option<&'a Sighting>,
     },
-    /// The best writable server is `former`, which `successor` has replaced.
+    /// The best writable server is `former`, and `successor` shows that it was replaced.
     Stale {
         former: &'a Sighting,
         successor: String,
@@ -81,17 +87,15 @@ impl History {
             return Outcome::Undecided(best, rival);
         }
 
-        let is_ahead =
-            |it: &Sighting| it.server.compare_timelines(best.server) == Some(Ordering::Greater);
-        let is_restored = is_complete && !sightings.iter().any(is_ahead);
-        match &self.winner {
-            Some(last) if self.supersedes(last.server, best.server) && !is_restored => {
-                Outcome::Stale {
-                    former: best,
-                    successor: last.label.clone(),
-                }
-            }
-            _ => Outcome::Elected {
+        let ahead = sightings
+            .iter()
+            .find(|it| it.server.is_ahead_of(best.server));
+        match ahead.or_else(|| self.absent_successor(best.server, sightings, is_complete)) {
+            Some(successor) => Outcome::Stale {
+                former: best,
+                successor: successor.label.clone(),
+            },
+            None => Outcome::Elected {
                 winner: best,
                 former: others.next(),
             },
@@ -100,18 +104,48 @@ impl History {
 
     /// Records the winner of an election among `sightings`.
     pub(super) fn record(&mut self, winner: &Sighting, sightings: &[Sighting]) {
-        self.winner = Some(winner.clone());
+        let previous = self.winner.replace(winner.clone());
+        self.replaced.retain(|old| !old.is(winner.server));
+        for loser in previous.iter().chain(sightings).filter(|it| it.is_writable) {
+            if self.supersedes(winner.server, loser.server) && !self.is_replaced(loser.server) {
+                self.replaced.push(loser.server);
+            }
+        }
 
         for standby in sightings.iter().filter(|sighting| !sighting.is_writable) {
             // A server that is read-only now may be promoted again, so its earlier roles are void.
             let standby = standby.server;
+            self.replaced.retain(|old| !old.is(standby));
             self.standbys
                 .retain(|(old, primary)| !old.is(standby) && !primary.is(standby));
             self.standbys.push((standby, winner.server));
         }
 
-        let excess = self.standbys.len().saturating_sub(MAX_STANDBYS);
-        self.standbys.drain(..excess);
+        let excess = |entries: usize| entries.saturating_sub(MAX_ENTRIES);
+        self.replaced.drain(..excess(self.replaced.len()));
+        self.standbys.drain(..excess(self.standbys.len()));
+    }
+
+    /// Applies rules 4 and 5. Returns the last winner if it keeps `server` from winning.
+    fn absent_successor(
+        &self,
+        server: Server,
+        sightings: &[Sighting],
+        is_complete: bool,
+    ) -> Option<&Sighting> {
+        let last = self.winner.as_ref()?;
+        let has_stepped_down = sightings.iter().any(|it| it.server.is(last.server));
+
+        let is_stale = if self.is_replaced(server) {
+            !has_stepped_down
+        } else {
+            !is_complete && self.supersedes(last.server, server)
+        };
+        is_stale.then_some(last)
+    }
+
+    fn is_replaced(&self, server: Server) -> bool {
+        self.replaced.iter().any(|replaced| replaced.is(server))
     }
 
     /// Applies rule 1.
@@ -212,6 +246,19 @@ mod tests {
     }
 
     #[test]
+    fn a_former_primary_does_not_win_when_dns_omits_its_successor() {
+        assert_eq!(outcome(&["A1 B2", "A1"]), "A is stale");
+        assert_eq!(outcome(&["A1 b1", ". B2", "A1"]), "A is stale");
+    }
+
+    #[test]
+    fn a_standby_reveals_a_later_primary() {
+        assert_eq!(outcome(&["A1 . c2"]), "A is stale");
+        assert_eq!(outcome(&["A1 B2 c2"]), "B, not A");
+        assert_eq!(outcome(&["A2 b1"]), "A");
+    }
+
+    #[test]
     fn a_failback_a_restore_and_a_new_cluster_are_followed() {
         assert_eq!(outcome(&["A1 b1", ". B2", "A3 ."]), "A");
         assert_eq!(outcome(&["A? b?", ". B?", "A? b?"]), "A");
@@ -225,6 +272,6 @@ mod tests {
         for name in 'b'..='z' {
             history.record(&sighting("A1"), &[sighting(&format!("{name}1"))]);
         }
-        assert_eq!(history.standbys.len(), MAX_STANDBYS);
+        assert_eq!(history.standbys.len(), MAX_ENTRIES);
     }
 }

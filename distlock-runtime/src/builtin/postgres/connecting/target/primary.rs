@@ -6,7 +6,7 @@
 //!
 //! 1. For the first connection.
 //! 2. When the chosen server doesn't accept a new connection promptly, or is no longer writable.
-//! 3. When a *check* finds another writable server. A standby can be promoted without breaking any
+//! 3. When a *check* finds another writable server, or a later timeline. A standby can be promoted without breaking any
 //!    of our connections, so a request starts a check of the other addresses every [`CHECK_PERIOD`].
 //!    An idle store checks nothing, and its next request waits for the check instead.
 //!
@@ -27,6 +27,7 @@ use tracing::{error, info};
 
 use super::Target;
 use super::election::{History, Outcome, Sighting};
+use super::server::Server;
 use super::survey::{Endpoint, HANDSHAKE_GRACE, Survey};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
@@ -35,13 +36,18 @@ use crate::base::task;
 use crate::builtin::Result;
 use crate::builtin::net::dial::HEAD_START;
 use crate::builtin::postgres::connecting::connection::Connection;
-use crate::store::StoreError;
 
 /// The interval between two checks, while there are requests.
 const CHECK_PERIOD: Duration = Duration::from_secs(5);
 
-/// How long a check may be overdue before requests wait for it, and how long they then wait at most.
+/// The interval if all addresses lead to the same server, as those of a load balancer do.
+const ONE_SERVER_CHECK_PERIOD: Duration = Duration::from_secs(60);
+
+/// How long a check may be overdue before requests wait for it.
 const MAX_CHECK_DELAY: Duration = Duration::from_secs(2);
+
+/// How long requests wait for a check. It may be running on a runtime that is blocked.
+const MAX_CHECK_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a survey that has found a primary waits for the other servers' logins.
 const LOGIN_GRACE: Duration = Duration::from_secs(1);
@@ -92,6 +98,22 @@ impl Primary {
     fn check_after(&self, delay: Duration) {
         let time = Time::after(delay).as_nanos();
         self.next_check.store(time, Ordering::Relaxed);
+    }
+
+    /// Plans the check that follows a survey.
+    fn check_again(&self, survey: &Survey) {
+        let is_chosen = |chosen: Server| survey.sightings.iter().all(|it| it.server.is(chosen));
+        let has_one_server = survey.is_complete()
+            && !survey.sightings.is_empty()
+            && self
+                .chosen()
+                .is_some_and(|(chosen, _)| is_chosen(chosen.server));
+
+        self.check_after(if has_one_server {
+            ONE_SERVER_CHECK_PERIOD
+        } else {
+            CHECK_PERIOD
+        });
     }
 
     fn chosen(&self) -> Option<(Sighting, Endpoint)> {
@@ -169,19 +191,18 @@ impl Target {
         }
         self.primary.settle(survey).await;
 
-        // A check waits longer than this survey did, and so finds a server that is merely slow.
-        let delay = if survey.is_finished() {
-            CHECK_PERIOD
-        } else {
-            Duration::ZERO
-        };
-        self.primary.check_after(delay);
-
         let (connection, conflict) = self.choose(survey);
         if let Some(text) = &conflict {
             self.primary.report(text);
         }
-        connection.ok_or_else(|| conflict.map_or_else(|| survey.error(), StoreError::transient))
+
+        if survey.is_finished() {
+            self.primary.check_again(survey);
+        } else {
+            // A check waits longer than this survey did, and so finds a server that is merely slow.
+            self.primary.check_after(Duration::ZERO);
+        }
+        connection.ok_or_else(|| survey.error(conflict))
     }
 
     /// Applies the outcome of an election. Returns the connection to the winner, and a message if a
@@ -191,7 +212,13 @@ impl Target {
         let outcome = state.elect(survey);
         let conflict = describe_conflict(&outcome);
 
+        let is_chosen = |it: &Sighting| {
+            let chosen = state.chosen.as_ref();
+            chosen.is_some_and(|(chosen, _)| chosen.server.is(it.server))
+        };
         let winner = match outcome {
+            Outcome::Stale { former, .. } if is_chosen(former) => None,
+            // The open connections to the chosen server may still work.
             Outcome::Nobody | Outcome::Stale { .. } => return (None, conflict),
             Outcome::Undecided(..) => None,
             Outcome::Elected { winner, .. } => Some(winner.clone()),
@@ -224,15 +251,22 @@ impl Target {
     /// Starts a check if one is due, and waits for it if the last one is too old to rely on. Every
     /// request calls this before it takes a connection.
     pub(crate) async fn confirm_primary(self: &Arc<Self>) {
+        if !self.primary.is_needed() {
+            // A standby may join the host's DNS record long after our connections were opened.
+            if !self.names.has_several_servers() {
+                return;
+            }
+            self.primary.check_after(Duration::ZERO);
+        }
+
         let due = self.primary.next_check();
-        if due == Time::FAR_FUTURE || due > Time::now() {
+        if due > Time::now() {
             return;
         }
 
         let (began, mut done) = self.join_check();
         if due.age() > MAX_CHECK_DELAY {
-            // The check may run on a runtime that is blocked, so the wait needs a limit.
-            let time = began.saturating_add(MAX_CHECK_DELAY).remaining();
+            let time = began.saturating_add(MAX_CHECK_WAIT).remaining();
             let _ = timeout(time, boxed(done.changed())).await;
         }
     }
@@ -255,33 +289,39 @@ impl Target {
     /// Looks for a writable server at the addresses that aren't in use. Drops `done` once the
     /// servers that respond promptly have been dealt with.
     async fn check(self: Arc<Self>, done: watch::Sender<()>) {
-        // Without a chosen server, there are no connections, and each new one holds an election.
-        let (Some((chosen, endpoint)), Ok(config)) =
-            (self.primary.chosen(), self.with_credentials().await)
-        else {
+        // New connections fail with the same error, and report it.
+        let Ok(config) = self.with_credentials().await else {
             return self.primary.check_after(CHECK_PERIOD);
         };
 
         let mut survey = Survey::new(&self, config);
+        let Some((chosen, endpoint)) = self.primary.chosen() else {
+            let _ = self.hold_election(&mut survey).await;
+            return self.primary.check_again(&survey);
+        };
+
         survey.skip(&endpoint);
         survey.visit_all();
         self.primary.settle(&mut survey).await;
         let is_decided = self.review(&mut survey, &chosen, &endpoint).await;
 
-        self.primary.check_after(CHECK_PERIOD);
+        self.primary.check_again(&survey);
         drop(done);
 
-        if !is_decided {
+        if !is_decided && !survey.is_finished() {
+            survey.disconnect();
             let _ = timeout(CHECK_PERIOD, survey.finish()).await;
             self.primary.state.lock().is_stalled = survey.is_stalled();
             self.review(&mut survey, &chosen, &endpoint).await;
         }
     }
 
-    /// Holds an election if a check has found another writable server, and returns whether it did.
+    /// Holds an election if a check has cast doubt on the chosen server, and returns whether it did.
     async fn review(&self, survey: &mut Survey, chosen: &Sighting, endpoint: &Endpoint) -> bool {
-        let is_other = |it: &Sighting| it.is_writable && !it.server.is(chosen.server);
-        if survey.sightings.iter().any(is_other) {
+        let is_rival = |it: &Sighting| {
+            it.is_writable && !it.server.is(chosen.server) || it.server.is_ahead_of(chosen.server)
+        };
+        if survey.sightings.iter().any(is_rival) {
             // The chosen server may have been demoted or restarted, so it has to answer, too.
             survey.unskip(endpoint);
             let _ = boxed(self.hold_election(survey)).await;
@@ -326,9 +366,9 @@ fn describe_conflict(outcome: &Outcome<'_>) -> Option<String> {
             winner.label
         ),
         Outcome::Stale { former, successor } => format!(
-            "{} accepts writes, but distlock won't return to it, because it was replaced by \
-             {successor}, which is unavailable; if you have restored it from a backup, restart \
-             this process",
+            "{} accepts writes, but it was replaced by {successor} or by that server's primary, which \
+             is unavailable; if you have restored it from a backup, rebuild or stop its standbys, and \
+             restart this process",
             former.label
         ),
         Outcome::Undecided(one, other) => format!(

@@ -61,6 +61,11 @@ impl Server {
         }
     }
 
+    /// Returns whether this server is on a later timeline of the same cluster.
+    pub(super) fn is_ahead_of(self, other: Server) -> bool {
+        self.compare_timelines(other) == Some(Ordering::Greater)
+    }
+
     /// Compares the timelines. Returns `None` if one is unknown, or if the servers belong to
     /// unrelated clusters.
     pub(super) fn compare_timelines(self, other: Server) -> Option<Ordering> {

@@ -5,7 +5,7 @@
 //! because it is slower than a former primary. The stage tells the two apart: the kernel of a live
 //! host completes the handshake promptly, however busy the server is.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -134,7 +134,7 @@ impl Survey {
             Some(Event::Resolved(host, addresses)) => self.resolved(&host, addresses),
             Some(Event::Dialed(endpoint, Some(Ok(stream)))) => self.log_in(endpoint, Some(stream)),
             Some(Event::Dialed(endpoint, failed)) => {
-                self.fail(&endpoint.labeled(), failed.and_then(Result::err));
+                self.not_dialed(&endpoint, failed.and_then(Result::err));
             }
             Some(Event::LoggedIn(endpoint, login)) => self.logged_in(endpoint, login),
             None => return false,
@@ -168,9 +168,15 @@ impl Survey {
         Some((endpoint, connection))
     }
 
-    /// Returns an error that says what went wrong at each address.
-    pub(super) fn error(&self) -> StoreError {
-        StoreError::of_all(self.errors.clone())
+    /// Closes the connections, so that they don't count against a server's limit any longer.
+    pub(super) fn disconnect(&mut self) {
+        self.connections.clear();
+    }
+
+    /// Returns an error that has the `conflict`, if any, and what went wrong at each address.
+    pub(super) fn error(&self, conflict: Option<String>) -> StoreError {
+        let conflict = conflict.map(StoreError::transient);
+        StoreError::of_all(conflict.into_iter().chain(self.errors.clone()).collect())
     }
 
     /// Starts to resolve a host. With `only`, its other addresses are ignored.
@@ -261,6 +267,24 @@ impl Survey {
         match login.connection {
             Ok(connection) => self.connections.push((server, endpoint, connection)),
             Err(error) => self.errors.push(error),
+        }
+    }
+
+    fn not_dialed(&mut self, endpoint: &Endpoint, error: Option<io::Error>) {
+        // A machine without IPv6 never reaches these addresses, so they can't hide a server from it.
+        let has_no_route = |error: &io::Error| {
+            matches!(
+                error.kind(),
+                ErrorKind::NetworkUnreachable | ErrorKind::AddrNotAvailable
+            )
+        };
+        let is_ipv6 = endpoint.address.is_some_and(|address| address.is_ipv6());
+
+        match error {
+            Some(error) if is_ipv6 && has_no_route(&error) => {
+                self.errors.push(endpoint.labeled().not_connected(&error));
+            }
+            error => self.fail(&endpoint.labeled(), error),
         }
     }
 
