@@ -37,7 +37,7 @@ use crate::builtin::redis::transport::sentinel::Primary;
 use crate::store::{Lock, StoreError};
 
 /// How long a renewal waits for replicas. Other renewals and pings queue behind it meanwhile.
-const MAX_RENEWAL_WAIT: Duration = Duration::from_millis(300);
+const MAX_RENEWAL_WAIT: Duration = Duration::from_secs(1);
 
 /// The number of replicas that must acknowledge a lock, and the connections for `WAIT`.
 pub(crate) struct Replicas {
@@ -105,7 +105,7 @@ impl Replicas {
 
         let wait = Command::new("WAIT")
             .number(u64::from(self.count))
-            .number(millis(MAX_RENEWAL_WAIT.min(timeout / 2)));
+            .number(millis(MAX_RENEWAL_WAIT.min(timeout / 4)));
         let confirmed = connection.number(&connection.request(&wait, timeout).await?)?;
 
         // The watcher may only have been late, and has had time for another poll.

@@ -301,8 +301,11 @@ impl Server {
         };
         let mut replies = connection.renew(locks, begin).await;
 
+        // A result is confirmed separately, with the whole timeout.
+        let is_saving = matches!(locks, [lock] if lock.save.is_some());
         let is_extended = |reply: &Result<i64>| matches!(reply, Ok(it) if RenewReply::parse(*it) == RenewReply::Extended);
         if let Some(replicas) = &self.replicas
+            && !is_saving
             && replies.iter().any(is_extended)
             && let Err(error) =
                 boxed(replicas.check_isolation(&connection, timeout_of(locks))).await

@@ -59,8 +59,6 @@ pub(crate) struct Service {
     /// The start of the latest search or poll in which a majority of the sentinels named the known
     /// primary, in nanoseconds.
     backed: AtomicU64,
-    /// Held by the one watcher that reports an isolated primary.
-    reporter: tokio::sync::Mutex<()>,
 }
 
 /// The primary that was found last.
@@ -110,7 +108,6 @@ impl Service {
             known: latest::Sender::default(),
             confirmed: AtomicU64::new(0),
             backed: AtomicU64::new(0),
-            reporter: tokio::sync::Mutex::default(),
         }
     }
 

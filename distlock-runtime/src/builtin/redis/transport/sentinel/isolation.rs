@@ -2,8 +2,8 @@
 //!
 //! Such a primary keeps accepting writes, while the sentinels on the other side promote a replica.
 //! It shows two symptoms: most sentinels don't answer, and no replica acknowledges its writes.
-//! Either symptom alone is harmless. A majority of the sentinels would tell us about a failover, and
-//! a replica that still follows the primary hasn't been promoted.
+//! Either symptom alone usually means that some servers are down, which must not cost a lock. The
+//! price is that a primary which is cut off together with one of its replicas goes unnoticed.
 //!
 //! This module tracks the first symptom, and logs an error when it sees both. With `replica_acks`,
 //! renewals also check for the second one, in `operations/replicas.rs`.
@@ -19,6 +19,7 @@ use super::watch::PERIOD;
 use super::{Primary, Service, query};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
+use crate::base::task;
 use crate::builtin::net::url::Host;
 use crate::builtin::redis::protocol::address::{elements, text};
 
@@ -57,10 +58,13 @@ impl Service {
         Time::from_nanos(self.backed.load(Ordering::Relaxed)).age() < MAX_MAJORITY_AGE
     }
 
-    /// Logs an error while the known primary shows both symptoms, and never returns. It sends
-    /// nothing as long as a majority of the sentinels answers.
+    /// Logs an error while the known primary shows both symptoms. This sends nothing
+    /// as long as a majority of the sentinels answers.
     pub(super) async fn report_isolation(&self) {
-        let _only_reporter = self.reporter.lock().await;
+        // Each runtime has a watcher, but only the watchdog's is never blocked.
+        if !task::is_watchdog() {
+            return;
+        }
 
         let mut previous: Option<(Host, Offsets)> = None;
         loop {
