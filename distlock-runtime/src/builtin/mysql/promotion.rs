@@ -7,7 +7,7 @@
 use super::connection::Connection;
 
 const STATE: &str = "SELECT @@server_id, @@gtid_slave_pos, @@gtid_binlog_pos; \
-    SHOW GLOBAL STATUS LIKE 'Slave_running'";
+    SHOW GLOBAL STATUS LIKE 'Slaves_running'";
 
 /// A server's part in replication.
 pub(super) struct Replication {
@@ -37,7 +37,7 @@ impl Replication {
             server_id: cell(0, 0)?.parse().ok()?,
             received: gtids(cell(0, 1)?),
             logged: gtids(cell(0, 2)?),
-            is_replicating: cell(1, 1)? == "ON",
+            is_replicating: cell(1, 1)? != "0",
         })
     }
 

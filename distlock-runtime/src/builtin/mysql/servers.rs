@@ -11,8 +11,8 @@
 //! A *rival* is a server that was writable while the chosen server committed a write. A periodic
 //! probe of the other hosts finds rivals. A rival is never chosen until a probe has seen it
 //! read-only. If a rival comes earlier in the URL, new processes would choose it, so this process
-//! fails all requests until a probe finds the rival down or read-only. It does the same if the
-//! rival was promoted to replace the chosen server, which only MariaDB reveals (see `promotion`).
+//! fails all requests until a probe finds the rival down or read-only. It does the same if another
+//! server was promoted to replace the chosen server, which only MariaDB reveals (see `promotion`).
 //!
 //! In two cases this process follows the new processes instead:
 //!
@@ -72,7 +72,7 @@ enum Writable {
     Member(Endpoint, Box<Connection>),
     /// A rival, with the message about it.
     Rival(String),
-    /// A rival that was promoted to replace the chosen server, with the message about it.
+    /// A server that was promoted to replace the chosen server, with the message about it.
     Successor(String),
 }
 
@@ -245,7 +245,8 @@ impl Servers {
             return;
         }
 
-        if is_recent(probed.rivals, period) {
+        // During a conflict, all calls fail, so its end has to be noticed soon.
+        if is_recent(probed.rivals, period) && self.conflict.lock().is_none() {
             return;
         }
 
@@ -317,18 +318,7 @@ impl Servers {
             return Some(Writable::Member(endpoint.clone(), Box::new(other)));
         }
 
-        let states = join(Replication::read(&mut ours), Replication::read(&mut other));
-        if let Ok((Some(our_state), Some(their_state))) = timeout(time, boxed(states)).await
-            && their_state.has_replaced(&our_state)
-        {
-            // The successor is no rival, because it has to be chosen once the former primary is gone.
-            self.rivals.lock().remove(&other.identity);
-
-            let text = format!(
-                "{} still accepts writes, but {} was promoted to replace it",
-                ours.server, other.server
-            );
-            error!(target: "distlock", advice = FIX, "{text}");
+        if let Ok(Some(text)) = timeout(time, boxed(self.promotion(&mut ours, &mut other))).await {
             return Some(Writable::Successor(text));
         }
 
@@ -352,6 +342,30 @@ impl Servers {
         }
 
         Some(Writable::Rival(text))
+    }
+
+    /// Returns a message if `other` was promoted to replace `ours`, and logs it the first time.
+    async fn promotion(&self, ours: &mut Connection, other: &mut Connection) -> Option<String> {
+        // A known rival is a replica without `read_only`. A local write while its replication is
+        // stopped would make it look promoted, which must not cost this process its locks.
+        if self.rivals.lock().contains_key(&other.identity) {
+            return None;
+        }
+
+        let our_state = Replication::read(ours).await?;
+        if !Replication::read(other).await?.has_replaced(&our_state) {
+            return None;
+        }
+
+        let text = format!(
+            "{} still accepts writes, but {} was promoted to replace it",
+            ours.server, other.server
+        );
+        let is_new = self.conflict.lock().as_ref() != Some(&text);
+        if is_new {
+            error!(target: "distlock", advice = FIX, "{text}");
+        }
+        Some(text)
     }
 
     /// Returns whether the host of `chosen` has only other addresses, in `endpoints` and in further

@@ -209,43 +209,37 @@ async fn doctor_names_a_host_that_could_not_take_over() {
     );
 }
 
-/// Only a replica that has stopped replicating and has writes of its own looks promoted.
+/// Only a replica that has stopped replicating and has later writes of its own looks promoted.
 #[tokio::test]
-async fn a_writable_mariadb_replica_stops_no_call_until_it_is_promoted() {
+async fn a_writable_mariadb_replica_stops_only_new_processes_once_it_looks_promoted() {
     let (primary, replica) = tokio::join!(
         Mysql::start("--log-bin=changes --server-id=1"),
         Mysql::start("--log-bin=changes --server-id=2")
     );
     replica.follow(&primary).await;
-    let locks =
-        connect(&primary.url_at(&format!("{},{}", primary.address(), replica.address()))).await;
+    let url = primary.url_at(&format!("{},{}", primary.address(), replica.address()));
+    let running = connect(&url).await;
     eventually("the table to replicate", async || {
         !replica.query("SHOW TABLES FROM shop").await.is_empty()
     })
     .await;
 
     // `diagnose` checks the other host immediately.
-    let still_works = async || {
+    let status = async |locks: &LockManager| {
         locks.diagnose().await;
-        locks.status("k").await.unwrap();
+        locks.status("k").await
     };
-    replica.run("STOP SLAVE").await;
-    still_works().await;
+    let new_process = || builder(&url).build_lazy().unwrap();
+    status(&running).await.unwrap();
 
-    replica.run("START SLAVE").await;
-    eventually("the replica to reconnect", async || {
-        replica.query("SHOW STATUS LIKE 'Slave_running'").await[0][1] == "ON"
-    })
-    .await;
-    replica.run("CREATE DATABASE reports").await;
-    still_works().await;
+    for change in ["STOP SLAVE", "START SLAVE; CREATE DATABASE reports"] {
+        replica.run(change).await;
+        status(&new_process()).await.unwrap();
+    }
 
-    replica.promote().await;
-    pay(&connect(&replica.url()).await, "order", 1)
-        .await
-        .unwrap();
-    locks.diagnose().await;
-    let error = locks.status("k").await.unwrap_err().to_string();
+    replica.run("STOP SLAVE; CREATE DATABASE archive").await;
+    status(&running).await.unwrap();
+    let error = status(&new_process()).await.unwrap_err().to_string();
     assert!(error.contains("was promoted"), "{error}");
 }
 
