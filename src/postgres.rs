@@ -51,8 +51,9 @@
 //! when a table grows. Each has a `statement_timeout` and a `lock_timeout`, so it ends on the
 //! server before distlock gives up on it. Calls that wait for row locks share one connection, and
 //! one connection is reserved for renewals. The server ends a transaction of distlock whose client
-//! is silent or doesn't read for 5 s. Waiters poll behind a pooler, but not behind NAT or a TCP
-//! proxy.
+//! is silent between statements or doesn't read for 5 s. If a client vanishes in the middle of a
+//! request, TCP keepalives end its session after about 20 s. Waiters poll behind a pooler, but not
+//! behind NAT or a TCP proxy.
 //!
 //! No timeout ends a commit that waits for a synchronous standby. So distlock terminates its own
 //! stuck backend when it reconnects, except behind a pooler. It never terminates one that saves a

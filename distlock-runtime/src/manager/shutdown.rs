@@ -30,8 +30,8 @@ impl LockManager {
     /// - A task that has called [`delay_shutdown`](Self::delay_shutdown).
     ///
     /// Guards, closures, code outside of locked functions, and functions with `on_lost = finish`
-    /// aren't stopped, but their locks are freed. If the store can't be reached, this returns about two seconds after the deadline, and
-    /// the locks expire.
+    /// aren't stopped, but their locks are freed. If the store can't be reached, this returns at most
+    /// three seconds after the deadline, and the locks expire.
     ///
     /// A lock with [`min_hold`](crate::LockRequest::min_hold) stays in the store for the rest of that time,
     /// and this doesn't wait for it.

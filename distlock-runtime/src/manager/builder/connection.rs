@@ -223,7 +223,9 @@ impl LockManagerBuilder {
     /// A failover can still lose a lock:
     ///
     /// - A replica that doesn't have the lock can be promoted, unless you ask for all replicas.
-    /// - Renewals aren't confirmed. So a lock may end early on a replica that lags behind.
+    /// - Renewals normally aren't confirmed, so a lock may expire early on a replica that lags behind.
+    ///   With Sentinel, they are confirmed while most sentinels don't answer, which stops a holder
+    ///   that is cut off together with the old primary.
     /// - A replica confirms what it has in memory, and not what it has on its disk.
     ///
     /// # Errors
