@@ -168,7 +168,7 @@ mod tests {
     ///
     /// `A2` is the writable server A on timeline 2, and `a2` is the same server while it is
     /// read-only. In `A?`, the timeline is unknown. `A2'` belongs to another cluster, and `.` is an
-    /// address that hasn't answered.
+    /// address that hasn't answered. A server that has restarted gets a new letter.
     fn outcome(elections: &[&str]) -> String {
         let mut history = History::default();
         let mut description = String::new();
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn a_failback_a_restore_and_a_new_cluster_are_followed() {
-        assert_eq!(outcome(&["A1 b1", ". B2", "A3 ."]), "A");
+        assert_eq!(outcome(&["A1 b1", ". B2", "C3 ."]), "C");
         assert_eq!(outcome(&["A? b?", ". B?", "A? b?"]), "A");
         assert_eq!(outcome(&[". B2", "A1 b1"]), "A");
         assert_eq!(outcome(&[". B2", "A1' ."]), "A");
