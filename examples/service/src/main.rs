@@ -52,7 +52,7 @@ fn connect() -> anyhow::Result<LockManager> {
         .ttl(Duration::from_secs(5)) // how long the locks of a crashed replica stay
         .migrate(true); // creates the tables on PostgreSQL and MySQL
 
-    // A folder excludes no other machine, so only a debug build under `cargo run` falls back to it.
+    // A folder only locks one machine, so only a debug build under `cargo run` falls back to it.
     let is_set = |name| env::var_os(name).is_some();
     if cfg!(debug_assertions) && is_set("CARGO") && !is_set("DISTLOCK_URL") && !is_set("ADDRESS") {
         let folder = env::current_dir()?.join("target").join("locks");
@@ -67,7 +67,7 @@ fn connect() -> anyhow::Result<LockManager> {
 fn app(locks: &LockManager) -> Result<Router, LockError> {
     let customer = |request: &Parts| Some(request.extensions.get::<Customer>()?.id.to_string());
     let idempotency = IdempotencyLayer::new(locks.clone(), "api", customer)
-        .wait(Duration::from_secs(6)) // longer than `ttl`, so a retry outlasts a crashed replica
+        .wait(Duration::from_secs(6)) // longer than `ttl`, so a crashed replica's lock expires
         .max_hold(Duration::from_secs(120))
         .check()?;
     let api = Router::new()
@@ -103,7 +103,7 @@ async fn checkout(
 #[once(
     key = "order:<order>",
     ttl = "5s",
-    wait = "6s", // longer than `ttl`, so a retry outlasts a crashed replica
+    wait = "6s", // longer than `ttl`, so a crashed replica's lock expires
     max_hold = "1m",
     recover = shop::find_charge(order),
     settle = "20s",
@@ -119,7 +119,7 @@ async fn reconcile(locks: LockManager) -> Result<(), LockError> {
     for doubt in locks.doubts("order:").await? {
         // As a `String`, the id would also match another function's key, such as `order:4:refund`.
         let Some(order) = doubt.key_part::<u64>("order:<order>", "order") else {
-            tracing::warn!(doubt.key, "this is no payment's key, so it stays in doubt");
+            tracing::warn!(doubt.key, "this key isn't a payment, so it stays in doubt");
             continue;
         };
 
@@ -140,9 +140,9 @@ async fn webhook(body: String) -> axum::response::Result<()> {
 #[distributed_lock(
     key = "event:<id>",
     idempotent = "7days", // longer than the sender keeps retrying
-    wait = "2s",          // answer promptly, also while the store is down
+    wait = "2s",          // answer promptly, even while the store is down
     max_hold = "1m",
-    on_drop = finish,     // go on if the sender hangs up
+    on_drop = finish,     // keep running if the sender hangs up
 )]
 async fn handle_event(id: String) -> Result<(), LockError> {
     tracing::info!(id, "handling an event"); // your work
