@@ -142,6 +142,22 @@ async fn a_silent_host_is_not_waited_for(#[values(false, true)] is_first: bool) 
     assert!(soon("a lock", locks_on(&locks, &primary)).await);
 }
 
+#[tokio::test]
+async fn doctor_names_a_host_that_is_down() {
+    let (primary, standby) = pair().await;
+    let locks = connect("postgres", &primary, &standby).await;
+    let names_it = async || {
+        let findings = locks.diagnose().await;
+        findings
+            .iter()
+            .any(|it| it.found.contains(&standby.address()))
+    };
+
+    assert!(!names_it().await);
+    standby.kill();
+    assert!(names_it().await);
+}
+
 /// No connection breaks, so only the periodic check can notice the promotion.
 #[rstest]
 #[tokio::test]

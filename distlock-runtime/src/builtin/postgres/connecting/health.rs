@@ -118,7 +118,7 @@ impl Health {
         *next_warning = Time::after(WARNING_PERIOD);
         drop(next_warning);
 
-        let advice = "reconnect the standby, or remove it from `synchronous_standby_names`";
+        let advice = "reconnect the standby; if it has been promoted, stop this server instead";
         let text = "PostgreSQL can't commit locks, because it is waiting for a synchronous standby";
         warn!(target: "distlock", address, advice, "{text}");
     }

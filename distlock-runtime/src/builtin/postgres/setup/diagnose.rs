@@ -30,25 +30,34 @@ pub(crate) async fn diagnose(pools: &Arc<Pools>, schema: &str, time: Duration) -
     };
     let mut findings = of_server(pools, schema, time).await.unwrap_or_else(unknown);
 
-    let primaries = primaries(&pools.target).await;
-    findings.extend(primaries.map_or_else(unknown, Vec::from_iter));
+    let hosts = hosts(&pools.target).await;
+    findings.extend(hosts.unwrap_or_else(unknown));
     findings.push(transport(&pools.target));
     findings
 }
 
-/// Returns an error if the URL's hosts lead to several servers that take writes.
-async fn primaries(target: &Arc<Target>) -> Result<Option<Finding>> {
-    let servers = target.writable_servers().await?;
-    Ok((servers.len() > 1).then(|| {
-        Finding::error(
+/// Checks that only one of the URL's hosts accepts writes, and that the others can be checked.
+async fn hosts(target: &Arc<Target>) -> Result<Vec<Finding>> {
+    let census = target.census().await?;
+
+    let mut findings = Vec::new();
+    if census.writable.len() > 1 {
+        let servers = census.writable.join(" and ");
+        findings.push(Finding::error(
             "replicas",
-            format!(
-                "{} accept writes, so a lock can have two holders",
-                servers.join(" and ")
-            ),
+            format!("{servers} accept writes, so a lock can have two holders"),
             "stop or demote the former primary, and list only one primary and its standbys",
-        )
-    }))
+        ));
+    }
+
+    for host in census.unreachable {
+        findings.push(Finding::warning(
+            "replicas",
+            format!("can't log in at {host}, so distlock can't tell whether it has been promoted"),
+            "run `doctor` with only that host to see why",
+        ));
+    }
+    Ok(findings)
 }
 
 /// Runs the checks that query the server.

@@ -2,8 +2,6 @@
 -- A setting that the user or the administrator has chosen stays as it is.
 --
 -- This calls the function behind `pg_settings`, because administrators may hide that view.
-SELECT set_config(name, wanted.value, false)
+SELECT set_config(name, CASE name WHEN 'tcp_keepalives_idle' THEN '15' ELSE '5' END, false)
 FROM pg_show_all_settings()
-    JOIN (VALUES ('tcp_keepalives_idle', '15'), ('tcp_keepalives_interval', '5')) wanted (name, value)
-    USING (name)
-WHERE source = 'default'
+WHERE source = 'default' AND name IN ('tcp_keepalives_idle', 'tcp_keepalives_interval')

@@ -78,6 +78,14 @@ struct State {
     report: Option<(String, Time)>,
 }
 
+/// The addresses of a URL that `doctor` has to report.
+#[derive(Default)]
+pub(crate) struct Census {
+    /// One address of each distinct server that accepts writes.
+    pub(crate) writable: Vec<String>,
+    pub(crate) unreachable: Vec<String>,
+}
+
 impl Primary {
     pub(super) fn new() -> Primary {
         Primary {
@@ -335,11 +343,10 @@ impl Target {
         false
     }
 
-    /// Returns the address of each distinct server that accepts writes, for `doctor`. The list is
-    /// empty if the URL has only one address.
-    pub(crate) async fn writable_servers(self: &Arc<Self>) -> Result<Vec<String>> {
+    /// Logs in at every address, for `doctor`. The result is empty if the URL has only one.
+    pub(crate) async fn census(self: &Arc<Self>) -> Result<Census> {
         if !self.primary.is_needed() {
-            return Ok(Vec::new());
+            return Ok(Census::default());
         }
 
         let mut survey = Survey::new(self, self.with_credentials().await?);
@@ -352,7 +359,10 @@ impl Target {
                 servers.push(sighting);
             }
         }
-        Ok(servers.iter().map(|it| it.label.clone()).collect())
+        Ok(Census {
+            writable: servers.iter().map(|it| it.label.clone()).collect(),
+            unreachable: survey.unreachable,
+        })
     }
 }
 
@@ -366,9 +376,8 @@ fn describe_conflict(outcome: &Outcome<'_>) -> Option<String> {
             winner.label
         ),
         Outcome::Stale { former, successor } => format!(
-            "{} accepts writes, but it was replaced by {successor} or by that server's primary, which \
-             is unavailable; if you have restored it from a backup, rebuild or stop its standbys, and \
-             restart this process",
+            "{} accepts writes, but it was replaced by a newer primary, which distlock can't use; \
+             bring back {successor}, or its primary if it is a standby",
             former.label
         ),
         Outcome::Undecided(one, other) => format!(

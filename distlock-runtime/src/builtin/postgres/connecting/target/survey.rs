@@ -51,8 +51,8 @@ pub(super) struct Survey {
     in_progress: usize,
     /// Whether a lookup or a login has timed out.
     has_timed_out: bool,
-    /// Whether an address has failed without saying which server is behind it.
-    has_gaps: bool,
+    /// The addresses that have failed without saying which server is behind them.
+    pub(super) unreachable: Vec<String>,
     pub(super) sightings: Vec<Sighting>,
     /// The connections to the writable servers, in the order of their replies.
     connections: Vec<(Server, Endpoint, Connection)>,
@@ -78,7 +78,7 @@ impl Survey {
             last_dial: Time::default(),
             in_progress: 0,
             has_timed_out: false,
-            has_gaps: false,
+            unreachable: Vec::new(),
             sightings: Vec::new(),
             connections: Vec::new(),
             errors: Vec::new(),
@@ -148,7 +148,7 @@ impl Survey {
 
     /// Returns whether every address has said which server is behind it.
     pub(super) fn is_complete(&self) -> bool {
-        self.is_finished() && !self.has_gaps
+        self.is_finished() && self.unreachable.is_empty()
     }
 
     /// Returns whether a lookup or a login is still in progress, or has timed out.
@@ -261,7 +261,7 @@ impl Survey {
                 is_writable,
             });
         } else {
-            self.has_gaps = true;
+            self.unreachable.push(host.label);
         }
 
         match login.connection {
@@ -290,7 +290,7 @@ impl Survey {
 
     /// Records that a host couldn't be reached. Without an `error`, it has timed out.
     fn fail(&mut self, host: &Host, error: Option<io::Error>) {
-        self.has_gaps = true;
+        self.unreachable.push(host.label.clone());
         self.errors.push(match error {
             Some(error) => host.not_connected(&error),
             None => self.target.too_slow(&host.label),
