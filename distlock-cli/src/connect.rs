@@ -12,30 +12,17 @@ use crate::target::Target;
 
 impl Store {
     pub(crate) async fn connect(&self, output: Output) -> Result<Target, Failure> {
+        let locks = self.builder()?.build().await?;
+        let setting = self
+            .prefix
+            .clone()
+            .or_else(|| variable("DISTLOCK_STORE_PREFIX"));
+
         Ok(Target {
-            locks: self.builder()?.build().await?,
-            prefix: self.effective_prefix(&self.url()?),
+            locks,
+            prefix: LockManager::prefix_in_use(&self.url()?, setting.as_deref()),
             output,
         })
-    }
-
-    /// Returns the prefix that the library takes from `url`, from the option or its variable, or by
-    /// default. The URL's is still percent-encoded.
-    fn effective_prefix(&self, url: &str) -> Option<String> {
-        let url = unquoted(url);
-        let of_url = url.rsplit_once('?').and_then(|(_, query)| {
-            let mut parameters = query.split(['&', '#']);
-            parameters.find_map(|parameter| parameter.strip_prefix("prefix="))
-        });
-        let has_default = ["red", "valkey", "unix", "etcd"]
-            .iter()
-            .any(|scheme| url.to_ascii_lowercase().starts_with(scheme));
-
-        of_url
-            .map(str::to_owned)
-            .or_else(|| self.prefix.clone())
-            .or_else(|| variable("DISTLOCK_STORE_PREFIX"))
-            .or_else(|| has_default.then(|| "lock:".to_owned()))
     }
 
     /// Returns the store's URL from `--url` or `DISTLOCK_URL`.

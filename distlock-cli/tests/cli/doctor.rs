@@ -247,6 +247,40 @@ async fn old_postgres() {
 }
 
 #[tokio::test]
+async fn tls_without_a_check_of_the_host_name() {
+    let files = harness::certificates::Certificates::new();
+    let [ca, cert, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| files.path(name));
+    let postgres = Postgres::options().tls(&files.pem("cert.pem"), &files.pem("key.pem"));
+    let options = format!("--ssl-ca={ca} --ssl-cert={cert} --ssl-key={key}");
+    let (postgres, mysql) = tokio::join!(postgres.start(), harness::mysql::Mysql::start(&options));
+    let (postgres, mysql) = (postgres.url(), mysql.url());
+
+    for (url, query, severity) in [
+        (&postgres, "sslmode=prefer", "ok"),
+        (&postgres, "sslmode=require", "warning"),
+        (&postgres, "cacert=CA", "warning"),
+        (&postgres, "sslmode=prefer&sslrootcert=CA", "warning"),
+        (&postgres, "sslmode=verify-ca&sslrootcert=CA", "warning"),
+        (&postgres, "sslmode=verify-full&cacert=CA", "ok"),
+        (&mysql, "ssl-mode=PREFERRED", "ok"),
+        (&mysql, "ssl-mode=REQUIRED", "warning"),
+        (&mysql, "ssl-mode=REQUIRED&ssl-ca=CA", "ok"),
+        (&mysql, "ssl-mode=VERIFY_CA&ssl-ca=CA", "ok"),
+    ] {
+        let url = format!("{url}?{}", query.replace("=CA", &format!("={ca}")));
+        let stdout = output(&mut distlock(&url, "doctor --json")).await.stdout;
+        let report: Value = serde_json::from_str(&stdout).unwrap();
+
+        let findings = report["findings"].as_array().unwrap();
+        let tls = findings.iter().find(|finding| finding["check"] == "tls");
+        let tls = tls.expect(&stdout);
+        assert_eq!(tls["severity"], severity, "{query}: {tls}");
+        let names_the_risk = tls["found"].as_str().unwrap().contains("host name");
+        assert_eq!(names_the_risk, severity == "warning", "{query}: {tls}");
+    }
+}
+
+#[tokio::test]
 async fn etcd() {
     let server = etcd::Options::single("").start().await;
     finds(&server.url(), "", &["warning replicas"]).await;

@@ -190,7 +190,7 @@ async fn a_doubtful_name_is_a_warning_and_its_encoding_has_the_same_results() {
         output(command.envs(variable)).await
     };
     for (url, variable, flag, encoded, is_doubtful) in [
-        ("/a&prefix=a:", "", &[][..], "/a%26prefix=a:", true),
+        ("/a&mode=a:", "", &[][..], "/a%26mode=a:", true),
         ("/MSSQL$PROD", "", &[], "/MSSQL%24PROD", true),
         ("/b?prefix=$APP:", "", &[], "/b?prefix=%24APP:", true),
         ("/c", "$APP:", &[], "/c?prefix=%24APP:", true),
@@ -222,6 +222,41 @@ async fn a_doubtful_name_is_a_warning_and_its_encoding_has_the_same_results() {
         let second = pay(&format!("{path}{encoded}"), "", &[]).await;
         let said = second.stdout + &second.stderr;
         assert_eq!((second.code, &*said), (Some(0), ""), "{encoded}");
+    }
+}
+
+#[tokio::test]
+async fn a_setting_after_a_wrong_separator_is_rejected_and_its_data_stays_reachable() {
+    let folder = Folder::new();
+    let path = format!("file://{}/locks", folder.0.display());
+    let pay = "run k --quiet --idempotent 1h echo paid";
+
+    let first = output(&mut distlock(&format!("{path}%26prefix=a:"), pay)).await;
+    assert_eq!(first.stdout, "paid\n", "{}", first.stderr);
+    assert!(folder.0.join("locks&prefix=a:").is_dir());
+
+    let rejected = output(&mut distlock(&format!("{path}&prefix=a:"), pay)).await;
+    assert!(
+        rejected.code == Some(2) && rejected.stderr.contains("`%3D` keeps them"),
+        "{}",
+        rejected.stderr
+    );
+
+    let advised = output(&mut distlock(&format!("{path}&prefix%3Da:"), pay)).await;
+    let said = advised.stdout + &advised.stderr;
+    assert_eq!((advised.code, &*said), (Some(0), ""));
+}
+
+#[tokio::test]
+async fn a_misplaced_password_is_not_shown() {
+    let url = "mysql://app@127.0.0.1:1/shop;password=zq";
+    for line in ["list", "doctor", "doctor --json", "run k true"] {
+        let Ended { stdout, stderr, .. } = output(&mut distlock(url, line)).await;
+        let said = stdout + &stderr;
+        assert!(
+            said.contains("wrong separator") && !said.contains("zq"),
+            "{line}: {said}"
+        );
     }
 }
 

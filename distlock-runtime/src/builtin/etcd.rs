@@ -35,6 +35,7 @@ use super::downloads::Downloads;
 use super::net::link::Link;
 use super::net::target::{Parsed, Target};
 use super::net::url::Host;
+use super::separators::{Role, Syntax};
 use super::sweeping::Sweeping;
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
@@ -43,6 +44,13 @@ use crate::store::Store;
 use crate::types::error::{LockError, invalid};
 
 const PORT: u16 = 2379;
+
+pub(super) const SYNTAX: Syntax = Syntax {
+    example: "etcds://h1,h2,h3?prefix=billing:&cacert=ca.pem",
+    has_path: false,
+    has_tls: true,
+    own_setting: |_| Role::Unknown,
+};
 
 /// The side of the store that runs on the callers' tasks.
 struct Etcd {

@@ -24,6 +24,7 @@ use super::coordination::CoordinatedStore;
 use super::net::certificates::Pem;
 use super::net::target::{Parsed, Target};
 use super::net::url::Host;
+use super::separators::{Role, Syntax};
 use crate::store::Store;
 use crate::types::error::{LockError, invalid};
 
@@ -32,6 +33,16 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// The protocols to offer by ALPN. A proxy before the API server may speak only HTTP/1.1.
 const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
+
+/// The URL parameters that only this store has.
+const PARAMETERS: &[&str] = &["server", "token_file"];
+
+pub(super) const SYNTAX: Syntax = Syntax {
+    example: "kubernetes://namespace?prefix=billing:&server=https://host:6443",
+    has_path: false,
+    has_tls: true,
+    own_setting: |name| Role::of(name, PARAMETERS, &[]),
+};
 
 /// The address of the Leases, and the source of our token.
 struct Cluster {
@@ -72,7 +83,7 @@ fn read(
     account: &Path,
     variable: impl Fn(&str) -> Option<String>,
 ) -> Result<Cluster, LockError> {
-    let parsed = Parsed::new(config.url(), &["server", "token_file"])?;
+    let parsed = Parsed::new(config.url(), PARAMETERS)?;
     if parsed.login.is_some() {
         return Err(invalid(
             "url",

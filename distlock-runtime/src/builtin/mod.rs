@@ -20,6 +20,7 @@ pub(crate) mod coordination;
 pub(crate) mod registry;
 mod config;
 pub(crate) mod paste;
+mod separators;
 pub(crate) mod wait;
 mod net;
 mod downloads;

@@ -19,6 +19,7 @@ pub(super) mod silence;
 pub(super) mod target;
 pub(super) mod dial;
 pub(super) mod names;
+pub(super) mod ports;
 pub(super) mod tls;
 pub(super) mod certificates;
 pub(super) mod credentials;

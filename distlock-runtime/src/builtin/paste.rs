@@ -122,6 +122,7 @@ fn doubt_in(text: &str) -> Option<Trace> {
         '$' if rest.starts_with(is_name) => Some(VARIABLE),
         '<' if rest.contains('>') => Some("a placeholder"),
         '&' if rest.contains('=') => Some("a parameter"),
+        '?' if rest.is_empty() => Some("a stray separator"),
         ',' | '\\' if rest.is_empty() => Some("the end of a line from a list or a script"),
         // The joiners U+200C and U+200D are part of the spelling of several scripts.
         '\u{a0}' | '\u{ad}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2060}' => {
@@ -246,6 +247,7 @@ mod tests {
             ("<app>:", "a placeholder"),
             ("shop:,", "the end of a line"),
             ("locks&prefix=a:", "a parameter"),
+            ("shop?", "a stray separator"),
             ("shop\u{200b}:", "invisible"),
         ] {
             assert_eq!(accident_in(name), None, "{name}");

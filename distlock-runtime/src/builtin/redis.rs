@@ -22,7 +22,7 @@ use self::transport::client::{Setup, configure, is_tls};
 use self::transport::connector::Target;
 use self::transport::sentinel::Service;
 use self::urls::Deployment;
-pub(super) use self::urls::SCHEMES;
+pub(super) use self::urls::{SCHEMES, syntax};
 use super::config::Setting::{
     self, ConnectTimeout, Credentials, Keys, PoolSize, Prefix, ReplicaAcks, SkipCheck,
 };

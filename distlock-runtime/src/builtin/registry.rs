@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use super::config::Setting::{ConnectTimeout, Credentials, Keys, PoolSize, Prefix, SkipCheck, Tls};
-use super::config::{Setting, StoreConfig};
+use super::config::{PREFIX, Setting, StoreConfig};
 use super::net::url::unquoted;
+use super::separators::{Role, Syntax};
 use super::{MemoryStore, redis};
 use crate::base::sync::Mutex;
 use crate::store::Store;
@@ -90,6 +91,13 @@ const HARMLESS: &[Setting] = &[
     PoolSize,
 ];
 
+const MEMORY_SYNTAX: Syntax = Syntax {
+    example: "memory://?prefix=billing:",
+    has_path: false,
+    has_tls: false,
+    own_setting: |_| Role::Unknown,
+};
+
 /// The store that a builder was given, or how to create it.
 pub(crate) enum Source {
     Url(String),
@@ -150,28 +158,17 @@ pub(crate) fn register(
     Ok(())
 }
 
-fn open_url(url: &str, mut config: StoreConfig) -> Opened {
+fn open_url(url: &str, config: StoreConfig) -> Opened {
     if url.contains(" #") || url.contains("\t#") {
         let reason = "it has a comment; move that to a line of its own, or write a `#` that you \
                       mean as `%23`";
         return Err(invalid("url", reason));
     }
 
-    let scheme = url
-        .split_once("://")
-        .map(|(scheme, _)| scheme)
-        .or(is_memory(url).then_some("memory"));
-
     // Clone the map, so that the application's `open` runs outside the mutex.
     let schemes = SCHEMES.lock().clone();
-    let scheme = scheme.unwrap_or_default().to_ascii_lowercase();
-    if let Some(open) = schemes.get(&scheme) {
-        let url = if redis::SCHEMES.contains(&scheme.as_str()) {
-            &config.take_keys(url)?
-        } else {
-            url
-        };
-        return open(&config.with_url(url)?);
+    if let Some(open) = schemes.get(&scheme_of(url)) {
+        return open(&configure(url, config)?);
     }
 
     // The error doesn't quote the URL, because it may have a password.
@@ -189,12 +186,84 @@ fn open_url(url: &str, mut config: StoreConfig) -> Opened {
         }
         Some((drive, _)) if drive.len() == 1 => "write `file://` before a folder: ",
         _ if url.starts_with('/') => "write `file://` before a folder: ",
+        _ if is_connection_string(url) => {
+            "write a URL such as `postgres://user@host/database?prefix=billing&sslmode=require` \
+             instead of `name=value` pairs: "
+        }
         _ => "",
     };
     Err(invalid(
         "url",
         format!("{fix}it must begin with one of {}", known.join(", ")),
     ))
+}
+
+/// Returns the scheme of a URL in lower case, or an empty string if it has none.
+fn scheme_of(url: &str) -> String {
+    let scheme = url.split_once("://").map(|(scheme, _)| scheme);
+    let scheme = scheme.or(is_memory(url).then_some("memory"));
+    scheme.unwrap_or_default().to_ascii_lowercase()
+}
+
+/// Returns `true` for text such as `host=db user=app`, which libpq and ADO.NET accept.
+fn is_connection_string(url: &str) -> bool {
+    let is_name = |name: &str| name.chars().all(|c| c.is_alphabetic() || " _".contains(c));
+    !url.contains("://") && url.split_once('=').is_some_and(|(name, _)| is_name(name))
+}
+
+/// Checks the separators of a URL, and adds the URL and its shared settings to `config`.
+pub(super) fn configure(url: &str, mut config: StoreConfig) -> Result<StoreConfig, LockError> {
+    let scheme = scheme_of(url);
+    if let Some(syntax) = syntax_of(&scheme) {
+        syntax.check(url)?;
+    }
+
+    if redis::SCHEMES.contains(&scheme.as_str()) {
+        let url = config.take_keys(url)?;
+        return config.with_url(&url);
+    }
+    config.with_url(url)
+}
+
+/// Returns the syntax of a built-in store. A custom store defines its own, which isn't checked.
+fn syntax_of(scheme: &str) -> Option<Syntax> {
+    match scheme {
+        _ if redis::SCHEMES.contains(&scheme) => Some(redis::syntax(scheme)),
+        #[cfg(feature = "postgres")]
+        "postgres" | "postgresql" => Some(super::postgres::SYNTAX),
+        #[cfg(feature = "mysql")]
+        "mysql" | "mariadb" => Some(super::mysql::SYNTAX),
+        #[cfg(feature = "etcd")]
+        "etcd" | "etcds" => Some(super::etcd::SYNTAX),
+        #[cfg(feature = "zookeeper")]
+        "zookeeper" | "zookeepers" => Some(super::zookeeper::SYNTAX),
+        #[cfg(feature = "kubernetes")]
+        "kubernetes" => Some(super::kubernetes::SYNTAX),
+        #[cfg(all(any(unix, windows), feature = "file"))]
+        "file" => Some(super::file::SYNTAX),
+        "memory" => Some(MEMORY_SYNTAX),
+        _ => None,
+    }
+}
+
+/// Returns the prefix that a built-in store applies, given its URL and the builder's `prefix`.
+pub(crate) fn prefix_in_use(url: &str, setting: Option<&str>) -> Option<String> {
+    let url = unquoted(url);
+    let settings = StoreConfig {
+        prefix: setting.map(str::to_owned),
+        ..StoreConfig::default()
+    };
+    let config = configure(url, settings).ok()?;
+
+    let prefix = match scheme_of(url).as_str() {
+        scheme if redis::SCHEMES.contains(&scheme) => config.redis_prefix().ok(),
+        "etcd" | "etcds" => config.prefix().or(Some(PREFIX)),
+        #[cfg(any(feature = "mysql", feature = "file"))]
+        "mysql" | "mariadb" | "file" => config.short_prefix().ok().filter(|it| !it.is_empty()),
+        "memory" => None,
+        _ => config.url_prefix.as_deref(),
+    };
+    prefix.map(str::to_owned)
 }
 
 fn open_memory(config: &StoreConfig) -> Opened {

@@ -27,10 +27,21 @@ use super::config::StoreConfig;
 use super::coordination::CoordinatedStore;
 use super::net::target::{Parsed, Target};
 use super::net::url::{Host, decoded};
+use super::separators::{Role, Syntax};
 use crate::store::Store;
 use crate::types::error::{LockError, invalid};
 
 const PORT: u16 = 2181;
+
+/// The URL parameters that only this store has.
+const PARAMETERS: &[&str] = &["session_timeout", "auth"];
+
+pub(super) const SYNTAX: Syntax = Syntax {
+    example: "zookeeper://h1,h2,h3?prefix=billing&session_timeout=60",
+    has_path: true,
+    has_tls: true,
+    own_setting: |name| Role::of(name, PARAMETERS, &[]),
+};
 
 /// The default session timeout in seconds. A server with default settings grants no more.
 const SESSION_TIMEOUT: u64 = 40;
@@ -54,7 +65,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
 /// Parses the URL and the settings.
 fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
     let url = config.url();
-    let parsed = Parsed::new(url, &["session_timeout", "auth"])?;
+    let parsed = Parsed::new(url, PARAMETERS)?;
 
     let is_tls = url.to_ascii_lowercase().starts_with("zookeepers:");
     if is_tls && !cfg!(feature = "zookeeper-tls") {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Config, LockManager, LockManagerBuilder, default_owner, scope};
-use crate::builtin::{KeyLayout, MemoryStore, PREFIX, StoreConfig, unquoted};
+use crate::builtin::{KeyLayout, MemoryStore, PREFIX, StoreConfig, registry, unquoted};
 use crate::call::Engine;
 use crate::store::Store;
 use crate::types::options::Defaults;
@@ -83,6 +83,13 @@ impl LockManager {
             )
         })?;
         LockManager::connect(url).await
+    }
+
+    /// Returns the key prefix that a built-in store applies, given its URL and the builder's
+    /// `prefix`. This method exists for the `distlock` command, and isn't part of the stable API.
+    #[doc(hidden)]
+    pub fn prefix_in_use(url: &str, setting: Option<&str>) -> Option<String> {
+        registry::prefix_in_use(url, setting)
     }
 
     /// Returns a builder, to set options before you connect.

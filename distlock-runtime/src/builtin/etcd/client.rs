@@ -373,8 +373,8 @@ impl Failure {
                 ))
             }
             Failure::Broken(Broken { why, .. }) => StoreError::transient(format!(
-                "{name} closed the connection ({why}); check whether it expects TLS, or a client \
-                 certificate from another authority"
+                "{name} closed the connection ({why}); check that the port is etcd's, and \
+                 whether it expects TLS or a client certificate from another authority"
             )),
             status @ Failure::Status { .. } => status.explain(name),
         }

@@ -22,6 +22,7 @@ use crate::base::gauge::{Counted, Gauge};
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::builtin::net::dial::handshake;
+use crate::builtin::net::ports::blame_port;
 use crate::builtin::net::tls::{Tls, Trust, install_provider};
 use crate::builtin::net::url::Host;
 use crate::store::StoreError;
@@ -144,9 +145,8 @@ impl Dialer {
 
         let time = target.connect_timeout;
         let silent = || {
-            Err(StoreError::transient(format!(
-                "{server} did not answer within {time:?}"
-            )))
+            let text = format!("{server} did not answer within {time:?}");
+            Err(StoreError::transient(blame_port("MySQL", &server, text)))
         };
         handshake(time, boxed(steps))
             .await

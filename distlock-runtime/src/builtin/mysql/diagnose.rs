@@ -9,7 +9,6 @@ use super::connection::{Endpoint, Rows};
 use super::servers::{FIX, Servers};
 use super::url::Address;
 use crate::builtin::Result;
-use crate::builtin::net::tls::Trust;
 use crate::store::{Finding, Severity};
 
 /// Returns the table's storage engine, or no row if the table is missing.
@@ -110,20 +109,18 @@ fn transport(address: &Address) -> Finding {
         is_tls_optional,
         ..
     } = address;
-    let is_verified = target
-        .tls
-        .as_ref()
-        .is_some_and(|tls| tls.trust != Trust::Anybody && !is_tls_optional);
+    let fix = "write `ssl-mode=VERIFY_IDENTITY` in the URL";
+    let required = target.tls.as_ref().filter(|_| !is_tls_optional);
+    if let Some(warning) = required.and_then(|tls| tls.trust.warning(fix)) {
+        return warning;
+    }
+
     let hosts = target
         .hosts
         .iter()
         .map(|host| socket.as_ref().map_or(host.name.as_str(), |_| "localhost"));
 
-    let mut tls = Finding::of_transport(
-        is_verified,
-        hosts,
-        "write `ssl-mode=VERIFY_IDENTITY` in the URL",
-    );
+    let mut tls = Finding::of_transport(required.is_some(), hosts, fix);
     if tls.severity != Severity::Ok && target.tls.is_some() {
         "TLS is optional, or the server's certificate isn't verified".clone_into(&mut tls.found);
     }

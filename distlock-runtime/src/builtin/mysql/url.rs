@@ -8,7 +8,15 @@ use crate::builtin::net::certificates::{Certificates, Pem};
 use crate::builtin::net::target::{Parsed, Target};
 use crate::builtin::net::tls::{Tls, Trust};
 use crate::builtin::net::url::{Host, Url, decoded};
+use crate::builtin::separators::{Role, Syntax};
 use crate::types::error::invalid;
+
+pub(crate) const SYNTAX: Syntax = Syntax {
+    example: "mysql://user@host/database?prefix=billing:&ssl-mode=VERIFY_IDENTITY",
+    has_path: false,
+    has_tls: true,
+    own_setting: role,
+};
 
 /// The parameters that have an effect, in lower case and without `-` and `_`.
 const USED: &str = "user password socket unixsocket sslmode ssl usessl requiressl verifyca \
@@ -41,9 +49,7 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
     let is_known = |name: &&str| {
         let is_camel_case =
             name.starts_with(char::is_lowercase) && name.contains(char::is_uppercase);
-        USED.split(' ')
-            .chain(IGNORED.split(' '))
-            .any(|known| known == plain(name))
+        role(name) != Role::Unknown
             || is_camel_case
                 && !NEVER_IGNORED
                     .split(' ')
@@ -84,12 +90,6 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
         3306,
     )?;
 
-    if database.contains('&') && database.contains('=') {
-        return Err(invalid(
-            "url",
-            "its first parameter follows an `&`; write `?` after the database",
-        ));
-    }
     let database = decoded(database.trim_end_matches('/'))?;
     if database.is_empty() {
         return Err(invalid(
@@ -112,6 +112,17 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
         database,
         is_tls_optional,
     })
+}
+
+fn role(name: &str) -> Role {
+    let name = plain(name);
+    if USED.split(' ').any(|used| used == name) {
+        Role::Used
+    } else if IGNORED.split(' ').any(|ignored| ignored == name) {
+        Role::Ignored
+    } else {
+        Role::Unknown
+    }
 }
 
 /// Returns a parameter's name in lower case, and without `-` and `_`.
@@ -370,7 +381,6 @@ mod tests {
                 "mysql://a/shop?trustCertificateKeyStoreUrl=a",
                 "is not supported",
             ),
-            ("mysql://a/shop&password=a", "write `?`"),
             ("mysql://a", "names no database"),
             (
                 "mysql://a/shop?sslmod=required",

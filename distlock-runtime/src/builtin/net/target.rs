@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::credentials::CredentialsProvider;
 use super::names::Names;
+use super::ports::blame_port;
 use super::silence::Tolerance;
 use super::tls::{Tls, Trust};
 use super::url::{ENCODE, Host, Url, decoded};
@@ -173,7 +174,8 @@ impl Target {
         }
 
         sort_by(&mut reasons, Ord::cmp);
-        StoreError::transient(reasons.join("; "))
+        let reasons = reasons.join("; ");
+        StoreError::transient(blame_port(self.store, &self.to_string(), reasons))
     }
 
     /// Adds a likely cause to the error of a connect that a server has refused.

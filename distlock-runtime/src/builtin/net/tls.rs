@@ -12,6 +12,7 @@ pub(crate) use self::provider::install_provider;
 use super::certificates::Certificates;
 use crate::LockError;
 use crate::base::sync::Mutex;
+use crate::store::Finding;
 
 /// How much of the server's certificate is verified. `Anybody` and `Authority` are the
 /// defaults of `psql`, without and with a root certificate.
@@ -26,6 +27,25 @@ pub(crate) enum Trust {
     Authority,
     /// A known authority has signed the certificate, and it matches the host name.
     AuthorityAndName,
+}
+
+impl Trust {
+    /// Returns a warning for `doctor`, unless the host name is verified. It applies even to a local
+    /// address, which may be a tunnel: whoever asks for TLS doesn't trust the path to the server.
+    pub(crate) fn warning(self, fix: &str) -> Option<Finding> {
+        let found = match self {
+            Trust::Unchecked | Trust::Anybody => {
+                "TLS checks neither the certificate nor the host name, so any server can pose as \
+                 this one"
+            }
+            Trust::Authority => {
+                "TLS doesn't check the host name, so any server with a certificate from the same \
+                 authority can pose as this one"
+            }
+            Trust::AuthorityAndName => return None,
+        };
+        Some(Finding::warning("tls", found, fix))
+    }
 }
 
 /// The TLS settings of a store.

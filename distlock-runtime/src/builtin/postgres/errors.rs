@@ -6,6 +6,7 @@ use tokio_postgres::Error;
 use tokio_postgres::error::{DbError, SqlState};
 
 use crate::builtin::net::certificates;
+use crate::builtin::net::ports::blame_port;
 use crate::store::{Cause, StoreError};
 
 /// Converts the error of a request that was sent into a store error.
@@ -70,7 +71,7 @@ pub(super) fn explain_connect(
             if needs_fix {
                 StoreError::permanent(text)
             } else {
-                StoreError::transient(text)
+                StoreError::transient(blame_port("PostgreSQL", address, text))
             }
             .with_source(error)
         }

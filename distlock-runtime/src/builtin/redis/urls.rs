@@ -11,6 +11,7 @@ mod tests;
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion};
 use tracing::warn;
 
+pub(crate) use self::query::syntax;
 use self::query::{INSECURE, Query};
 use super::topology::redlock::MAX_SERVERS;
 use crate::LockError;
@@ -163,12 +164,19 @@ fn several_hosts(hosts: &str, login: &str, default_port: u16) -> Result<Vec<Host
 
 /// Parses the URLs of independent servers, one for each.
 pub(super) fn redlock(urls: &[String]) -> Result<Deployment, LockError> {
-    let server = |(url, number): (&String, usize)| match parse(unquoted(url))? {
-        Deployment::One(info) => Ok(info),
-        _ => Err(invalid(
-            "redlock",
-            format!("server no. {number} of a Redlock is a service; name its servers one by one"),
-        )),
+    let server = |(url, number): (&String, usize)| {
+        let url = unquoted(url);
+        syntax(&Url::split(url).scheme.to_ascii_lowercase()).check(url)?;
+
+        match parse(url)? {
+            Deployment::One(info) => Ok(info),
+            _ => Err(invalid(
+                "redlock",
+                format!(
+                    "server no. {number} of a Redlock is a service; name its servers one by one"
+                ),
+            )),
+        }
     };
     let servers: Vec<_> = urls.iter().zip(1..).map(server).collect::<Result<_, _>>()?;
 
@@ -264,7 +272,9 @@ fn service_name(name: &str) -> Result<String, LockError> {
         .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
     {
         return bad_url(
-            "the name of the service, behind `#`, may only have letters, digits, `.`, `-` and `_`",
+            "the name of the service, behind `#`, may only have letters, digits, `.`, `-` and `_`; \
+             write all settings before the `#`, as in \
+             `redis-sentinel://host?prefix=billing:&protocol=resp2#service`",
         );
     }
 

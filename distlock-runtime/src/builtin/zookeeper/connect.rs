@@ -400,8 +400,8 @@ async fn diagnose(host: &Host, name: &str) -> StoreError {
         match TcpStream::connect((host.name.as_str(), host.port)).await {
             Err(why) => format!("{name} could not be connected to ({why})"),
             Ok(_) => format!(
-                "{name} closed the connection; it has no quorum, is at `maxClientCnxns`, or TLS or \
-                 a certificate doesn't match"
+                "{name} closed the connection; check that the port is ZooKeeper's, that the \
+                 server has a quorum and is below `maxClientCnxns`, and that the TLS settings match"
             ),
         },
     )

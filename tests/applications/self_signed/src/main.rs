@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distlock::{LockError, LockManager, LockManagerBuilder};
+use distlock::{LockError, LockManager, LockManagerBuilder, Severity};
 use harness::certificates::Certificates;
 use harness::eventually::SOON;
 use harness::server::{Server, free_port};
@@ -21,11 +21,15 @@ async fn main() {
     refused(with_client(&url), "UnknownIssuer").await;
     let trusting = format!("{url}?cacert={}", files.path("ca.pem"));
     take_turns(|| LockManager::builder().url(&trusting)).await;
+    let verified = LockManager::builder().url(&trusting);
+    assert_eq!(tls_finding(verified).await, Severity::Ok);
 
     for certificate in ["stranger.pem", "old.pem"] {
         let key = files.path("stranger.key");
         let (_server, url) = redis_with_tls(&files.path(certificate), &key).await;
-        take_turns(|| with_client(&format!("{url}/#insecure"))).await;
+        let insecure = || with_client(&format!("{url}/#insecure"));
+        take_turns(insecure).await;
+        assert_eq!(tls_finding(insecure()).await, Severity::Warning);
     }
 
     // Only the crate knows a client's own certificates, so nothing else may take their place.
@@ -63,6 +67,13 @@ async fn refused(builder: LockManagerBuilder, advice: &str) {
         !error.is_transient() && error.to_string().contains(advice),
         "{error}"
     );
+}
+
+async fn tls_finding(builder: LockManagerBuilder) -> Severity {
+    let locks = patient(builder).build().await.unwrap();
+    let findings = locks.diagnose().await;
+    let tls = findings.iter().find(|finding| finding.check == "tls");
+    tls.unwrap().severity
 }
 
 async fn take_turns(builder: impl Fn() -> LockManagerBuilder) {

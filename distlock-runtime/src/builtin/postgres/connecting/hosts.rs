@@ -23,7 +23,7 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    pub(super) fn is_socket(&self) -> bool {
+    pub(crate) fn is_socket(&self) -> bool {
         cfg!(unix) && self.address.starts_with('/')
     }
 

@@ -34,6 +34,7 @@ use crate::builtin::Result;
 use crate::builtin::config::{CONNECT_TIMEOUT, StoreConfig};
 use crate::builtin::net::dial::{connect, dial, handshake, may_be_several_servers, resolve};
 use crate::builtin::net::names::{NameWatch, Names, Trial};
+use crate::builtin::net::ports::blame_port;
 use crate::builtin::net::tls::Tls;
 use crate::builtin::postgres::errors::explain_connect;
 use crate::builtin::wait::wakeups::Wakeups;
@@ -133,9 +134,8 @@ impl Target {
 
     fn too_slow(&self, address: &str) -> StoreError {
         let time = self.connect_timeout;
-        StoreError::transient(format!(
-            "{address} could not be connected to within {time:?}"
-        ))
+        let text = format!("{address} could not be connected to within {time:?}");
+        StoreError::transient(blame_port("PostgreSQL", address, text))
     }
 
     async fn with_credentials(&self) -> Result<Config> {

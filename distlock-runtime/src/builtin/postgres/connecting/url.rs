@@ -9,8 +9,16 @@ use std::collections::HashMap;
 use percent_encoding::percent_decode_str;
 
 use crate::LockError;
-use crate::builtin::net::url::{ENCODE, Parameter, Url, host_and_port};
+use crate::builtin::net::url::{Parameter, Url, host_and_port};
+use crate::builtin::separators::{Role, Syntax};
 use crate::types::error::invalid;
+
+pub(crate) const SYNTAX: Syntax = Syntax {
+    example: "postgres://user@host/database?prefix=billing&sslmode=verify-full",
+    has_path: false,
+    has_tls: true,
+    own_setting: role,
+};
 
 /// The parameters that have an effect, each with its variable and its other spellings.
 const HONOURED: &[(&str, Option<&str>, &[&str])] = &[
@@ -93,7 +101,13 @@ impl Parameters {
         let credentials = url.credentials.unwrap_or_default();
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         let (hosts, database) = url.location.split_once('/').unwrap_or((url.location, ""));
-        check_separators(database)?;
+        if database.contains("://") {
+            // The server would quote this database name in its error, including any password.
+            let reason = "it contains a second URL; list several hosts as in \
+                          `postgres://user@host1,host2/database`";
+            return Err(invalid("url", reason));
+        }
+
         let (hosts, ports): (Vec<_>, Vec<_>) = hosts
             .split(',')
             .map(host_and_port)
@@ -136,7 +150,6 @@ impl Parameters {
 
     /// Adds a parameter of the query string. Fails if it is unknown.
     fn add(&mut self, parameter: &Parameter<'_>) -> Result<(), LockError> {
-        check_separators(parameter.value)?;
         let given = percent_decode_str(parameter.name).decode_utf8_lossy();
         let value = percent_decode_str(parameter.value);
 
@@ -207,21 +220,13 @@ pub(crate) fn bad(name: &str, expected: &str) -> LockError {
     invalid("url", format!("its `{name}` must be {expected}{default}"))
 }
 
-/// Fails if a value contains a parameter for TLS or a password, as happens after a wrong separator.
-/// TLS would then not be enforced, or the server would quote the password in an error.
-fn check_separators(text: &str) -> Result<(), LockError> {
-    let mut names = text
-        .split(['?', '&', ';', ',', ' '])
-        .skip(1)
-        .filter_map(|part| Some(part.split_once('=')?.0));
-    if names.any(|name| {
-        name.starts_with("ssl") || ["requiressl", "channel_binding", "password"].contains(&name)
-    }) {
-        let fix = "write `?` before the first parameter and `&` before the others";
-        return Err(invalid(
-            "url",
-            format!("a parameter is inside another value; {fix}, and {ENCODE}"),
-        ));
+fn role(name: &str) -> Role {
+    let is_honoured = HONOURED
+        .iter()
+        .any(|(known, _, others)| *known == name || others.contains(&name));
+    if is_honoured || name.starts_with("options[") {
+        Role::Used
+    } else {
+        Role::of(name, &[], HARMLESS)
     }
-    Ok(())
 }

@@ -230,12 +230,22 @@ fn vacuum(settings: &MaybeRow<'_>) -> Result<Finding> {
 
 /// Checks whether TLS is enforced, and the server verified.
 fn transport(target: &Target) -> Finding {
-    let is_verified =
-        target.config.get_ssl_mode() == SslMode::Require && target.tls.trust != Trust::Anybody;
-    let hosts = target.hosts.iter().map(|host| host.address.as_str());
-    let mut finding =
-        Finding::of_transport(is_verified, hosts, "write `sslmode=verify-full` in the URL");
+    let fix = "write `sslmode=verify-full` in the URL";
+    let trust = target.tls.trust;
+    let is_required = target.config.get_ssl_mode() == SslMode::Require;
 
+    // The default mode also accepts any certificate, but then nobody has asked for TLS.
+    let is_requested = is_required || trust == Trust::Authority;
+    let uses_tcp = target.hosts.iter().any(|host| !host.is_socket());
+    if is_requested
+        && uses_tcp
+        && let Some(warning) = trust.warning(fix)
+    {
+        return warning;
+    }
+
+    let hosts = target.hosts.iter().map(|host| host.address.as_str());
+    let mut finding = Finding::of_transport(is_required && uses_tcp, hosts, fix);
     if finding.severity != Severity::Ok && target.config.get_ssl_mode() != SslMode::Disable {
         finding.found = "TLS is optional, or the server's certificate isn't verified".into();
     }

@@ -10,6 +10,7 @@ use redis::{ConnectionAddr, ErrorKind, RedisError, ServerErrorKind};
 
 use super::scripts::Source;
 use crate::builtin::net::dial::DialError;
+use crate::builtin::net::ports::{blame_port, usual_server};
 use crate::builtin::net::{certificates, tls};
 use crate::store::StoreError;
 
@@ -64,6 +65,9 @@ const QUOTED: &str = ", with args beginning with";
 /// The end of the message about a connection that was closed in place of a reply.
 pub(crate) const CLOSING_PROXY: &str =
     "as a proxy does that lacks a command; docs/stores/redis.md says what a proxy must pass on";
+
+/// The description of an error that [`with_hint_at_start`] has made.
+const CLOSED_AT_START: &str = "the server closed the new connection";
 
 /// Returns the server's message without the quoted arguments.
 fn unquoted(error: &RedisError) -> Option<&str> {
@@ -156,9 +160,8 @@ pub(crate) fn not_connected_within(time: Duration, address: &str) -> StoreError 
     } else {
         ""
     };
-    StoreError::transient(format!(
-        "{address} could not be connected to within {time:?}{hint}"
-    ))
+    let text = format!("{address} could not be connected to within {time:?}{hint}");
+    StoreError::transient(blame_port("Redis", address, text))
 }
 
 /// Returns `true` if the connection can't be used again: it is broken or not logged in, or its
@@ -183,8 +186,8 @@ fn describe(error: &RedisError, address: &str) -> String {
     if error.is_timeout() {
         return format!("{address} did not answer in time");
     }
-    if error.kind() == ErrorKind::Parse {
-        return format!("what answers at {address} is no Redis server, or speaks another protocol");
+    if let Some(text) = describe_stranger(error, address) {
+        return blame_port("Redis", address, text);
     }
     if lacks_hello(error) {
         return format!(
@@ -236,6 +239,20 @@ fn describe(error: &RedisError, address: &str) -> String {
     }
 }
 
+/// Describes an error that another kind of server would cause. Returns `None` for other errors.
+fn describe_stranger(error: &RedisError, address: &str) -> Option<String> {
+    match error.kind() {
+        ErrorKind::Parse => Some(format!(
+            "what answers at {address} is no Redis server, or speaks another protocol"
+        )),
+        ErrorKind::Io if error.to_string().starts_with(CLOSED_AT_START) => Some(format!(
+            "{address} closed the connection {}",
+            error.detail()?
+        )),
+        _ => None,
+    }
+}
+
 /// Returns `true` if the server doesn't speak RESP3: it is too old, or a proxy. The `redis` crate
 /// recognizes only some of the messages.
 fn lacks_hello(error: &RedisError) -> bool {
@@ -278,14 +295,22 @@ pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) ->
         return error;
     }
 
-    let hint = if matches!(address, ConnectionAddr::TcpTls { .. }) {
-        "as it does where the server misses or does not trust our certificate, see \
-         `client_certificate`"
-    } else {
-        "as it does where the server has as many clients as its `maxclients` allows, wants TLS, or \
-         is twemproxy, which distlock doesn't support"
+    let causes = "it may have reached its `maxclients` limit, require TLS, or be twemproxy, which \
+                  distlock doesn't support";
+    let hint = match (usual_server(&address.to_string()), address) {
+        // `describe` names the other kind of server.
+        (Some((_, server)), _) if server != "Redis" => String::new(),
+        (_, ConnectionAddr::TcpTls { .. }) => {
+            "; it may require a client certificate, or not trust ours, so check \
+             `client_certificate`"
+                .to_owned()
+        }
+        (None, ConnectionAddr::Tcp(..)) => {
+            format!("; the port may belong to another kind of server. If it is Redis, {causes}")
+        }
+        _ => format!("; {causes}"),
     };
-    RedisError::from((ErrorKind::Io, hint, error.to_string()))
+    RedisError::from((ErrorKind::Io, CLOSED_AT_START, format!("({error}){hint}")))
 }
 
 /// Returns the I/O error inside a `RedisError`, which keeps it behind an `Arc`.
@@ -330,4 +355,35 @@ pub(crate) fn is_wrong_type(error: &RedisError) -> bool {
 
 fn mentions(error: &RedisError, text: &str) -> bool {
     error.detail().is_some_and(|detail| detail.contains(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_closed_connection_leads_with_its_likeliest_cause() {
+        let causes = [
+            "PostgreSQL",
+            "MySQL",
+            "another kind of server",
+            "`maxclients`",
+        ];
+        for (port, expected) in [
+            (5432, &["PostgreSQL"][..]),
+            (3306, &["MySQL"]),
+            (7000, &["another kind of server", "`maxclients`"]),
+            (6379, &["`maxclients`"]),
+        ] {
+            let address = ConnectionAddr::Tcp("db".to_owned(), port);
+            let closed = io::Error::from(io::ErrorKind::BrokenPipe);
+            let error = with_hint_at_start(closed.into(), &address);
+            let text = explain_connect(error, &address.to_string()).to_string();
+
+            let mut named = causes.to_vec();
+            named.retain(|cause| text.contains(cause));
+            named.sort_by_key(|cause| text.find(cause));
+            assert_eq!(named, expected, "{text}");
+        }
+    }
 }

@@ -22,6 +22,7 @@ use crate::base::erased::boxed;
 use crate::base::task::{self, TaskSet};
 use crate::builtin::net::dial::{handshake, may_be_several_servers, resolve};
 use crate::builtin::net::names::NameWatch;
+use crate::builtin::net::tls::Trust;
 use crate::builtin::redis::protocol::errors::{explain_connect, not_connected_within};
 use crate::builtin::redis::protocol::value;
 use crate::builtin::wait::wakeups::Wakeups;
@@ -76,12 +77,24 @@ impl Connector {
         self.endpoint.setup.config.connect_timeout()
     }
 
-    /// Returns the finding on whether the connections are encrypted.
+    /// Returns the finding on whether the connections are encrypted, and the server verified.
     pub(crate) fn transport(&self) -> Finding {
         let servers = match &self.target {
             Target::Server(info) => std::slice::from_ref(&**info),
             Target::Service(service) => &service.sentinels,
         };
+
+        // Only the application's own client can turn the verification off.
+        let is_insecure = |info: &ConnectionInfo| {
+            matches!(info.addr(), ConnectionAddr::TcpTls { insecure: true, .. })
+        };
+        let fix = "remove `#insecure` from the client's URL, and trust the server's authority";
+        if servers.iter().any(is_insecure)
+            && let Some(warning) = Trust::Unchecked.warning(fix)
+        {
+            return warning;
+        }
+
         let hosts = servers.iter().filter_map(|info| match info.addr() {
             ConnectionAddr::Tcp(host, _) => Some(host.as_str()),
             _ => None,

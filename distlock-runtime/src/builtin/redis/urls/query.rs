@@ -7,6 +7,21 @@ use super::bad_url;
 use crate::LockError;
 
 use crate::builtin::net::url::Url;
+use crate::builtin::separators::{Role, Syntax};
+
+/// The parameters that have an effect on a TCP connection.
+const USED: &[&str] = &[
+    "keys",
+    "protocol",
+    "sentinel_user",
+    "sentinel_password",
+    "ssl",
+    "ssl_cert_reqs",
+    "tls",
+];
+
+/// The parameters that have an effect on a Unix socket. The `redis` crate reads all but `keys`.
+const USED_BY_SOCKET: &[&str] = &["keys", "protocol", "db", "user", "pass"];
 
 /// The parameters that tune other clients, and are ignored. None changes the server, the login or
 /// the encryption.
@@ -33,6 +48,31 @@ const HARMLESS: &[&str] = &[
 pub(super) const INSECURE: &str = "it turns off the verification of certificates; trust the \
      server's authority with `root_certificates`, or pass a client with the redis crate's \
      `tls-rustls-insecure` to `redis_client`";
+
+/// Returns the syntax of the URLs that have `scheme`, which must be in lower case.
+pub(crate) fn syntax(scheme: &str) -> Syntax {
+    if scheme.ends_with("unix") {
+        return Syntax {
+            example: "redis+unix:///run/redis.sock?prefix=billing:&db=1",
+            has_path: true,
+            has_tls: false,
+            own_setting: |name| Role::of(name, USED_BY_SOCKET, HARMLESS),
+        };
+    }
+
+    let example = match scheme.split_once('-') {
+        Some((_, "sentinel")) => "redis-sentinel://h1,h2,h3?prefix=billing:&protocol=resp2#service",
+        Some(_) => "redis-cluster://h1,h2,h3?prefix=billing:&protocol=resp2",
+        None if scheme == "redlock" => "redlock://h1,h2,h3?prefix=billing:&protocol=resp2",
+        None => "redis://host/0?prefix=billing:&protocol=resp2",
+    };
+    Syntax {
+        example,
+        has_path: false,
+        has_tls: true,
+        own_setting: |name| Role::of(name, USED, HARMLESS),
+    }
+}
 
 /// The parameters that have an effect.
 pub(super) struct Query {
@@ -80,10 +120,7 @@ impl Query {
                     }
                 }
                 ("ssl_cert_reqs", "none" | "cert_none") => return bad_url(INSECURE),
-                (name, value) if HARMLESS.contains(&name) && !value.contains('=') => {}
-                (name, _) if HARMLESS.contains(&name) => {
-                    return wrong("contains another parameter; separate them with `&`");
-                }
+                (name, _) if HARMLESS.contains(&name) => {}
                 _ => return Err(parameter.unsupported()),
             }
         }

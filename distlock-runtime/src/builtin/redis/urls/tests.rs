@@ -71,7 +71,6 @@ fn urls_are_read_as_people_paste_them() {
 #[test]
 fn each_mistake_is_named_without_what_may_be_a_password() {
     for (url, cause) in [
-        ("redis://h?timeout=5?ssl=true", "separate them"),
         ("redis://h?db=2", "`db`"),
         ("redis://h?ssl=True", "`rediss://`"),
         ("redis://h?ssl_cert_reqs=none", "root_certificates"),

@@ -144,14 +144,8 @@ fn refusals_name_the_cause() {
         ("postgres://h?gssencmode=require", "GSSAPI"),
         ("postgres://h?sslmode=require&sslrootcert=", "readable file"),
         ("postgres://h?ssl", "`ssl` must be"),
-        ("postgres://h?user=u;password=p", "inside another value"),
         ("postgres://h?password:p", "an unknown parameter"),
         ("postgres://h?sslmode=", "`sslmode` must be"),
-        (
-            "postgres://h?pgbouncer=true?sslmode=require",
-            "inside another value",
-        ),
-        ("postgres://h/d&sslmode=require", "inside another value"),
         (
             "postgres://h?sslrootcert=system&sslmode=prefer",
             "`verify-full`",
