@@ -168,6 +168,9 @@ impl IdempotencyLayer {
     /// With `true`, a crash, a panic, a lost lock or a response that is neither saved nor
     /// [definite](Self::definite) leaves the key in doubt. A retry then gets the problem
     /// `in-doubt`, and the handler doesn't run, until the [doubt expires](Self::keep_doubt).
+    ///
+    /// A response that leaves the key in doubt never has a `Retry-After` header. If the handler returns
+    /// a retryable [`LockError`], such as `Busy`, the client receives `in-doubt` instead.
     pub fn at_most_once(self, at_most_once: bool) -> Self {
         Self {
             at_most_once,
@@ -187,8 +190,11 @@ impl IdempotencyLayer {
     }
 
     /// Turns on [`at_most_once`](Self::at_most_once), and sets which unsaved responses prove that
-    /// the handler has had no effect. After these, a retry runs it again. By default they are 4xx,
-    /// except the timeouts 408 and 499, and a [`LockError`] that the handler has returned.
+    /// the handler has had no effect. After these, a retry runs it again.
+    ///
+    /// By default, every 4xx response is definite, with two exceptions: the timeouts 408 and 499, and
+    /// any response made from a [`LockError`], because the handler may have done some work before it
+    /// failed to acquire the lock.
     pub fn definite(
         self,
         is_definite: impl Fn(&response::Parts) -> bool + Send + Sync + 'static,

@@ -3,7 +3,7 @@
 
 use axum_core::response::IntoResponse;
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, LINK};
+use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, LINK};
 use http::{HeaderValue, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Collected};
 
@@ -18,6 +18,7 @@ pub(super) enum Problem {
     ScopeMissing,
     RequestTooLarge,
     ResponseNotSaved,
+    LeftInDoubt,
     Misconfigured,
 }
 
@@ -72,6 +73,11 @@ impl Problem {
                 "The request may have been processed, but its response is not available. It is not \
                  repeated.",
             ),
+            Problem::LeftInDoubt => (
+                500,
+                "in-doubt",
+                "The request failed, but may have been partly processed. It is not repeated.",
+            ),
             Problem::Misconfigured => (
                 500,
                 "misconfigured",
@@ -96,6 +102,18 @@ pub(super) async fn of_lock_error<B: From<Bytes>>(error: LockError) -> Response<
     let (head, body) = error.into_response().into_parts();
     let body = body.collect().await.map(Collected::to_bytes);
     Response::from_parts(head, body.unwrap_or_default().into())
+}
+
+/// Replaces the status and the body of a retryable [`LockError`]'s response, because both ask the client
+/// to try again. Whatever middleware has added to the response stays.
+pub(super) fn in_doubt_instead_of<B: From<Bytes>>(response: Response<B>) -> Response<B> {
+    let (mut head, _) = response.into_parts();
+    let (problem, body) = Problem::LeftInDoubt.response().into_parts();
+
+    head.status = problem.status;
+    head.headers.remove(CONTENT_LENGTH);
+    head.headers.remove(CONTENT_ENCODING);
+    Response::from_parts(head, body)
 }
 
 /// Adds a link to the API's documentation to an error response.

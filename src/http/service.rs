@@ -13,9 +13,11 @@
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use http::header::RETRY_AFTER;
 use http::{Request, Response};
 use http_body::Body;
 use pin_project_lite::pin_project;
@@ -90,9 +92,22 @@ where
         let future = Box::pin(async move {
             let mut response = match call_once(ready, config.clone(), request).await {
                 Ok(response) | Err(NotSaved::Definite(response)) => return Ok(response),
+                Err(NotSaved::Returned(Ok(mut response))) if config.at_most_once => {
+                    // The key is now in doubt, so every retry would fail.
+                    let has_pause = response.headers_mut().remove(RETRY_AFTER).is_some();
+                    if !has_pause || response.extensions().get::<Arc<LockError>>().is_none() {
+                        return Ok(response);
+                    }
+                    problem::in_doubt_instead_of(response)
+                }
                 Err(NotSaved::Returned(returned)) => return returned,
                 Err(NotSaved::Problem(problem)) => problem.response(),
                 Err(NotSaved::Lock(error)) => problem::of_lock_error(error).await,
+                Err(NotSaved::Interrupted(error)) => {
+                    let mut response = problem::of_lock_error(error).await;
+                    response.headers_mut().remove(RETRY_AFTER);
+                    response
+                }
             };
 
             if let Some(documentation) = &config.documentation {
@@ -131,8 +146,11 @@ where
 
     let at_most_once = config.at_most_once;
     let handler_config = config.clone();
+    let has_started = Arc::new(AtomicBool::new(false));
+    let start = has_started.clone();
     let handle = async move {
         let config = handler_config;
+        start.store(true, Ordering::Relaxed);
         if let Some(lease) = Lease::current() {
             head.extensions.insert(lease);
         }
@@ -166,7 +184,12 @@ where
             .keep_doubt(config.keep_doubt.unwrap_or(config.keep))
             .save_error()
             .definite(|error| matches!(error, NotSaved::Definite(_)));
-        call.on_drop(OnDrop::Finish).run(handle).await?
+        match call.on_drop(OnDrop::Finish).run(handle).await {
+            Err(NotSaved::Lock(error)) if has_started.load(Ordering::Relaxed) => {
+                return Err(NotSaved::Interrupted(error));
+            }
+            done => done?,
+        }
     } else {
         call.on_drop(OnDrop::Finish).run(handle).await?
     };
@@ -242,6 +265,8 @@ enum NotSaved<R, E> {
     Problem(Problem),
     /// A failure of the layer's own call.
     Lock(LockError),
+    /// A failure of the layer's own call that has left the key in doubt, because the handler had started.
+    Interrupted(LockError),
     /// A response which proves that the handler has had no effect.
     Definite(Response<R>),
     /// Any other response or error of the inner service.
@@ -255,9 +280,7 @@ impl<R, E> fmt::Display for NotSaved<R, E> {
             NotSaved::Definite(response) | NotSaved::Returned(Ok(response)) => {
                 write!(f, "the handler has answered {}", response.status())
             }
-            NotSaved::Problem(_) | NotSaved::Lock(_) | NotSaved::Returned(Err(_)) => {
-                f.write_str("the handler has failed")
-            }
+            _ => f.write_str("the handler has failed"),
         }
     }
 }

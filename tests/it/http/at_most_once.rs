@@ -52,3 +52,36 @@ async fn a_retry_after_a_crash_is_in_doubt() {
         .assert_is(500, "in-doubt");
     assert_eq!(second.get("/runs/order").await, "0");
 }
+
+#[tokio::test]
+async fn a_response_that_leaves_a_key_in_doubt_invites_no_retry() {
+    let process = Process::start("http: serve", "memory://").await;
+    for (query, status) in [
+        ("busy=true", 500),
+        ("status=503&retry_after=true", 503),
+        ("gate=true", 500),
+    ] {
+        let line = format!("POST /once?{query}");
+        let first = process.send(&line, query, query).await;
+        assert!(
+            first.status == status && !first.has("retry-after"),
+            "{first:?}"
+        );
+        process
+            .send(&line, query, query)
+            .await
+            .assert_is(500, "in-doubt");
+    }
+
+    // These retries run the handler again, so they are still invited.
+    for (line, status) in [
+        ("POST /once?status=429&retry_after=true", 429),
+        ("POST /pay?busy=true", 409),
+    ] {
+        let reply = process.send(line, &status.to_string(), "").await;
+        assert!(
+            reply.status == status && reply.has("retry-after"),
+            "{reply:?}"
+        );
+    }
+}

@@ -8,7 +8,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, Query};
 use axum::http::request::Parts;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
 use distlock::LockManager;
 use distlock::http::IdempotencyLayer;
@@ -31,6 +31,10 @@ static GATE: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(0));
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
+#[allow(
+    clippy::struct_excessive_bools,
+    reason = "each is a parameter of the query"
+)]
 struct Orders {
     status: Option<u16>,
     retry_after: bool,
@@ -39,6 +43,8 @@ struct Orders {
     gate: bool,
     size: usize,
     stream: bool,
+    /// Whether to return the error of a lock that is busy.
+    busy: bool,
 }
 
 pub(super) fn layer(locks: &LockManager) -> IdempotencyLayer {
@@ -120,6 +126,11 @@ pub(crate) async fn serve(arguments: &[&str]) {
 
 async fn pay(Query(orders): Query<Orders>, body: String) -> Response {
     RUNS.lock().unwrap().push(body.clone());
+    if orders.busy {
+        let locks = LockManager::in_memory();
+        let _held = locks.lock("k").acquire().await.unwrap();
+        return locks.lock("k").acquire().await.unwrap_err().into_response();
+    }
     if orders.gate {
         GATE.acquire().await.unwrap().forget();
     }
