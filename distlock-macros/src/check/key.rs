@@ -3,7 +3,7 @@
 
 use proc_macro2::Span;
 use quote::ToTokens;
-use syn::{Expr, ExprArray};
+use syn::{Expr, ExprArray, Type};
 
 use crate::check::unfilled;
 use crate::check::varying::Varying;
@@ -15,6 +15,7 @@ use crate::parse::names::example;
 use crate::parse::suggest;
 use crate::parse::template::{self, Piece, Placeholder, placeholders};
 use crate::syntax::mentions::Mentions;
+use crate::syntax::types;
 
 /// The maximum length of a key. Only the literal parts of a template can be checked here.
 const MAX_KEY_BYTES: usize = 1024;
@@ -271,24 +272,44 @@ fn unknown_names(placeholder: &Placeholder, function: &Function) -> Vec<String> 
     });
 
     unknown
-        .map(|name| unknown_name(name, shown, &names))
+        .map(|name| unknown_name(name, shown, function))
         .chain(ambiguous)
         .collect()
 }
 
-fn unknown_name(name: &str, shown: &str, names: &[String]) -> String {
+fn unknown_name(name: &str, shown: &str, function: &Function) -> String {
     if name == "self" {
         return format!("the function has no `self` for the placeholder `{shown}` in the key");
     }
 
-    let guess = suggest::nearest(name, names.iter().map(String::as_str));
-    let guess = guess
+    let names = function.names();
+    let guess = suggest::nearest(name, names.iter().map(String::as_str))
         .map(|meant| format!("; did you mean `{meant}`?"))
+        .or_else(|| {
+            let field = format!("{}.{name}", possible_struct(function)?);
+            Some(format!(
+                "; for a field, write `{}`",
+                shown.replacen(name, &field, 1)
+            ))
+        })
         .unwrap_or_default();
     format!(
         "there is no `{name}` for the placeholder `{shown}` in the key ({}){guess}",
-        known(names)
+        known(&names)
     )
+}
+
+/// Returns the last parameter that may have fields, or else `self`. Handles such as pools and clients
+/// usually come first, and the request last.
+fn possible_struct(function: &Function) -> Option<String> {
+    let parameters = function.parameters();
+    let may_have_fields = |ty: &Type| !types::is_plain_value(ty) && !types::is_displayed_whole(ty);
+    let parameter = parameters
+        .iter()
+        .rfind(|parameter| parameter.ty.as_ref().is_none_or(may_have_fields));
+
+    let receiver = function.sig.receiver().map(|_| "self".to_owned());
+    parameter.map(|found| found.name.to_string()).or(receiver)
 }
 
 /// Lists the parameters for an error message.
