@@ -7,6 +7,9 @@ mod standby;
 mod front;
 mod acquiring;
 mod result_poll;
+mod busy;
+#[cfg(feature = "idempotent")]
+mod job_records;
 pub(super) mod claim;
 pub(super) mod own_transaction;
 
@@ -175,6 +178,11 @@ async fn find_unless_kept(
 async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuard, NoLock> {
     let call = engine.enter()?;
     let request = &acquisition.request;
+
+    #[cfg(feature = "idempotent")]
+    if job_records::may_collide(request) {
+        boxed(call.engine.ensure_no_job_record(request)).await?;
+    }
 
     if let Some(key) = request.result_key() {
         // An earlier call of this process has done the work, but the store doesn't have its result

@@ -16,6 +16,7 @@
 mod conflicts;
 mod busy_keys;
 mod failure_streak;
+mod last_request;
 pub(super) mod holders;
 
 use std::any::Any;
@@ -33,6 +34,7 @@ use tokio::sync::Notify;
 use self::busy_keys::BusyKeys;
 use self::failure_streak::FailureStreak;
 use self::holders::Guards;
+use self::last_request::LastRequest;
 use super::acquire::own_transaction::KeptLocks;
 use super::nested::order::LockOrder;
 use crate::admission::{Admission, Lane};
@@ -44,9 +46,9 @@ use crate::events::{CallContext, FailureLog, Listener, ShownKeys};
 use crate::lease::Watchdog;
 use crate::queue::LocalQueues;
 use crate::request::{Identity, Request, Site, key_only};
-use crate::store::{Lock, MAX_RESULT_BYTES, Store, StoreError, result_tail};
+use crate::store::{Lock, MAX_RESULT_BYTES, Store, StoreError, Unsupported, result_tail};
 use crate::types::error::{RetryPause, invalid};
-use crate::types::key::{Key, Keys};
+use crate::types::key::{self, Key, Keys};
 use crate::types::options::{Defaults, Options};
 use crate::{LockError, LostReason, events};
 
@@ -80,7 +82,8 @@ pub(crate) struct Engine {
     /// The key and the end of each leader's term that has just ended.
     pub(crate) ended_terms: crate::base::sync::Mutex<Vec<(String, Time)>>,
     pub(super) busy_keys: BusyKeys,
-    pub(super) failure_streak: FailureStreak,
+    failure_streak: FailureStreak,
+    pub(super) last_request: LastRequest,
     #[cfg(feature = "idempotent")]
     conflicts: conflicts::Conflicts,
     /// For the text of each mark in doubt, when this lock manager first read it.
@@ -134,8 +137,9 @@ impl Engine {
             order: LockOrder::default(),
             kept_locks: KeptLocks::default(),
             ended_terms: crate::base::sync::Mutex::default(),
-            busy_keys: BusyKeys::default(),
+            busy_keys: BusyKeys::new(),
             failure_streak: FailureStreak::default(),
+            last_request: LastRequest::now(),
             #[cfg(feature = "idempotent")]
             conflicts: conflicts::Conflicts::default(),
             #[cfg(feature = "idempotent")]
@@ -253,12 +257,22 @@ impl Engine {
             let lock = request.lock(key, "", settings.command_timeout);
             self.store
                 .check(&lock)
-                .map_err(|why| invalid(why.option, why.reason))?;
+                .map_err(|why| unsupported(key, why))?;
         }
 
         #[cfg(feature = "idempotent")]
         self.conflicts.record(&request);
         Ok(Arc::new(request))
+    }
+
+    /// Validates a key that an operator has given, including the store's own restrictions.
+    pub(crate) fn key(&self, text: String) -> Result<Key, LockError> {
+        let key = Key::new(text)?;
+        let lock = key_only(key.as_str(), self.defaults.command_timeout);
+        match self.store.check(&lock) {
+            Err(why) if why.option == "key" => Err(unsupported(&key, why)),
+            _ => Ok(key),
+        }
     }
 
     /// Warns if other programs share the store's keys, and the template of `site` has changed a value
@@ -494,6 +508,15 @@ impl Engine {
             (self.calls.load(Ordering::SeqCst) == 0).then_some(())
         })
         .await;
+    }
+}
+
+/// Returns the error for a lock that the store has rejected. A key often comes from a client's request,
+/// so it gets its own kind of error.
+fn unsupported(key: &Key, why: Unsupported) -> LockError {
+    match why.option {
+        "key" => key::invalid(key.to_string(), why.reason),
+        option => invalid(option, why.reason),
     }
 }
 

@@ -99,7 +99,7 @@ impl<S: Store> Backend for StoreBackend<S> {
             Ok(match self.ask(&[lock]).await? {
                 Ok(grant) => Acquired::Granted(grant.fencing_token),
                 Err(by) => Acquired::Held {
-                    value: self.value(by.holder),
+                    value: self.value(by.plain_holder()),
                     remaining: by.remaining,
                 },
             })
@@ -116,7 +116,7 @@ impl<S: Store> Backend for StoreBackend<S> {
                 Ok(Ok(grant)) => AcquiredAll::Granted(grant.fencing_token),
                 Ok(Err(by)) => AcquiredAll::Held {
                     index: by.index,
-                    value: self.value(by.holder),
+                    value: self.value(by.plain_holder()),
                     remaining: by.remaining,
                 },
                 Err(error) if error.is_foreign() => AcquiredAll::Foreign {
@@ -135,7 +135,7 @@ impl<S: Store> Backend for StoreBackend<S> {
                 Ok(grant) => grant,
                 Err(by) => {
                     return Ok(Turn::Waits {
-                        value: self.value(by.holder),
+                        value: self.value(by.plain_holder()),
                         remaining: by.remaining,
                         first,
                     });

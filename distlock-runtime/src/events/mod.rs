@@ -294,7 +294,7 @@ impl Reporter<'_> {
         // A caller that has only waited in the local queue has made no attempt to report.
         if self.context.attempts() > 0 {
             self.emit(|| LockEventKind::Refused {
-                holder: holder.clone(),
+                holder: refusal.plain_holder(),
                 remaining: *remaining,
             });
         }
@@ -357,7 +357,13 @@ impl Reporter<'_> {
 
     pub(crate) fn lost(self, reason: LostReason, held_for: Duration) {
         self.emit(|| LockEventKind::Lost { reason, held_for });
-        event!(error, self, "lost", { ?reason, ?held_for, }, "lock lost: {reason}");
+
+        // An operator revokes a lock on purpose, so nobody needs to be alerted.
+        if reason == LostReason::Revoked {
+            event!(warn, self, "lost", { ?reason, ?held_for, }, "lock lost: {reason}");
+        } else {
+            event!(error, self, "lost", { ?reason, ?held_for, }, "lock lost: {reason}");
+        }
     }
 
     /// Reports that a shutdown has stopped a leader. This is a warning and not an error, because

@@ -67,7 +67,10 @@ fn log_cause(cause: &LockError, problem: &str) {
 /// Returns the suffix of the problem's `type`, and its title.
 fn describe(error: &LockError) -> (&'static str, &'static str) {
     match (error.http_status(), error) {
-        (400, _) => ("key-invalid", "An id in the request is empty or too long."),
+        (400, _) => (
+            "key-invalid",
+            "An id in the request is empty, too long or not allowed.",
+        ),
         (404, _) => ("unknown-job", "There is no such job."),
         (409, _) => (
             "in-progress",

@@ -51,9 +51,6 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 /// the store's queue instead.
 const STANDBY_DELAY: Duration = Duration::from_secs(2);
 
-/// How long a standby waits for the job's lock before it checks that the earlier run still goes on.
-const MAX_STANDBY_WAIT: Duration = Duration::from_secs(300);
-
 /// The outcome of a run, as this replica has learned it.
 pub(super) struct Ended {
     pub(super) run: Run,
@@ -236,6 +233,7 @@ impl Attempt<'_> {
         let request = job
             .lock([id.key(&job.name)])
             .with(Options::quiet)
+            .with(Options::own_record)
             .fencing_token(false)
             .on_lost(OnLost::Finish);
         let wait = self.deadline.remaining().clamp(MIN_WAIT, Options::MAX_WAIT);
@@ -247,28 +245,12 @@ impl Attempt<'_> {
     }
 
     /// Returns the request for the job's lock.
-    fn inner_lock(&self, mut wait: Duration) -> LockRequest {
-        let Attempt { job, id, .. } = *self;
+    ///
+    /// The run always joins the store's queue. If it polled as a standby, overlapping readers of the
+    /// job's key could keep it out forever.
+    fn inner_lock(&self, wait: Duration) -> LockRequest {
         // The outcome is saved without waiting for this release.
-        let mut request = job.own_lock().release(Release::Background);
-
-        // Only an earlier run is waited out as a standby. Among ordinary calls that share the job's
-        // keys, a run needs its place in the queue.
-        let is_behind_run = |state: &State| state.running.as_ref().is_some_and(|run| run.id != id);
-        if job.state.with_latest(is_behind_run) == Some(true)
-            && job.keys.len() == 1
-            && job.tolerates_standby(id)
-        {
-            request = request.with(Options::standby);
-
-            // Such calls may have taken the lock after that run. So give up while there is time to
-            // read the state, and to come back.
-            if wait > 2 * STANDBY_DELAY {
-                wait = wait.saturating_sub(STANDBY_DELAY).min(MAX_STANDBY_WAIT);
-                request = request.with(Options::quiet);
-            }
-        }
-
+        let request = self.job.own_lock().release(Release::Background);
         request.wait(wait.clamp(MIN_WAIT, Options::MAX_WAIT))
     }
 

@@ -234,7 +234,7 @@ impl Job {
             return None;
         }
 
-        let saved = SharedValue::new(&self.locks, id.key(&self.name), Duration::ZERO).ok()?;
+        let saved = SharedValue::new(&self.locks, &id.key(&self.name), Duration::ZERO).ok()?;
         Some(Run::parse_outcome(id, &saved.read().await.ok()?.value))
     }
 

@@ -31,6 +31,7 @@ use crate::LockError;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::Purpose;
+use crate::request::Identity;
 
 /// The threshold above which the wall clock counts as set back. A smaller step only delays the next
 /// run.
@@ -123,6 +124,13 @@ impl Job {
     /// Saves the schedule and lists the job. Returns the due time that has to be caught up.
     async fn try_to_register(&self, start: Seconds) -> Result<Option<Seconds>, LockError> {
         let _permit = self.turn_to_register(start).await?;
+
+        // Each run checks this too, but the first one may be a long time away.
+        let own_lock = self.own_lock().prepare(Identity::default())?.acquisition;
+        self.locks
+            .engine
+            .ensure_no_job_record(&own_lock.request)
+            .await?;
 
         // `stop_job` waits for the listing, too, because a `forget` has to find the entry.
         let _in_flight = self.stop.begin_change();

@@ -22,7 +22,7 @@ use std::time::Duration;
 pub use self::health::JobProblem;
 pub(super) use self::health::Wait;
 pub(super) use self::restore::Repair;
-pub(super) use self::stored::{LISTED, StateRecord, era};
+pub(super) use self::stored::{StateRecord, era};
 use super::Schedule;
 use super::run::{JobOutcome, Run, RunId, SkipReason};
 use super::schedule::MAX_SKEW;
@@ -378,11 +378,13 @@ impl State {
             .error
             .map(|error| error.chars().take(HISTORY_ERROR_CHARS).collect());
 
-        // Skips for the same reason share an entry. Otherwise a pause would empty the history.
-        let is_plain_skip = |run: &Run| run.outcome == JobOutcome::Skipped && !run.id.is_trigger();
-        let earlier = self.history.pop_if(|earlier| {
-            is_plain_skip(earlier) && is_plain_skip(&run) && earlier.error == run.error
-        });
+        // Consecutive skips for the same reason share an entry. Otherwise a pause would push all
+        // runs out of the history.
+        let continues = self
+            .history
+            .last()
+            .is_some_and(|last| self.continues(last, &run));
+        let earlier = self.history.pop_if(|_| continues);
         run.count = run
             .count
             .saturating_add(earlier.map_or(0, |earlier| earlier.count));
@@ -391,11 +393,78 @@ impl State {
         self.history
             .drain(..self.history.len().saturating_sub(HISTORY));
     }
+
+    /// Returns whether `next` skips the due times right after those of `earlier`, for the same reason.
+    /// Replicas may record their skips late, so neighbours in the history aren't always consecutive.
+    fn continues(&self, earlier: &Run, next: &Run) -> bool {
+        let (Some(after), Some(due)) = (earlier.id.due_time(), next.id.due_time()) else {
+            return false;
+        };
+        let are_skips = [earlier.outcome, next.outcome] == [JobOutcome::Skipped; 2];
+        if !are_skips || earlier.error != next.error || due <= after {
+            return false;
+        }
+
+        let runs = self.history.iter().chain(&self.running);
+        let mut due_times = runs.filter_map(|run| run.id.due_time());
+        if due_times.any(|other| after < other && other < due) {
+            return false;
+        }
+
+        // A pause skips the due times of every schedule, so it stays one entry if the schedule changes.
+        let is_one_pause = self.was_paused_at(after) && self.was_paused_at(due);
+        let has_no_gap = |schedule: Schedule| {
+            let between = schedule.count(after, due);
+            between.is_none_or(|(count, _)| count <= next.count)
+        };
+        is_one_pause || Schedule::parse(&self.schedule).is_none_or(has_no_gap)
+    }
 }
 
 /// Sets `cursor` to `due`, unless it is later than that and still credible.
 fn advance(cursor: &mut Seconds, due: Seconds, credible_until: Seconds) {
     if *cursor < due || *cursor > credible_until {
         *cursor = due;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::jobs::value::Format;
+
+    /// Records the runs of a job with a period of 4 s in this order, and returns its skips, each with
+    /// its last due time and its count.
+    fn skips_after(runs: &[(u64, JobOutcome)]) -> Vec<(u64, u64)> {
+        let mut state = State::parse(serde_json::Value::Null);
+        "every 4s".clone_into(&mut state.schedule);
+        for &(due, outcome) in runs {
+            let (due, attempt) = (Seconds(due), 1);
+            let skip = Run::skipped(RunId::Due { due, attempt }, SkipReason::TooLate, due);
+            state.record(&Run { outcome, ..skip });
+        }
+
+        let history = state.history.iter();
+        let skips = history.filter(|run| run.outcome == JobOutcome::Skipped);
+        skips
+            .map(|run| (run.id.due().seconds().0, run.count))
+            .collect()
+    }
+
+    #[test]
+    fn only_consecutive_skips_share_an_entry() {
+        use JobOutcome::{Skipped, Succeeded};
+
+        let in_a_row = [(4, Skipped), (8, Skipped), (12, Skipped)];
+        assert_eq!(skips_after(&in_a_row), [(12, 3)]);
+
+        let around_a_success = [(8, Succeeded), (4, Skipped), (12, Skipped)];
+        assert_eq!(skips_after(&around_a_success), [(4, 1), (12, 1)]);
+
+        let around_an_unrecorded_run = [(4, Skipped), (12, Skipped)];
+        assert_eq!(skips_after(&around_an_unrecorded_run), [(4, 1), (12, 1)]);
+
+        let in_reverse = [(8, Skipped), (4, Skipped)];
+        assert_eq!(skips_after(&in_reverse), [(8, 1), (4, 1)]);
     }
 }

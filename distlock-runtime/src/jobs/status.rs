@@ -6,10 +6,11 @@ use std::time::{Duration, SystemTime};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::run::{JobOutcome, Run};
-use super::state::{JobProblem, LISTED, State, StateRecord, Wait};
+use super::state::{JobProblem, State, StateRecord, Wait};
 use super::time::{Millis, Seconds};
-use super::value::SharedValue;
+use super::value::{Format, SharedValue};
 use crate::base::erased::sort_by;
+use crate::types::reserved::JOB_SUFFIX;
 use crate::{LockError, LockManager};
 
 /// How long an operator's request is repeated.
@@ -158,7 +159,7 @@ impl LockManager {
 
         let call = self.status(id.key(job)).await?;
         if call.result.is_some() {
-            let saved = SharedValue::new(self, id.key(job), PATIENCE)?;
+            let saved = SharedValue::new(self, &id.key(job), PATIENCE)?;
             state.record(&Run::parse_outcome(id, &saved.read().await?.value));
         } else if !call.is_held() {
             state.interrupt();
@@ -168,7 +169,8 @@ impl LockManager {
 
     /// Returns the status of each job whose key begins with `prefix`, sorted by key. A job stays in
     /// this list for up to a year after its last replica has ended, unless you
-    /// [`forget`](Self::forget) it.
+    /// [`forget`](Self::forget) it. If something else has overwritten a job's state, the job is
+    /// listed with [`JobProblem::Unreadable`] and no other details.
     ///
     /// # Errors
     ///
@@ -182,18 +184,24 @@ impl LockManager {
 
         let mut keys = self
             .store()
-            .list_results(prefix, LISTED, self.operator_timeout())
+            .list_results(prefix, JOB_SUFFIX, self.operator_timeout())
             .try_concat()
             .await
             .map_err(|source| self.engine.store_error("list the jobs", 1, source))?;
 
         for key in &mut keys {
-            key.truncate(key.trim_end_matches(LISTED).len());
+            key.truncate(key.strip_suffix(JOB_SUFFIX).unwrap_or(key).len());
         }
         sort_by(&mut keys, Ord::cmp);
 
+        let read = |key: String| async move {
+            match self.job_status(&key).await {
+                Err(error) if is_of_one_job(&error) => Ok(Some(JobStatus::unreadable(key))),
+                status => status,
+            }
+        };
         let jobs: Vec<_> = stream::iter(keys)
-            .map(|key| self.job_status(key))
+            .map(read)
             .buffered(CONCURRENT_READS)
             .try_collect()
             .await?;
@@ -201,7 +209,25 @@ impl LockManager {
     }
 }
 
+/// Returns whether an error concerns the records of one job, rather than the store as a whole.
+fn is_of_one_job(error: &LockError) -> bool {
+    match error {
+        LockError::Store { source, .. } => source.is_foreign(),
+        LockError::DifferentRequest { .. } | LockError::InvalidKey { .. } => true,
+        _ => false,
+    }
+}
+
 impl JobStatus {
+    fn unreadable(key: String) -> JobStatus {
+        let empty = State::parse(serde_json::Value::Null);
+        JobStatus {
+            problem: Some(JobProblem::Unreadable),
+            is_overdue: false,
+            ..JobStatus::new(key, &empty, Wait::None)
+        }
+    }
+
     fn new(key: String, state: &State, wait: Wait) -> JobStatus {
         let now = Millis::now();
         let time = |seconds: Option<Seconds>| seconds?.millis().to_system_time();

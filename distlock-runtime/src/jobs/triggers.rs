@@ -96,7 +96,7 @@ impl Announcements {
             list.append(batch.values().copied(), max_bytes, Seconds::now());
             Ok(())
         };
-        let record = SharedValue::new(&self.locks, KEY.to_owned(), patience)?;
+        let record = SharedValue::new(&self.locks, KEY, patience)?;
         record.change(Purpose::Progress, append).await?;
 
         let mut unwritten = self.unwritten.lock();
@@ -142,7 +142,7 @@ impl Subscription {
         };
 
         let runtime = locks.engine.watchdog.ensure_running()?;
-        let record = SharedValue::new(locks, KEY.to_owned(), Duration::ZERO)?;
+        let record = SharedValue::new(locks, KEY, Duration::ZERO)?;
 
         // On the watchdog's runtime, the task doesn't depend on the runtime of any one job.
         self.announcements.watcher.get_or_init(|| {

@@ -89,7 +89,7 @@ impl<T: Format> SharedValue<T> {
     /// Validates the key, and that the store saves results. Sends nothing.
     pub(super) fn new(
         locks: &LockManager,
-        key: String,
+        key: &str,
         patience: Duration,
     ) -> Result<SharedValue<T>, LockError> {
         Ok(SharedValue {
@@ -101,7 +101,7 @@ impl<T: Format> SharedValue<T> {
         })
     }
 
-    pub(super) fn with_backup(self, key: String) -> Result<SharedValue<T>, LockError> {
+    pub(super) fn with_backup(self, key: &str) -> Result<SharedValue<T>, LockError> {
         Ok(SharedValue {
             backup: Some(request(&self.locks, key)?),
             ..self
@@ -147,7 +147,9 @@ impl<T: Format> SharedValue<T> {
 
         let mut value = parse(self.key(), text.as_deref())?;
         if let (None, Some(backup)) = (&text, &self.backup) {
-            value = parse(self.key(), boxed(self.read_text(backup)).await?.as_deref())?;
+            // If the application uses the backup's key for something else, there is no backup.
+            let copy = boxed(self.read_text(backup)).await?;
+            value = parse(self.key(), copy.as_deref()).unwrap_or_default();
             // An older version may have saved the value, and deleted its backup, between the reads.
             if value.is_null() {
                 text = boxed(self.read_text(&self.request)).await?;
@@ -261,7 +263,7 @@ impl<T: Format> SharedValue<T> {
     ) -> Result<Option<Arc<Seen<T>>>, LockError> {
         let lock = || {
             let request = self.locks.lock(self.key()).release(Release::Confirmed);
-            request.with(Options::bookkeeping)
+            request.with(Options::bookkeeping).with(Options::own_record)
         };
 
         let replace = async {
@@ -298,10 +300,11 @@ impl<T: Format> SharedValue<T> {
     }
 }
 
-fn request(locks: &LockManager, key: String) -> Result<Arc<Request>, LockError> {
-    locks.lock(&key).idempotent(Options::MIN_KEEP).check()?;
+fn request(locks: &LockManager, key: &str) -> Result<Arc<Request>, LockError> {
+    let lock = || locks.lock(key).with(Options::own_record);
+    lock().idempotent(Options::MIN_KEEP).check()?;
     // The default of `Store::replace_result` needs the lock although there is a result.
-    let request = locks.lock(key).with(Options::bookkeeping);
+    let request = lock().with(Options::bookkeeping);
     let prepared = request.prepare(Identity::default())?;
     Ok(prepared.acquisition.request)
 }
@@ -345,6 +348,12 @@ fn parse(key: &str, stored: Option<&str>) -> Result<Value, LockError> {
         }),
         None => Ok(Value::Null),
     }
+}
+
+/// Returns whether a saved result is one of a job's records.
+pub(super) fn is_job_record(stored: &str) -> bool {
+    let record: Value = serde_json::from_str(stored).unwrap_or_default();
+    record.get("name").is_some_and(|name| name == RESULT_NAME)
 }
 
 pub(super) fn number(object: &Value, member: &str) -> Option<u64> {

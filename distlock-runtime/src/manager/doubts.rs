@@ -52,7 +52,7 @@ impl LockManager {
     /// [`LockError::InvalidKey`] if the key is empty or too long, and those of
     /// [`doubts`](Self::doubts).
     pub async fn doubt(&self, key: impl Into<String>) -> Result<Option<Doubt>, LockError> {
-        let key = Key::new(key.into())?;
+        let key = self.engine.key(key.into())?;
         self.engine.migrated().await?;
         self.engine
             .doubt(&key, self.operator_timeout())

@@ -27,6 +27,9 @@ impl LockRequest {
     /// Campaigns for leadership, and runs `task` for each term. Of all processes that call this
     /// with the same key, one leads.
     ///
+    /// On Redis, PostgreSQL, MySQL and files, the first campaign starts after one second. This lets
+    /// a standby take over before a failed leader's restarted process can.
+    ///
     /// This waits without a deadline, also through outages of the store. When the lock is lost or
     /// revoked, the task is stopped at its next `.await`, and this campaigns again. With
     /// [`OnLost::Finish`](crate::OnLost::Finish), the task has to return first. It then runs
@@ -78,27 +81,21 @@ impl LockRequest {
         let options = self.options.leading()?;
         engine.watchdog.ensure_not_forked()?;
 
-        // Standbys have no place in a queue, so a leader that has stepped down would overtake them.
+        let request = || LockRequest {
+            engine: engine.clone(),
+            keys: self.keys.clone(),
+            options,
+        };
         let key = self.keys.first().cloned().unwrap_or_default();
-        let last_term = engine
-            .ended_terms
-            .lock()
-            .iter()
-            .rfind(|term| term.0 == key)
-            .cloned();
-        if let Some((_, end)) = last_term {
-            engine
-                .until(end.saturating_add(STEP_DOWN_PAUSE), engine.closing())
-                .await?;
+
+        if let Some(start) = first_campaign(&engine, &key) {
+            // Report an invalid key or option without the delay.
+            request().prepare(Identity::default())?;
+            engine.until(start, engine.closing()).await?;
         }
 
         while !engine.is_closing() {
-            let request = LockRequest {
-                engine: engine.clone(),
-                keys: self.keys.clone(),
-                options,
-            };
-            let mut prepared = request.prepare(Identity::default())?;
+            let mut prepared = request().prepare(Identity::default())?;
 
             let cell = LeaseCell::default();
             prepared.lease = Some(cell.clone());
@@ -137,6 +134,23 @@ impl LockRequest {
 
         Ok(None)
     }
+}
+
+/// Returns when a new call of `lead` may begin to campaign, or `None` if it needn't wait.
+///
+/// Standbys that poll take up to a second to notice that the lock is free. A leader that has just
+/// stepped down or failed must not overtake them, even if it comes back in a new process. That process
+/// can't know its past, so on a store that doesn't queue standbys, every new candidate waits.
+fn first_campaign(engine: &Engine, key: &str) -> Option<Time> {
+    let last_term = engine
+        .ended_terms
+        .lock()
+        .iter()
+        .rfind(|(ended, _)| ended == key)
+        .map(|(_, end)| end.saturating_add(STEP_DOWN_PAUSE));
+
+    let standbys_poll = engine.store.has_polling_standbys();
+    last_term.max(standbys_poll.then(|| Time::after(PAUSE)))
 }
 
 /// Records the end of a leader's term when it is dropped.

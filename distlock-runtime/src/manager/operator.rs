@@ -46,7 +46,7 @@ impl LockManager {
     /// ```
     #[doc(alias("is_locked", "holder", "owner"))]
     pub async fn status(&self, key: impl Into<String>) -> Result<LockStatus, LockError> {
-        let key = Key::new(key.into())?;
+        let key = self.engine.key(key.into())?;
         self.engine.migrated().await?;
 
         self.engine
@@ -99,7 +99,7 @@ impl LockManager {
 
     /// Implements the part of `LockManager::revoke` that is the same for every key.
     pub(crate) async fn revoke_holders(&self, key: String) -> Result<Vec<Holder>, LockError> {
-        let key = Key::new(key)?;
+        let key = self.engine.key(key)?;
         self.engine.migrated().await?;
 
         let holders = self

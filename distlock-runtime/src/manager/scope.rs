@@ -4,6 +4,7 @@
 use std::sync::{Arc, OnceLock};
 
 use crate::call::Engine;
+use crate::types::error::record_use_of_scope;
 use crate::{Lease, LockError, LockManager};
 
 /// The head of an append-only list: the installed lock manager, then the one that each forked child
@@ -63,6 +64,7 @@ pub(crate) fn install(manager: &LockManager) -> Result<(), LockError> {
 }
 
 pub(crate) fn scope<F: Future>(manager: LockManager, future: F) -> impl Future<Output = F::Output> {
+    record_use_of_scope();
     SCOPED.scope(manager, future)
 }
 

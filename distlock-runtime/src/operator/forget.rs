@@ -2,7 +2,6 @@
 
 #[cfg(feature = "idempotent")]
 use crate::base::erased::boxed;
-use crate::types::key::Key;
 use crate::{LockError, LockManager};
 
 /// # Delete a saved result
@@ -28,7 +27,7 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// - [`LockError::InvalidKey`] if the key is empty or too long.
+    /// - [`LockError::InvalidKey`] if the key is empty, too long or reserved.
     /// - [`LockError::Busy`] if the key has a mark, and a call holds it or may still be running,
     ///   or if the wait would exceed a minute.
     /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
@@ -48,7 +47,14 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub async fn forget(&self, key: impl Into<String>) -> Result<bool, LockError> {
-        let key = Key::new(key.into())?;
+        let key = self.engine.key(key.into())?;
+
+        // A key such as `report:acme@status` may hold the state of another job, which has to stay.
+        #[cfg(feature = "idempotent")]
+        if boxed(self.has_job_record(&key)).await? {
+            return boxed(self.forget_job(key.as_str())).await;
+        }
+
         #[cfg(feature = "idempotent")]
         if boxed(self.forget_with_mark(&key)).await? {
             return Ok(true);

@@ -261,6 +261,10 @@ impl Store for Link {
         self.server.carries_marks.load(Ordering::Relaxed)
     }
 
+    fn has_polling_standbys(&self) -> bool {
+        true
+    }
+
     fn shard(&self, _: &str) -> Option<Shard> {
         Some(Shard::new(0, 4))
     }

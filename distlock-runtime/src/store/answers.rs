@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::StoreError;
+use super::holder_kind::HolderKind;
 use crate::FencingToken;
 
 /// The result of an attempt to acquire locks.
@@ -29,6 +30,9 @@ pub struct Grant {
     /// `false`.
     pub contended: bool,
 }
+
+/// The holder in a refusal for which the store hasn't looked up the name.
+const ANOTHER_CALLER: &str = "another caller";
 
 /// The reply for a lock that somebody else holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +61,26 @@ impl Refusal {
 
     /// Creates a refusal for a caller that doesn't need the holder's name.
     pub(crate) fn by_another_caller(remaining: Duration) -> Refusal {
-        Refusal::by("another caller", remaining)
+        Refusal::by(ANOTHER_CALLER, remaining)
+    }
+
+    /// Returns whether the store has named the holder.
+    pub(crate) fn has_name(&self) -> bool {
+        self.holder != ANOTHER_CALLER
+    }
+
+    /// Returns `holder` without the note of a revocation, for programs that compare it with a name.
+    pub(crate) fn plain_holder(&self) -> String {
+        let name = self.holder.strip_suffix(HolderKind::Revoked.suffix());
+        name.unwrap_or(&self.holder).to_owned()
+    }
+
+    /// Records whether an operator has revoked the holder's lock.
+    pub(crate) fn revoked_if(mut self, is_revoked: bool) -> Refusal {
+        if is_revoked {
+            self.holder.push_str(HolderKind::Revoked.suffix());
+        }
+        self
     }
 
     /// Creates a refusal that names one of several holders, and counts the others.

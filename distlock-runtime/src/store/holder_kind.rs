@@ -14,6 +14,8 @@ pub(crate) enum HolderKind {
     Transaction,
     /// Another program's lock, which never expires.
     WithoutExpiry,
+    /// An operator has revoked the lock, and its holder hasn't released it yet.
+    Revoked,
     Unknown,
 }
 
@@ -25,6 +27,7 @@ impl HolderKind {
             HolderKind::Waiter => ", which waits for it",
             HolderKind::Transaction => ", whose transaction is still open",
             HolderKind::WithoutExpiry => ", whose value has no expiry",
+            HolderKind::Revoked => ", whose lock was revoked",
             HolderKind::Lease | HolderKind::Unknown => "",
         }
     }
@@ -38,6 +41,7 @@ impl HolderKind {
             HolderKind::Waiter,
             HolderKind::Transaction,
             HolderKind::WithoutExpiry,
+            HolderKind::Revoked,
         ]
         .into_iter()
         .find(|kind| holder.ends_with(kind.suffix()))
@@ -47,17 +51,19 @@ impl HolderKind {
 
 #[cfg(test)]
 mod tests {
-    use super::HolderKind::{Transaction, Waiter};
+    use super::HolderKind::{Revoked, Transaction, Waiter};
 
     #[test]
     fn the_servers_write_the_same_suffixes() {
         let schema = include_str!("../builtin/postgres/schema.sql");
+        let heartbeat = include_str!("../builtin/postgres/sql/heartbeat.sql");
         let queue = include_str!("../builtin/redis/protocol/scripts/parts/queue.lua");
         let shares = include_str!("../builtin/redis/protocol/scripts/parts/shares.lua");
 
         for (source, kind) in [
             (schema, Waiter),
             (schema, Transaction),
+            (heartbeat, Revoked),
             (queue, Waiter),
             (shares, Waiter),
         ] {

@@ -424,6 +424,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// Returns whether [`wait`](Self::wait) offers standbys no queue, so that they poll once a second.
+    #[doc(hidden)]
+    fn has_polling_standbys(&self) -> bool {
+        false
+    }
+
     /// Returns whether a fault that loses a confirmed write to `key` also loses each later write to
     /// `other`. That holds if both go through the same replication stream.
     #[doc(hidden)]
@@ -515,7 +521,8 @@ impl Shard {
 /// An option of a lock that a store doesn't support.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsupported {
-    /// The name of the option, as in the attribute.
+    /// The name of the option, as in the attribute. With `"key"`, the call fails with
+    /// [`LockError::InvalidKey`](crate::LockError::InvalidKey).
     pub option: &'static str,
     /// The reason, and what to do instead.
     pub reason: String,

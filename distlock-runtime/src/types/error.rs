@@ -5,6 +5,7 @@ mod text;
 use std::error::Error;
 use std::time::{Duration, SystemTime};
 
+pub(crate) use self::text::record_use_of_scope;
 use crate::store::StoreError;
 
 /// Describes why a function didn't run, or why it was stopped.
@@ -56,6 +57,8 @@ pub enum LockError {
         held: Box<[String]>,
         #[doc(hidden)]
         pause: RetryPause,
+        #[doc(hidden)]
+        hints: BusyHints,
     },
     /// The lock was lost while the function ran. The function was stopped at an `.await`, or it had
     /// already finished. So some of its work may be done.
@@ -219,6 +222,23 @@ pub enum LostReason {
     /// The lock was released normally. You see this if you use a `Lease` after the release.
     Released,
     /// Somebody has [revoked](crate::LockManager::revoke) the lock.
+    Revoked,
+}
+
+/// The facts that the message of a [`LockError::Busy`] adds to the error's fields.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BusyHints {
+    pub(crate) holder: HolderHint,
+    /// Whether the call gave up without queueing, although it hadn't asked to fail immediately.
+    pub(crate) could_wait: bool,
+}
+
+/// The most helpful fact about the holder of a busy lock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum HolderHint {
+    #[default]
+    None,
+    ThisProcess,
     Revoked,
 }
 

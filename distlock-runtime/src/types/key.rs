@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 
+use super::reserved;
 use crate::LockError;
 use crate::base::erased::sort_by;
 
@@ -46,8 +47,17 @@ impl Key {
         }
     }
 
-    /// Checks the length of `text`, and makes it a key.
+    /// Validates a key that comes from the application.
     pub(crate) fn new(text: String) -> Result<Key, LockError> {
+        if let Some(suffix) = reserved::suffix_of(&text) {
+            let reason = format!("keys that end in `{suffix}` are reserved for distlock's records");
+            return Err(invalid(text, reason));
+        }
+        Key::of_own_record(text)
+    }
+
+    /// Validates the key of one of distlock's own records, which may be reserved.
+    pub(crate) fn of_own_record(text: String) -> Result<Key, LockError> {
         if text.is_empty() {
             return Err(invalid(text, "it is empty"));
         }
@@ -89,7 +99,7 @@ impl fmt::Display for Key {
 /// message for `Display` suggests `{:?}`, which gives every `None` the same key.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be part of a key, because it doesn't implement `Display`",
-    label = "use a value that identifies the work, such as an id",
+    label = "if this is your own type, implement `Display` or use a field, as in `<id.0>`",
     note = "for an `Option`, handle `None` in the caller and pass the inner value: with `{{:?}}`, \
             all calls with `None` would share one lock and one result"
 )]
@@ -264,7 +274,7 @@ pub(crate) fn decode_hash_tag(tag: &str) -> String {
 
 /// Returns a [`LockError::InvalidKey`]. A long key is truncated, because it may come from user
 /// input of any size.
-fn invalid(mut key: String, reason: impl Into<String>) -> LockError {
+pub(crate) fn invalid(mut key: String, reason: impl Into<String>) -> LockError {
     if let Some((end, _)) = key.char_indices().nth(64) {
         key.truncate(end);
         key.push_str("..");

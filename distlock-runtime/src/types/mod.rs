@@ -8,4 +8,5 @@ pub(crate) mod doubt;
 #[cfg(feature = "idempotent")]
 mod template;
 pub(crate) mod key;
+pub(crate) mod reserved;
 pub(crate) mod error;

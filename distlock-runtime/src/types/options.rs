@@ -56,6 +56,8 @@ pub struct Options {
     leads: bool,
     /// Whether the call waits as a standby. See [`Settings::is_standby`].
     is_standby: bool,
+    /// Whether the key is that of one of distlock's own records.
+    is_own_record: bool,
     /// Whether refusals, long waits and long holds are normal for the call, and aren't reported.
     is_quiet: bool,
     /// Whether a job makes the call for its own bookkeeping. Such a call is in no trace.
@@ -144,6 +146,7 @@ impl Options {
             transaction: None,
             leads: false,
             is_standby: false,
+            is_own_record: false,
             is_quiet: false,
             is_bookkeeping: false,
             job: None,
@@ -360,6 +363,7 @@ impl Options {
             settle: self.settle,
             leads: self.leads,
             is_standby: self.is_standby,
+            is_own_record: self.is_own_record,
             transaction: self.transaction,
             command_timeout: defaults.command_timeout.min(ttl / 3),
         })

@@ -50,6 +50,10 @@ async fn frees_nothing_by_itself(cx: &Context) {
             "{holders:?}"
         );
         assert_eq!(refused(cx.other.lock("k")).await, "ours");
+        if !mode.is_shared() {
+            let busy = cx.other.lock("k").acquire().await.unwrap_err();
+            assert!(busy.to_string().contains("has been revoked"), "{busy}");
+        }
         if let Permits(permits) = mode {
             let _second = hold(cx.other.lock("k").permits(permits)).await;
             refused(cx.other.lock("k").permits(permits)).await;

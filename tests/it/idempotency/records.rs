@@ -50,3 +50,32 @@ async fn a_newer_format_is_an_error_and_not_a_second_run() {
         "{error}"
     );
 }
+
+#[tokio::test]
+async fn repeated_keys_do_not_grow_the_record() {
+    let call = |locks: &LockManager, repeats: usize, result: u32| {
+        let keys = std::iter::repeat_n("k", repeats).chain(["other"]);
+        let request = locks.lock_all(keys).idempotent(FOREVER).name("pack");
+        request.run(async move { Ok::<_, LockError>(result) })
+    };
+
+    let locks = LockManager::in_memory();
+    assert_eq!(call(&locks, 20_000, 1).await.unwrap(), 1);
+    let record = locks.store().result(Lock::new("k", "", LONG)).await;
+    assert!(record.unwrap().unwrap().len() < 300);
+
+    assert_eq!(call(&locks, 20_000, 2).await.unwrap(), 1);
+    let other = call(&locks, 20_001, 2).await;
+    assert!(
+        matches!(other, Err(LockError::DifferentRequest { .. })),
+        "{other:?}"
+    );
+
+    // Earlier versions stored the whole list.
+    let keys = r#""k","#.repeat(20_000);
+    let record = format!(r#"{{"format":2,"keys":[{keys}"other"],"name":"pack","result":7}}"#);
+    assert_eq!(
+        call(&with_record(&record).await, 20_000, 2).await.unwrap(),
+        7
+    );
+}

@@ -202,8 +202,9 @@ async fn remove(order: [usize; 4], times: [Duration; 3]) {
     assert_eq!(locks.job_status(&key).await.unwrap(), None);
     sleep(25 * 60 * MINUTE).await;
     for record in ["@status", "%distlock.job"] {
-        let status = locks.status(format!("{key}{record}")).await.unwrap();
-        assert!(status.result.is_none(), "{key}{record} is left");
+        let record = format!("{key}{record}");
+        let lock = distlock::store::Lock::new(&record, "", SECOND);
+        assert_eq!(locks.store().result(lock).await.unwrap(), None, "{record}");
     }
 }
 

@@ -53,8 +53,8 @@ async fn of_a_state_that_it_has_restored() {
     sleep(7 * SECOND).await;
     assert!(!has_warned("job:restored", "has lost the state"));
 
-    assert!(locks.forget("job:restored@status").await.unwrap());
-    locks.forget("job:restored@copy").await.unwrap();
+    let state = distlock::store::Lock::new("job:restored@status", "", SECOND);
+    assert!(locks.store().forget(state).await.unwrap());
     sleep(5 * SECOND).await;
     assert!(has_warned("job:restored", "has lost the state"));
 }

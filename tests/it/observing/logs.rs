@@ -211,3 +211,13 @@ async fn a_shutdown_names_the_results_that_it_leaves_unsaved() {
         matches!(&events_for("logs:unsaved", "not saved")[..], [only] if only.level == Level::ERROR)
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_revocation_is_a_warning() {
+    capture_logs();
+    let locks = LockManager::in_memory();
+    let guard = locks.lock("logs:revoked").acquire().await.unwrap();
+    locks.revoke("logs:revoked").await.unwrap();
+    guard.lease().lost().await;
+    expect_event("logs:revoked", "lost", Level::WARN).await;
+}

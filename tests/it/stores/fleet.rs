@@ -38,8 +38,8 @@ async fn a_standby_sends_redis_under_two_commands_a_second() {
         tokio::spawn(standby.lead(|_| pending::<()>()));
     }
 
-    // The run never ends, so at each later due time one replica waits for the job's lock, and
-    // another one for that replica.
+    // The run never ends, so at each later due time one replica queues for the job's lock, and
+    // another one is the standby of that replica.
     for _ in 0..3 {
         let replica = builder(server.url())
             .trigger_poll(None)
@@ -67,7 +67,6 @@ async fn a_standby_sends_redis_under_two_commands_a_second() {
             "key-permit",
             "key-bare",
             "key-job@",
-            "key-job}",
         ];
         keys.into_iter().all(|key| allowed.contains(&count(key)))
     })

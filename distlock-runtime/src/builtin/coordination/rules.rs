@@ -75,11 +75,8 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
     } else {
         holders.iter().max_by_key(by_end)
     }?;
-    Some(Refusal::by_several(
-        &holder.owner,
-        holders.len() - 1,
-        *remaining,
-    ))
+    let refusal = Refusal::by_several(&holder.owner, holders.len() - 1, *remaining);
+    Some(refusal.revoked_if(holder.is_revoked))
 }
 
 /// Returns `true` if the entry is a reservation that a caller of `mode` may evict. A reservation

@@ -97,7 +97,7 @@ pub(crate) fn expand_sql(sql: &str, schema: &str) -> String {
         .map(str::trim)
         .filter(|line| !is_comment(line))
         .collect();
-    in_schema(&with_answer(&code.join(" "), SHORT_RESULT), schema)
+    in_schema(&with_answer(&code.join(" "), "$1", SHORT_RESULT), schema)
 }
 
 /// Replaces `public` with `schema` in the names of our tables and functions.

@@ -42,11 +42,21 @@ impl fmt::Debug for PostgresStore {
 }
 
 impl Store for PostgresStore {
-    fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
+    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        if lock.key.contains('\0') {
+            return Err(Unsupported {
+                option: "key",
+                reason: "it contains a NUL character, which PostgreSQL can't store".to_owned(),
+            });
+        }
         Ok(())
     }
 
     fn carries_marks(&self) -> bool {
+        true
+    }
+
+    fn has_polling_standbys(&self) -> bool {
         true
     }
 

@@ -535,11 +535,9 @@ impl Record {
             holders.max_by_key(by_end)
         }?;
 
-        Some(Refusal::by_several(
-            &holder.owner,
-            self.holders.len() - 1,
-            holder.until.saturating_since(now.time),
-        ))
+        let remaining = holder.until.saturating_since(now.time);
+        let refusal = Refusal::by_several(&holder.owner, self.holders.len() - 1, remaining);
+        Some(refusal.revoked_if(holder.role == CallerRole::Revoked))
     }
 }
 

@@ -321,6 +321,10 @@ impl<B: Backend> Store for RecordStore<B> {
         B::DELETES_MARKS
     }
 
+    fn has_polling_standbys(&self) -> bool {
+        true
+    }
+
     fn connect(&self) -> Reply<'_, ()> {
         boxed(self.on_thread(self.connect_timeout, |steps| async move {
             let connected = steps.backend.connect().await;

@@ -18,6 +18,10 @@ use crate::store::WILL_QUEUE;
 /// The longest pause between two attempts of a call with `wait`.
 const MAX_PAUSE: Duration = Duration::from_millis(300);
 
+/// The shortest timeout of a first attempt after an idle period, however short the call's `wait` is. The
+/// store may have to log in again or rediscover its nodes.
+const MIN_TIMEOUT_AFTER_IDLING: Duration = Duration::from_secs(1);
+
 impl Acquiring<'_> {
     /// Retries with backoff until the locks are granted, the attempts are used up, or the refusal
     /// is permanent.
@@ -63,13 +67,7 @@ impl Acquiring<'_> {
     /// This doesn't overtake waiters, because a release gives the lock to the first of them. Only
     /// after a holder has crashed can this attempt win against them.
     pub(super) async fn try_first(&mut self) -> Result<Option<Lease>, NoLock> {
-        let half_of_the_wait = self.deadline.saturating_since(self.started).max(MIN_WAIT) / 2;
-        let timeout = self
-            .request()
-            .settings
-            .command_timeout
-            .min(half_of_the_wait);
-
+        let timeout = self.first_timeout();
         let admitted = self.admit(Some(self.deadline)).await?;
         self.announce_request();
         let was_sent = admitted.is_ok();
@@ -80,6 +78,15 @@ impl Acquiring<'_> {
             Err(failure @ Refused::Failed(_)) => boxed(self.repeat_until_answered(failure)).await,
             Err(refused) => Ok(self.must_wait(&refused)),
         }
+    }
+
+    /// Returns the timeout of the first attempt. It normally leaves half of the `wait` for a retry.
+    fn first_timeout(&self) -> Duration {
+        let mut timeout = self.deadline.saturating_since(self.started).max(MIN_WAIT) / 2;
+        if self.call.engine.last_request.is_idle_at(self.started) {
+            timeout = timeout.max(MIN_TIMEOUT_AFTER_IDLING);
+        }
+        timeout.min(self.request().settings.command_timeout)
     }
 
     /// Retries a failed first attempt with the same token, until the store replies. With a new

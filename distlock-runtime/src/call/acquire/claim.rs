@@ -10,18 +10,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::busy::busy;
 use crate::LockError;
 use crate::admission::Permit;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::at_most_once::FirstWrite;
 use crate::call::engine::Engine;
-use crate::call::nested::frames;
 use crate::events::Finality;
 use crate::lease::{Lease, deadline};
 use crate::request::{Acquisition, Request};
 use crate::store::{Acquired, Grant, MarkChange, Refusal, StoreError, WILL_QUEUE};
-use crate::types::error::RetryPause;
 
 /// The permit for an attempt, or the error with which the attempt fails unsent. The box keeps the
 /// futures small.
@@ -184,9 +183,7 @@ impl Claim {
             .admission()
             .breaker
             .record(&self.acquisition.request.keys, answer.as_ref().err());
-        if answer.is_ok() {
-            self.engine.failure_streak.end();
-        }
+        self.engine.last_request.record(sent);
 
         let refused = match granted(answer) {
             Ok(grant) => {
@@ -273,7 +270,12 @@ pub(in crate::call) fn accept(
     grant: Grant,
     sent: Time,
 ) -> Result<Lease, Refused> {
+    // An at-most-once call may still fail to write its mark, so its gate ends the streak instead.
     let settings = &acquisition.request.settings;
+    if !settings.at_most_once {
+        engine.end_failure_streak(acquisition.request.keys.first());
+    }
+
     if Time::now() >= deadline(sent, settings.ttl) {
         return Err(Refused::Late);
     }
@@ -347,24 +349,7 @@ impl Refused {
         let attempts = request.context.attempts().max(1);
 
         let source = match self {
-            Refused::Held(refusal) => {
-                let key = key(refusal.index);
-                let waited = started.age();
-                let busy_for =
-                    engine
-                        .busy_keys
-                        .record(&key, &refusal, request.settings.ttl, waited);
-                return LockError::Busy {
-                    key,
-                    holder: refusal.holder,
-                    remaining: refusal.remaining,
-                    attempts,
-                    waited,
-                    held: frames::held().into_iter().map(|(key, _)| key).collect(),
-                    pause: RetryPause::for_age(busy_for),
-                }
-                .into();
-            }
+            Refused::Held(refusal) => return busy(engine, request, &refusal, started.age()).into(),
             Refused::Done(result) => return NoLock::Done(result.into()),
             Refused::Failed(error) if error.is_foreign() => {
                 return LockError::ForeignValue {
@@ -379,7 +364,9 @@ impl Refused {
             }
         };
 
-        let operation = format!("acquire lock `{}`", key(source.index()));
-        engine.store_error(operation, attempts, source).into()
+        let key = request.keys.at(source.index());
+        let error = engine.store_error(format!("acquire lock `{key}`"), attempts, source);
+        engine.attribute_failure_to(key);
+        error.into()
     }
 }

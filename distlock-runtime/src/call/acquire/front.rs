@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 
-use super::acquiring::{Acquiring, stretched};
-use super::claim::NoLock;
+use super::acquiring::{Acquiring, MIN_WAIT, stretched};
+use super::claim::{NoLock, Refused};
 use super::result_poll::result_for_queue;
+use crate::admission::Lane;
 use crate::base::clock::Time;
+use crate::base::erased::boxed;
 use crate::call::engine::Engine;
 use crate::queue::{Front, LocalWaiter, MAX_SILENCE};
-use crate::request::Request;
+use crate::request::{Request, key_only};
+use crate::store::Refusal;
 
 /// How long a queue must stay stuck before it is abandoned. After a stall of the whole runtime, the
 /// caller at the front needs a moment to run again.
@@ -48,7 +51,8 @@ impl Acquiring<'_> {
                 match engine.until_or_closed(wake_at, waiting.as_mut()).await? {
                     Some(Some(reached)) => return reached,
                     _ if Time::now() >= self.deadline => {
-                        return Err(self.give_up(self.last_refusal(&queue)));
+                        let refused = boxed(self.with_name(self.last_refusal(&queue))).await;
+                        return Err(self.give_up(refused));
                     }
                     // The queue was abandoned, by this waiter or by another one. Join its
                     // replacement.
@@ -59,6 +63,32 @@ impl Acquiring<'_> {
 
             waiter = engine.queues.join(request.keys.first());
         }
+    }
+
+    /// Looks up the holder if a refusal doesn't name it. That happens behind a standby of this
+    /// process, whose polls only check that the lock is still held.
+    async fn with_name(&self, refused: Refused) -> Refused {
+        if !matches!(&refused, Refused::Held(refusal) if !refusal.has_name()) {
+            return refused;
+        }
+
+        let (engine, keys) = (&self.call.engine, &self.request().keys);
+        let Some(_permit) = engine.admission().try_admit(keys, Lane::Waiter) else {
+            return refused;
+        };
+        let status = engine
+            .store
+            .status(key_only(keys.first().as_str(), MIN_WAIT));
+        let Ok(Some(Ok(status))) = engine.until(Time::after(MIN_WAIT), status).await else {
+            return refused;
+        };
+
+        let Some((holder, others)) = status.holders.split_first() else {
+            return refused;
+        };
+        let remaining = holder.remaining.or(refused.remaining()).unwrap_or_default();
+        let refusal = Refusal::by_several(&holder.owner, others.len(), remaining);
+        Refused::Held(refusal.revoked_if(holder.is_revoked))
     }
 }
 

@@ -10,12 +10,14 @@ use std::time::Duration;
 use futures_util::future::select;
 
 use super::claim::NoLock;
+use crate::LockError;
 use crate::admission::Lane;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::engine::Engine;
 use crate::queue::LocalQueue;
 use crate::request::Request;
+use crate::types::key::Key;
 
 /// The delay of the first poll. A call that gets its lock quickly never polls.
 const FIRST_POLL: Duration = Duration::from_millis(100);
@@ -78,32 +80,37 @@ pub(super) async fn look_for_result(
         return Ok(());
     };
 
-    let timeout = request.settings.command_timeout;
-    let until = Time::after(
-        request
-            .settings
-            .wait
-            .map_or(timeout, |wait| wait.min(timeout)),
-    );
+    // A failed lookup can be ignored: the store also replies with the result when the call asks for
+    // the lock.
+    let result = read_within_wait(engine, request, key, lane).await?;
+    result.map_or(Ok(()), |result| Err(NoLock::Done(result.into())))
+}
 
-    let lookup = boxed(async {
-        let _permit = engine
-            .admission()
-            .admit(&key.clone().into(), lane)
-            .await
-            .ok()?;
+/// Reads the saved result of `key` for a call that hasn't acquired its locks yet. Returns `None` if there
+/// is no result, if the read fails, or if it takes longer than the call's `wait`.
+pub(super) async fn read_within_wait(
+    engine: &Engine,
+    request: &Request,
+    key: &Key,
+    lane: Lane,
+) -> Result<Option<String>, LockError> {
+    let timeout = request.settings.command_timeout;
+    let time = request
+        .settings
+        .wait
+        .map_or(timeout, |wait| wait.min(timeout));
+
+    let read = boxed(async {
+        let keys = key.clone().into();
+        let _permit = engine.admission().admit(&keys, lane).await.ok()?;
         engine
             .store
             .result(request.lock(key, "", timeout))
             .await
             .ok()?
     });
-
-    // A failed lookup can be ignored: the store also replies with the result when the call asks for
-    // the lock.
-    engine
-        .until_or_closed(until, lookup)
+    Ok(engine
+        .until_or_closed(Time::after(time), read)
         .await?
-        .flatten()
-        .map_or(Ok(()), |result| Err(NoLock::Done(result.into())))
+        .flatten())
 }

@@ -23,6 +23,9 @@ const PAUSE_MILLIS: Range<u64> = 800..900;
 /// standby come first, so that the others only read.
 const EXPIRY_MARGIN_MILLIS: Range<u64> = 1..50;
 
+/// The longest time for which a new candidate lets older standbys go first.
+const MAX_NEWCOMER_DELAY: Duration = Duration::from_millis(600);
+
 impl Acquiring<'_> {
     /// Polls until the lock is granted, or the deadline has passed.
     pub(super) async fn stand_by(&mut self, queue: &LocalQueue) -> Result<Lease, NoLock> {
@@ -56,7 +59,8 @@ impl Acquiring<'_> {
             if let Some(remaining) = refused.remaining().filter(|time| !time.is_zero()) {
                 expiry = Time::after(remaining);
             }
-            let next_read = Time::after(pause(expiry.remaining())).min(self.deadline);
+            let pause = pause(expiry.remaining(), self.newcomer_delay());
+            let next_read = Time::after(pause).min(self.deadline);
             self.wait_with_heartbeat(next_read, std::future::pending::<()>())
                 .await?;
             if Time::now() >= self.deadline {
@@ -68,15 +72,31 @@ impl Acquiring<'_> {
             self.claim.expects_refusal = matches!(refused, Refused::Held(_)) && !may_miss_expiry;
         }
     }
+
+    /// Returns how long a candidate lets older standbys go first after the leader's lease has expired.
+    ///
+    /// A leader that crashes is often restarted before its lease expires, which makes it the newest
+    /// candidate. The delay shrinks to zero within two leases.
+    fn newcomer_delay(&self) -> Duration {
+        let settings = &self.request().settings;
+        if !settings.leads {
+            return Duration::ZERO;
+        }
+
+        let seniority = self.started.age().div_duration_f64(2 * settings.ttl);
+        let longest = MAX_NEWCOMER_DELAY.min(settings.ttl / 2);
+        longest.mul_f64(1.0 - seniority.min(1.0))
+    }
 }
 
 /// Returns the pause before the next read. `remaining` is the rest of the holder's lease, or zero if
-/// that is unknown.
-fn pause(remaining: Duration) -> Duration {
+/// that is unknown. If the lease ends within the usual pause, the read follows `delay` after its end.
+fn pause(remaining: Duration, delay: Duration) -> Duration {
     let pause = Duration::from_millis(fastrand::u64(PAUSE_MILLIS));
-    if remaining.is_zero() {
+    if remaining.is_zero() || remaining > pause {
         return pause;
     }
 
-    pause.min(remaining + Duration::from_millis(fastrand::u64(EXPIRY_MARGIN_MILLIS)))
+    let jitter = Duration::from_millis(fastrand::u64(EXPIRY_MARGIN_MILLIS));
+    remaining + jitter.max(delay)
 }

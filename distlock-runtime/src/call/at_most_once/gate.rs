@@ -272,6 +272,8 @@ impl Gate {
             attempt.report("reran", "the key was in doubt, and `recover` has found nothing after `settle`; the function runs");
         }
 
+        let key = attempt.lease.request().keys.first();
+        attempt.slot.engine.end_failure_streak(key);
         self.tell_finishers();
         Ok(())
     }

@@ -18,7 +18,7 @@ use crate::call::{Purpose, Retry, Swap};
 use crate::lease::{Lease, save};
 use crate::request::{CallResult, Identity, key_only};
 use crate::store::{MARK_SUFFIX, StoreError, key_is_busy};
-use crate::types::error::{RetryPause, invalid};
+use crate::types::error::{BusyHints, RetryPause, invalid};
 use crate::types::key::Key;
 use crate::types::options::Options;
 use crate::{Doubt, LockError};
@@ -358,6 +358,7 @@ pub(super) fn may_still_run(key: &str, mark: &StoredMark, remaining: Duration) -
         waited: Duration::ZERO,
         held: Box::default(),
         pause: RetryPause::MIN,
+        hints: BusyHints::default(),
     }
 }
 

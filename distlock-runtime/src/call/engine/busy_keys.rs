@@ -24,8 +24,10 @@ pub(super) const MAX_GAP: Duration = Duration::from_secs(25);
 const MAX_PERIODS: usize = 4_096;
 
 /// The keys on which calls have given up lately, by a hash of key and holder.
-#[derive(Default)]
-pub(in crate::call) struct BusyKeys(Mutex<HashMap<u64, BusyPeriod>>);
+pub(in crate::call) struct BusyKeys {
+    periods: Mutex<HashMap<u64, BusyPeriod>>,
+    created: Time,
+}
 
 struct BusyPeriod {
     since: Time,
@@ -35,6 +37,18 @@ struct BusyPeriod {
 }
 
 impl BusyKeys {
+    pub(super) fn new() -> BusyKeys {
+        BusyKeys {
+            periods: Mutex::default(),
+            created: Time::now(),
+        }
+    }
+
+    /// Returns how long the lock manager has existed.
+    pub(in crate::call) fn age(&self) -> Duration {
+        self.created.age()
+    }
+
     /// Records that a call with this `ttl` has given up, and returns for how long `key` has been busy.
     pub(in crate::call) fn record(
         &self,
@@ -50,7 +64,7 @@ impl BusyKeys {
         }
 
         // Forgetting is harmless, because it only lets the pauses begin anew.
-        let mut periods = self.0.lock();
+        let mut periods = self.periods.lock();
         if periods.len() >= MAX_PERIODS {
             periods.clear();
         }

@@ -6,23 +6,32 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use super::Engine;
 use super::busy_keys::MAX_GAP;
 use crate::base::clock::Time;
+use crate::base::sync::Mutex;
+use crate::types::key::Key;
 
 /// The value of `last` while there is no streak.
 const NONE: u64 = 0;
 
-/// The failed calls since the store has last answered an acquisition. The times are atomics, because
-/// each acquisition ends the streak. A race can only make one pause inexact.
+/// The calls that have failed since the store last granted a lock. A refusal or a replayed result
+/// doesn't end the streak, because a store that can't write may still answer reads.
+///
+/// The times are atomics, because every grant ends the streak. A race can only make one pause inexact.
 #[derive(Default)]
 pub(in crate::call) struct FailureStreak {
     first: AtomicU64,
     last: AtomicU64,
+    /// The shard of the last failure. A grant on another shard doesn't end the streak.
+    shard: Mutex<Option<u64>>,
 }
 
 impl FailureStreak {
     /// Records a failed call, and returns the age of the streak.
     pub(super) fn extend(&self) -> Duration {
+        *self.shard.lock() = None;
+
         let now = Time::now().as_nanos();
         let last = self.last.swap(now, Relaxed);
         if last == NONE || Time::from_nanos(last).age() > MAX_GAP {
@@ -31,11 +40,29 @@ impl FailureStreak {
 
         Time::from_nanos(self.first.load(Relaxed)).age()
     }
+}
 
-    pub(in crate::call) fn end(&self) {
+impl Engine {
+    /// Records that the call that has just failed needed the shard of `key`.
+    pub(in crate::call) fn attribute_failure_to(&self, key: &Key) {
+        *self.failure_streak.shard.lock() = self.shard_of(key);
+    }
+
+    /// Records that the store has made all the writes that a call for `key` needs before it can start.
+    pub(in crate::call) fn end_failure_streak(&self, key: &Key) {
         // Reading first keeps the hot path from writing to a cache line that all threads share.
-        if self.last.load(Relaxed) != NONE {
-            self.last.store(NONE, Relaxed);
+        let streak = &self.failure_streak;
+        if streak.last.load(Relaxed) == NONE {
+            return;
         }
+
+        let failed = *streak.shard.lock();
+        if failed.is_none() || failed == self.shard_of(key) {
+            streak.last.store(NONE, Relaxed);
+        }
+    }
+
+    fn shard_of(&self, key: &Key) -> Option<u64> {
+        self.store.shard(key.as_str()).map(|shard| shard.id)
     }
 }

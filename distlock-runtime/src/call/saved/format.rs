@@ -1,6 +1,7 @@
 //! The JSON record in which a store keeps a result. `docs/reference/formats.md` describes both of
 //! its formats.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -8,8 +9,10 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::{RawValue, to_raw_value};
+use sha2::{Digest, Sha256};
 
 use super::dropped;
+use super::fingerprint::hex;
 use super::function::{
     describe_other_function, is_same_function, is_same_path, is_same_source, stored_path,
 };
@@ -19,11 +22,14 @@ use crate::base::text::OneLine;
 use crate::lease::{Lease, TOMBSTONE};
 use crate::request::{Fingerprint, Request};
 use crate::store::token::Token;
-use crate::types::key::Key;
+use crate::types::key::{Key, Keys};
 use crate::{LockError, events};
 
 /// The format that this version writes, and the newest one that it reads.
 const FORMAT: u32 = 2;
+
+/// The total length up to which a list of more than [`Keys::MAX`] keys is stored in full.
+const MAX_REPEATED_BYTES: usize = 16 * 1_024;
 
 /// Returns the record to save. If the value can't be replayed, the record says why, and is still
 /// saved, because the work is done and must not be repeated.
@@ -93,7 +99,7 @@ pub(crate) fn identity_members(record: &mut Vec<u8>, request: &Request, token: &
     member(
         record,
         "keys",
-        Some(keys(request)).filter(|keys| !keys.is_empty()),
+        Some(stored_keys(request)).filter(|keys| !keys.is_empty()),
     );
     member(record, "name", identity.name.as_deref());
     if let Some(parameters) = &identity.parameters {
@@ -132,6 +138,34 @@ pub(crate) fn member(object: &mut Vec<u8>, name: &str, value: Option<impl Serial
 /// the same request as one from B to A.
 fn keys(request: &Request) -> Vec<&str> {
     request.keys.given().iter().map(Key::as_str).collect()
+}
+
+/// Returns the value of a record's `keys` member.
+///
+/// The limit on a call's keys doesn't count repeats, so a list can have any length. A long one is
+/// therefore replaced by its first key and a hash, which still tells it from every other list.
+fn stored_keys(request: &Request) -> Vec<Cow<'_, str>> {
+    let keys = keys(request);
+    let bytes: usize = keys.iter().map(|key| key.len()).sum();
+    if keys.len() <= Keys::MAX || bytes <= MAX_REPEATED_BYTES {
+        return keys.into_iter().map(Cow::Borrowed).collect();
+    }
+
+    let mut hash = Sha256::new();
+    for key in keys {
+        hash.update(format!("{}:{key}", key.len()));
+    }
+    let first = request.keys.given_first().as_str();
+    vec![
+        first.into(),
+        format!("sha256:{}", hex(&hash.finalize())).into(),
+    ]
+}
+
+/// Returns whether a record's `keys` member is that of `request`. Earlier versions stored every list
+/// in full.
+fn has_same_keys(stored: &[String], request: &Request) -> bool {
+    stored == keys(request) || stored == stored_keys(request)
 }
 
 /// Returns the value that an earlier call has saved. Fails if the record belongs to a different
@@ -248,7 +282,10 @@ impl SavedCall<'_> {
                 (_, Some(path)) => describe_other_function(&request.identity, &path),
                 _ => "its function is unknown".into(),
             })
-        } else if self.get::<Vec<String>>("keys")?.unwrap_or_default() != keys(request) {
+        } else if !has_same_keys(
+            &self.get::<Vec<String>>("keys")?.unwrap_or_default(),
+            request,
+        ) {
             Some("it has other further keys".into())
         } else {
             self.other_fingerprint(request, format)?

@@ -37,6 +37,9 @@ pub enum JobProblem {
     Overdue,
     /// The run of a due time has failed, and gets no further attempt.
     Failed,
+    /// Another value is stored under the key of the job's state, `<job>@status`. The job can't run
+    /// until that value is deleted.
+    Unreadable,
 }
 
 /// The state of a due time that has no success.

@@ -12,10 +12,8 @@ use crate::jobs::Schedule;
 use crate::jobs::run::Run;
 use crate::jobs::time::{Millis, Seconds};
 use crate::jobs::value::{Seen, SharedValue};
+use crate::types::reserved::JOB_SUFFIX;
 use crate::{LockError, LockManager};
-
-/// The suffix of the key that lists a job.
-pub(in crate::jobs) const LISTED: &str = "%distlock.job";
 
 /// The length of an [`era`]. It is well below the 365 days for which a record is kept.
 const ERA_SECS: u64 = 100 * 24 * 60 * 60;
@@ -44,11 +42,11 @@ impl StateRecord {
         job: &str,
         patience: Duration,
     ) -> Result<StateRecord, LockError> {
-        let state = SharedValue::new(locks, format!("{job}@status"), patience)?;
+        let state = SharedValue::new(locks, &format!("{job}@status"), patience)?;
         Ok(StateRecord {
             // An older version deletes the state to replace it, and keeps a copy meanwhile.
-            state: state.with_backup(format!("{job}@copy"))?,
-            listed: SharedValue::new(locks, format!("{job}{LISTED}"), patience)?,
+            state: state.with_backup(&format!("{job}@copy"))?,
+            listed: SharedValue::new(locks, &format!("{job}{JOB_SUFFIX}"), patience)?,
             latest: Mutex::default(),
         })
     }

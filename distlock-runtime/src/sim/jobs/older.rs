@@ -4,10 +4,22 @@ use serde_json::{Value, json};
 
 use super::traps::{hourly, script};
 use super::*;
+use crate::types::key::Key;
+use crate::types::options::Options;
+
+/// Deletes one of a job's records, and returns whether it existed.
+pub(super) async fn delete_record(locks: &LockManager, key: &str) -> bool {
+    let key = Key::of_own_record(key.to_owned()).unwrap();
+    locks.engine.forget(&key).await.unwrap()
+}
 
 /// Returns the saved value of a key. If there is none, saves `value`.
 pub(super) async fn get_or_save(locks: &LockManager, key: &str, value: Value) -> Value {
-    let request = locks.lock(key).wait(MINUTE).idempotent(365 * PERIOD);
+    let request = locks
+        .lock(key)
+        .with(Options::own_record)
+        .wait(MINUTE)
+        .idempotent(365 * PERIOD);
     let save = async { Ok::<_, LockError>(value) };
     request.name("distlock job").run(save).await.unwrap()
 }
@@ -68,10 +80,15 @@ fn a_pause_and_an_older_write_do_not_undo_each_other() {
                 status["last"] = status_after(0)["last"].take();
                 status["unknown"] = json!(7);
                 sleep(SECOND).await;
-                locks.forget("job@status").await?;
+                delete_record(&locks, "job@status").await;
                 Ok::<_, LockError>(get_or_save(&locks, "job@status", status).await)
             };
-            locks.lock("job@status").run(replace).await.unwrap();
+            locks
+                .lock("job@status")
+                .with(Options::own_record)
+                .run(replace)
+                .await
+                .unwrap();
         });
         let pause = async {
             sleep(SECOND / 2).await;

@@ -325,7 +325,7 @@ fn a_job_registers_again_after_the_store_has_lost_its_data() {
         sleep(MINUTE).await;
         let flush = world.operate(async |locks| {
             for key in ["job@status", "job%distlock.job", "jobs%distlock.triggers"] {
-                assert!(locks.forget(key).await.unwrap(), "{key}");
+                assert!(older::delete_record(&locks, key).await, "{key}");
             }
         });
         flush.await;

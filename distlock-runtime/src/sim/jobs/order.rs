@@ -94,12 +94,8 @@ fn a_run_in_the_history_is_not_repeated_after_its_outcome_is_lost() {
         world.start(0, 0, each_minute(), || Ok(())).await;
         until(70 * SECOND).await;
         let key = format!("job@{}", (BEGINNING + MINUTE).as_secs());
-        assert!(
-            world
-                .operate(async |locks| locks.forget(key).await)
-                .await
-                .unwrap()
-        );
+        let delete = async move |locks| older::delete_record(&locks, &key).await;
+        assert!(world.operate(delete).await);
 
         // By this replica's clock, the same due time is still to come.
         world.start(1, -20, each_minute(), || Ok(())).await;

@@ -111,3 +111,70 @@ fn a_full_queue_does_not_starve_the_run_after_a_long_one() {
         assert_eq!(world.dues_at(16).await, [5, 10]);
     });
 }
+
+#[test]
+fn steady_readers_do_not_starve_a_job_after_an_interrupted_run() {
+    script(async |world| {
+        let job = || (Schedule::every(5 * MINUTE), MINUTE);
+        let first = world.start(0, 0, job(), || Ok(())).await;
+        until(5 * MINUTE + 10 * SECOND).await;
+        first.shut_down(Duration::ZERO).await;
+
+        // From now on, the readers never leave the job's lock free unless a writer queues for it.
+        until(9 * MINUTE).await;
+        for name in 2..5 {
+            let Replica { process, locks } = world.process(name, 0).await;
+            process.spawn(async move {
+                let read = || locks.lock("job").mode(crate::Mode::Read).wait(HOUR);
+                while let Ok(_guard) = read().acquire().await {
+                    sleep(3 * SECOND).await;
+                }
+            });
+            sleep(SECOND).await;
+        }
+
+        until(11 * MINUTE).await;
+        world.start(1, 0, job(), || Ok(())).await;
+        assert_eq!(world.dues_at(16).await, [5, 5, 10, 15]);
+    });
+}
+
+#[test]
+fn a_restarted_leader_does_not_overtake_the_standby() {
+    for has_crashed in [false, true] {
+        script(async |world| {
+            let terms = Terms::default();
+            let leader = candidate(&world, 0, HOUR, &terms).await;
+            sleep(2 * SECOND).await;
+            candidate(&world, 1, HOUR, &terms).await;
+            sleep(5 * SECOND).await;
+
+            if has_crashed {
+                leader.process.crash();
+            } else {
+                leader.shut_down(SECOND).await;
+            }
+            sleep(SECOND / 10).await;
+            candidate(&world, 2, HOUR, &terms).await;
+            sleep(MINUTE).await;
+
+            let leaders: Vec<_> = terms.lock().unwrap().iter().map(|term| term.0).collect();
+            assert_eq!(leaders, [0, 1], "after a crash: {has_crashed}");
+        });
+    }
+}
+
+#[test]
+fn a_call_behind_a_standby_learns_the_name_of_the_leader() {
+    script(async |world| {
+        let terms = Terms::default();
+        candidate(&world, 0, HOUR, &terms).await;
+        sleep(2 * SECOND).await;
+        let Replica { process, locks } = candidate(&world, 1, HOUR, &terms).await;
+        sleep(5 * SECOND).await;
+
+        let call = async move { locks.lock("leader").wait(SECOND).acquire().await.map(drop) };
+        let error = process.spawn(call).await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("is held by web-0,"), "{error}");
+    });
+}

@@ -60,3 +60,58 @@ fn a_wait_ends_on_time_anywhere_in_the_queue() {
         );
     });
 }
+
+#[test]
+fn a_short_wait_allows_for_a_slow_start_after_idling() {
+    slow_store::with_slow_store(async |locks, store| {
+        let call = || locks.lock("k").wait(ms(200)).run(work(ms(0)));
+        tokio::time::sleep(ms(20_000)).await;
+        store.delay(ms(700));
+        call().await.unwrap();
+
+        // In an outage, only the first call after an idle period takes longer than its `wait`.
+        tokio::time::sleep(ms(20_000)).await;
+        store.pause(true);
+        for limit in [1_200, 300, 300] {
+            let start = age();
+            assert!(call().await.unwrap_err().is_transient());
+            assert!(
+                age() <= start + ms(limit),
+                "{:?}",
+                age().saturating_sub(start)
+            );
+        }
+    });
+}
+
+#[test]
+fn a_busy_error_advises_wait_unless_the_call_has_ruled_it_out() {
+    scenario(async |locks, _| {
+        let _guard = locks.lock("k").acquire().await.unwrap();
+        for (request, has_advice) in [
+            (locks.lock("k"), true),
+            (locks.lock("k").retry(3), true),
+            (locks.lock("k").retry(0), false),
+            (locks.lock("k").wait(ms(0)), false),
+            (locks.lock("k").wait(ms(100)), false),
+        ] {
+            let text = request.acquire().await.unwrap_err().to_string();
+            assert_eq!(text.ends_with("set `wait`"), has_advice, "{text}");
+            assert!(text.contains("(this process)"), "{text}");
+        }
+    });
+}
+
+#[test]
+fn a_crashed_predecessor_with_the_same_name_is_not_this_process() {
+    scenario(async |predecessor, store| {
+        let _guard = predecessor.lock("k").acquire().await.unwrap();
+        tokio::time::sleep(ms(5_000)).await;
+
+        let error = manager(&store).await.lock("k").acquire().await.unwrap_err();
+        assert!(
+            error.to_string().contains("if its holder has crashed"),
+            "{error}"
+        );
+    });
+}

@@ -100,3 +100,21 @@ fn a_new_holder_with_another_ttl_says_one_second() {
         }
     });
 }
+
+/// A Redis that is out of memory still answers a standby's polls.
+#[test]
+fn the_pause_grows_although_refusals_succeed() {
+    scenario(async |locks, store| {
+        let _leader = locks.lock("leader").acquire().await.unwrap();
+        let mut pause = Duration::ZERO;
+        for _ in 0..8 {
+            assert!(locks.lock("leader").acquire().await.unwrap_err().is_busy());
+
+            store.fail(1);
+            let error = locks.lock("k").run(work(ms(0))).await.unwrap_err();
+            pause = error.retry_after().unwrap();
+            sleep(pause).await;
+        }
+        assert_eq!(pause, ms(10_000));
+    });
+}

@@ -2,12 +2,24 @@
 //! with `OneLine`.
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use super::{IN_DOUBT, LockError, LostReason};
+use super::{HolderHint, IN_DOUBT, LockError, LostReason};
 use crate::base::clock::wall_time;
 use crate::base::text::OneLine;
 use crate::store::HolderKind;
+
+/// Whether the process has called `LockManager::scope`. That changes the likely cause of
+/// [`LockError::NotInstalled`], which has no field to record it in.
+static USES_SCOPE: AtomicBool = AtomicBool::new(false);
+
+pub(crate) fn record_use_of_scope() {
+    // Reading first keeps threads from contending for the cache line.
+    if !USES_SCOPE.load(Ordering::Relaxed) {
+        USES_SCOPE.store(true, Ordering::Relaxed);
+    }
+}
 
 impl LockError {
     /// Returns the kind of error in `snake_case`, for logs and metrics.
@@ -52,15 +64,20 @@ impl fmt::Display for LockError {
                 attempts,
                 waited,
                 held,
+                hints,
                 ..
             } => {
-                let (key, holder) = (OneLine(key), held_by(holder, *remaining));
+                let (key, holder) = (OneLine(key), held_by(holder, hints.holder, *remaining));
                 let (attempts, waited) = (times(*attempts), brief(*waited));
                 write!(
                     f,
                     "lock `{key}` is {holder}; gave up after {attempts} in {waited}"
                 )?;
-                warn_of_deadlock(f, held)
+                warn_of_deadlock(f, held)?;
+                if hints.could_wait {
+                    f.write_str("; to queue for the lock, set `wait`")?;
+                }
+                Ok(())
             }
             LockError::Lost {
                 key,
@@ -181,6 +198,10 @@ impl fmt::Display for LockError {
                  replica is up, and that its version of distlock has this kind of trigger",
                 OneLine(key)
             ),
+            LockError::NotInstalled if USES_SCOPE.load(Ordering::Relaxed) => f.write_str(
+                "no lock manager is installed, and this task is outside of every `scope`; a spawned \
+                 task needs its own `.scope(..)`, or call `.install()` when the program starts",
+            ),
             LockError::NotInstalled => f.write_str(
                 "no lock manager is installed; call `.install()` on one when the program starts, \
                  or `.scope(..)` in a test",
@@ -262,15 +283,25 @@ impl fmt::Display for LostReason {
 
 /// Describes the holder of a busy lock and the rest of its lease, or the waiter for which the lock
 /// is reserved.
-fn held_by(holder: &str, remaining: Duration) -> String {
+fn held_by(holder: &str, hint: HolderHint, remaining: Duration) -> String {
     let name = OneLine(holder);
     match HolderKind::parse(holder) {
         HolderKind::Unknown => "busy, and its holder is no longer known".to_owned(),
         HolderKind::Waiter => format!("kept for {name}"),
         HolderKind::Transaction | HolderKind::WithoutExpiry => format!("held by {name}"),
-        HolderKind::Lease => {
+        HolderKind::Lease | HolderKind::Revoked => {
             let remaining = brief(remaining);
-            format!("held by {name}, and expires in {remaining} if its holder has crashed")
+            match hint {
+                HolderHint::ThisProcess => format!(
+                    "held by {name} (this process), and expires in {remaining} unless it is renewed"
+                ),
+                HolderHint::Revoked => format!(
+                    "held by {name}, but has been revoked, and will be free within {remaining}"
+                ),
+                HolderHint::None => {
+                    format!("held by {name}, and expires in {remaining} if its holder has crashed")
+                }
+            }
         }
     }
 }
@@ -312,6 +343,7 @@ mod tests {
         let error = LockError::Busy {
             held: Box::default(),
             pause: crate::types::error::RetryPause::MIN,
+            hints: crate::types::error::BusyHints::default(),
             key: "order:42".to_owned(),
             holder: "web-1/3121".to_owned(),
             remaining: Duration::from_millis(21_400),

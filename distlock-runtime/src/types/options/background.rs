@@ -140,4 +140,17 @@ impl Options {
     pub(crate) const fn job(&self) -> Option<&'static str> {
         self.job
     }
+
+    /// Allows the call to use the key of one of distlock's own records.
+    #[cfg(feature = "idempotent")]
+    pub(crate) const fn own_record(self) -> Options {
+        Options {
+            is_own_record: true,
+            ..self
+        }
+    }
+
+    pub(crate) const fn is_own_record(&self) -> bool {
+        self.is_own_record
+    }
 }

@@ -128,3 +128,21 @@ async fn a_client_that_does_not_read_keeps_no_row() {
     };
     eventually("a batch to commit", &commits).await;
 }
+
+#[tokio::test]
+async fn a_key_with_nul_is_invalid() {
+    let database = Database::create().await;
+    let locks = locks(&database.url()).await;
+    let errors = [
+        locks.lock("a\0b").acquire().await.err(),
+        locks.lock_all(["a", "b\0"]).acquire().await.err(),
+        locks.status("a\0b").await.err(),
+        locks.revoke("a\0b").await.err(),
+        locks.forget("a\0b").await.err(),
+        locks.doubt("a\0b").await.err(),
+    ];
+    for error in errors.map(Option::unwrap) {
+        assert_eq!(error.http_status(), 400, "{error}");
+    }
+    lock_and_release(&locks, "a\u{1}b").await;
+}

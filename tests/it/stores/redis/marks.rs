@@ -181,7 +181,12 @@ async fn a_mark_on_another_shard_outlasts_a_lost_result() {
         let request = once(locks.lock(&key)).keep_doubt(1_000 * LONG);
         request.run(async { Ok(1) }).await.unwrap();
         if cluster.home(&format!("{key}%25distlock.mark")).await == 0 {
-            let mark = locks.status(format!("{key}%distlock.mark")).await.unwrap();
+            let mark = format!("{key}%distlock.mark");
+            let mark = locks
+                .store()
+                .status(Lock::new(&mark, "", LONG))
+                .await
+                .unwrap();
             assert!(
                 mark.result.is_none(),
                 "on the result's shard, a mark is deleted"
@@ -211,7 +216,20 @@ async fn no_mark_is_created_while_its_key_is_held() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     let keys: Vec<_> = (0..20).map(|order| format!("order:{order}")).collect();
-    let held = hold(locks.lock_all(keys.iter().map(|key| format!("{key}%distlock.mark")))).await;
+    let marks: Vec<_> = keys
+        .iter()
+        .map(|key| format!("{key}%distlock.mark"))
+        .collect();
+    let token = uuid::Uuid::new_v4().to_string();
+    let held: Vec<_> = marks
+        .iter()
+        .map(|mark| Lock::new(mark, &token, LONG))
+        .collect();
+    let acquired = locks.store().acquire(&held).await.unwrap();
+    assert!(
+        matches!(acquired, distlock::store::Acquired::Granted(_)),
+        "{acquired:?}"
+    );
     assert_eq!(
         locks.list("").into_vec().await.unwrap(),
         [],
@@ -231,7 +249,6 @@ async fn no_mark_is_created_while_its_key_is_held() {
     for outcome in outcomes {
         assert!(outcome.unwrap_err().to_string().contains("mark the start"));
     }
-    release(held).await;
 }
 
 #[tokio::test]

@@ -13,6 +13,8 @@
 
 use std::fmt::Display;
 
+use crate::store::HolderKind;
+
 /// The SQL expressions that a statement passes to `distlock_release`.
 pub(super) struct ReleaseArguments {
     pub(super) key: &'static str,
@@ -68,20 +70,29 @@ pub(super) fn for_batch(sql: &str, columns: &str) -> String {
     // The file begins with a comment, which is stripped only if it starts a line. Otherwise it
     // would swallow the rest of the statement, once the lines are joined.
     let sql = fill(sql, "<members>", &format!("\n{members}"));
-    with_answer(&sql, "$2")
+    with_answer(&sql, "m.keys", "$2")
 }
 
 /// Expands `<answer>` to the columns of `distlock_acquire_or_queue`, and `<result>` to two columns:
-/// the result if it has at most `longest` bytes, and its length in any case.
-pub(super) fn with_answer(sql: &str, longest: impl Display) -> String {
-    let answer = "fence, contended, refused, holder, remaining, is_first, <result>";
+/// the result if it has at most `longest` bytes, and its length in any case. `keys` is the array of
+/// the requested keys.
+pub(super) fn with_answer(sql: &str, keys: &str, longest: impl Display) -> String {
+    // Several versions of distlock share the function, so it can't be changed to report revocations.
+    let holder = format!(
+        "CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT '{}' \
+         FROM public.distlock_locks r WHERE r.key = {keys}[refused] \
+         AND right(r.token, 8) = '.revoked' AND r.expires > now()), '') END AS holder",
+        HolderKind::Revoked.suffix()
+    );
+    let answer = format!("fence, contended, refused, {holder}, remaining, is_first, <result>");
+
     // A reply must fit into the socket's buffers. Otherwise, a client that doesn't read would keep
     // the statement's rows locked.
     let result = format!(
         "CASE WHEN octet_length(result) <= {longest} THEN result END AS result, \
          octet_length(result) AS result_bytes"
     );
-    fill(&fill(sql, "<answer>", answer), "<result>", &result)
+    fill(&fill(sql, "<answer>", &answer), "<result>", &result)
 }
 
 /// Replaces a placeholder with `text`, except in comments.

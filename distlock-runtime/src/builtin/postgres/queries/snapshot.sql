@@ -211,7 +211,11 @@ AND (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL;
 
 -- ask
 -- Parameters: text[], text[], text, int4, int8, text[], bool, int8. Prepared.
-SELECT fence, contended, refused, holder, remaining, is_first, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes
+SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT ', whose lock was revoked'
+        FROM "public".distlock_locks r
+        WHERE r.key = $1[refused]
+        AND right(r.token, 8) = '.revoked'
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes
 FROM "public".distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8);
 
 -- ask, for a batch
@@ -258,7 +262,11 @@ WITH members AS (
     ON CONFLICT DO NOTHING
     RETURNING key, token
 )
-SELECT fence, contended, refused, holder, remaining, is_first, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, m.ordinality, set_config('synchronous_commit', NULL, true)
+SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT ', whose lock was revoked'
+        FROM "public".distlock_locks r
+        WHERE r.key = m.keys[refused]
+        AND right(r.token, 8) = '.revoked'
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, m.ordinality, set_config('synchronous_commit', NULL, true)
 FROM (
     SELECT *, is_plain_share
     AND (keys[1], tokens[1]) IN (SELECT *
@@ -297,7 +305,11 @@ WITH claimed AS (
     ON CONFLICT DO NOTHING
     RETURNING key
 )
-SELECT fence, contended, refused, holder, remaining, is_first, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes
+SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT ', whose lock was revoked'
+        FROM "public".distlock_locks r
+        WHERE r.key = $1[refused]
+        AND right(r.token, 8) = '.revoked'
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes
 FROM "public".distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)
 WHERE NOT EXISTS (SELECT
     FROM granted)
@@ -349,7 +361,11 @@ WITH members AS (
     ON CONFLICT DO NOTHING
     RETURNING key, token
 )
-SELECT fence, contended, refused, holder, remaining, is_first, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, m.ordinality, set_config('synchronous_commit', NULL, true)
+SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT ', whose lock was revoked'
+        FROM "public".distlock_locks r
+        WHERE r.key = m.keys[refused]
+        AND right(r.token, 8) = '.revoked'
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, m.ordinality, set_config('synchronous_commit', NULL, true)
 FROM (
     SELECT *, is_plain_share
     AND (keys[1], tokens[1]) IN (SELECT *
@@ -586,7 +602,11 @@ RETURNING expires > clock_timestamp();
 
 -- poll
 -- Parameters: text[], text[], text, int4, int8, text[], bool, int8. Planned each time.
-SELECT fence, contended, refused, holder, remaining, is_first, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes, (
+SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT ', whose lock was revoked'
+        FROM "public".distlock_locks r
+        WHERE r.key = $1[refused]
+        AND right(r.token, 8) = '.revoked'
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes, (
     SELECT coalesce(array_position(array_agg(c.token
                 ORDER BY c.place), $2[1]) - 1, count(*))
     FROM "public".distlock_callers c
@@ -631,7 +651,8 @@ SELECT k.token, coalesce(exclusive.owner, other.holder) AS holder, ceil(date_par
 FROM (SELECT *
     FROM kept
     ORDER BY mode) k
-LEFT JOIN LATERAL (SELECT l.owner, l.expires
+LEFT JOIN LATERAL (SELECT l.expires, l.owner || CASE right(l.token, 8) WHEN '.revoked' THEN ', whose lock was revoked'
+    ELSE '' END AS owner
     FROM "public".distlock_locks l
     WHERE l.key = k.key
     AND l.token <> k.token

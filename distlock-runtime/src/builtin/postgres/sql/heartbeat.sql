@@ -25,7 +25,10 @@ SELECT k.token, coalesce(exclusive.owner, other.holder) AS holder,
 -- The sort forces the update to complete before `distlock_refusal` deletes expired entries.
 -- `OFFSET 0` keeps each lookup on its index.
 FROM (SELECT * FROM kept ORDER BY mode) k
-    LEFT JOIN LATERAL (SELECT l.owner, l.expires FROM public.distlock_locks l
+    LEFT JOIN LATERAL (SELECT l.expires, l.owner
+            || CASE right(l.token, 8) WHEN '.revoked' THEN ', whose lock was revoked' ELSE '' END
+            AS owner
+        FROM public.distlock_locks l
         WHERE l.key = k.key AND l.token <> k.token AND l.expires > now() OFFSET 0) exclusive ON true
     LEFT JOIN LATERAL (SELECT * FROM public.distlock_refusal(k.key, k.token, k.mode)
         WHERE exclusive.owner IS NULL OFFSET 0) other ON true

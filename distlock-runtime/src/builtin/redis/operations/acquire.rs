@@ -21,7 +21,9 @@ use crate::builtin::redis::protocol::outcomes::RenewReply;
 use crate::builtin::redis::protocol::scripts::{
     ACQUIRE, ACQUIRE_ALL, SHARE, WAIT, acquire_all, acquire_marking, millis,
 };
-use crate::builtin::redis::protocol::value::{OTHER_PROGRAM, is_bare_lock, is_value_of, owner};
+use crate::builtin::redis::protocol::value::{
+    OTHER_PROGRAM, is_bare_lock, is_revoked, is_value_of, owner,
+};
 use crate::builtin::redis::transport::connection::{Connection, since, timeout_of};
 use crate::builtin::wait::waiters::AcquireReply;
 use crate::store::{Boxed, Grant, HolderKind, Lock, LockMode, Refusal, StoreError, WILL_QUEUE};
@@ -382,7 +384,7 @@ impl Connection {
             unsettled: false,
         };
         Ok(AcquireReply::Refused {
-            refusal,
+            refusal: refusal.revoked_if(is_revoked(holder)),
             ahead: (position == QueuePosition::First).then_some(0),
         })
     }

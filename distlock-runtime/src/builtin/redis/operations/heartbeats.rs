@@ -8,7 +8,7 @@ use redis::Value;
 use crate::builtin::Result;
 use crate::builtin::redis::protocol::errors::is_noscript;
 use crate::builtin::redis::protocol::scripts::{HEARTBEAT, heartbeat};
-use crate::builtin::redis::protocol::value::owner;
+use crate::builtin::redis::protocol::value::{is_revoked, owner};
 use crate::builtin::redis::transport::connection::{Connection, timeout_of};
 use crate::builtin::wait::heartbeats::Refusals;
 use crate::store::{Lock, Refusal};
@@ -64,7 +64,8 @@ impl Connection {
                 return None;
             };
             let remaining = Duration::from_millis(u64::try_from(*remaining).ok()?);
-            Some(Refusal::by(owner(&self.text(holder).ok()?), remaining))
+            let value = self.text(holder).ok()?;
+            Some(Refusal::by(owner(&value), remaining).revoked_if(is_revoked(&value)))
         };
 
         reply

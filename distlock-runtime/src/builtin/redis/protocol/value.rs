@@ -73,6 +73,12 @@ pub(crate) fn owner(value: &str) -> String {
     }
 }
 
+/// Returns whether an operator has revoked the lock that has this value.
+pub(crate) fn is_revoked(value: &str) -> bool {
+    let head = value.split_once('/').map(|(head, _)| head);
+    head.is_some_and(|head| head.ends_with(".revoked"))
+}
+
 /// Parses a value into its holder. Another program's value yields only an owner.
 pub(crate) fn holder(value: &str, mode: LockMode) -> Holder {
     let holder = Holder::new(owner(value), mode);

@@ -81,6 +81,10 @@ impl fmt::Debug for Redlock {
 }
 
 impl Store for Redlock {
+    fn has_polling_standbys(&self) -> bool {
+        true
+    }
+
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let only_exclusive = "over several independent servers there are none but exclusive locks, \
                               since no server knows of all holders; leave `mode` and `permits` \

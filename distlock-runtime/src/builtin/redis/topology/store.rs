@@ -267,6 +267,10 @@ impl<S: Servers> Store for RedisStore<S> {
         true
     }
 
+    fn has_polling_standbys(&self) -> bool {
+        true
+    }
+
     fn connect(&self) -> Boxed<'_, Result<()>> {
         boxed(self.servers.connect())
     }

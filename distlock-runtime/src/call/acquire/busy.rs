@@ -1,0 +1,57 @@
+//! Builds the error of a call that has given up on a lock that somebody else holds.
+
+use std::time::Duration;
+
+use crate::LockError;
+use crate::call::engine::Engine;
+use crate::call::nested::frames;
+use crate::request::Request;
+use crate::store::{HolderKind, Refusal};
+use crate::types::error::{BusyHints, HolderHint, RetryPause};
+
+/// Converts a call's last refusal into a [`LockError::Busy`].
+pub(super) fn busy(
+    engine: &Engine,
+    request: &Request,
+    refusal: &Refusal,
+    waited: Duration,
+) -> LockError {
+    let settings = &request.settings;
+    let key = request.keys.at(refusal.index).to_string();
+    let busy_for = engine.busy_keys.record(&key, refusal, settings.ttl, waited);
+
+    let fails_on_purpose = request.context.skips_if_busy || settings.wait_retry == Some(0);
+    let hints = BusyHints {
+        holder: holder_hint(engine, refusal, settings.ttl),
+        could_wait: settings.wait.is_none() && !fails_on_purpose,
+    };
+
+    LockError::Busy {
+        key,
+        holder: refusal.plain_holder(),
+        remaining: refusal.remaining,
+        // A caller that has only waited in the local queue has sent no request itself.
+        attempts: request.context.attempts().max(1),
+        waited,
+        held: frames::held().into_iter().map(|(key, _)| key).collect(),
+        pause: RetryPause::for_age(busy_for),
+        hints,
+    }
+}
+
+fn holder_hint(engine: &Engine, refusal: &Refusal, ttl: Duration) -> HolderHint {
+    if HolderKind::parse(&refusal.holder) == HolderKind::Revoked {
+        return HolderHint::Revoked;
+    }
+
+    // A restarted container often has the same name as its crashed predecessor. The predecessor's lease
+    // was last renewed before this lock manager existed. The margin covers the allowance for clock drift.
+    let since_renewal = ttl.saturating_sub(refusal.remaining);
+    let is_recent = since_renewal <= engine.busy_keys.age() + ttl / 25;
+
+    if is_recent && *refusal.holder == *engine.owner {
+        HolderHint::ThisProcess
+    } else {
+        HolderHint::None
+    }
+}
