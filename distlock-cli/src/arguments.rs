@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
@@ -12,6 +13,7 @@ use serde_json::value::RawValue;
 
 use crate::escape::printable;
 use crate::failure::BUSY;
+use crate::quoting::unmarked;
 
 const EXIT_CODES: &str = "Examples:
   distlock status                         what needs a person, in one screen
@@ -105,6 +107,7 @@ pub(crate) enum Command {
     #[command(after_help = HELP_OF_STATUS)]
     Status {
         /// With a key, this is the same as `show`
+        #[arg(value_parser = any_key())]
         key: Option<String>,
         /// Shows the screen again every two seconds, or less often if that is slow
         #[arg(long, short)]
@@ -120,7 +123,7 @@ pub(crate) enum Command {
   distlock list --jobs --json")]
     List {
         /// Only keys that begin with this text. It is no pattern
-        #[arg(default_value = "", hide_default_value = true)]
+        #[arg(default_value = "", hide_default_value = true, value_parser = any_key())]
         prefix: String,
         /// Lists them again every two seconds, or less often if that is slow
         #[arg(long, short)]
@@ -138,6 +141,7 @@ pub(crate) enum Command {
   distlock show order:42 --result
   distlock show report")]
     Show {
+        #[arg(value_parser = any_key())]
         key: String,
         /// Also prints the saved result, which may contain personal data
         #[arg(long)]
@@ -149,7 +153,7 @@ pub(crate) enum Command {
     /// Runs a scheduled job once now, on one of its replicas
     #[command(after_help = HELP_OF_TRIGGER)]
     Trigger {
-        #[arg(value_parser = name)]
+        #[arg(value_parser = checked_key())]
         key: String,
         /// Redoes the period with this due time, as `show` prints it
         #[arg(long, value_name = "TIME", value_parser = date)]
@@ -163,7 +167,7 @@ pub(crate) enum Command {
   distlock pause report
   distlock pause report --for 2h")]
     Pause {
-        #[arg(value_parser = name)]
+        #[arg(value_parser = checked_key())]
         key: String,
         /// Ends the pause after this time, up to 365d. Default: until `resume`
         #[arg(long = "for", value_name = "TIME", value_parser = duration)]
@@ -176,7 +180,7 @@ pub(crate) enum Command {
   distlock resume report"
     )]
     Resume {
-        #[arg(value_parser = name)]
+        #[arg(value_parser = checked_key())]
         key: String,
     },
     /// Stops the holders of a lock. The next caller gets it once they have stopped
@@ -188,6 +192,7 @@ Example:
   distlock revoke order:42 --wait"
     )]
     Revoke {
+        #[arg(value_parser = any_key())]
         key: String,
         /// Returns only when these holders have released the lock, or their leases have ended
         #[arg(long, short)]
@@ -197,6 +202,7 @@ Example:
     #[command(after_help = "Example:
   distlock resolve order:42 '{\"id\":7}'")]
     Resolve {
+        #[arg(value_parser = any_key())]
         key: String,
         /// What the function would have returned in its `Ok`, as JSON: '"receipt 7"' or '{"id":7}'.
         /// For `run`, it is null
@@ -220,6 +226,7 @@ A second payment needs a new key: a process that is still retrying its save can 
 
 #[derive(Args)]
 pub(crate) struct Forget {
+    #[arg(value_parser = any_key())]
     pub(crate) key: String,
     /// Only ends a doubt, and keeps a result that a call has saved meanwhile. Refuses until the
     /// attempt's `settle` has passed
@@ -236,7 +243,7 @@ pub(crate) struct Forget {
 #[derive(Args)]
 pub(crate) struct Run {
     /// Annotated functions with the same key exclude the command
-    #[arg(value_parser = name)]
+    #[arg(value_parser = checked_key())]
     pub(crate) key: String,
     /// How long to wait for a busy lock, such as 90s or 2h. Default: not at all
     #[arg(long, short, value_name = "TIME", value_parser = duration)]
@@ -289,7 +296,7 @@ pub(crate) struct Run {
 #[derive(Args)]
 pub(crate) struct Schedule {
     /// Names the job. A scheduled function with the same key shares it
-    #[arg(value_parser = name)]
+    #[arg(value_parser = checked_key())]
     pub(crate) key: String,
     /// Due at each multiple of this time since 1970, such as 15m
     #[arg(
@@ -448,6 +455,22 @@ impl Arguments {
 
         Ok(self)
     }
+}
+
+/// Parses a key, which may be between the markers that `quoting.rs` describes.
+fn any_key() -> impl TypedValueParser<Value = String> {
+    OsStringValueParser::new().try_map(|argument: OsString| match argument.to_str() {
+        Some(text) => Ok(text.to_owned()),
+        None => unmarked(&argument),
+    })
+}
+
+/// Parses a key, and rejects stray characters unless the key is between markers.
+fn checked_key() -> impl TypedValueParser<Value = String> {
+    OsStringValueParser::new().try_map(|argument: OsString| match argument.to_str() {
+        Some(text) => name(text),
+        None => unmarked(&argument),
+    })
 }
 
 /// Parses a key or a prefix, and rejects stray characters. With one of them, the key would name

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use distlock::LockError;
 
 use crate::escape::printable;
+use crate::quoting::quoted;
 
 /// The exit code if there was nothing to do, or a check has found a problem.
 pub(crate) const NEGATIVE: u8 = 1;
@@ -20,7 +21,8 @@ const IN_DOUBT: u8 = 77;
 pub(crate) const FAILED: u8 = 125;
 
 /// Phrases in the library's messages that name its API, each with its command-line equivalent.
-const CLI_TERMS: [(&str, &str); 21] = [
+const CLI_TERMS: [(&str, &str); 22] = [
+    ("lock, set `wait`", "lock, use `--wait`"),
     ("use `every`", "use `--every`"),
     ("with `tz`", "with `--tz`"),
     (
@@ -146,7 +148,9 @@ pub(crate) struct Log;
 
 impl Write for Log {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        io::stderr().write_all(in_cli_terms(&String::from_utf8_lossy(event)).as_bytes())?;
+        let text = in_cli_terms(&String::from_utf8_lossy(event));
+        let lines: Vec<_> = text.split('\n').map(printable).collect();
+        io::stderr().write_all(lines.join("\n").as_bytes())?;
         Ok(event.len())
     }
 
@@ -191,9 +195,32 @@ impl From<LockError> for Failure {
 
         Failure {
             is_of_store: code == FAILED,
-            ..Failure::with(code, in_cli_terms(&error.to_string()))
+            ..Failure::with(code, describe(&error))
         }
     }
+}
+
+/// Returns the message of `error` in the terms of the command line, with its key quoted for a
+/// shell.
+fn describe(error: &LockError) -> String {
+    let text = printable(&error.to_string());
+    let (LockError::Busy { key, .. }
+    | LockError::Lost { key, .. }
+    | LockError::ForeignValue { key, .. }
+    | LockError::DifferentRequest { key, .. }
+    | LockError::UnreadableResult { key, .. }
+    | LockError::InDoubt { key, .. }
+    | LockError::NoReplica { key, .. }) = error
+    else {
+        return in_cli_terms(&text);
+    };
+
+    // The key is left out of the translation, because it may contain one of the phrases.
+    let Some((before, after)) = text.split_once(&format!("`{}`", printable(key))) else {
+        return in_cli_terms(&text);
+    };
+    let (before, after) = (in_cli_terms(before), in_cli_terms(after));
+    format!("{before}`{}`{after}", quoted(key))
 }
 
 impl From<io::Error> for Failure {

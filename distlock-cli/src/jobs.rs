@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::escape::printable;
 use crate::failure::{Failure, NEGATIVE, Outcome, USAGE, note};
 use crate::output::brief;
+use crate::quoting::quoted;
 use crate::target::Target;
 
 /// The poll interval of the replicas from which `trigger` explains its wait.
@@ -57,7 +58,8 @@ pub(crate) async fn trigger(
         let ended = triggered.wait().await;
         if let Err(LockError::Store { .. }) = ended {
             note(&format!(
-                "the run may go on; `distlock show {key}` has its outcome later"
+                "the run may go on; `distlock show {}` has its outcome later",
+                quoted(key)
             ));
         }
         run = ended?;
@@ -72,8 +74,9 @@ pub(crate) async fn trigger(
 }
 
 async fn describe_trigger(target: &Target, key: &str, run: &JobRunStatus) -> String {
+    let word = quoted(key);
     if run.outcome != JobOutcome::Queued {
-        return format!("the triggered run of `{key}` {}", text::predicate(run));
+        return format!("the triggered run of `{word}` {}", text::predicate(run));
     }
 
     // The trigger has succeeded, so a failure to read the status only makes the text less exact.
@@ -82,7 +85,7 @@ async fn describe_trigger(target: &Target, key: &str, run: &JobRunStatus) -> Str
         .and_then(|job| job.running)
         .map(|run| text::progress(&run));
     format!(
-        "`{key}` is {}; the triggered run starts afterwards, or is skipped an hour after its trigger",
+        "`{word}` is {}; the triggered run starts afterwards, or is skipped an hour after its trigger",
         other.as_deref().unwrap_or("locked by another holder")
     )
 }
@@ -109,7 +112,8 @@ pub(crate) async fn pause(target: &Target, key: &str, time: Option<Duration>) ->
             .as_ref()
             .map_or("not paused any more".to_owned(), text::pause);
         printable(&format!(
-            "`{key}` is {pause}{}",
+            "`{}` is {pause}{}",
+            quoted(key),
             running.unwrap_or_default()
         )) + "\n"
     };
@@ -127,7 +131,7 @@ pub(crate) async fn resume(target: &Target, key: &str) -> Outcome {
         } else {
             "wasn't paused"
         };
-        let next = text::next_due(&job);
+        let (key, next) = (quoted(key), text::next_due(&job));
         printable(&format!("`{key}` {said}, and is next due at {next}")) + "\n"
     };
     target.output.print(|| json::job(&job), text).map(|()| 0)
@@ -146,6 +150,7 @@ fn explain(target: &Target, error: LockError) -> Failure {
 }
 
 fn unknown_job(target: &Target, key: &str) -> Failure {
+    let key = quoted(key);
     let text =
         format!("no job has the key `{key}` in {target}; `distlock list --jobs` has the keys");
     Failure::with(USAGE, text)

@@ -15,6 +15,7 @@ pub(crate) use self::forget::forget;
 use crate::escape::printable;
 use crate::failure::{Failure, NEGATIVE, Outcome, note};
 use crate::jobs;
+use crate::quoting::quoted;
 use crate::target::Target;
 
 /// The interval at which `revoke --wait` polls the lock's status.
@@ -128,7 +129,7 @@ pub(crate) async fn resolve(target: &Target, key: &str, result: &RawValue) -> Ou
     };
     target.output.print(
         || json!({ "key": key, "resolved": resolved }),
-        || format!("`{}` {said}\n", printable(key)),
+        || format!("`{}` {said}\n", quoted(key)),
     )?;
 
     Ok(if resolved { 0 } else { NEGATIVE })
@@ -142,7 +143,7 @@ pub(crate) async fn revoke(target: &Target, key: &str, wait: bool) -> Outcome {
     let json =
         || json!({ "key": key, "revoked": holders.iter().map(json::holder).collect::<Value>() });
     let text = || match holders.as_slice() {
-        [] => format!("nobody holds `{}` in {target}\n", printable(key)),
+        [] => format!("nobody holds `{}` in {target}\n", quoted(key)),
         holders => text::revoked(key, holders),
     };
     target.output.print(json, text)?;

@@ -12,6 +12,7 @@ mod doctor;
 mod output;
 #[cfg_attr(not(unix), allow(dead_code, reason = "parts are only for `run`"))]
 mod failure;
+mod quoting;
 mod escape;
 
 use std::process::ExitCode;
@@ -31,6 +32,9 @@ fn main() -> ExitCode {
     if run::supervisor::is_this_process() {
         return run::supervisor::main();
     }
+
+    #[cfg(unix)]
+    run::startup::exit_on_signal_as_pid_1();
 
     let arguments = Arguments::read();
     log(
@@ -157,6 +161,7 @@ fn log(verbose: bool, all_warnings: bool) {
     tracing_subscriber::registry()
         .with(
             tracing_subscriber::fmt::layer()
+                .with_ansi(false)
                 .with_writer(|| Log)
                 .log_internal_errors(false)
                 .with_filter(filter),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use serde_json::Value;
 use tabwriter::TabWriter;
 
-use crate::escape::{escaped, printable};
+use crate::escape::{controls_terminal, escaped, printable};
 use crate::failure::{Failure, Outcome, note};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -40,7 +40,7 @@ impl Output {
 
         // `serde_json` escapes only some of the unsafe characters.
         print(
-            &(escaped(&json().to_string(), |text, c| {
+            &(escaped(&json().to_string(), controls_terminal, |text, c| {
                 _ = write!(text, "\\u{:04x}", u32::from(c));
             }) + "\n"),
         )
@@ -138,15 +138,6 @@ pub(crate) fn with_heading<const N: usize>(
     table([heading.map(str::to_owned)].into_iter().chain(rows))
 }
 
-/// Returns the key as it is, or in bash's `$'..'` quoting if it could be mistaken for another key.
-/// `table` escapes the control characters.
-pub(crate) fn quoted(key: &str) -> String {
-    if key == key.trim() && key == printable(key) && !key.starts_with("$'") {
-        return key.to_owned();
-    }
-    format!("$'{}'", key.replace('\\', "\\\\").replace('\'', "\\'"))
-}
-
 pub(crate) fn or_unknown(text: Option<String>) -> String {
     text.unwrap_or_else(|| UNKNOWN.to_owned())
 }
@@ -193,12 +184,6 @@ mod tests {
             "日本                           2",
         );
         assert_eq!(table(rows), format!("{first}\n{second}\n"));
-    }
-
-    #[test]
-    fn keys_that_look_alike_are_told_apart() {
-        let shown = ["a b", "a ", "a\tb", r"a\tb", "it's\n"].map(|key| printable(&quoted(key)));
-        assert_eq!(shown, ["a b", "$'a '", r"$'a\tb'", r"a\tb", r"$'it\'s\n'"]);
     }
 
     #[test]

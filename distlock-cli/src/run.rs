@@ -44,8 +44,10 @@
 mod job;
 mod schedule;
 pub(crate) mod supervisor;
+pub(crate) mod startup;
 mod descendants;
 mod drain;
+mod interruptions;
 mod signals;
 
 use std::cell::{Cell, OnceCell};
@@ -61,11 +63,13 @@ use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
 use self::drain::Drain;
+use self::interruptions::InterruptionLog;
 use self::job::{Exit, Job, Phase};
 pub(crate) use self::schedule::schedule;
 use self::signals::{Interruption, Signals, code_of, end_by, exit_code};
 use crate::arguments::{Run, Store, unquoted};
 use crate::failure::{Failure, Outcome, note};
+use crate::quoting::quoted;
 
 /// The time that the lock manager gets at exit to retry a failed release.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -79,6 +83,7 @@ struct Invocation<'a> {
     run: &'a Run,
     phase: Cell<Phase>,
     drain: Drain,
+    log: InterruptionLog,
     /// The signal that ended the command or the wait, or a forwarded SIGINT, which the command may
     /// turn into exit code 130. If the exit code matches this signal, `distlock` ends by it, too.
     signal: Cell<Option<i32>>,
@@ -97,12 +102,13 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
         builder.build().await?
     };
 
-    let mut signals = Signals::listen()?;
+    let mut signals = startup::listen()?;
     let call = Invocation {
         locks: &locks,
         run: &run,
         phase: Cell::new(Phase::Waiting),
         drain: Drain::new(&run.program),
+        log: InterruptionLog::for_run(&run),
         signal: Cell::new(None),
         is_interrupted: Cell::new(false),
     };
@@ -168,6 +174,7 @@ impl Invocation<'_> {
             match self.phase.get() {
                 Phase::Running(supervisor) if !is_intercepted => {
                     let _ = kill_process(supervisor, signal);
+                    self.log.forwarded(signal);
                     if signal == Signal::INT && self.signal.get().is_none() {
                         self.signal.set(Some(libc::SIGINT));
                     }
@@ -239,7 +246,7 @@ impl Invocation<'_> {
             (None, Ok(_)) => {
                 let text = format!(
                     "the command didn't run, because `{}` is done; `distlock forget` undoes that",
-                    run.key
+                    quoted(&run.key)
                 );
                 Ok(self.skipped(&text, 0))
             }
@@ -270,6 +277,18 @@ impl Invocation<'_> {
             .run(&self.phase)
             .await
             .map_err(|failure| failure.definite_if(self.phase.get() == Phase::Waiting))?;
+
+        // SIGPIPE is the normal end of a command whose reader has left, as `head` does.
+        if let Some(interruption) = interruption {
+            self.log.ended(&interruption.to_string());
+        } else if status
+            .signal()
+            .is_some_and(|signal| signal != libc::SIGPIPE)
+        {
+            self.log
+                .ended(&format!("the command was terminated by {status}"));
+        }
+
         if let Some(interruption) = interruption
             && status.success()
         {
@@ -359,7 +378,7 @@ impl Invocation<'_> {
 
             // The lock may have been acquired while the status request was in flight.
             if phase.get() == Phase::Waiting {
-                note(&format!("waiting for lock `{}`{held_by}", run.key));
+                note(&format!("waiting for lock `{}`{held_by}", quoted(&run.key)));
             }
         }
 

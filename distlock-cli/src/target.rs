@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::escape::printable;
 use crate::failure::{Outcome, note};
 use crate::output::Output;
+use crate::quoting::quoted;
 
 /// A lock manager, with what its answers need to name the store.
 pub(crate) struct Target {
@@ -56,7 +57,7 @@ impl Target {
             ""
         };
 
-        let key_prefix = printable(key_prefix);
+        let key_prefix = quoted(key_prefix);
         format!("no such {what} in {self}; only keys that begin with `{key_prefix}` count{hint}")
     }
 }

@@ -4,7 +4,8 @@ use std::time::SystemTime;
 
 use distlock::{JobOutcome, JobPause, JobProblem, JobRunStatus, JobStatus};
 
-use crate::output::{brief, or_unknown, quoted, table, timestamp, with_heading};
+use crate::output::{brief, or_unknown, table, timestamp, with_heading};
+use crate::quoting::quoted;
 
 /// Returns the table of `list --jobs`.
 pub(super) fn list(jobs: &[JobStatus]) -> String {
@@ -80,6 +81,7 @@ pub(crate) fn problem(job: &JobStatus) -> Option<&'static str> {
     job.problem.map(|problem| match problem {
         JobProblem::Hanging => "hangs",
         JobProblem::Failed => "failed",
+        JobProblem::Unreadable => "unreadable",
         _ => "overdue",
     })
 }

@@ -4,9 +4,9 @@ use distlock::{Doubt, LockError, LockManager};
 
 use super::{json, text};
 use crate::arguments::Forget;
-use crate::escape::printable;
 use crate::failure::{BUSY, Failure, NEGATIVE, Outcome, note};
 use crate::output::brief;
+use crate::quoting::quoted;
 use crate::target::Target;
 
 /// Deletes the saved result, the doubt or the job of a key, and prints what it has deleted.
@@ -62,7 +62,7 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         || serde_json::json!({ "key": key, "forgotten": forgotten, "doubt": shown.map(json::doubt) }),
         || {
             let attempt = shown.map(text::attempt).unwrap_or_default();
-            format!("`{}` {said}\n{attempt}", printable(key))
+            format!("`{}` {said}\n{attempt}", quoted(key))
         },
     )?;
 
@@ -107,8 +107,9 @@ fn explain(error: LockError) -> Failure {
     };
 
     let text = format!(
-        "the effect of the attempt at `{key}` may still appear, so nothing was deleted; look for \
+        "the effect of the attempt at `{}` may still appear, so nothing was deleted; look for \
          it again in {}, or add `--force`",
+        quoted(&key),
         brief(left)
     );
     Failure::with(BUSY, text)

@@ -4,7 +4,8 @@ use distlock::{Doubt, Holder, LockMode, LockStatus, SavedResult};
 
 use super::json;
 use crate::escape::printable;
-use crate::output::{age, brief, or_unknown, quoted, timestamp, with_heading};
+use crate::output::{age, brief, or_unknown, timestamp, with_heading};
+use crate::quoting::quoted;
 
 /// Returns a table with a row for each holder.
 pub(super) fn list(locks: &[LockStatus]) -> String {
@@ -73,7 +74,7 @@ pub(super) fn attempt(doubt: &Doubt) -> String {
         .map(|error| format!("error: {}\n", printable(error)));
     format!(
         "\n{table}\ntoken: {}\n{}",
-        printable(&doubt.token),
+        quoted(&doubt.token),
         error.unwrap_or_default()
     )
 }
@@ -84,7 +85,7 @@ pub(super) fn status(status: &LockStatus, record: Option<&str>, place: &str) -> 
     let state = if status.is_held() { "held" } else { "free" };
     let mut parts = vec![format!(
         "`{}` is {state}, and has {}{place}\n",
-        printable(&status.key),
+        quoted(&status.key),
         result(status.result)
     )];
 
@@ -106,7 +107,7 @@ pub(super) fn status(status: &LockStatus, record: Option<&str>, place: &str) -> 
 }
 
 pub(super) fn revoked(key: &str, revoked: &[Holder]) -> String {
-    let key = printable(key);
+    let key = quoted(key);
     let when =
         "Each holder stops at its next renewal. The lock is free then, or when the lease ends";
     format!("`{key}` is revoked. {when}.\n\n{}", holders(revoked))

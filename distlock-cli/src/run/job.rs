@@ -147,8 +147,10 @@ impl Job<'_> {
     /// Returns the command's environment variables. `None` removes an inherited variable.
     fn variables(&self) -> Vec<(&'static str, Option<String>)> {
         let token = self.lease.fencing_token().map(|token| token.to_string());
+        // An environment variable can't contain NUL.
+        let key = Some(self.lease.key()).filter(|key| !key.contains('\0'));
         let mut variables = vec![
-            ("DISTLOCK_KEY", Some(self.lease.key().to_owned())),
+            ("DISTLOCK_KEY", key.map(str::to_owned)),
             ("DISTLOCK_FENCING_TOKEN", token),
         ];
 

@@ -20,8 +20,10 @@ use tokio::sync::Notify;
 
 use super::descendants::reap;
 use super::drain::Drain;
+use super::interruptions::InterruptionLog;
 use super::job::{Exit, Job, Phase};
-use super::signals::{ENDING, Signals, code_of};
+use super::signals::{ENDING, code_of};
+use super::startup;
 use crate::arguments::{self, Interval, Program, Store, unquoted};
 use crate::failure::{Failure, Outcome, note};
 
@@ -34,23 +36,16 @@ struct Replica<'a> {
     program: &'a Program,
     phase: Cell<Phase>,
     drain: Drain,
+    log: InterruptionLog,
     /// Starts the shutdown of the lock manager.
     shutdown: Notify,
 }
 
 /// Runs the subcommand, and returns its exit code.
 pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> Outcome {
+    startup::succeed_on_signal();
     let times = times(&arguments)?;
-
-    if let Some(program) = arguments.program.command.first()
-        && !is_executable(program)
-    {
-        // This is only a warning, because the program may be installed before the first due time.
-        note(&format!(
-            "warning: `{}` doesn't exist or can't be executed, so its runs will fail",
-            program.display()
-        ));
-    }
+    warn_if_missing(&arguments.program);
 
     let polling = |builder: LockManagerBuilder| match arguments.trigger_poll {
         Some(Interval(interval)) => builder.trigger_poll(interval),
@@ -64,12 +59,13 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         connected => connected?,
     };
 
-    let mut signals = Signals::listen()?;
+    let mut signals = startup::listen()?;
     let mut children = unix::signal(SignalKind::child())?;
     let replica = Replica {
         program: &arguments.program,
         phase: Cell::new(Phase::Waiting),
         drain: Drain::new(&arguments.program),
+        log: InterruptionLog::for_schedule(&arguments.program),
         shutdown: Notify::new(),
     };
 
@@ -110,6 +106,19 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         note("the store hasn't confirmed the end of the last run, so that may be repeated");
     }
     Ok(0)
+}
+
+/// Warns if the program can't be executed. That isn't an error, because the program may be installed
+/// before the first due time.
+fn warn_if_missing(program: &Program) {
+    if let Some(name) = program.command.first()
+        && !is_executable(name)
+    {
+        note(&format!(
+            "warning: `{}` doesn't exist or can't be executed, so its runs will fail",
+            name.display()
+        ));
+    }
 }
 
 /// Returns the name by which a warning tells two programs with one key apart, such as `backup` or
@@ -200,12 +209,7 @@ impl Replica<'_> {
                 return;
             }
             let _ = kill_process(supervisor, signal);
-
-            if signal == Signal::TERM && !self.program.drain {
-                note(
-                    "SIGTERM interrupts the run, so it may be repeated; `--drain` would let it finish",
-                );
-            }
+            self.log.forwarded(signal);
         }
 
         if ENDING.contains(&signal) {
@@ -225,7 +229,8 @@ impl Replica<'_> {
         loop {
             let failure = match self.execute(&job).await {
                 Ok(Exit { status, .. }) if !status.success() => {
-                    return Err(format!("the command exited with {}", code_of(status)));
+                    let why = format!("the command exited with {}", code_of(status));
+                    return Err(self.failed(&run, why));
                 }
                 Ok(Exit {
                     interruption: None, ..
@@ -240,7 +245,7 @@ impl Replica<'_> {
                     return Err(interruption.to_string());
                 }
                 Err(failure) if failure.is_lost() => failure.into_text(),
-                Err(failure) => return Err(failure.into_text()),
+                Err(failure) => return Err(self.failed(&run, failure.into_text())),
             };
 
             note(&format!(
@@ -256,6 +261,16 @@ impl Replica<'_> {
                 return Err(failure);
             }
         }
+    }
+
+    /// Returns `why` as the run's error. The library logs a failed run, but not one that it treats
+    /// as interrupted because its lease is stopping.
+    fn failed(&self, run: &JobRun, why: String) -> String {
+        if run.lease.is_stopping() {
+            let text = format!("the run was interrupted, so it may be repeated: {why}");
+            self.log.ended(&text);
+        }
+        why
     }
 
     /// Runs the command once, unless a drain has begun. Starts the shutdown if one begins meanwhile.

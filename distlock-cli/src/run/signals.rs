@@ -37,7 +37,7 @@ pub(super) const TIMED_OUT: u8 = 124;
 #[derive(Clone, Copy)]
 pub(super) struct Interruption {
     pub(super) number: i32,
-    name: &'static str,
+    pub(super) name: &'static str,
 }
 
 impl Interruption {
@@ -117,7 +117,7 @@ impl Signals {
     }
 }
 
-fn is_ignored(signal: Signal) -> bool {
+pub(super) fn is_ignored(signal: Signal) -> bool {
     // SAFETY: all zeros are a valid `sigaction`, and without a new action the call only fills that
     // in.
     unsafe {

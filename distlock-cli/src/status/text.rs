@@ -6,7 +6,8 @@ use distlock::{Doubt, JobOutcome, JobProblem, JobRunStatus, JobStatus, LockStatu
 use super::{Overview, held_since};
 use crate::escape::printable;
 use crate::jobs::text::{problem, state};
-use crate::output::{age, quoted, screen_width, with_heading};
+use crate::output::{age, screen_width, with_heading};
+use crate::quoting::{is_plain, quoted};
 use crate::target::Target;
 
 const MAX_DOUBTS: usize = 3;
@@ -15,6 +16,9 @@ const MAX_DOUBTS: usize = 3;
 const MAX_ROWS: usize = 18;
 
 const MAX_NAME_CHARS: usize = 28;
+
+/// The width that a long key leaves for the other columns, unless the screen is narrow.
+const OTHER_COLUMNS: usize = 60;
 
 const LEGEND: &str =
     "+ succeeded   T succeeded after a trigger   F failed   ! interrupted   . skipped";
@@ -77,7 +81,9 @@ fn locks(overview: &Overview) -> String {
     let heading = ["LONGEST HOLDS", "HELD FOR", "HOLDER", "WAITING PROCESSES"];
     let table = fitted(heading, overview.longest.iter().map(row));
 
-    format!("{count}, {} with waiters\n{table}", overview.contended)
+    let hint = keys.hint("distlock list");
+    let contended = overview.contended;
+    format!("{count}, {contended} with waiters{hint}\n{table}")
 }
 
 /// Returns the first name, and the number of the others.
@@ -107,7 +113,7 @@ fn doubts(doubts: &[Doubt]) -> String {
     let heading = ["IN DOUBT", "BEGUN", "BY", "ERROR"];
     let table = fitted(heading, doubts.iter().take(MAX_DOUBTS).map(row));
 
-    let rest = rest(doubts.len(), MAX_DOUBTS, "--in-doubt");
+    let rest = rest(doubts.len(), &keys, "distlock list --in-doubt");
     format!("{count}{rest}\n{table}")
 }
 
@@ -155,7 +161,7 @@ fn jobs(jobs: &[JobStatus], rows: usize) -> String {
     let table = fitted(heading, sorted.into_iter().take(rows).map(row));
 
     let paused = jobs.iter().filter(|job| job.pause.is_some()).count();
-    let rest = rest(jobs.len(), rows, "--jobs");
+    let rest = rest(jobs.len(), &keys, "distlock list --jobs");
     format!("{count}, {paused} paused{rest}\n{table}{LEGEND}\n{advice}")
 }
 
@@ -177,12 +183,12 @@ fn counted(count: usize, one: &str, many: &str) -> String {
     }
 }
 
-/// Says how to see the rows that a table leaves out, if there are any.
-fn rest(all: usize, shown: usize, option: &str) -> String {
-    if all > shown {
-        format!("; `distlock list {option}` has all")
+/// Points to `command` if a table leaves out rows or shortens a key.
+fn rest(all: usize, shown: &Keys<'_>, command: &str) -> String {
+    if all > shown.keys.len() {
+        format!("; `{command}` has all")
     } else {
-        String::new()
+        shown.hint(command)
     }
 }
 
@@ -196,20 +202,54 @@ fn fitted<const N: usize>(heading: [&str; N], rows: impl Iterator<Item = [String
         .collect()
 }
 
-/// The keys of one table, as their characters.
-struct Keys(Vec<Vec<char>>);
+/// The key column of one table.
+struct Keys<'a> {
+    keys: Vec<&'a String>,
+    /// The maximum width of the column.
+    limit: usize,
+}
 
-impl Keys {
-    fn new<'a>(keys: impl Iterator<Item = &'a String>) -> Keys {
-        Keys(keys.map(|key| shown(key)).collect())
+impl<'a> Keys<'a> {
+    fn new(keys: impl Iterator<Item = &'a String>) -> Keys<'a> {
+        let width = screen_width();
+        Keys {
+            keys: keys.collect(),
+            limit: width.saturating_sub(OTHER_COLUMNS).max(width * 3 / 10),
+        }
     }
 
-    /// Shortens a key to its share of the screen. It keeps the part in which it first differs from
-    /// the most similar key, so that two tenants don't look alike.
+    /// Returns the key quoted for a shell, or shortens it if that doesn't fit.
+    ///
+    /// A shortened key must never be mistaken for another key when it is pasted. The parentheses
+    /// make a shell reject the whole command.
     fn cell(&self, key: &str) -> String {
-        let (key, limit) = (shown(key), screen_width() * 3 / 10);
-        let others = self.0.iter().filter(|other| **other != key);
-        let common = |other: &Vec<char>| other.iter().zip(&key).take_while(|(a, b)| a == b).count();
+        if self.fits(key) {
+            quoted(key)
+        } else {
+            format!("({})", self.shortened(key, self.limit - 2))
+        }
+    }
+
+    /// Points to `command` if a key is shortened.
+    fn hint(&self, command: &str) -> String {
+        if self.keys.iter().all(|key| self.fits(key)) {
+            String::new()
+        } else {
+            format!("; `{command}` has the full keys")
+        }
+    }
+
+    fn fits(&self, key: &str) -> bool {
+        quoted(key).chars().count() <= self.limit
+    }
+
+    /// Shortens a key to `limit` characters. It keeps the part in which it first differs from the
+    /// most similar key, so that two tenants don't look alike.
+    fn shortened(&self, key: &str, limit: usize) -> String {
+        let key = masked(key);
+        let all = self.keys.iter().map(|other| masked(other));
+        let others = all.filter(|other| *other != key);
+        let common = |other: Vec<char>| other.iter().zip(&key).take_while(|(a, b)| a == b).count();
         let differs_at = others.map(common).max().unwrap_or(0);
         if key.len() <= limit || differs_at + 2 < limit {
             return truncated(&String::from_iter(key), limit);
@@ -223,8 +263,10 @@ impl Keys {
     }
 }
 
-fn shown(key: &str) -> Vec<char> {
-    printable(&quoted(key)).chars().collect()
+/// Replaces each character that would need quoting with `?`.
+fn masked(key: &str) -> Vec<char> {
+    let mask = |c: char| if is_plain(c) { c } else { '?' };
+    key.chars().map(mask).collect()
 }
 
 /// Escapes a text, and truncates it to `limit` characters.

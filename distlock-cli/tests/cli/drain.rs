@@ -40,8 +40,14 @@ async fn a_drained_scheduled_run_counts_by_its_exit_code_and_is_the_last() {
 
         drain(&mut child).await;
 
-        let Ended { code, stdout, .. } = ended(child).await;
+        let Ended {
+            code,
+            stdout,
+            stderr,
+            ..
+        } = ended(child).await;
         assert_eq!((code, stdout.as_str()), (Some(0), "finished\n"));
+        assert!(!stderr.contains("interrupt"), "{stderr}");
         assert_eq!(outcomes(&server).await, [outcome]);
     }
 }
@@ -90,7 +96,12 @@ async fn a_scheduled_run_that_is_cut_short_is_left_to_the_next_machine() {
             }
         }
 
-        assert_eq!(ended(child).await.code, Some(0), "{cause}");
+        let Ended { code, stderr, .. } = ended(child).await;
+        assert_eq!(code, Some(0), "{cause}");
+        assert!(
+            stderr.contains("so it may be repeated"),
+            "{cause}: {stderr}"
+        );
         assert!(
             !outcomes(&server).await.contains(&JobOutcome::Failed),
             "{cause}"
@@ -181,14 +192,4 @@ async fn signal_again(child: &Child, second: Signal) {
     // An earlier SIGTERM would count as a duplicate of the first.
     tokio::time::sleep(Duration::from_millis(100)).await;
     signal(child, second);
-}
-
-async fn until_note(child: &mut Child, text: &str) {
-    let mut notes = BufReader::new(child.stderr.as_mut().unwrap()).lines();
-    while let Some(note) = soon(text, notes.next_line()).await.unwrap() {
-        if note.contains(text) {
-            return;
-        }
-    }
-    panic!("`distlock` has ended without saying `{text}`");
 }

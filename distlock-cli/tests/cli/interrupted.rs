@@ -1,8 +1,10 @@
-//! An interrupted run is never saved as a success, although its script exits with 0.
+//! An interrupted run is never saved as a success, although its script exits with 0, and is always
+//! logged.
 
 use std::time::Duration;
 
 use distlock::JobOutcome;
+use futures_util::future::join_all;
 use harness::proxy::{Proxy, Trip, Way};
 
 use super::*;
@@ -10,6 +12,9 @@ use super::*;
 /// A signal kills the running step. The trap lets the script go on, and exit with 0.
 pub(super) const TIDY: &str =
     "ulimit -c 0; trap : EXIT HUP INT QUIT TERM; sh -c 'echo; exec sleep 600'; true";
+
+/// Any of the signals kills this script.
+const SLEEPER: &str = "ulimit -c 0; echo; exec sleep 600";
 
 const INTERRUPTIONS: [(Signal, &str); 4] = [
     (Signal::HUP, "SIGHUP"),
@@ -134,7 +139,7 @@ async fn interrupted_work_is_in_doubt_with_at_most_once() {
 }
 
 #[tokio::test]
-async fn a_run_that_saves_nothing_keeps_its_exit_code_and_is_silent() {
+async fn a_run_that_saves_nothing_keeps_its_exit_code() {
     let server = Server::start().await;
     let (child, _) = script(&server.url(), "k --ttl 1h", TIDY).await;
 
@@ -142,9 +147,80 @@ async fn a_run_that_saves_nothing_keeps_its_exit_code_and_is_silent() {
 
     let Ended { code, stderr, .. } = ended(child).await;
     assert!(
-        code == Some(0) && !stderr.contains("distlock"),
+        code == Some(0) && stderr.contains("interrupts the run") && !stderr.contains("saved"),
         "{code:?}: {stderr}"
     );
+}
+
+#[tokio::test]
+async fn each_interruption_is_logged_once() {
+    let check = async |line: String, sent: Signal, name: &str| {
+        let mut command = distlock(MEMORY, &line);
+        let mut child = command.arg(SLEEPER).spawn().unwrap();
+        next_line(&mut child).await;
+
+        signal(&child, sent);
+
+        let stderr = ended(child).await.stderr;
+        let said = format!("{name} interrupts the run");
+        assert!(
+            stderr.contains(&said) && stderr.matches("interrupt").count() == 1,
+            "{line}: {stderr}"
+        );
+        let advises = stderr.contains("`STOPSIGNAL SIGTERM`");
+        assert_eq!(advises, line.contains("--drain"), "{line}: {stderr}");
+    };
+
+    let mut checks = Vec::new();
+    for subcommand in ["run k --ttl 1h", "schedule job --every 1s --ttl 1h"] {
+        for (sent, name) in INTERRUPTIONS {
+            checks.push(check(format!("{subcommand} sh -c"), sent, name));
+            if sent != Signal::TERM {
+                checks.push(check(format!("{subcommand} --drain sh -c"), sent, name));
+            }
+        }
+    }
+    join_all(checks).await;
+}
+
+/// A container's SIGKILL may follow, and would leave no process to write the log.
+#[tokio::test]
+async fn an_interruption_is_logged_before_the_command_exits() {
+    let (mut child, _) = script(MEMORY, "k --ttl 1h --drain", "trap '' QUIT; echo; cat").await;
+
+    signal(&child, Signal::QUIT);
+
+    until_note(&mut child, "SIGQUIT interrupts the run").await;
+    assert!(child.try_wait().unwrap().is_none(), "the run has ended");
+    assert_eq!(ended(child).await.code, Some(0));
+}
+
+#[tokio::test]
+async fn a_run_that_another_signal_ends_is_logged() {
+    for (sent, said) in [
+        (Signal::USR1, "the command was terminated by signal"),
+        (Signal::PROF, "distlock itself was terminated"),
+        (Signal::KILL, "distlock itself was terminated"),
+    ] {
+        let (child, _) = script(MEMORY, "k --ttl 1h", SLEEPER).await;
+
+        signal(&child, sent);
+
+        let Ended { signal, stderr, .. } = ended(child).await;
+        assert!(
+            signal == Some(sent) && stderr.contains(said),
+            "{sent:?}: {stderr}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_run_that_ends_normally_logs_nothing() {
+    let server = Server::start().await;
+    for text in ["true", "exit 3", "kill -PIPE $$"] {
+        let mut command = distlock(&server.url(), "run k sh -c");
+        assert_eq!(output(command.arg(text)).await.stderr, "", "{text}");
+    }
 }
 
 #[tokio::test]

@@ -17,10 +17,12 @@ mod interrupted;
 mod operating;
 mod options;
 mod output;
+mod pasting;
 mod proxies;
 mod run;
 mod schedule;
 mod signals;
+mod startup;
 mod systems;
 mod terminal;
 
@@ -111,6 +113,17 @@ async fn next_line(child: &mut Child) -> String {
         .await
         .unwrap()
         .expect("the command prints a line")
+}
+
+/// Waits until standard error has a line that contains `text`.
+async fn until_note(child: &mut Child, text: &str) {
+    let mut notes = BufReader::new(child.stderr.as_mut().unwrap()).lines();
+    while let Some(note) = soon(text, notes.next_line()).await.unwrap() {
+        if note.contains(text) {
+            return;
+        }
+    }
+    panic!("`distlock` has ended without saying `{text}`");
 }
 
 fn pid(child: &Child) -> Pid {

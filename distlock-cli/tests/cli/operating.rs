@@ -19,7 +19,11 @@ async fn json_of(server: &Server, line: &str) -> Value {
 }
 
 /// Starts a yearly job whose runs return `result`, and waits until it is listed.
-async fn yearly_job(server: &Server, key: &str, result: Result<(), &'static str>) -> LockManager {
+pub(super) async fn yearly_job(
+    server: &Server,
+    key: &str,
+    result: Result<(), &'static str>,
+) -> LockManager {
     let locks = connect(server).await;
     let work = move |_| async move { result };
     tokio::spawn(locks.lock(key).schedule(Schedule::every(YEAR), work));
@@ -216,6 +220,29 @@ async fn status_exits_with_1_for_each_problem() {
         !stdout.contains("stopped") && !stdout.contains("forget"),
         "{stdout}"
     );
+}
+
+#[tokio::test]
+async fn an_unreadable_job_does_not_hide_the_others() {
+    let server = Server::start().await;
+    let _job = yearly_job(&server, "readable", Ok(())).await;
+    let stopped = yearly_job(&server, "damaged", Ok(())).await;
+    stopped.shutdown(YEAR).await;
+
+    // Replace the job's state with the result of an unrelated call.
+    run(&server, "run other --idempotent 1h true").await;
+    let client = redis::Client::open(server.url()).unwrap();
+    let mut connection = client.get_connection().unwrap();
+    let mut rename = redis::cmd("RENAME");
+    rename.arg(&["lock:{other}:result", "lock:{damaged@status}:result"]);
+    rename.exec(&mut connection).unwrap();
+
+    for (line, code) in [("status", 1), ("list --jobs", 0)] {
+        let ended = run(&server, line).await;
+        assert_eq!(ended.code, Some(code), "{line}: {}", ended.stderr);
+        assert!(ended.stdout.contains("UNREADABLE"), "{}", ended.stdout);
+        assert!(ended.stdout.contains("\nreadable "), "{}", ended.stdout);
+    }
 }
 
 #[tokio::test]

@@ -49,8 +49,10 @@ pub(crate) fn main() -> ExitCode {
         Report::Failed(FAILED, format!("the supervisor can't start: {error}"))
     });
 
-    // The write fails if `distlock` is gone, and then nobody needs the report.
-    let _ = socket.write_all(report.encode().as_bytes());
+    // The write fails if `distlock` is gone, and then only this process can log the interruption.
+    if socket.write_all(report.encode().as_bytes()).is_err() {
+        note("the run was interrupted, because distlock itself was terminated");
+    }
     ExitCode::SUCCESS
 }
 
