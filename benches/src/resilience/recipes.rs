@@ -8,6 +8,7 @@ use distlock::{LockError, LockManager};
 use futures_util::future::join_all;
 use harness::zookeeper::client::{Acls, Client, CreateMode, LockOptions, LockPrefix};
 use tokio::task::JoinSet;
+use tracing::{Instrument, info_span};
 
 use super::Scenario;
 use super::lease_by_hand::LeaseByHand;
@@ -158,6 +159,7 @@ impl Contender {
 }
 
 async fn free(case: &str) -> String {
+    crate::install_subscriber();
     let store = Store::start(case).await;
     let tasks = if case.ends_with("1 task") { 1 } else { 64 };
     let leader = &match store.quorum() {
@@ -240,7 +242,7 @@ async fn rate(contender: &Arc<Contender>, tasks: u64, has_new_keys: bool) -> f64
         }
     };
     (0..tasks)
-        .map(calls)
+        .map(|task| calls(task).instrument(info_span!("request")))
         .collect::<JoinSet<_>>()
         .join_all()
         .await

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Opts, OptsBuilder, Pool, PoolConstraints, PoolOpts};
 use tokio::task::JoinSet;
+use tracing::{Instrument, info_span};
 
 use super::floor::Floor;
 use super::service::{Store, seconds};
@@ -127,7 +128,7 @@ async fn load(contender: &Arc<Contender>, tasks: usize, time: Duration) -> (f64,
         }
     };
     let calls: f64 = (0..tasks)
-        .map(calls)
+        .map(|task| calls(task).instrument(info_span!("request")))
         .collect::<JoinSet<_>>()
         .join_all()
         .await
@@ -137,6 +138,7 @@ async fn load(contender: &Arc<Contender>, tasks: usize, time: Duration) -> (f64,
 }
 
 async fn free(case: &str) -> String {
+    crate::install_subscriber();
     let (store, tasks) = (
         Store::start(case).await,
         if case.ends_with("1 task") { 1 } else { 64 },
