@@ -43,6 +43,7 @@ fn verdict(overview: &Overview) -> String {
         ("hangs", "job hangs", "jobs hang"),
         ("overdue", "job is overdue", "jobs are overdue"),
         ("failed", "job has failed", "jobs have failed"),
+        ("unreadable", "job is unreadable", "jobs are unreadable"),
     ];
     let mut parts = Vec::new();
     for (kind, one, many) in kinds {

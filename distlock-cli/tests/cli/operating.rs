@@ -241,6 +241,7 @@ async fn an_unreadable_job_does_not_hide_the_others() {
         let ended = run(&server, line).await;
         assert_eq!(ended.code, Some(code), "{line}: {}", ended.stderr);
         assert!(ended.stdout.contains("UNREADABLE"), "{}", ended.stdout);
+        assert!(!ended.stdout.contains("Nothing"), "{}", ended.stdout);
         assert!(ended.stdout.contains("\nreadable "), "{}", ended.stdout);
     }
 }
