@@ -96,8 +96,9 @@ fn lock_for_recovery(
 
     let unreadable = UnreadableResult::of(saved, acquisition)?;
     Some(boxed(async move {
-        let guard = acquire(unreadable.engine.clone(), unreadable.plain_lock()).await?;
+        let mut guard = acquire(unreadable.engine.clone(), unreadable.plain_lock()).await?;
         unreadable.describe_to(guard.lease()).await;
+        guard.unreadable = Some(Box::new(unreadable));
         Ok(guard)
     }))
 }

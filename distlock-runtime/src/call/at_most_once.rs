@@ -19,13 +19,15 @@
 //!
 //! # Steps
 //!
+//! `state.rs` contains the rules for these steps, and the other files send the requests.
+//!
 //! 1. The call acquires its lock like any idempotent call. So a saved result wins over a mark, and
 //!    a duplicate waits for a live call. The store may create the mark in the same request
 //!    (`first_write.rs`).
 //! 2. Otherwise `gate.rs` creates the mark. If there is one already, its author has lost the lock,
 //!    and so stops within one lease. The call shortens the horizon to that (`slot.rs`). Then it
 //!    fails, or asks `recover`.
-//! 3. The body runs. After a third of the horizon, `attempt.rs` writes the mark again in the
+//! 3. The body runs. After a third of the horizon, `horizon.rs` writes the mark again in the
 //!    background, with twice the horizon.
 //! 4. After a success, `closing.rs` ends the mark with the result, before the call returns. If the
 //!    attempt had no effect, it clears the mark before the release. After any other end, it notes
@@ -55,7 +57,9 @@ mod first_write;
 mod gate;
 mod comparison;
 mod attempt;
+mod horizon;
 mod closing;
+mod state;
 mod recovery;
 mod operator;
 mod unreadable;
@@ -69,4 +73,4 @@ pub(super) use self::first_write::FirstWrite;
 pub use self::gate::Gate;
 pub(crate) use self::operator::Forget;
 pub(crate) use self::recovery::PendingRecovery;
-pub(super) use self::unreadable::UnreadableResult;
+pub(crate) use self::unreadable::UnreadableResult;

@@ -54,7 +54,10 @@ pub use self::outcome::{
 pub use self::release::guard::LockGuard;
 pub use self::run::blocking::BlockingGuard;
 pub(crate) use self::run::blocking::run_blocking;
-pub(crate) use self::run::lifecycle::{LeaseCell, Lifecycle, Prepared, lifecycle, of_prepared};
+pub(crate) use self::run::held::LeaseCell;
+#[cfg(feature = "idempotent")]
+pub(crate) use self::run::held::Verdict;
+pub(crate) use self::run::lifecycle::{Lifecycle, Prepared, lifecycle, of_prepared};
 pub use self::run::started::Started;
 pub(crate) use self::run::started::Tracked;
 pub(crate) use self::run::{finishers, run};

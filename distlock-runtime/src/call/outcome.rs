@@ -180,7 +180,7 @@ impl<G> SharedOrElse<G> {
     where
         G: FnOnce(LockError) -> R,
     {
-        // A refused call isn't stopped any more (`Lease::has_outcome`), so it can't fail again.
+        // A refused call isn't stopped any more (`Held::has_verdict`), so it can't fail again.
         let or_else = self
             .take()
             .unwrap_or_else(|| unreachable!("a call fails once"));

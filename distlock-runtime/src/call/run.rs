@@ -2,6 +2,7 @@
 //! result. `lifecycle.rs` has the rest.
 
 pub(super) mod lifecycle;
+pub(super) mod held;
 pub(super) mod blocking;
 pub(super) mod started;
 pub(crate) mod finishers;

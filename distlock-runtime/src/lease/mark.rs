@@ -13,34 +13,23 @@ use crate::LostReason;
 use crate::base::clock::Time;
 use crate::request::Mark;
 
-/// The part of a lease that only at-most-once calls and stacked attributes use.
+/// The part of a lease that only at-most-once calls use.
 #[derive(Default)]
-pub(super) struct Attempts {
+pub(super) struct MarkState {
     /// The marks under this lease: that of its own call, and those of nested calls.
     marks: Vec<Weak<dyn Mark>>,
     /// The doubt that this call has found.
     #[cfg(feature = "idempotent")]
     doubt: Option<crate::Doubt>,
-    /// Why the key's result can't be read, if the call holds its lock only to ask `recover`.
-    unreadable: Option<String>,
     /// When `max_hold` began anew, for a rerun after `recover`.
     hold_restarted: Option<Time>,
-    /// Set if the call's function has ended, and the call's output isn't what it has returned.
-    outcome: Option<EarlyOutcome>,
-}
-
-/// What a call has to save, if that is known before the call's future has its output.
-#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
-pub(crate) struct EarlyOutcome {
-    /// The serialized result. `None` if the function has failed, or was refused.
-    pub(crate) result: Option<String>,
 }
 
 /// # Recovery
 impl Lease {
     #[cfg(feature = "idempotent")]
-    fn attempts(&self) -> &crate::base::sync::Mutex<Attempts> {
-        self.0.attempts.get_or_init(Box::default)
+    fn mark_state(&self) -> &crate::base::sync::Mutex<MarkState> {
+        self.0.mark_state.get_or_init(Box::default)
     }
 
     /// Returns the attempt in doubt that this call has found, for `recover` to look for. It stays
@@ -75,44 +64,24 @@ impl Lease {
     /// ```
     #[cfg(feature = "idempotent")]
     pub fn doubt(&self) -> Option<crate::Doubt> {
-        self.0.attempts.get()?.lock().doubt.clone()
+        self.0.mark_state.get()?.lock().doubt.clone()
     }
 
     #[cfg(feature = "idempotent")]
     pub(crate) fn set_doubt(&self, doubt: crate::Doubt) {
-        self.attempts().lock().doubt = Some(doubt);
-    }
-
-    #[cfg(feature = "idempotent")]
-    pub(crate) fn set_unreadable_result(&self, reason: String) {
-        self.attempts().lock().unreadable = Some(reason);
-    }
-
-    /// Returns whether the call holds its lock only to ask `recover`.
-    pub(crate) fn has_unreadable_result(&self) -> bool {
-        let attempts = self.0.attempts.get();
-        attempts.is_some_and(|attempts| attempts.lock().unreadable.is_some())
-    }
-
-    /// Returns the error of a call that holds its lock only to ask `recover`.
-    #[cfg(feature = "idempotent")]
-    pub(crate) fn unreadable_result(&self) -> Option<crate::LockError> {
-        Some(crate::LockError::UnreadableResult {
-            key: self.key().to_owned(),
-            reason: self.0.attempts.get()?.lock().unreadable.clone()?,
-        })
+        self.mark_state().lock().doubt = Some(doubt);
     }
 
     #[cfg(feature = "idempotent")]
     pub(super) fn set_hold_restarted(&self, now: Time) {
-        self.attempts().lock().hold_restarted = Some(now);
+        self.mark_state().lock().hold_restarted = Some(now);
     }
 
     /// Returns the time that counts against `max_hold`.
     pub(crate) fn hold_age(&self) -> Duration {
         let restarted = self
             .0
-            .attempts
+            .mark_state
             .get()
             .and_then(|it| it.lock().hold_restarted);
         restarted.unwrap_or(self.0.acquired).age()
@@ -131,7 +100,7 @@ impl Lease {
     /// Has the renewals of this lease check `mark`, for as long as the mark exists.
     #[cfg(feature = "idempotent")]
     pub(crate) fn add_mark(&self, mark: Weak<dyn Mark>) {
-        let marks = &mut self.attempts().lock().marks;
+        let marks = &mut self.mark_state().lock().marks;
         marks.retain(|mark| mark.strong_count() > 0);
         marks.push(mark);
 
@@ -141,10 +110,10 @@ impl Lease {
 
     pub(super) fn marks(&self) -> Vec<Arc<dyn Mark>> {
         self.0
-            .attempts
+            .mark_state
             .get()
-            .map(|attempts| {
-                attempts
+            .map(|state| {
+                state
                     .lock()
                     .marks
                     .iter()
@@ -171,23 +140,5 @@ impl Lease {
                 None => self.lose(LostReason::Expired, 0),
             }
         }
-    }
-
-    /// Sets what the call saves, whatever its future returns.
-    #[cfg(feature = "idempotent")]
-    pub(crate) fn set_outcome(&self, result: Option<String>) {
-        self.attempts().lock().outcome = Some(EarlyOutcome { result });
-    }
-
-    /// Returns whether the call's function has ended, although its future may still be pending.
-    pub(crate) fn has_outcome(&self) -> bool {
-        self.0
-            .attempts
-            .get()
-            .is_some_and(|attempts| attempts.lock().outcome.is_some())
-    }
-
-    pub(crate) fn take_outcome(&self) -> Option<EarlyOutcome> {
-        self.0.attempts.get()?.lock().outcome.take()
     }
 }

@@ -114,7 +114,7 @@ struct Inner {
     /// The time, in nanoseconds, before which no renewal has to check the horizons of marks.
     next_horizon_check: AtomicU64,
     /// The state of at-most-once calls.
-    attempts: OnceLock<Box<Mutex<mark::Attempts>>>,
+    mark_state: OnceLock<Box<Mutex<mark::MarkState>>>,
     /// The leases that hold the locks of a nested call. Empty for any other call.
     outer: Box<[Lease]>,
     /// The fencing token. A nested call may set or raise it.
@@ -267,7 +267,7 @@ impl Lease {
         Lease(Arc::new(Inner {
             acquisition,
             next_horizon_check: Time::FAR_FUTURE.as_nanos().into(),
-            attempts: OnceLock::new(),
+            mark_state: OnceLock::new(),
             outer,
             fencing_token: Mutex::new(fencing_token),
             acquired,

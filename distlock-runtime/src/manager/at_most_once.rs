@@ -129,7 +129,7 @@ impl<T, E> AtMostOnceRequest<'_, T, E> {
         let gated = async move {
             // The lock is held by now, so the cell is set. The gate writes the mark before `future`
             // starts. If it finds the mark of an earlier attempt, it asks for `recover` instead.
-            let mut gate = Gate::new(held.get());
+            let mut gate = Gate::new(held);
             if let Some(started) = &self.started {
                 gate = gate.finishing(started);
             }

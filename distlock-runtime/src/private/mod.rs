@@ -291,8 +291,9 @@ impl LeaseSource {
             // The closure must capture the whole `AssertUnwindSafe`, and not only its field.
             let source = source;
             if let Some(held) = source.0.0.get() {
-                held.lease
-                    .set_outcome(saving.serialize(returned, &held.lease));
+                held.set_verdict(call::Verdict::Returned(
+                    saving.serialize(returned, &held.lease),
+                ));
             }
         })
     }
@@ -301,16 +302,13 @@ impl LeaseSource {
     /// function.
     #[cfg(feature = "idempotent")]
     pub fn set_refused(&self) {
-        if let Some(held) = self.0.get() {
-            held.lease.set_outcome(None);
-            Gate::new(Some(held)).had_no_effect();
-        }
+        Gate::new(self.0.clone()).refuse_function();
     }
 
     /// Returns the gate of a call with `at_most_once`. Only a running body may call this.
     #[cfg(feature = "idempotent")]
     pub fn gate(self, is_blocking: bool) -> Gate {
-        let gate = Gate::new(self.0.get());
+        let gate = Gate::new(self.0);
         if is_blocking { gate.blocking() } else { gate }
     }
 }

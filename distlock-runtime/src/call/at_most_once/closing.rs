@@ -9,9 +9,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempt::{AttemptPhase, MarkedAttempt};
+use super::attempt::MarkedAttempt;
 use super::format::{Write, mark_key};
 use super::slot::{MAX_SWAPS, MarkSlot};
+use super::state::{Deletion, LastWrite, SaveEnd};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::base::sync::when;
@@ -30,18 +31,13 @@ impl MarkedAttempt {
     /// Records that the call has returned a result, and returns what its save needs to close the
     /// mark.
     pub(crate) fn returned_result(self: &Arc<Self>) -> ResultMark {
-        self.begin_saving();
+        let result_end = Time::after(self.result_retention());
+        let report = self.state().returned_result(Some(result_end));
+        self.log(report);
 
-        let keep = self.result_retention();
-        let deletion = if self.slot.engine.store.carries_marks() {
-            self.known_deletion().map(Arc::new)
-        } else {
-            None
-        };
-
-        let mut state = self.state.lock();
-        state.result_end = Some(Time::after(keep));
-        state.deletion.clone_from(&deletion);
+        let carries_marks = self.slot.engine.store.carries_marks();
+        let deletion = carries_marks.then(|| self.known_deletion()).flatten();
+        let deletion = deletion.map(|new| self.deletion.get_or_init(|| Arc::new(new)).clone());
 
         ResultMark {
             attempt: self.clone(),
@@ -58,13 +54,7 @@ impl MarkedAttempt {
 
     /// Returns the deletion that can be sent together with the result.
     fn known_deletion(&self) -> Option<MarkChange> {
-        let state = self.state.lock();
-        // A write without a reply could create the mark again, so that needs a tombstone.
-        if state.has_unanswered_write {
-            return None;
-        }
-
-        let text = state.known_text()?;
+        let text = self.state().deletable_text()?;
         let key = mark_key(self.slot.key());
         Some(MarkChange::new(key, text, Duration::ZERO))
     }
@@ -75,7 +65,8 @@ impl MarkedAttempt {
     /// A commit usually deletes the mark, too. That leaves the rollback, and the transactions
     /// for which `manager/transaction/unmark.sql` does nothing.
     pub(crate) fn returned_in_transaction(self: Arc<Self>) {
-        self.begin_saving();
+        let report = self.state().returned_result(None);
+        self.log(report);
 
         let mut expected = Some(self.slot.engine.watchdog.expect_release());
         self.spawn(|attempt| async move {
@@ -112,25 +103,14 @@ impl MarkedAttempt {
 
     /// Records that the call has returned without a result.
     pub(crate) fn returned_no_result(&self) {
-        let mut state = self.state.lock();
-        state.has_returned = true;
-        if std::mem::take(&mut state.is_recovering) {
-            let was_checked = state.has_found_checked_mark();
-            drop(state);
-
-            let text = if was_checked {
-                "`recover` has failed, so the function didn't run; the next call asks again"
-            } else {
-                "`recover` has failed, so the key stays in doubt"
-            };
-            self.report("failed", text);
-        }
+        let report = self.state().returned_no_result();
+        self.log(report);
     }
 
     /// Names the cause if the call is dropped in its body, although a future around it would have
     /// finished it. Without such a future, the gate has warned already.
     pub(crate) fn report_drop(&self) {
-        let is_in_body = self.state.lock().phase == AttemptPhase::Running;
+        let is_in_body = self.is_running();
         let is_in_finisher = finishers::around_caller(|finishers| !finishers.is_empty());
 
         // A panic and a lost lock are reported by themselves.
@@ -139,87 +119,38 @@ impl MarkedAttempt {
         }
     }
 
-    fn begin_saving(&self) {
-        let mut state = self.state.lock();
-        state.has_returned = true;
-        state.phase = AttemptPhase::Saving;
-
-        if std::mem::take(&mut state.is_recovering) {
-            let was_checked = state.has_found_checked_mark();
-            drop(state);
-
-            let text = if was_checked {
-                "the function's `recover` has found a result that `LockManager::recover` has \
-                 missed; check the id that you pass to the look-up there"
-            } else {
-                "the key was in doubt, and `recover` has found the result"
-            };
-            self.report("recovered", text);
-        }
-    }
-
-    /// Closes the mark in the background, after the result was saved or given up. The call and the
-    /// watchdog may both report that, and only the first report counts.
+    /// Closes the mark in the background, after the result was saved or given up.
     fn close_after(self: Arc<Self>, outcome: SaveOutcome) {
-        let mut state = self.state.lock();
-        if state.phase != AttemptPhase::Saving {
-            return;
-        }
-
-        let is_deleted = state
-            .deletion
-            .as_ref()
-            .is_some_and(|deletion| deletion.is_confirmed());
-        state.phase = match (outcome, is_deleted) {
-            (SaveOutcome::Saved, true) => AttemptPhase::Closed,
-            (SaveOutcome::Saved, false) => AttemptPhase::Saved,
-            (SaveOutcome::Unknown, _) => AttemptPhase::Ended,
+        let is_deleted = self.deletion.get().is_some_and(|it| it.is_confirmed());
+        let end = match outcome {
+            SaveOutcome::Saved if is_deleted => SaveEnd::SavedAndUnmarked,
+            SaveOutcome::Saved => SaveEnd::Saved,
+            SaveOutcome::Unknown => SaveEnd::Unknown,
         };
 
-        if state.phase != AttemptPhase::Closed {
-            drop(state);
+        let needs_last_write = self.state().save_ended(end);
+        if needs_last_write {
             let time = self.root().settings().ttl;
             self.close_within(time, ());
         }
     }
 
     /// Returns whether the mark has to be cleared or ended before the lock is released.
-    pub(crate) fn is_open(&self) -> bool {
-        matches!(
-            self.phase(),
-            AttemptPhase::NoEffect | AttemptPhase::Running | AttemptPhase::Ended
-        )
+    pub(crate) fn blocks_release(&self) -> bool {
+        self.state().blocks_release()
     }
 
-    /// Records that neither the body nor any work that has retained its lease is running.
-    pub(crate) fn body_ended(&self) {
-        // Checked outside of the mutex, because that may announce a loss.
-        let lost = self
-            .lease
-            .check()
-            .err()
-            .filter(|reason| *reason != LostReason::Released);
+    /// Records that neither the function nor any work that has retained its lease is running.
+    pub(crate) fn work_ended(&self) {
+        let interruption = match self.lease.check() {
+            Ok(()) | Err(LostReason::Released) => {
+                "the call was cancelled, or its function has panicked".to_owned()
+            }
+            Err(reason) => self.lease.lost_error(reason).to_string(),
+        };
 
-        let mut state = self.state.lock();
-        let has_returned = std::mem::replace(&mut state.has_returned, true);
-        if state.phase != AttemptPhase::Running {
-            return;
-        }
-
-        state.phase = AttemptPhase::Ended;
-        if !has_returned {
-            state.error = Some(match lost {
-                Some(reason) => self.lease.lost_error(reason).to_string(),
-                None => "the call was cancelled, or its function has panicked".to_owned(),
-            });
-        }
-        drop(state);
-
-        self.report(
-            "left",
-            "the function has ended without a result, so the key is in doubt, \
-             unless another call or an operator has ended that",
-        );
+        let report = self.state().work_ended(interruption);
+        self.log(report);
     }
 
     /// Tries once to make the last write of the mark.
@@ -229,51 +160,44 @@ impl MarkedAttempt {
 
     /// Implements [`close`](Self::close), with the timeout of `slot`.
     async fn close_through(&self, slot: &MarkSlot) -> Result<(), StoreError> {
-        match self.phase() {
-            AttemptPhase::NoEffect => {
-                let stored = self.state.lock().stored.clone();
-                slot.replace_own(&self.mark, stored, || Some(Write::cleared()))
+        let last_write = self.state().last_write();
+        match last_write {
+            Some(LastWrite::Clear { own_text }) => {
+                slot.replace_own(&self.mark, own_text, || Some(Write::cleared()))
                     .await?;
             }
-            // A transaction or a successor's `recover` may have saved a result.
-            AttemptPhase::Ended if slot.result().await?.is_none() => self.write_end(slot).await?,
-            AttemptPhase::Ended | AttemptPhase::Saved => self.delete(slot).await?,
-            phase => debug_assert_eq!(phase, AttemptPhase::Closed, "the body must have ended"),
+            Some(LastWrite::End {
+                own_text,
+                error,
+                if_saved,
+            }) => {
+                // A transaction or a successor's `recover` may have saved a result.
+                if slot.result().await?.is_some() {
+                    self.delete(slot, if_saved).await?;
+                } else if own_text.is_some() {
+                    let ended = || Some(self.mark.ended(error.as_deref()));
+                    slot.replace_own(&self.mark, own_text, ended).await?;
+                }
+            }
+            Some(LastWrite::Delete(deletion)) => self.delete(slot, deletion).await?,
+            None => {}
         }
 
-        self.state.lock().phase = AttemptPhase::Closed;
+        self.state().last_write_done();
         self.closed.notify_waiters();
         Ok(())
     }
 
-    /// Records the end of the attempt in its mark.
-    async fn write_end(&self, slot: &MarkSlot) -> Result<(), StoreError> {
-        let (stored, error) = {
-            let state = self.state.lock();
-            (state.stored.clone(), state.error.clone())
-        };
+    /// Deletes the mark of this attempt, or the earlier one that the result has made unnecessary.
+    async fn delete(&self, slot: &MarkSlot, deletion: Deletion) -> Result<(), StoreError> {
+        let Deletion {
+            known_text,
+            earlier,
+            needs_tombstone,
+            result_end,
+        } = deletion;
 
-        // Without a mark of this attempt, the result came from `recover`.
-        if stored.is_some() {
-            let ended = || Some(self.mark.ended(error.as_deref()));
-            slot.replace_own(&self.mark, stored, ended).await?;
-        }
-        Ok(())
-    }
-
-    /// Ends the mark of this attempt, or the earlier one that the result has made needless.
-    async fn delete(&self, slot: &MarkSlot) -> Result<(), StoreError> {
-        let (known, needs_tombstone, result_end) = {
-            let state = self.state.lock();
-            let result_end = if state.phase == AttemptPhase::Saved {
-                state.result_end
-            } else {
-                None
-            };
-            (state.known_text(), state.has_unanswered_write, result_end)
-        };
-
-        let needless = match known {
+        let needless = match known_text {
             None if !needs_tombstone => self.unseen_mark(slot).await?,
             known => known,
         };
@@ -282,7 +206,6 @@ impl MarkedAttempt {
         }
 
         // A late request of another process may have shortened the earlier mark.
-        let earlier = self.state.lock().earlier.clone();
         let is_earlier = |text: &str| earlier.as_ref().is_some_and(|it| it.is_rewritten_as(text));
         let mut stored = needless;
 
@@ -352,9 +275,8 @@ impl MarkedAttempt {
 
             // A mark that stays "running" only delays a recovery. But one that should be gone puts
             // the key in doubt for no reason, so keep trying without the lock.
-            if closed.as_ref().is_err_and(StoreError::is_transient)
-                && attempt.phase() != AttemptPhase::Ended
-            {
+            let is_in_doubt = attempt.state().is_in_doubt();
+            if closed.as_ref().is_err_and(StoreError::is_transient) && !is_in_doubt {
                 closed = close_for(attempt.mark.keep).await;
             }
 
@@ -400,7 +322,7 @@ impl Mark for MarkedAttempt {
     }
 
     fn closing(&self) -> Option<Boxed<'_, ()>> {
-        let is_closed = || (self.phase() != AttemptPhase::Saved).then_some(());
+        let is_closed = || (!self.state().awaits_deletion()).then_some(());
         if is_closed().is_some() {
             return None;
         }

@@ -16,20 +16,20 @@
 //! With several attributes, all gates write their marks before any of them opens. So a refusal by
 //! one leaves no doubt about the key of another.
 
+use std::fmt;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, ready, select};
 
-use super::attempt::{AttemptPhase, MarkedAttempt};
+use super::attempt::MarkedAttempt;
 use super::format::StoredMark;
 use super::slot::DatedMark;
+use super::state::Start;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::nested::frames;
-use crate::call::run::lifecycle::Held;
-use crate::call::{Engine, Purpose, Started, finishers};
+use crate::call::{Engine, LeaseCell, Purpose, Started, Verdict, finishers};
 use crate::store::StoreError;
 use crate::types::error::invalid;
 use crate::types::options::Settings;
@@ -39,9 +39,9 @@ use crate::{Lease, LockError, LostReason, events};
 const RECOVERY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The check that an at-most-once call makes before its body.
-#[derive(Debug)]
 pub struct Gate {
-    subject: Subject,
+    /// The call. The cell is empty if the gate is outside of a call, and then it never opens.
+    call: LeaseCell,
     is_blocking: bool,
     /// Set if the call has `on_drop = finish`.
     started: Option<Started>,
@@ -49,19 +49,16 @@ pub struct Gate {
     is_borrowing: bool,
     /// The mark for which `recover` was last called.
     asked: Option<Box<Question>>,
+    /// Whether `recover` has already run in place of an unreadable result.
+    has_asked_for_unreadable: bool,
 }
 
-/// The state of the key that a gate guards: a new attempt, or a result that can't be read.
-#[derive(Debug)]
-enum Subject {
-    Attempt(Arc<MarkedAttempt>),
-    /// The key has a result that can't be read. The gate has `recover` asked once, and never opens.
-    Unreadable {
-        lease: Lease,
-        is_asked: bool,
-    },
-    /// The gate is outside of a call, and never opens.
-    Nothing,
+impl fmt::Debug for Gate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Gate")
+            .field("asked", &self.asked)
+            .finish_non_exhaustive()
+    }
 }
 
 /// One call of `recover`, for the mark of an earlier attempt.
@@ -78,20 +75,14 @@ struct Question {
 }
 
 impl Gate {
-    pub(crate) fn new(held: Option<&Held>) -> Gate {
-        let subject = held.map_or(Subject::Nothing, |held| match &held.attempt {
-            Some(attempt) => Subject::Attempt(attempt.clone()),
-            None => Subject::Unreadable {
-                lease: held.lease.clone(),
-                is_asked: false,
-            },
-        });
+    pub(crate) fn new(call: LeaseCell) -> Gate {
         Gate {
-            subject,
+            call,
             is_blocking: false,
             started: None,
             is_borrowing: false,
             asked: None,
+            has_asked_for_unreadable: false,
         }
     }
 
@@ -128,29 +119,34 @@ impl Gate {
     ///
     /// The reason why the body must not start.
     pub fn needs_recovery(&mut self) -> BoxFuture<'_, Result<bool, LockError>> {
-        let answer = match &mut self.subject {
-            Subject::Attempt(attempt) if attempt.is_marked() => Ok(false),
-            Subject::Attempt(_) => return boxed(self.ask()),
-            Subject::Unreadable { lease, is_asked } if *is_asked => {
-                lease.set_outcome(None);
-                Err(lease.unreadable_result().unwrap_or_else(outside_of_call))
-            }
-            Subject::Unreadable { is_asked, .. } => {
-                *is_asked = true;
-                self.set_recovering(true);
-                self.tell_finishers();
-                Ok(true)
-            }
-            Subject::Nothing => Err(outside_of_call()),
-        };
-        boxed(ready(answer))
+        let is_marked = self.attempt().map(|attempt| attempt.state().is_marked());
+        match is_marked {
+            Ok(true) => boxed(ready(Ok(false))),
+            Ok(false) => boxed(self.mark_or_ask()),
+            Err(_) => boxed(ready(self.ask_for_unreadable())),
+        }
+    }
+
+    /// Implements `needs_recovery` for a key whose result can't be read. `recover` runs once, and the
+    /// gate never opens.
+    fn ask_for_unreadable(&mut self) -> Result<bool, LockError> {
+        let unreadable = self.call.get().and_then(|held| held.unreadable.as_ref());
+        let error = unreadable.ok_or_else(outside_of_call)?.error();
+        if std::mem::replace(&mut self.has_asked_for_unreadable, true) {
+            self.refuse_call();
+            return Err(error);
+        }
+
+        self.set_recovering(true);
+        self.tell_finishers();
+        Ok(true)
     }
 
     /// Implements `needs_recovery` for an attempt without a mark.
-    async fn ask(&mut self) -> Result<bool, LockError> {
+    async fn mark_or_ask(&mut self) -> Result<bool, LockError> {
         let mut answered = self.asked.take();
         let attempt = self.attempt()?;
-        attempt.state.lock().is_recovering = false;
+        attempt.state().recovery_ended();
 
         let deciding = async {
             if let Some(question) = &mut answered
@@ -177,7 +173,9 @@ impl Gate {
         };
 
         let asked = self.run_step(attempt, boxed(deciding)).await?;
-        attempt.state.lock().is_recovering = asked.is_some();
+        if asked.is_some() {
+            attempt.state().recovery_started();
+        }
         self.asked = asked;
         Ok(self.asked.is_some())
     }
@@ -195,14 +193,14 @@ impl Gate {
             step.await
         };
 
-        // A refused call saves no result, whatever its future returns.
-        outcome.inspect_err(|_| attempt.lease.set_outcome(None))
+        outcome.inspect_err(|_| self.refuse_call())
     }
 
     /// Returns whether the call may return what `recover` has just found. If that belongs to another
     /// request, this returns `false`, and the next `needs_recovery` fails.
     pub fn accept_found(&mut self) -> bool {
-        let (Subject::Attempt(attempt), Some(question)) = (&self.subject, &mut self.asked) else {
+        let attempt = self.call.get().and_then(|held| held.attempt.as_deref());
+        let (Some(attempt), Some(question)) = (attempt, &mut self.asked) else {
             return true;
         };
 
@@ -220,10 +218,12 @@ impl Gate {
     /// If the mark belongs to another request, whose result that may be, or if the store fails.
     pub fn ensure_same_request(self) -> BoxFuture<'static, Result<(), LockError>> {
         boxed(async move {
-            let attempt = match &self.subject {
-                Subject::Attempt(attempt) if !attempt.is_marked() => attempt,
-                _ => return Ok(()),
+            let Ok(attempt) = self.attempt() else {
+                return Ok(());
             };
+            if attempt.state().is_marked() {
+                return Ok(());
+            }
 
             let comparing = async {
                 let text = with_retries(attempt, || attempt.slot.read()).await?;
@@ -248,23 +248,18 @@ impl Gate {
     /// is then cleared, so the next call runs the body at once.
     pub fn open(&self) -> Result<(), LockError> {
         let attempt = self.attempt()?;
-        debug_assert!(attempt.is_marked(), "no body starts without its mark");
 
-        // Set before the check: a loss after that must find a running attempt, whose mark then
-        // outlives the lease.
-        let is_rerun = {
-            let mut state = attempt.state.lock();
-            state.phase = AttemptPhase::Running;
-            state.earlier.is_some()
-        };
+        // The state changes before the lease is checked. A loss after that check must find a running
+        // attempt, so that the mark outlives the lease.
+        let start = attempt.state().start_body();
+        let is_rerun = start.ok_or_else(outside_of_call)? == Start::Rerun;
 
         let mut may_start = self.ensure_awaited(attempt);
         if is_rerun {
             may_start = may_start.and_then(|()| make_time_for_rerun(attempt));
         }
         if let Err(error) = attempt.lease.ensure_held().and(may_start) {
-            self.had_no_effect();
-            attempt.lease.set_outcome(None);
+            self.refuse_function();
             return Err(error);
         }
 
@@ -278,20 +273,31 @@ impl Gate {
         Ok(())
     }
 
-    /// Records that the body has returned a `definite` error, or doesn't start after all.
+    /// Records that the body has returned a `definite` error.
     pub fn had_no_effect(&self) {
-        if let Subject::Attempt(attempt) = &self.subject {
-            let mut state = attempt.state.lock();
-            if state.phase == AttemptPhase::Running {
-                state.phase = AttemptPhase::NoEffect;
-            }
+        if let Ok(attempt) = self.attempt() {
+            attempt.state().had_no_effect();
         }
     }
 
     /// Records the text of the error that the body has returned, for the mark.
     pub fn failed(&self, error: Option<String>) {
-        if let Subject::Attempt(attempt) = &self.subject {
-            attempt.state.lock().error = error;
+        if let Ok(attempt) = self.attempt() {
+            attempt.state().failed(error);
+        }
+    }
+
+    /// Records that the body won't be polled, although this gate may already have opened. Only the code
+    /// before the body may call this.
+    pub(crate) fn refuse_function(&self) {
+        self.had_no_effect();
+        self.refuse_call();
+    }
+
+    /// Keeps the call from saving a result, whatever its future returns.
+    fn refuse_call(&self) {
+        if let Some(held) = self.call.get() {
+            held.set_verdict(Verdict::Refused);
         }
     }
 
@@ -303,11 +309,8 @@ impl Gate {
 
     /// Tells each future of `finish_on_drop` around the call that the body or `recover` begins.
     fn tell_finishers(&self) {
-        let request = match &self.subject {
-            Subject::Attempt(attempt) => attempt.lease.request(),
-            Subject::Unreadable { lease, .. } => lease.request(),
-            Subject::Nothing => return,
-        };
+        let Some(held) = self.call.get() else { return };
+        let request = held.lease.request();
         let function = request.identity.function.unwrap_or("unnamed");
 
         let has_finisher = finishers::around_caller(|finishers| {
@@ -319,8 +322,7 @@ impl Gate {
         });
 
         // A dropped search for an unreadable result leaves no doubt.
-        let is_attempt = matches!(self.subject, Subject::Attempt(_));
-        if self.is_borrowing && is_attempt && !has_finisher {
+        if self.is_borrowing && held.attempt.is_some() && !has_finisher {
             events::nothing_would_finish(function);
         }
     }
@@ -334,10 +336,8 @@ impl Gate {
     }
 
     fn attempt(&self) -> Result<&MarkedAttempt, LockError> {
-        match &self.subject {
-            Subject::Attempt(attempt) => Ok(attempt),
-            _ => Err(outside_of_call()),
-        }
+        let attempt = self.call.get().and_then(|held| held.attempt.as_deref());
+        attempt.ok_or_else(outside_of_call)
     }
 }
 
@@ -417,7 +417,7 @@ async fn decide(
 async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Question>, LockError> {
     let earlier = with_retries(attempt, || attempt.slot.date(mark.clone(), Purpose::Start)).await?;
     let at = Time::now();
-    attempt.note_earlier(earlier.mark.clone());
+    attempt.state().found_earlier(earlier.mark.clone());
 
     let left = if earlier.mark.is_checked {
         // `settle` has passed. The attempt is believed to have had no effect, so a call with other

@@ -39,11 +39,11 @@ impl MarkedAttempt {
         match self.0 {}
     }
 
-    pub(crate) fn is_open(&self) -> bool {
+    pub(crate) fn blocks_release(&self) -> bool {
         match self.0 {}
     }
 
-    pub(crate) fn body_ended(&self) {
+    pub(crate) fn work_ended(&self) {
         match self.0 {}
     }
 
@@ -85,7 +85,7 @@ impl UnreadableResult {
         match self.never {}
     }
 
-    pub(crate) async fn describe_to(self, _: &Lease) {
+    pub(crate) async fn describe_to(&self, _: &Lease) {
         match self.never {}
     }
 }

@@ -12,7 +12,7 @@ use crate::call::engine::Engine;
 use crate::call::saved::{SavedCall, why_unreadable};
 use crate::request::{Acquisition, Request, key_only};
 use crate::types::options::Settings;
-use crate::{Doubt, Lease};
+use crate::{Doubt, Lease, LockError};
 
 /// A record of the call's own request whose result can't be replayed.
 pub(crate) struct UnreadableResult {
@@ -54,7 +54,7 @@ impl UnreadableResult {
     }
 
     /// Tells the lease of the plain lock what `recover` has to look for.
-    pub(crate) async fn describe_to(self, lease: &Lease) {
+    pub(crate) async fn describe_to(&self, lease: &Lease) {
         let (settings, identity) = (&self.request.settings, &self.request.identity);
 
         let lock = key_only(lease.key(), settings.command_timeout);
@@ -73,7 +73,7 @@ impl UnreadableResult {
             since: since.unwrap_or(UNIX_EPOCH),
             ended: if expires.is_some() { saved } else { None },
             error: None,
-            token: self.token,
+            token: self.token.clone(),
             name: identity
                 .name
                 .as_deref()
@@ -81,6 +81,13 @@ impl UnreadableResult {
                 .map(str::to_owned),
             expires,
         });
-        lease.set_unreadable_result(self.reason);
+    }
+
+    /// Returns the error with which the call fails if `recover` finds nothing.
+    pub(super) fn error(&self) -> LockError {
+        LockError::UnreadableResult {
+            key: self.request.keys.given_first().to_string(),
+            reason: self.reason.clone(),
+        }
     }
 }

@@ -28,7 +28,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::{NotReleased, release_in_background, report};
 use crate::admission::Lane;
 use crate::base::erased::boxed;
-use crate::call::at_most_once::MarkedAttempt;
+use crate::call::at_most_once::{MarkedAttempt, UnreadableResult};
 use crate::call::engine::holders::CountedGuard;
 use crate::call::engine::{ActiveCall, Engine};
 use crate::lease::{Lease, Parked, ReleaseOutcome, release};
@@ -71,6 +71,8 @@ pub struct LockGuard {
     backup: Option<Parked>,
     /// Set for a call with `at_most_once`, until its result takes care of the mark.
     pub(in crate::call) attempt: Option<Arc<MarkedAttempt>>,
+    /// Set if the call holds its lock only to run `recover` in place of an unreadable result.
+    pub(in crate::call) unreadable: Option<Box<UnreadableResult>>,
     /// The front of the local queue in which this call has waited, and the lock's hand-over budget.
     front: Option<(Front, HandOvers)>,
     /// The permits with which a nested call excludes its siblings.
@@ -123,7 +125,7 @@ impl LockGuard {
     /// Releases the locks, in one of the ways that the module lists. `Drop` finishes what this
     /// leaves undone.
     pub(in crate::call) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
-        if self.attempt.is_some() && !boxed(self.close_mark()).await {
+        if self.attempt.is_some() && !boxed(self.close_mark_before_release()).await {
             return self.lease.check().map_err(NotReleased::Lost);
         }
 
@@ -221,6 +223,7 @@ impl LockGuard {
             result: None,
             backup: None,
             attempt: None,
+            unreadable: None,
             front,
             nested_locks: Vec::new(),
             added: None,
@@ -297,8 +300,12 @@ impl Drop for LockGuard {
         }
 
         // The mark has to be closed before the next caller can get the lock.
-        if let Some(attempt) = self.attempt.take().filter(|attempt| attempt.is_open()) {
-            attempt.body_ended();
+        if let Some(attempt) = self
+            .attempt
+            .take()
+            .filter(|attempt| attempt.blocks_release())
+        {
+            attempt.work_ended();
             return attempt.close_in_background(self.take());
         }
 

@@ -16,11 +16,13 @@
 //! destructors run before the lock is released.
 
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use pin_project_lite::pin_project;
 
+use super::held::{Held, LeaseCell, Verdict};
+use crate::base::sync::Mutex;
 use crate::call::acquire::acquire;
 use crate::call::acquire::claim::NoLock;
 use crate::call::at_most_once::MarkedAttempt;
@@ -32,17 +34,6 @@ use crate::events::CallSpans;
 use crate::lease::Lease;
 use crate::request::Acquisition;
 use crate::{LockError, OnLost, events};
-
-/// The cell through which a function's body gets its lease. Set before the body's first poll.
-pub(crate) type LeaseCell = Arc<OnceLock<Held>>;
-
-/// The content of a [`LeaseCell`].
-pub(crate) struct Held {
-    pub(crate) lease: Lease,
-    /// Set for a call with `at_most_once`. Only its gate reads this.
-    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
-    pub(crate) attempt: Option<Arc<MarkedAttempt>>,
-}
 
 /// A call whose options are resolved and valid.
 pub(crate) struct Prepared {
@@ -179,7 +170,7 @@ pin_project! {
     enum CallPhase<P, A, R> {
         Preparing { prepare: Option<P> },
         Acquiring { #[pin] acquiring: A, acquisition: Acquisition },
-        Holding { guard: Running },
+        Holding { running: Running },
         Releasing { #[pin] releasing: R, replaces_a_result: bool },
         Done,
     }
@@ -221,19 +212,23 @@ where
                     .and_then(|guard| begin_to_hold(guard, this.lease.as_ref(), this.spans))
                 {
                     Ok(guard) => this.phase.set(CallPhase::Holding {
-                        guard: Running(Some(guard)),
+                        running: Running {
+                            guard: Some(guard),
+                            cell: this.lease.take(),
+                        },
                     }),
                     Err(NoLock::Failed(error)) => break Ending::Failed(error),
                     Err(NoLock::Done(saved)) => break Ending::Replayed(saved, acquisition.clone()),
                 }
                 checked = true;
             }
-            PhaseProjection::Holding { guard } => {
-                match ready!(poll_holding(guard, body.as_mut(), checked, cx)) {
+            PhaseProjection::Holding { running } => {
+                match ready!(poll_holding(running, body.as_mut(), checked, cx)) {
                     Ok(mut guard) => {
                         this.spans.end_phase();
 
-                        let replaces_a_result = record_result(&mut guard, body.as_mut());
+                        let replaces_a_result =
+                            record_result(&mut guard, running.held(), body.as_mut());
                         this.phase.set(CallPhase::Releasing {
                             releasing: free(guard),
                             replaces_a_result,
@@ -297,30 +292,49 @@ where
 
 /// Gives the guard the result of a body that has ended. Returns whether that result is the answer of
 /// `recover` in place of an unreadable one.
-fn record_result(guard: &mut LockGuard, body: Pin<&mut dyn Body>) -> bool {
-    let outcome = guard.lease().take_outcome();
-    // A gate that refuses the call sets an outcome.
-    let replaces_a_result = outcome.is_none() && guard.lease().has_unreadable_result();
-    let result = match outcome {
-        Some(outcome) => outcome.result,
-        None => body.result_to_save(guard.lease()),
-    };
-    guard.save(result);
+fn record_result(guard: &mut LockGuard, held: Option<&Held>, body: Pin<&mut dyn Body>) -> bool {
+    if save_verdict(guard, held) {
+        return false;
+    }
 
-    replaces_a_result
+    let result = body.result_to_save(guard.lease());
+    guard.save(result);
+    held.is_some_and(|held| held.unreadable.is_some())
 }
 
-/// The guard of a function that has started. It is taken out when the function ends, is stopped or
-/// panics. So if it is still here at the drop, the call was cancelled.
-struct Running(Option<LockGuard>);
+/// Gives the guard the result that the call's verdict asks for. Returns `false` if there is no verdict.
+fn save_verdict(guard: &mut LockGuard, held: Option<&Held>) -> bool {
+    match held.map_or(Verdict::Open, Held::take_verdict) {
+        Verdict::Open => return false,
+        Verdict::Refused => guard.save(None),
+        Verdict::Returned(result) => guard.save(result),
+    }
+    true
+}
+
+/// A call whose function has started.
+struct Running {
+    /// Taken out when the function returns, is stopped or panics. If the guard is still here when this is
+    /// dropped, the call was cancelled.
+    guard: Option<LockGuard>,
+    cell: Option<LeaseCell>,
+}
+
+impl Running {
+    fn held(&self) -> Option<&Held> {
+        self.cell.as_ref()?.get()
+    }
+}
 
 impl Drop for Running {
     /// Saves the result of a function that has ended under a lower attribute. Otherwise reports the
     /// cancellation of an idempotent function, which may have done its work without a result.
     fn drop(&mut self) {
-        let Some(guard) = &mut self.0 else { return };
-        if let Some(outcome) = guard.lease().take_outcome() {
-            return guard.save(outcome.result);
+        let Some(mut guard) = self.guard.take() else {
+            return;
+        };
+        if save_verdict(&mut guard, self.held()) {
+            return;
         }
 
         #[cfg(feature = "idempotent")]
@@ -354,6 +368,8 @@ fn begin_to_hold(
         let held = Held {
             lease: guard.lease().clone(),
             attempt: guard.attempt.clone(),
+            unreadable: guard.unreadable.take(),
+            verdict: Mutex::default(),
         };
         let is_first = cell.set(held).is_ok();
         debug_assert!(is_first, "a call gets its lock only once");
@@ -367,25 +383,25 @@ fn begin_to_hold(
 
 /// Polls the body while its lock is held. Returns the guard after the body has completed.
 fn poll_holding(
-    Running(place): &mut Running,
+    running: &mut Running,
     body: Pin<&mut dyn Body>,
     checked: bool,
     cx: &mut Context<'_>,
 ) -> Poll<Result<LockGuard, LockError>> {
     // The guard is a local while the body is polled, so that a panic releases the lock during
     // unwinding. `stopping` is declared later, and so drops the body first.
-    let Some(guard) = place.take() else {
+    let Some(guard) = running.guard.take() else {
         return Poll::Pending;
     };
 
     let mut stopping = StopsBody(body);
-    let polled = poll_body(&guard, stopping.0.as_mut(), checked, cx)?;
+    let polled = poll_body(&guard, running.held(), stopping.0.as_mut(), checked, cx)?;
     std::mem::forget(stopping);
 
     if polled.is_ready() {
         return Poll::Ready(Ok(guard));
     }
-    *place = Some(guard);
+    running.guard = Some(guard);
     Poll::Pending
 }
 
@@ -401,6 +417,7 @@ impl Drop for StopsBody<'_, '_> {
 /// Checks the lease, unless it was just `checked`, and polls the body.
 fn poll_body(
     guard: &LockGuard,
+    held: Option<&Held>,
     mut body: Pin<&mut dyn Body>,
     checked: bool,
     cx: &mut Context<'_>,
@@ -411,7 +428,7 @@ fn poll_body(
     // After the function has ended, only the releases of lower attributes are left. Stopping those
     // would lose its result.
     let check = || match lease.ensure_held() {
-        Err(error) if cancels && !lease.has_outcome() => Err(error),
+        Err(error) if cancels && !held.is_some_and(Held::has_verdict) => Err(error),
         _ => Ok(()),
     };
     if !checked {

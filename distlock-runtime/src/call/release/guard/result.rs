@@ -185,8 +185,12 @@ impl LockGuard {
 
     /// Closes the mark before the next caller can read it. Returns `false` if that is left to the
     /// guard's drop.
-    pub(super) async fn close_mark(&mut self) -> bool {
-        let Some(attempt) = self.attempt.as_ref().filter(|attempt| attempt.is_open()) else {
+    pub(super) async fn close_mark_before_release(&mut self) -> bool {
+        let Some(attempt) = self
+            .attempt
+            .as_ref()
+            .filter(|attempt| attempt.blocks_release())
+        else {
             return true;
         };
 
@@ -195,7 +199,7 @@ impl LockGuard {
             return false;
         }
 
-        attempt.body_ended();
+        attempt.work_ended();
         attempt.close().await.is_ok()
     }
 }

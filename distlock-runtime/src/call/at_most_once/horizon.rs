@@ -1,0 +1,94 @@
+//! Keeps the horizon of a running attempt's mark ahead of its lease.
+//!
+//! A successor assumes that the attempt is over once the horizon has passed. The mark is therefore written
+//! again well before that time, and the lease is never renewed beyond the last confirmed horizon.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::attempt::MarkedAttempt;
+use super::slot::MarkSlot;
+use super::state::Horizon;
+use crate::LostReason;
+use crate::base::clock::Time;
+use crate::lease::deadline;
+use crate::store::StoreError;
+use crate::types::options::Options;
+
+impl MarkedAttempt {
+    /// Implements [`Mark::check_horizon`](crate::request::Mark::check_horizon). The horizon is moved once
+    /// a third of it has passed.
+    pub(super) fn keep_horizon_ahead(self: Arc<Self>, now: Time, ttl: Duration) -> Option<Time> {
+        let Some(horizon) = self.state().horizon() else {
+            // The mark may still be written, so the next renewal has to check again.
+            return Some(now);
+        };
+
+        let next_move = horizon.from.saturating_add(horizon.length / 3);
+        if now >= next_move && !self.is_moving_horizon.swap(true, Ordering::SeqCst) {
+            self.clone()
+                .spawn(|attempt| async move { attempt.move_horizon(horizon).await });
+        }
+
+        let last_renewal = deadline(horizon.from, horizon.length).saturating_sub(ttl);
+        // After `postgres::save`, the work is done, and the open transaction may lock the mark.
+        let may_renew = now <= last_renewal || self.lease.is_saved_in_transaction();
+        // While the lease is held, the horizon only ever moves forward. No check is needed before
+        // this time, whatever happens to the mark meanwhile.
+        may_renew.then(|| next_move.min(last_renewal))
+    }
+
+    /// Doubles the horizon, retrying until the `last` one has passed.
+    async fn move_horizon(&self, last: Horizon) {
+        let length = (2 * last.length).min(Options::MAX_TTL).max(last.length);
+        let until = last.from.saturating_add(last.length);
+
+        let slot = self.slot.in_background();
+        let moved = slot
+            .retry_until(until, || self.rewrite(&slot, length))
+            .await;
+        match moved {
+            // The function's transaction has deleted the mark, or keeps it locked.
+            _ if self.lease.is_saved_in_transaction() => {}
+            // Only a holder of the lock replaces a mark.
+            Ok(false) if self.is_running() => self.root().lose(LostReason::Gone, 0),
+            Ok(_) => {}
+            Err(error) => self.lease.reporter().failed(&error),
+        }
+
+        self.is_moving_horizon.store(false, Ordering::SeqCst);
+    }
+
+    /// Shows successors that the function is still running, although it has lost its lock.
+    pub(super) async fn rewrite_while_running(&self) {
+        let lease = self.root().settings().ttl;
+        // Most functions are cancelled within this pause, and then nothing is sent.
+        tokio::time::sleep(Duration::from_millis(10)).await;
+
+        // These writes keep the call's timeout, because a lost one has to be repeated within a lease.
+        while self.is_running() && !matches!(self.rewrite(&self.slot, lease).await, Ok(false)) {
+            tokio::time::sleep(lease / 3).await;
+        }
+    }
+
+    /// Writes the mark again with a new horizon. Returns `false` if it needs no more writes, because the
+    /// attempt is over or the mark belongs to another attempt.
+    async fn rewrite(&self, slot: &MarkSlot, length: Duration) -> Result<bool, StoreError> {
+        let from = Time::now();
+        let own_text = self.state().own_text();
+
+        // The state is read before each compare-and-swap, so this never overwrites the last write.
+        let next = || self.state().horizon().map(|_| self.mark.running(length));
+        let Some(text) = slot.replace_own(&self.mark, own_text, next).await? else {
+            return Ok(false);
+        };
+
+        self.state().horizon_moved(text, Horizon { from, length });
+        Ok(true)
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.state().is_running()
+    }
+}

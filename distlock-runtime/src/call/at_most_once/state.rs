@@ -1,0 +1,440 @@
+//! The state machine of an at-most-once attempt. This file decides when the function may start and what
+//! happens to its mark. It reads no clock, sends no request and logs nothing.
+//!
+//! Most attempts follow the top line:
+//!
+//! ```text
+//! Unmarked ─▶ Marking ─▶ Marked ─▶ Running ─┬─▶ Saving ───▶ Saved ────┬─▶ Closed
+//!   ▲  │                                    │                         │
+//!   │  ▼                                    ├─▶ Returned ─▶ Ended ────┤
+//! Recovering                                └─▶ NoEffect ─▶ Clearing ─┘
+//! ```
+//!
+//! These are all the transitions. In any other phase, an event leaves the phase unchanged. A test checks
+//! this list against the code.
+//!
+//! ```text
+//! recovery_started    Unmarked                                              ─▶ Recovering
+//! recovery_ended      Recovering                                            ─▶ Unmarked
+//! mark_sent           Unmarked                                              ─▶ Marking
+//! found_earlier       Marking                                               ─▶ Unmarked
+//! mark_confirmed      Marking                                               ─▶ Marked
+//! start_body          Marked                                                ─▶ Running
+//! had_no_effect       Running                                               ─▶ NoEffect
+//! returned_no_result  Recovering                                            ─▶ Unmarked
+//! returned_no_result  Marking Marked NoEffect                               ─▶ Clearing
+//! returned_no_result  Running                                               ─▶ Returned
+//! returned_result     Unmarked Recovering Marking Marked Running NoEffect   ─▶ Saving
+//! work_ended          Marking Marked NoEffect                               ─▶ Clearing
+//! work_ended          Running Returned                                      ─▶ Ended
+//! save_ended          Saving                                                ─▶ Saved Closed Ended
+//! last_write_done     Clearing Ended Saved                                  ─▶ Closed
+//! ```
+//!
+//! A call that is dropped at any point before `Saving` causes `work_ended`. In `Clearing`, `Ended` and
+//! `Saved`, the mark needs one [`LastWrite`], which the watchdog makes if the call is gone.
+//!
+//! # Invariants
+//!
+//! The tests check these for every possible sequence of events:
+//!
+//! 1. The function starts at most once, and only after the store has confirmed the mark.
+//! 2. A mark is never cleared after the function may have had an effect. From `Running`, the only way to
+//!    `Clearing` is through `had_no_effect`.
+//! 3. A mark is deleted only if its key has a result.
+//! 4. While the function may be running, the mark has a horizon to extend, and no last write.
+//! 5. Once the work and the save have ended, a mark that the store may have gets its last write.
+
+#[cfg(test)]
+mod tests;
+
+use std::mem;
+use std::time::Duration;
+
+use super::format::StoredMark;
+use crate::base::clock::Time;
+
+/// The state of one attempt.
+#[derive(Clone, Debug, Default)]
+pub(super) struct State {
+    phase: Phase,
+    /// The last text of this attempt's mark that the store has confirmed.
+    own_text: Option<String>,
+    /// The mark of an earlier attempt, if this call has found one.
+    earlier: Option<StoredMark>,
+    /// Whether a first write has had no reply, and may still arrive.
+    has_unanswered_write: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+enum Phase {
+    /// The store has no mark of this attempt.
+    #[default]
+    Unmarked,
+    /// The application's `recover` is looking for the effect of an earlier attempt.
+    Recovering,
+    /// The mark has been sent, but the store hasn't confirmed it.
+    Marking,
+    /// The store has confirmed the mark, and the function hasn't started.
+    Marked(Horizon),
+    /// The function has started. `error` is the text of its error, once it has returned one.
+    Running {
+        horizon: Horizon,
+        error: Option<String>,
+    },
+    /// The function is known to have had no effect, but the call hasn't returned yet.
+    NoEffect(Horizon),
+    /// The call has returned without a result. Work that has retained its lease may still be running.
+    Returned {
+        horizon: Horizon,
+        error: Option<String>,
+    },
+    /// The call has a result, which the store hasn't confirmed yet. `result_end` is `None` if the
+    /// application's transaction saves the result.
+    Saving {
+        result_end: Option<Time>,
+        error: Option<String>,
+    },
+    /// The attempt is over and had no effect, so its mark has to be cleared.
+    Clearing,
+    /// The attempt is over and may have had an effect, but no result is known to be saved.
+    Ended { error: Option<String> },
+    /// The store holds the result until `result_end`, so the mark has to be deleted.
+    Saved { result_end: Option<Time> },
+    /// The mark needs no more writes.
+    Closed,
+}
+
+/// The promise in a confirmed mark that the attempt will be over within `length`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Horizon {
+    /// A time before the write was sent.
+    pub(super) from: Time,
+    pub(super) length: Duration,
+}
+
+/// Permission for the function to start.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Start {
+    First,
+    /// An earlier attempt has left a mark, but `recover` has found no effect.
+    Rerun,
+}
+
+/// How the save of the call's result has ended.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum SaveEnd {
+    /// The store has saved the result and deleted the mark.
+    SavedAndUnmarked,
+    Saved,
+    /// The save was abandoned, or was part of a transaction that may have been rolled back.
+    Unknown,
+}
+
+/// Something that the attempt has to log. `was_checked` says that `LockManager::recover` had already found
+/// no effect of the earlier attempt.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Report {
+    Recovered { was_checked: bool },
+    RecoveryFailed { was_checked: bool },
+    LeftInDoubt,
+}
+
+/// The write that closes the mark. `own_text` is the text that the mark is believed to have.
+#[derive(Debug)]
+pub(super) enum LastWrite {
+    /// Replace this attempt's mark with a tombstone, so that the next call runs the function.
+    Clear {
+        own_text: Option<String>,
+    },
+    /// Record the end in this attempt's mark. If the key turns out to have a result, delete the mark instead.
+    End {
+        own_text: Option<String>,
+        error: Option<String>,
+        if_saved: Deletion,
+    },
+    Delete(Deletion),
+}
+
+/// The facts that are needed to delete the mark of a key that has a result.
+#[derive(Debug)]
+pub(super) struct Deletion {
+    /// The text that the key's mark had when this attempt last wrote or read it.
+    pub(super) known_text: Option<String>,
+    pub(super) earlier: Option<StoredMark>,
+    /// Whether a delayed write could create the mark again, unless a tombstone blocks it.
+    pub(super) needs_tombstone: bool,
+    /// A time until which the store holds the result, if one is known.
+    pub(super) result_end: Option<Time>,
+}
+
+/// # Events before the function
+impl State {
+    /// Records that the call is about to run `recover`.
+    pub(super) fn recovery_started(&mut self) {
+        if let Phase::Unmarked = self.phase {
+            self.phase = Phase::Recovering;
+        }
+    }
+
+    /// Records that `recover` has found nothing that the call can return.
+    pub(super) fn recovery_ended(&mut self) {
+        if let Phase::Recovering = self.phase {
+            self.phase = Phase::Unmarked;
+        }
+    }
+
+    /// Records the first write. Call this *before* sending it, because the write may arrive even if the
+    /// call is dropped.
+    pub(super) fn mark_sent(&mut self) {
+        if let Phase::Unmarked = self.phase {
+            self.phase = Phase::Marking;
+        }
+    }
+
+    /// Records that a first write has had no reply.
+    pub(super) fn mark_unanswered(&mut self) {
+        self.has_unanswered_write = true;
+    }
+
+    /// Records an earlier attempt's mark. A key has only one mark, so this attempt has written none.
+    pub(super) fn found_earlier(&mut self, earlier: StoredMark) {
+        if let Phase::Unmarked | Phase::Marking = self.phase {
+            self.phase = Phase::Unmarked;
+            self.earlier = Some(earlier);
+        }
+    }
+
+    /// Records that the store has confirmed the first write.
+    pub(super) fn mark_confirmed(&mut self, text: String, horizon: Horizon) {
+        if let Phase::Marking = self.phase {
+            self.phase = Phase::Marked(horizon);
+            self.own_text = Some(text);
+        }
+    }
+
+    /// Starts the function. Returns `None` if the function must not start.
+    #[must_use]
+    pub(super) fn start_body(&mut self) -> Option<Start> {
+        let Phase::Marked(horizon) = self.phase else {
+            return None;
+        };
+        self.phase = Phase::Running {
+            horizon,
+            error: None,
+        };
+
+        Some(match self.earlier {
+            Some(_) => Start::Rerun,
+            None => Start::First,
+        })
+    }
+}
+
+/// # Events while the function runs
+impl State {
+    /// Records that the store has confirmed another write with a new horizon. A reply that arrives after
+    /// the attempt is over is ignored.
+    pub(super) fn horizon_moved(&mut self, text: String, moved: Horizon) {
+        if let Phase::Marked(horizon)
+        | Phase::Running { horizon, .. }
+        | Phase::NoEffect(horizon)
+        | Phase::Returned { horizon, .. } = &mut self.phase
+        {
+            *horizon = moved;
+            self.own_text = Some(text);
+        }
+    }
+
+    /// Records that the function has returned a `definite` error, or was refused after `start_body` and
+    /// before its first poll.
+    pub(super) fn had_no_effect(&mut self) {
+        if let Phase::Running { horizon, .. } = self.phase {
+            self.phase = Phase::NoEffect(horizon);
+        }
+    }
+
+    /// Records the text of any other error that the function has returned.
+    pub(super) fn failed(&mut self, text: Option<String>) {
+        if let Phase::Running { error, .. } = &mut self.phase {
+            *error = text;
+        }
+    }
+}
+
+/// # Events after the function
+impl State {
+    /// Records that the call has a result. It comes from the function, from `recover`, or from the
+    /// `recover` of another attribute on the same function.
+    #[must_use]
+    pub(super) fn returned_result(&mut self, result_end: Option<Time>) -> Option<Report> {
+        let was_checked = self.was_checked();
+        let (error, report) = match &mut self.phase {
+            // A transaction may still roll back, and then the mark records this error.
+            Phase::Running { error, .. } => (error.take(), None),
+            Phase::Recovering => (None, Some(Report::Recovered { was_checked })),
+            Phase::Unmarked | Phase::Marking | Phase::Marked(_) | Phase::NoEffect(_) => {
+                (None, None)
+            }
+            _ => return None,
+        };
+
+        self.phase = Phase::Saving { result_end, error };
+        report
+    }
+
+    /// Records that the call has returned without a result.
+    #[must_use]
+    pub(super) fn returned_no_result(&mut self) -> Option<Report> {
+        let was_checked = self.was_checked();
+        let (phase, report) = match mem::take(&mut self.phase) {
+            Phase::Recovering => (
+                Phase::Unmarked,
+                Some(Report::RecoveryFailed { was_checked }),
+            ),
+            Phase::Marking | Phase::Marked(_) | Phase::NoEffect(_) => (Phase::Clearing, None),
+            Phase::Running { horizon, error } => (Phase::Returned { horizon, error }, None),
+            other => (other, None),
+        };
+
+        self.phase = phase;
+        report
+    }
+
+    /// Records that neither the function nor any work that has retained its lease is still running.
+    /// `interruption` is the error to record if the call has never returned.
+    #[must_use]
+    pub(super) fn work_ended(&mut self, interruption: String) -> Option<Report> {
+        let in_doubt = |error| (Phase::Ended { error }, Some(Report::LeftInDoubt));
+        let (phase, report) = match mem::take(&mut self.phase) {
+            Phase::Marking | Phase::Marked(_) | Phase::NoEffect(_) => (Phase::Clearing, None),
+            Phase::Running { .. } => in_doubt(Some(interruption)),
+            Phase::Returned { error, .. } => in_doubt(error),
+            other => (other, None),
+        };
+
+        self.phase = phase;
+        report
+    }
+
+    /// Records the end of the save, and returns whether the caller has to make the last write. The call
+    /// and the watchdog may both report the end, and only the first report counts.
+    #[must_use]
+    pub(super) fn save_ended(&mut self, end: SaveEnd) -> bool {
+        let Phase::Saving { result_end, error } = &mut self.phase else {
+            return false;
+        };
+
+        self.phase = match end {
+            SaveEnd::SavedAndUnmarked => Phase::Closed,
+            SaveEnd::Saved => Phase::Saved {
+                result_end: *result_end,
+            },
+            SaveEnd::Unknown => Phase::Ended {
+                error: error.take(),
+            },
+        };
+        !matches!(self.phase, Phase::Closed)
+    }
+
+    /// Returns the write that closes the mark, if one is due. Once this returns a write, no event except
+    /// `last_write_done` changes the phase, so the write stays valid while it is in flight.
+    pub(super) fn last_write(&self) -> Option<LastWrite> {
+        let own_text = self.own_text.clone();
+        match &self.phase {
+            Phase::Clearing => Some(LastWrite::Clear { own_text }),
+            Phase::Ended { error } => Some(LastWrite::End {
+                own_text,
+                error: error.clone(),
+                if_saved: self.deletion(None),
+            }),
+            Phase::Saved { result_end } => Some(LastWrite::Delete(self.deletion(*result_end))),
+            _ => None,
+        }
+    }
+
+    /// Records that the store has answered the last write.
+    pub(super) fn last_write_done(&mut self) {
+        if let Phase::Clearing | Phase::Ended { .. } | Phase::Saved { .. } = self.phase {
+            self.phase = Phase::Closed;
+        }
+    }
+
+    fn deletion(&self, result_end: Option<Time>) -> Deletion {
+        Deletion {
+            known_text: self.known_text().cloned(),
+            earlier: self.earlier.clone(),
+            needs_tombstone: self.has_unanswered_write,
+            result_end,
+        }
+    }
+}
+
+/// # Queries
+impl State {
+    /// Returns whether the function may start now.
+    pub(super) fn is_marked(&self) -> bool {
+        matches!(self.phase, Phase::Marked(_))
+    }
+
+    /// Returns whether the function, or work that it has started, may be running.
+    pub(super) fn is_running(&self) -> bool {
+        matches!(self.phase, Phase::Running { .. } | Phase::Returned { .. })
+    }
+
+    /// Returns the horizon that limits the lease, from the mark's confirmation until the attempt is over.
+    pub(super) fn horizon(&self) -> Option<Horizon> {
+        match self.phase {
+            Phase::Marked(horizon)
+            | Phase::Running { horizon, .. }
+            | Phase::NoEffect(horizon)
+            | Phase::Returned { horizon, .. } => Some(horizon),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the lock must stay held until the mark is cleared or ended. Otherwise the next
+    /// caller would find a running mark.
+    pub(super) fn blocks_release(&self) -> bool {
+        self.horizon().is_some()
+            || matches!(
+                self.phase,
+                Phase::Marking | Phase::Clearing | Phase::Ended { .. }
+            )
+    }
+
+    /// Returns whether the result is saved, but the mark hasn't been deleted yet.
+    pub(super) fn awaits_deletion(&self) -> bool {
+        matches!(self.phase, Phase::Saved { .. })
+    }
+
+    /// Returns whether the key stays in doubt even if the last write succeeds.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        matches!(self.phase, Phase::Ended { .. })
+    }
+
+    /// Returns the text of the mark that the request that saves the result may delete.
+    pub(super) fn deletable_text(&self) -> Option<String> {
+        // A delayed write could create the mark again, so that case needs a tombstone instead.
+        self.known_text()
+            .filter(|_| !self.has_unanswered_write)
+            .cloned()
+    }
+
+    pub(super) fn own_text(&self) -> Option<String> {
+        self.own_text.clone()
+    }
+
+    pub(super) fn earlier(&self) -> Option<StoredMark> {
+        self.earlier.clone()
+    }
+
+    fn known_text(&self) -> Option<&String> {
+        let earlier = self.earlier.as_ref().map(|earlier| &earlier.text);
+        self.own_text.as_ref().or(earlier)
+    }
+
+    fn was_checked(&self) -> bool {
+        self.earlier.as_ref().is_some_and(|mark| mark.is_checked)
+    }
+}

@@ -1,0 +1,238 @@
+//! Explores every state that any sequence of events can reach, including orders that no call produces.
+//!
+//! Next to each state, the tests track the facts about what has happened. The invariants are stated in terms
+//! of those facts, so they don't depend on how the phases are defined.
+
+use std::collections::{BTreeSet, HashSet};
+
+use super::*;
+
+const HORIZON: Horizon = Horizon {
+    from: Time::FAR_FUTURE,
+    length: Duration::from_secs(60),
+};
+
+/// What has happened to an attempt so far.
+#[derive(Clone, Copy, Debug, Default)]
+#[allow(clippy::struct_excessive_bools, reason = "the facts are independent")]
+struct Facts {
+    is_sent: bool,
+    is_confirmed: bool,
+    is_unanswered: bool,
+    starts: u8,
+    may_have_effect: bool,
+    has_returned: bool,
+    has_result: bool,
+    has_work_ended: bool,
+    is_saved: bool,
+    /// Whether a request has closed the mark, or the store has reported that it did.
+    is_closed: bool,
+}
+
+type Event = fn(&mut State, &mut Facts);
+
+const EVENTS: [(&str, Event); 18] = [
+    ("recovery_started", |state, _| state.recovery_started()),
+    ("recovery_ended", |state, _| state.recovery_ended()),
+    ("mark_sent", |state, facts| {
+        // The gate sends a mark only after `recover` has ended, and before the call has.
+        facts.is_sent |= matches!(state.phase, Phase::Unmarked);
+        state.mark_sent();
+    }),
+    ("mark_unanswered", |state, facts| {
+        facts.is_unanswered = true;
+        state.mark_unanswered();
+    }),
+    ("found_earlier", |state, facts| {
+        facts.is_sent &= facts.is_confirmed;
+        state.found_earlier(StoredMark::parse("earlier".to_owned()).unwrap());
+    }),
+    ("mark_confirmed", |state, facts| {
+        facts.is_confirmed |= facts.is_sent;
+        state.mark_confirmed("first".to_owned(), HORIZON);
+    }),
+    ("start_body", |state, facts| {
+        if state.start_body().is_some() {
+            facts.starts = (facts.starts + 1).min(2);
+            facts.may_have_effect = true;
+        }
+    }),
+    ("horizon_moved", |state, _| {
+        state.horizon_moved("moved".to_owned(), HORIZON);
+    }),
+    ("had_no_effect", |state, facts| {
+        // Only the call itself can vouch for that, so the claim is worthless once the call is over.
+        facts.may_have_effect &= facts.has_returned || facts.has_work_ended;
+        state.had_no_effect();
+    }),
+    ("failed", |state, _| {
+        state.failed(Some("declined".to_owned()));
+    }),
+    ("returned_result", |state, facts| {
+        return_result(state, facts, Some(Time::FAR_FUTURE));
+    }),
+    ("returned_result", |state, facts| {
+        return_result(state, facts, None);
+    }),
+    ("returned_no_result", |state, facts| {
+        facts.has_returned |= facts.starts > 0;
+        let _ = state.returned_no_result();
+    }),
+    ("work_ended", |state, facts| {
+        facts.has_work_ended |= facts.starts > 0;
+        let _ = state.work_ended("cancelled".to_owned());
+    }),
+    ("save_ended", |state, facts| {
+        facts.is_saved |= facts.has_result;
+        facts.is_closed |= facts.has_result;
+        let _ = state.save_ended(SaveEnd::SavedAndUnmarked);
+    }),
+    ("save_ended", |state, facts| {
+        facts.is_saved |= facts.has_result;
+        let _ = state.save_ended(SaveEnd::Saved);
+    }),
+    ("save_ended", |state, _| {
+        _ = state.save_ended(SaveEnd::Unknown);
+    }),
+    ("last_write_done", |state, facts| {
+        facts.is_closed |= state.last_write().is_some();
+        state.last_write_done();
+    }),
+];
+
+fn return_result(state: &mut State, facts: &mut Facts, result_end: Option<Time>) {
+    facts.has_result = true;
+    facts.has_returned = true;
+    let _ = state.returned_result(result_end);
+}
+
+/// A reachable state, with one of the shortest sequences of events that leads to it.
+#[derive(Clone, Debug, Default)]
+struct Reached {
+    state: State,
+    facts: Facts,
+    path: Vec<&'static str>,
+}
+
+impl Reached {
+    fn after(&self, (name, event): (&'static str, Event)) -> Reached {
+        let mut next = self.clone();
+        event(&mut next.state, &mut next.facts);
+        next.path.push(name);
+        next
+    }
+
+    fn phase(&self) -> String {
+        let text = format!("{:?}", self.state.phase);
+        text.chars().take_while(char::is_ascii_alphabetic).collect()
+    }
+}
+
+/// Applies every event to every known state, until that finds no new one.
+fn all_states() -> Vec<Reached> {
+    let (mut states, mut seen) = (vec![Reached::default()], HashSet::new());
+    let mut index = 0;
+    while let Some(from) = states.get(index).cloned() {
+        let successors = EVENTS.map(|event| from.after(event));
+        let is_new = |next: &Reached| seen.insert(format!("{:?}", (&next.state, next.facts)));
+        states.extend(successors.into_iter().filter(is_new));
+        index += 1;
+    }
+    states
+}
+
+/// Checks that `holds` is true in each state that `applies` selects, and that there is such a state.
+#[track_caller]
+fn check(applies: fn(&Reached) -> bool, holds: fn(&Reached) -> bool) {
+    let states: Vec<_> = all_states().into_iter().filter(applies).collect();
+    assert!(!states.is_empty(), "the rule applies to no state");
+
+    let broken = states.iter().find(|reached| !holds(reached));
+    assert!(broken.is_none(), "{broken:#?}");
+}
+
+#[test]
+fn the_function_starts_once_and_only_with_a_confirmed_mark() {
+    check(
+        |it| it.facts.starts > 0,
+        |it| it.facts.is_confirmed && it.facts.starts == 1,
+    );
+}
+
+#[test]
+fn a_mark_is_not_cleared_after_a_possible_effect() {
+    check(
+        |it| matches!(it.state.last_write(), Some(LastWrite::Clear { .. })),
+        |it| !it.facts.may_have_effect,
+    );
+}
+
+#[test]
+fn a_mark_is_deleted_only_after_its_result_is_saved() {
+    check(
+        |it| matches!(it.state.last_write(), Some(LastWrite::Delete(_))),
+        |it| it.facts.is_saved,
+    );
+}
+
+#[test]
+fn running_work_has_a_horizon_and_no_last_write() {
+    check(
+        |it| it.facts.may_have_effect && !it.facts.has_work_ended && !it.facts.has_result,
+        |it| {
+            let state = &it.state;
+            state.horizon().is_some() && state.blocks_release() && state.last_write().is_none()
+        },
+    );
+}
+
+#[test]
+fn every_mark_gets_its_last_write() {
+    check(
+        |it| it.facts.is_sent && !it.facts.is_closed,
+        |it| {
+            let mut state = it.state.clone();
+            let _ = state.work_ended(String::new());
+            let _ = state.save_ended(SaveEnd::Unknown);
+            state.last_write().is_some()
+        },
+    );
+}
+
+#[test]
+fn an_unanswered_write_is_blocked_by_a_tombstone() {
+    check(
+        |it| it.facts.is_unanswered,
+        |it| it.state.deletable_text().is_none() && it.state.deletion(None).needs_tombstone,
+    );
+}
+
+#[test]
+fn the_documentation_lists_every_transition() {
+    let mut transitions = BTreeSet::new();
+    for from in all_states() {
+        for event @ (name, _) in EVENTS {
+            let (before, after) = (from.phase(), from.after(event).phase());
+            if before != after {
+                transitions.insert(format!("{name}: {before} to {after}"));
+            }
+        }
+    }
+
+    let mut documented = BTreeSet::new();
+    for line in include_str!("../state.rs").lines() {
+        let Some((left, targets)) = line.trim_start_matches("//! ").split_once("─▶") else {
+            continue;
+        };
+        let mut words = left.split_whitespace();
+        let Some(name) = words.next().filter(|word| word.contains('_')) else {
+            continue;
+        };
+
+        for before in words {
+            let targets = targets.split_whitespace();
+            documented.extend(targets.map(|after| format!("{name}: {before} to {after}")));
+        }
+    }
+    assert_eq!(transitions, documented);
+}
