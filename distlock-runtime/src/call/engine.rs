@@ -1,22 +1,13 @@
-//! The state that all calls of a lock manager share, and its graceful shutdown.
-//!
-//! A shutdown has these steps:
-//!
-//! 1. *Closing*: new and waiting calls are refused. Holders may finish, and may take further locks
-//!    (`holders.rs`). This lasts until no call is active, or until the deadline.
-//! 2. *Closed*: all remaining leases are lost, which stops their functions. Nobody gets a lock.
-//! 3. The watchdog saves the remaining results, and releases the remaining locks. A lock with
-//!    `min_hold` is left to expire at the end of that time.
-//! 4. The store disconnects.
-//!
-//! A call is counted before it checks the flags, and a shutdown sets a flag before it reads the
-//! count. So either the call is refused, or the shutdown waits for it.
+//! The state that all calls of a lock manager share.
 
 #[cfg(feature = "idempotent")]
 mod conflicts;
 mod busy_keys;
 mod failure_streak;
 mod last_request;
+#[cfg(feature = "idempotent")]
+mod jobs;
+mod shutdown;
 pub(super) mod holders;
 
 use std::any::Any;
@@ -24,23 +15,21 @@ use std::fmt;
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 use std::time::Duration;
-
-use tokio::sync::Notify;
 
 use self::busy_keys::BusyKeys;
 use self::failure_streak::FailureStreak;
 use self::holders::Guards;
 use self::last_request::LastRequest;
+use self::shutdown::Shutdown;
 use super::acquire::own_transaction::KeptLocks;
 use super::nested::order::LockOrder;
 use crate::admission::{Admission, Lane};
 use crate::base::clock::{MAX_TIMER, Time};
 use crate::base::gauge::{Counted, Gauge};
-use crate::base::sync::when;
 use crate::base::task::IoThread;
 use crate::events::{CallContext, FailureLog, Listener, ShownKeys};
 use crate::lease::Watchdog;
@@ -50,10 +39,7 @@ use crate::store::{Lock, MAX_RESULT_BYTES, Store, StoreError, Unsupported, resul
 use crate::types::error::{RetryPause, invalid};
 use crate::types::key::{self, Key, Keys};
 use crate::types::options::{Defaults, Options};
-use crate::{LockError, LostReason, events};
-
-/// How long a shutdown waits in each step after its deadline.
-const GRACE: Duration = Duration::from_secs(1);
+use crate::{LockError, events};
 
 /// The pause before a failed request is retried, where the call's own backoff doesn't apply.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -91,24 +77,9 @@ pub(crate) struct Engine {
     pub(super) seen_marks: crate::base::sync::Mutex<std::collections::HashMap<String, Time>>,
     /// The I/O thread of blocking calls. The first such call starts it.
     pub(super) blocking_thread: OnceLock<IoThread>,
-    /// Whether `stop_job` has stopped a job, so that a new schedule may come without a deployment.
     #[cfg(feature = "idempotent")]
-    pub(crate) has_stopped_a_job: AtomicBool,
-    /// The functions of this lock manager's jobs, and those of other programs that it has warned of.
-    #[cfg(feature = "idempotent")]
-    pub(crate) known_job_functions: crate::base::sync::Mutex<std::collections::BTreeSet<String>>,
-    /// A wait group: each task of `spawn_job` holds a receiver until its first poll has ended.
-    #[cfg(feature = "idempotent")]
-    pub(crate) starting_jobs: tokio::sync::watch::Sender<()>,
-    /// Whether a shutdown has begun. From then on, only holders get locks.
-    is_closing: AtomicBool,
-    /// Whether the holders have ended, or their deadline has passed. From then on, nobody gets a
-    /// lock.
-    is_closed: AtomicBool,
-    /// How many calls are acquiring, holding or releasing.
-    calls: AtomicUsize,
-    /// Notified when a flag above is set and, during a shutdown, whenever a call ends.
-    changed: Notify,
+    pub(crate) jobs: jobs::Jobs,
+    shutdown: Shutdown,
 }
 
 impl Engine {
@@ -146,15 +117,8 @@ impl Engine {
             seen_marks: crate::base::sync::Mutex::default(),
             blocking_thread: OnceLock::new(),
             #[cfg(feature = "idempotent")]
-            has_stopped_a_job: AtomicBool::new(false),
-            #[cfg(feature = "idempotent")]
-            known_job_functions: crate::base::sync::Mutex::default(),
-            #[cfg(feature = "idempotent")]
-            starting_jobs: tokio::sync::watch::Sender::new(()),
-            is_closing: AtomicBool::new(false),
-            is_closed: AtomicBool::new(false),
-            calls: AtomicUsize::new(0),
-            changed: Notify::new(),
+            jobs: jobs::Jobs::default(),
+            shutdown: Shutdown::default(),
         }
     }
 
@@ -226,12 +190,9 @@ impl Engine {
             self.listener.as_ref(),
             self.failures.clone(),
         );
-        context.is_quiet = options.is_quiet();
         context.skips_if_busy = options.skips_if_busy();
         context.min_hold = settings.min_hold.unwrap_or_default();
-        if options.is_bookkeeping() {
-            context.untrace(options.job());
-        }
+        context.set_origin(settings.origin, options.job());
 
         if settings.at_most_once {
             // The gate of such a call may use the rest of `wait` after the lock is acquired, so it
@@ -250,6 +211,7 @@ impl Engine {
             max_result_bytes: self.store.longest_result().min(MAX_RESULT_BYTES),
             identity,
             context,
+            attempts: 0.into(),
             left_until: OnceLock::new(),
         };
 
@@ -343,7 +305,7 @@ impl Engine {
 
     /// Registers work that belongs to an active call. A shutdown doesn't refuse it.
     pub(crate) fn enter_again(self: Arc<Self>) -> ActiveCall {
-        self.calls.fetch_add(1, Ordering::SeqCst);
+        self.shutdown.call_started();
         ActiveCall {
             engine: self,
             lane: Lane::New,
@@ -357,26 +319,8 @@ impl Engine {
         (self.guards.count(), self.clone().enter_again())
     }
 
-    /// Fails if a shutdown refuses the caller, or if the watchdog couldn't start.
-    pub(crate) fn ensure_open(&self) -> Result<(), LockError> {
-        self.watchdog.ensure_running()?;
-
-        // A holder may need further locks to finish its work.
-        let is_refused = self.is_closing()
-            && (self.is_closed.load(Ordering::SeqCst) || !self.guards.is_holder(self.number));
-        if is_refused {
-            Err(LockError::ShuttingDown)
-        } else {
-            Ok(())
-        }
-    }
-
     pub(super) fn has_max_waiters(&self) -> bool {
         self.waiters.get() >= self.defaults.max_waiters
-    }
-
-    pub(crate) fn is_closing(&self) -> bool {
-        self.is_closing.load(Ordering::SeqCst)
     }
 
     /// Sleeps for `time`.
@@ -449,50 +393,6 @@ impl Engine {
         }
     }
 
-    /// Waits until a shutdown refuses the caller, and returns that error.
-    async fn closed(&self) -> LockError {
-        when(&self.changed, || self.ensure_open().err()).await
-    }
-
-    /// Waits until a shutdown has begun, even if the caller is a holder.
-    pub(crate) async fn closing(&self) {
-        when(&self.changed, || self.is_closing().then_some(())).await;
-    }
-
-    /// Shuts down in the steps that the module describes. Holders get `deadline` to finish.
-    pub(crate) async fn shutdown(&self, deadline: Duration) {
-        self.is_closing.store(true, Ordering::SeqCst);
-        self.watchdog.begin_shutdown();
-        self.changed.notify_waiters();
-
-        let until = Time::after(deadline);
-        self.wait_for(deadline, self.idle()).await;
-
-        // Set before `lose_all`: a call whose lease is added after that sees the flag in
-        // `LockGuard::reported`, and releases its lock.
-        self.is_closed.store(true, Ordering::SeqCst);
-        let stopped = self.watchdog.lose_all(LostReason::Shutdown);
-        self.changed.notify_waiters();
-
-        // A stopped call releases its own locks when it is polled. Release those of calls that
-        // nobody polls.
-        if !self.wait_for(GRACE, self.idle()).await {
-            for lease in stopped.iter().filter(|lease| !lease.has_ended()) {
-                self.watchdog.release(lease.acquisition().clone());
-            }
-        }
-
-        // Saving results may use what is left of the deadline.
-        self.wait_for(until.remaining().max(GRACE), self.watchdog.idle())
-            .await;
-        self.watchdog.unsaved.report();
-
-        // A forked child shares its connections with the parent, and must not close them.
-        if self.watchdog.ensure_not_forked().is_ok() {
-            self.wait_for(GRACE, self.store.disconnect()).await;
-        }
-    }
-
     /// Waits for `event` for at most `time`. Returns `false` after a timeout.
     pub(super) async fn wait_for(&self, time: Duration, event: impl Future<Output = ()>) -> bool {
         match self.watchdog.timeout(time, event) {
@@ -500,14 +400,6 @@ impl Engine {
             // Without a watchdog, no lock was ever acquired.
             Err(_) => true,
         }
-    }
-
-    /// Waits until no call is active.
-    async fn idle(&self) {
-        when(&self.changed, || {
-            (self.calls.load(Ordering::SeqCst) == 0).then_some(())
-        })
-        .await;
     }
 }
 
@@ -563,9 +455,6 @@ impl ActiveCall {
 
 impl Drop for ActiveCall {
     fn drop(&mut self) {
-        self.engine.calls.fetch_sub(1, Ordering::SeqCst);
-        if self.engine.is_closing() {
-            self.engine.changed.notify_waiters();
-        }
+        self.engine.shutdown.call_ended();
     }
 }

@@ -102,7 +102,7 @@ impl<'a> NestedCall<'a> {
         self.check()?;
 
         let request = self.request;
-        request.context.count_attempt();
+        request.count_attempt();
 
         for (key, outer) in &self.held {
             let Some((lock, permits)) = outer.nested_lock(key, request.settings.mode) else {

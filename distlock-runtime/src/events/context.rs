@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 
 use tracing::{Span, debug_span};
@@ -13,8 +13,9 @@ use super::{FailureLog, HAS_METRICS};
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::store::StoreError;
+use crate::types::options::Origin;
 
-/// The caller's span, the listener and the counters of one call.
+/// The caller's span, the listener and the log's state for one call.
 pub(crate) struct CallContext {
     /// The parent of the call's events, so that they have the fields of its request also when the
     /// watchdog logs them.
@@ -23,16 +24,13 @@ pub(crate) struct CallContext {
     pub(crate) function: Option<&'static str>,
     /// The annotated function of the job that makes this call for its own bookkeeping.
     job: Option<&'static str>,
-    /// Whether the call has spans.
-    is_traced: bool,
+    pub(super) origin: Origin,
     pub(super) listener: Option<Arc<Listener>>,
     pub(super) shown: ShownKeys,
     /// The lock manager's rate limit for warnings.
     pub(super) failures: Arc<FailureLog>,
     /// The start of the call. The clock is read only if there are metrics or a listener.
     pub(crate) asked: Time,
-    /// Whether long waits and holds are normal for this call.
-    pub(crate) is_quiet: bool,
     /// Whether a refusal is normal for this call, because it has an explicit `wait` of zero.
     pub(crate) skips_if_busy: bool,
     /// The part of a hold that isn't slow, because the call has asked for it.
@@ -40,7 +38,6 @@ pub(crate) struct CallContext {
     /// The number of milestones (`slow`) that the call's wait and its hold have passed.
     pub(super) wait_milestones: AtomicU8,
     pub(super) hold_milestones: AtomicU8,
-    attempts: AtomicU32,
     /// Whether a request has failed since the last grant or renewal. Only the first failure in a
     /// row is a warning.
     failing: AtomicBool,
@@ -94,12 +91,13 @@ impl CallContext {
         )
     }
 
-    /// Takes a call out of all traces, because a job makes it for its own bookkeeping. Some of these
-    /// requests last as long as the job, and would keep the caller's span open.
-    pub(crate) fn untrace(&mut self, job: Option<&'static str>) {
-        self.leave_caller();
-        self.job = job;
-        self.is_traced = false;
+    /// Records who makes the call. `job` is the annotated function, if that is a job.
+    pub(crate) fn set_origin(&mut self, origin: Origin, job: Option<&'static str>) {
+        self.origin = origin;
+        if !origin.is_traced() {
+            self.leave_caller();
+            self.job = job;
+        }
     }
 
     /// Returns a placeholder without a span and without a listener.
@@ -113,7 +111,7 @@ impl CallContext {
         )
     }
 
-    /// Returns a context with the same span and listener, and fresh counters.
+    /// Returns a context with the same span and listener, and a fresh state.
     pub(crate) fn for_another_lock(&self) -> CallContext {
         let context = CallContext::new(
             self.caller(),
@@ -124,7 +122,7 @@ impl CallContext {
         );
         CallContext {
             job: self.job,
-            is_traced: self.is_traced,
+            origin: self.origin,
             skips_if_busy: self.skips_if_busy,
             ..context
         }
@@ -147,17 +145,15 @@ impl CallContext {
             caller: Mutex::new(caller),
             function,
             job: None,
-            is_traced: true,
+            origin: Origin::Application,
             listener,
             shown,
             failures,
             asked,
-            is_quiet: false,
             skips_if_busy: false,
             min_hold: Duration::ZERO,
             wait_milestones: AtomicU8::new(0),
             hold_milestones: AtomicU8::new(0),
-            attempts: AtomicU32::new(0),
             failing: AtomicBool::new(false),
         }
     }
@@ -170,14 +166,6 @@ impl CallContext {
     /// Returns the time since the start of the call. Only valid if `listens` is true.
     pub(super) fn waited(&self) -> Duration {
         self.asked.age()
-    }
-
-    pub(crate) fn attempts(&self) -> u32 {
-        self.attempts.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn count_attempt(&self) {
-        self.attempts.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records a success, so that the next failure may be a warning again.
@@ -218,7 +206,7 @@ impl CallContext {
 
     /// Opens the spans of a call for `key`, which begins to acquire its lock.
     pub(crate) fn spans(&self, key: &str) -> CallSpans {
-        if !self.is_traced {
+        if !self.origin.is_traced() {
             return CallSpans::default();
         }
 

@@ -23,6 +23,7 @@ pub(crate) mod meters;
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tracing::{debug, error, field, info, warn};
@@ -48,12 +49,14 @@ use crate::base::text::OneLine;
 use crate::store::token::Token;
 use crate::store::{LockMode, Refusal, Released, StoreError};
 use crate::types::key::{Key, Keys, encode_hash_tag};
+use crate::types::options::Origin;
 use crate::{FencingToken, LockError, LostReason, Mode};
 
 /// Reports events about the locks of one acquisition to the log, the metrics and the listener.
 #[derive(Clone, Copy)]
 pub(crate) struct Reporter<'a> {
     pub(crate) context: &'a CallContext,
+    pub(crate) attempts: &'a AtomicU32,
     pub(crate) keys: &'a Keys,
     pub(crate) token: &'a Token,
     pub(crate) mode: LockMode,
@@ -76,7 +79,7 @@ macro_rules! event {
                 ttl = ?$reporter.ttl,
                 kind = $reporter.kind(),
                 permits = $reporter.permits(),
-                attempt = $reporter.context.attempts(),
+                attempt = $reporter.attempts(),
                 result = $result,
                 $($fields)*
                 $($text)+
@@ -188,7 +191,7 @@ impl Reporter<'_> {
 
     fn gave_up(self, error: &LockError, waited: Duration) {
         // All replicas of a job but one find its run held. That must raise no alert.
-        if self.context.is_quiet && error.is_busy() {
+        if self.context.origin.is_quiet() && error.is_busy() {
             return;
         }
 
@@ -203,8 +206,7 @@ impl Reporter<'_> {
     pub(crate) fn dropped(self) {
         self.emit(|| LockEventKind::Dropped {});
 
-        // The only idempotent call that is quiet is the one around a job's run.
-        let text = if self.context.is_quiet {
+        let text = if self.context.origin == Origin::JobRun {
             "a job's future was dropped during a run, so the run is cut off, and may be repeated; \
              end a job with `stop_job` or `shutdown`, which let the run finish"
         } else {
@@ -292,7 +294,7 @@ impl Reporter<'_> {
         } = refusal;
 
         // A caller that has only waited in the local queue has made no attempt to report.
-        if self.context.attempts() > 0 {
+        if self.attempts() > 0 {
             self.emit(|| LockEventKind::Refused {
                 holder: refusal.plain_holder(),
                 remaining: *remaining,
@@ -306,7 +308,7 @@ impl Reporter<'_> {
                 event!(debug, self, "refused", { holder, ?remaining, }, "lock refused, trying again");
             }
             // All replicas of a job but one are refused at each due time, and a try-lock expects it.
-            Finality::Last if self.context.is_quiet || self.context.skips_if_busy => {
+            Finality::Last if self.context.origin.is_quiet() || self.context.skips_if_busy => {
                 event!(debug, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
             }
             Finality::Last if is_duplicate => event!(
@@ -450,6 +452,10 @@ impl Reporter<'_> {
         }
     }
 
+    fn attempts(self) -> u32 {
+        self.attempts.load(Ordering::Relaxed)
+    }
+
     /// Returns the log field `kind`, which only shared locks have.
     fn kind(self) -> Option<&'static str> {
         match self.mode {
@@ -516,7 +522,7 @@ impl Reporter<'_> {
             mode,
             permits: self.permits(),
             token: self.token.as_str().to_owned(),
-            attempt: u64::from(self.context.attempts()),
+            attempt: u64::from(self.attempts()),
             kind,
             missed: 0,
         }

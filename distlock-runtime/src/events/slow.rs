@@ -63,7 +63,7 @@ impl Reporter<'_> {
     #[cold]
     fn log_slow(self, slow: Slow, text: &str) {
         let context = self.context;
-        if context.is_quiet {
+        if context.origin.is_quiet() {
             return;
         }
 

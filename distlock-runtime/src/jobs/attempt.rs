@@ -34,7 +34,7 @@ use crate::base::sync::Mutex;
 use crate::call::Purpose;
 use crate::call::{Started, finishers};
 use crate::events::contained;
-use crate::types::options::Options;
+use crate::types::options::{Options, Origin};
 use crate::{Lease, LockError, LockRequest, LostReason, OnLost, Release};
 
 /// The shortest wait for a lock. With zero, a call wouldn't wait at all.
@@ -232,8 +232,7 @@ impl Attempt<'_> {
         // `run_locked` stops the job if the outer lock is lost, so that it can tell why.
         let request = job
             .lock([id.key(&job.name)])
-            .with(Options::quiet)
-            .with(Options::own_record)
+            .with(|options| options.made_by(Origin::JobRun))
             .fencing_token(false)
             .on_lost(OnLost::Finish);
         let wait = self.deadline.remaining().clamp(MIN_WAIT, Options::MAX_WAIT);

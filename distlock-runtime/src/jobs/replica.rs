@@ -141,7 +141,13 @@ impl Job {
         let add_schedule = |state: &mut State| {
             self.stop.ensure_not_stopped()?;
             was_removed = state.is_removed();
-            if self.locks.engine.has_stopped_a_job.load(Ordering::SeqCst) {
+            if self
+                .locks
+                .engine
+                .jobs
+                .has_stopped_one
+                .load(Ordering::SeqCst)
+            {
                 state.retire_if_replaced(&self.schedule, start);
             }
 

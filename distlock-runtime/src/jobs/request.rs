@@ -7,6 +7,7 @@ use super::JobRun;
 use super::job::Job;
 use super::schedule::Schedule;
 use crate::manager::scope;
+use crate::types::options::Origin;
 use crate::{LockError, LockRequest, events};
 
 /// # Scheduled jobs
@@ -96,7 +97,7 @@ impl LockRequest {
         // The request may have been made before a test tool began to watch.
         let request = LockRequest {
             engine: scope::intercepted(self.engine),
-            options: self.options.bookkeeping(),
+            options: self.options.made_by(Origin::Job),
             ..self
         };
 

@@ -49,7 +49,7 @@ impl LockManager {
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let mut starting = Some(self.engine.starting_jobs.subscribe());
+        let mut starting = Some(self.engine.jobs.starting.subscribe());
         let mut job = Box::pin(self.scope(job));
 
         // The first poll registers the job. It belongs in the new task, where the caller's locks and
@@ -108,13 +108,16 @@ impl LockManager {
             }
 
             if had_job {
-                self.engine.has_stopped_a_job.store(true, Ordering::SeqCst);
+                self.engine
+                    .jobs
+                    .has_stopped_one
+                    .store(true, Ordering::SeqCst);
                 JobLog::new(None, &key, self.engine.shown_keys).withdraw_gauges();
             }
             had_job
         };
 
-        let has_starting_jobs = !self.engine.starting_jobs.is_closed();
+        let has_starting_jobs = !self.engine.jobs.starting.is_closed();
         let mut had_job = stop_all();
 
         // The waits are bounded, because the store may be down, the job's runtime may be blocked, or the
@@ -125,7 +128,7 @@ impl LockManager {
         // has just passed to `tokio::spawn` on its own thread.
         if has_starting_jobs || !had_job {
             tokio::task::yield_now().await;
-            let all_begun = self.engine.starting_jobs.closed();
+            let all_begun = self.engine.jobs.starting.closed();
             let _ = self.engine.until(deadline, all_begun).await;
             had_job |= stop_all();
         }
@@ -159,7 +162,7 @@ impl Job {
             return;
         }
 
-        let known = &self.locks.engine.known_job_functions;
+        let known = &self.locks.engine.jobs.known_functions;
         let is_new = known.lock().insert(other.clone());
         if is_new {
             self.log.shared_key(&self.function, other);
@@ -187,7 +190,7 @@ impl RunningGuard<'_> {
         });
         drop(running);
 
-        let known = &job.locks.engine.known_job_functions;
+        let known = &job.locks.engine.jobs.known_functions;
         known.lock().insert(job.function.clone());
 
         if has_duplicate {

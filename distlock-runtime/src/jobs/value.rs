@@ -263,7 +263,7 @@ impl<T: Format> SharedValue<T> {
     ) -> Result<Option<Arc<Seen<T>>>, LockError> {
         let lock = || {
             let request = self.locks.lock(self.key()).release(Release::Confirmed);
-            request.with(Options::bookkeeping).with(Options::own_record)
+            request.with(Options::own_record)
         };
 
         let replace = async {
@@ -304,8 +304,7 @@ fn request(locks: &LockManager, key: &str) -> Result<Arc<Request>, LockError> {
     let lock = || locks.lock(key).with(Options::own_record);
     lock().idempotent(Options::MIN_KEEP).check()?;
     // The default of `Store::replace_result` needs the lock although there is a result.
-    let request = lock().with(Options::bookkeeping);
-    let prepared = request.prepare(Identity::default())?;
+    let prepared = lock().prepare(Identity::default())?;
     Ok(prepared.acquisition.request)
 }
 

@@ -38,19 +38,9 @@ pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(50);
 /// Locks that the watchdog has to release. If their call has a result, that is saved first.
 pub(super) struct Cleanup {
     pub(super) acquisition: Acquisition,
-    /// Set if a call still holds the locks, so that only the result is to be saved. The retention
-    /// delays the call's release, and the channel tells the call whether the result was saved.
-    pub(super) holder: Option<(Option<Retention>, oneshot::Sender<bool>)>,
-    /// The lease of a call that has ended with a result. It is renewed until the result is saved or
-    /// given up.
-    pub(super) lease: Option<Lease>,
+    pub(super) kind: Kind,
     /// When the store first refused the result.
     pub(super) refused_at: Option<Time>,
-    /// Set if a call is releasing the locks in the background. Dropped at the first successful
-    /// release, which wakes the local calls that wait for it.
-    pub(super) pending: Option<PendingRelease>,
-    /// Whether the next local caller may take the locks over.
-    pub(super) is_parked: bool,
     /// Whether a successful release has been reported. Further ones aren't.
     pub(super) is_reported: bool,
     /// Whether this is the one further cleanup after an outage, for locks that were already left to
@@ -62,6 +52,24 @@ pub(super) struct Cleanup {
     /// The time at which an unsettled cleanup is given up.
     pub(super) until: Time,
     pub(super) streak: Streak,
+}
+
+/// What a cleanup has left to do, and who is waiting for it.
+pub(super) enum Kind {
+    Release,
+    /// Release the locks, unless the next local caller takes them over first.
+    HandOver,
+    /// Release the locks for a call with `release = background`. Dropping the value wakes the local calls
+    /// that wait for this release.
+    BackgroundRelease {
+        _pending: PendingRelease,
+    },
+    /// Save the result of a call that has ended, and then release. The lease is renewed until the result
+    /// is saved or given up.
+    SaveAndRelease(Lease),
+    /// Only save the result, because a call still holds the locks. The retention delays that call's
+    /// release, and the channel tells it whether the result was saved.
+    Save(Option<Retention>, oneshot::Sender<bool>),
 }
 
 /// The kind of the last outcome, and the exponent of the backoff.
@@ -85,7 +93,7 @@ pub(super) enum Next {
 
 impl Cleanup {
     /// Creates a cleanup for locks that nobody has released yet.
-    pub(super) fn new(acquisition: Acquisition) -> Cleanup {
+    pub(super) fn new(acquisition: Acquisition, kind: Kind) -> Cleanup {
         // A result is worth saving for as long as the store would keep it.
         let ttl = acquisition.request.settings.ttl;
         let lasts = acquisition
@@ -95,16 +103,21 @@ impl Cleanup {
 
         Cleanup {
             acquisition,
-            holder: None,
-            lease: None,
+            kind,
             refused_at: None,
-            pending: None,
-            is_parked: false,
             is_reported: false,
             is_overdue: false,
             expires,
             until: expires,
             streak: Streak::Unanswered(0),
+        }
+    }
+
+    /// Returns the lease that is being renewed until the result is saved.
+    pub(super) fn lease(&self) -> Option<&Lease> {
+        match &self.kind {
+            Kind::SaveAndRelease(lease) => Some(lease),
+            _ => None,
         }
     }
 
@@ -127,7 +140,7 @@ impl Cleanup {
     pub(super) fn unsettled(acquisition: Acquisition) -> Cleanup {
         let mut cleanup = Cleanup {
             is_reported: true,
-            ..Cleanup::new(acquisition)
+            ..Cleanup::new(acquisition, Kind::Release)
         };
         cleanup.streak = cleanup.begin_unsettled(Time::now());
         cleanup
@@ -143,7 +156,9 @@ impl Cleanup {
     pub(super) fn answered(&mut self, answer: Result<Released, &StoreError>, now: Time) -> Next {
         if answer.is_ok() {
             self.is_reported = true;
-            self.pending = None;
+            if let Kind::BackgroundRelease { .. } = self.kind {
+                self.kind = Kind::Release;
+            }
         }
 
         self.streak = match (answer, self.streak) {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::cleanup::{Cleanup, Next};
+use super::cleanup::{Cleanup, Kind, Next};
 use super::release::release;
 use super::save::{renew_unsaved, save, save_tombstone};
 use super::shared::Shared;
@@ -145,15 +145,16 @@ impl CleanupTask {
         // order, so it can't miss both.
         result.is_saved.store(is_saved, Ordering::Release);
         result.is_final.store(true, Ordering::Release);
-        if let Some(lease) = cleanup.lease.take() {
-            self.shared.lock().schedule.unwatch(&lease);
+        let kind = std::mem::replace(&mut cleanup.kind, Kind::Release);
+        if let Kind::SaveAndRelease(lease) = &kind {
+            self.shared.lock().schedule.unwatch(lease);
         }
 
         if !is_saved {
             reporter.result_lost("the lock was lost before, and another call has taken it");
         }
 
-        let Some((retention, holder)) = cleanup.holder.take() else {
+        let Kind::Save(retention, holder) = kind else {
             cleanup.forget_result();
             return ControlFlow::Continue(());
         };
@@ -176,7 +177,7 @@ impl CleanupTask {
 
         let acquisition = cleanup.acquisition.clone();
         debug_assert!(
-            acquisition.result().is_none() && cleanup.holder.is_none(),
+            acquisition.result().is_none() && !matches!(cleanup.kind, Kind::Save(..)),
             "a lock is released only after its result is saved or given up, and its call has ended"
         );
         let is_reported = cleanup.is_reported;
@@ -226,7 +227,7 @@ impl CleanupTask {
         };
 
         // A lease that is kept for its result would otherwise be renewed for ever.
-        if let Some(lease) = left.as_ref().and_then(|left| left.lease.as_ref()) {
+        if let Some(lease) = left.as_ref().and_then(|left| left.lease()) {
             state.schedule.unwatch(lease);
         }
         drop(state);

@@ -73,7 +73,7 @@ use crate::base::sync::{Mutex, MutexGuard, when};
 use crate::events::Reporter;
 use crate::request::{Acquisition, Request};
 use crate::types::key::Key;
-use crate::types::options::Settings;
+use crate::types::options::{Origin, Settings};
 use crate::{FencingToken, LockError, LostReason, events};
 
 /// Tells whether a lock is still held. A lease is cheap to clone. It can't release the lock, and
@@ -425,7 +425,7 @@ impl Lease {
         // caller must still wake.
         let reporter = self.reporter();
         let _ = events::contained(|| match reason {
-            LostReason::Shutdown if self.settings().leads => {
+            LostReason::Shutdown if self.settings().origin == Origin::Leader => {
                 reporter.leader_stopped(self.held_for());
             }
             _ => reporter.lost(reason, self.held_for()),

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Lease;
-use super::cleanup::Cleanup;
+use super::cleanup::{Cleanup, Kind};
 use super::timing::{Action, Progress, Verdict};
 use crate::LostReason;
 use crate::base::clock::Time;
@@ -136,10 +136,9 @@ impl Schedule {
 
     /// Removes the lock with this token, if it is parked for the next local caller.
     pub(super) fn take_parked(&mut self, token: &str) -> Option<Cleanup> {
-        let (due, _) = self
-            .cleanups
-            .iter()
-            .find(|(_, cleanup)| cleanup.is_parked && cleanup.acquisition.has_token(token))?;
+        let (due, _) = self.cleanups.iter().find(|(_, cleanup)| {
+            matches!(cleanup.kind, Kind::HandOver) && cleanup.acquisition.has_token(token)
+        })?;
         self.take_back(*due)
     }
 

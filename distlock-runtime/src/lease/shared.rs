@@ -120,7 +120,7 @@ impl Shared {
     pub(super) fn release(&self, cleanup: Cleanup, at: Time) {
         if let Err(cleanup) = self.add(|schedule| (at, schedule.add(cleanup, at))) {
             // A lease that is kept for its result would otherwise be renewed for ever.
-            if let Some(lease) = &cleanup.lease {
+            if let Some(lease) = cleanup.lease() {
                 self.lock().schedule.unwatch(lease);
             }
 

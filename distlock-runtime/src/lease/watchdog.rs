@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Timeout;
 
-use super::cleanup::{Cleanup, FIRST_PAUSE};
+use super::cleanup::{Cleanup, FIRST_PAUSE, Kind};
 use super::pending::PendingReleases;
 use super::schedule::Due;
 use super::shared::Shared;
@@ -198,10 +198,7 @@ impl Watchdog {
     /// methods, returns `None` if the schedule is full.
     pub(crate) fn park(&self, acquisition: &Acquisition) -> Option<Parked> {
         self.park_cleanup(
-            Cleanup {
-                is_parked: true,
-                ..Cleanup::new(acquisition.clone())
-            },
+            Cleanup::new(acquisition.clone(), Kind::HandOver),
             MAX_PARKED_TIME,
         )
     }
@@ -209,14 +206,10 @@ impl Watchdog {
     /// Parks locks while their call releases them in the background, and registers that release as
     /// pending.
     pub(crate) fn park_released(&self, acquisition: &Acquisition) -> Option<Parked> {
-        let pending = Some(self.pending.begin(acquisition.request.clone()));
-        self.park_cleanup(
-            Cleanup {
-                pending,
-                ..Cleanup::new(acquisition.clone())
-            },
-            MAX_PARKED_TIME,
-        )
+        let kind = Kind::BackgroundRelease {
+            _pending: self.pending.begin(acquisition.request.clone()),
+        };
+        self.park_cleanup(Cleanup::new(acquisition.clone(), kind), MAX_PARKED_TIME)
     }
 
     /// Parks a result while its call saves it. After `time`, the watchdog saves the result and
@@ -228,10 +221,7 @@ impl Watchdog {
         time: Duration,
     ) -> Option<Parked> {
         self.park_cleanup(
-            Cleanup {
-                lease: Some(lease.clone()),
-                ..Cleanup::new(saving)
-            },
+            Cleanup::new(saving, Kind::SaveAndRelease(lease.clone())),
             time,
         )
     }
@@ -261,7 +251,8 @@ impl Watchdog {
 
     /// Schedules the release of locks that are held, or that an unanswered request may have set.
     pub(crate) fn release(&self, acquisition: Acquisition) {
-        self.shared.release(Cleanup::new(acquisition), Time::now());
+        self.shared
+            .release(Cleanup::new(acquisition, Kind::Release), Time::now());
     }
 
     /// Schedules a cleanup that saves the result of an ended call, and then releases its locks. The
@@ -279,10 +270,7 @@ impl Watchdog {
             // Dropping it makes the parked cleanup due now, unless it is already running.
             Some(parked) => drop(parked),
             None => self.shared.release(
-                Cleanup {
-                    lease: Some(lease.clone()),
-                    ..Cleanup::new(saving)
-                },
+                Cleanup::new(saving, Kind::SaveAndRelease(lease.clone())),
                 Time::now(),
             ),
         }
@@ -319,14 +307,9 @@ impl Watchdog {
         let (saved, answer) = oneshot::channel();
         let acquisition = root.acquisition().saving(Some(result));
         self.unsaved.add(&acquisition);
-        let holder = Some((root.retain(), saved));
-        self.shared.release(
-            Cleanup {
-                holder,
-                ..Cleanup::new(acquisition)
-            },
-            Time::now(),
-        );
+        let kind = Kind::Save(root.retain(), saved);
+        self.shared
+            .release(Cleanup::new(acquisition, kind), Time::now());
 
         // The store rejects the result only if the lock is no longer ours.
         if answer.await == Ok(false) {

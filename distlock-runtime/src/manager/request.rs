@@ -298,7 +298,7 @@ impl LockRequest {
 
     /// Validates the keys and options, and fills in the lock manager's defaults. Sends nothing.
     pub(crate) fn prepare(self, identity: Identity) -> Result<Prepared, LockError> {
-        let validate = if self.options.is_own_record() {
+        let validate = if self.options.origin().uses_own_record() {
             Key::of_own_record
         } else {
             Key::new

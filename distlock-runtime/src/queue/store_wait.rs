@@ -146,7 +146,7 @@ async fn wait(
         let was_asking = is_asking.swap(matches!(event, WaitEvent::Asking), Ordering::Relaxed);
         match event {
             WaitEvent::Asking => {
-                request.context.count_attempt();
+                request.count_attempt();
                 asked.store(Time::now().as_nanos(), Ordering::Release);
             }
             WaitEvent::Refused(refusal) => {

@@ -10,7 +10,7 @@ use std::any::Any;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -47,6 +47,8 @@ pub(crate) struct Request {
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) identity: Identity,
     pub(crate) context: CallContext,
+    /// How many times the call has tried to acquire its locks.
+    pub(crate) attempts: AtomicU32,
     /// The end of `min_hold`, if a shutdown has begun before it. The locks then expire at this time,
     /// and aren't released.
     pub(crate) left_until: OnceLock<Time>,
@@ -66,6 +68,7 @@ impl Request {
             max_result_bytes: 0,
             identity: Identity::default(),
             context: CallContext::nobody(),
+            attempts: AtomicU32::new(0),
             left_until: OnceLock::new(),
         }
     }
@@ -114,6 +117,7 @@ impl Request {
             max_result_bytes: self.max_result_bytes,
             identity: Identity::default(),
             context: self.context.for_another_lock(),
+            attempts: AtomicU32::new(0),
             left_until: OnceLock::new(),
         }
     }
@@ -136,11 +140,19 @@ impl Request {
         }
     }
 
+    pub(crate) fn attempts(&self) -> u32 {
+        self.attempts.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_attempt(&self) {
+        self.attempts.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Returns the longest backoff that follows if the next attempt is refused, or `None` if that
     /// attempt is the last one.
     pub(crate) fn next_try(&self) -> Option<Duration> {
         let Settings { retry, backoff, .. } = self.settings;
-        let attempt = self.context.attempts() + 1;
+        let attempt = self.attempts() + 1;
         (attempt <= retry).then(|| backoff.max_pause_after(attempt))
     }
 }
@@ -326,7 +338,7 @@ impl Acquisition {
     /// Describes the locks to the store, for a request with this `timeout`.
     pub(crate) fn locks<'a>(&'a self, timeout: Duration) -> Locks<'a> {
         let keys = &self.request.keys;
-        let asked_before = self.request.context.attempts() > 1 || !self.others.is_empty();
+        let asked_before = self.request.attempts() > 1 || !self.others.is_empty();
 
         let lock = |key: &'a Key, token: &'a Token| {
             let result = self.result().filter(|result| result.key == *key);
@@ -372,6 +384,7 @@ impl Acquisition {
         } = &*self.request;
         Reporter {
             context,
+            attempts: &self.request.attempts,
             keys,
             token: &self.token,
             mode: settings.mode,

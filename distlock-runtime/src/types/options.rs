@@ -14,7 +14,7 @@ use std::ops::RangeBounds;
 use std::time::Duration;
 
 use self::background::NO_DEADLINE;
-pub(crate) use self::background::TRIGGER_POLL;
+pub(crate) use self::background::{Origin, TRIGGER_POLL};
 pub use self::release::Release;
 pub(crate) use self::settings::{COMMAND_TIMEOUT, Defaults, Settings};
 use crate::store::LockMode;
@@ -52,17 +52,10 @@ pub struct Options {
     is_stacked: bool,
     /// The address of the transaction that the function borrows from its caller.
     transaction: Option<NonZeroUsize>,
-    /// Whether the call is a campaign of `LockRequest::lead`.
-    leads: bool,
+    origin: Origin,
     /// Whether the call waits as a standby. See [`Settings::is_standby`].
     is_standby: bool,
-    /// Whether the key is that of one of distlock's own records.
-    is_own_record: bool,
-    /// Whether refusals, long waits and long holds are normal for the call, and aren't reported.
-    is_quiet: bool,
-    /// Whether a job makes the call for its own bookkeeping. Such a call is in no trace.
-    is_bookkeeping: bool,
-    /// The annotated function of that job, for the log.
+    /// The annotated function of the job that makes the call, for the log.
     job: Option<&'static str>,
 }
 
@@ -144,11 +137,8 @@ impl Options {
             waits_out_a_crash: false,
             is_stacked: false,
             transaction: None,
-            leads: false,
+            origin: Origin::Application,
             is_standby: false,
-            is_own_record: false,
-            is_quiet: false,
-            is_bookkeeping: false,
             job: None,
         }
     }
@@ -347,7 +337,11 @@ impl Options {
             ttl,
             retry: self.retry.unwrap_or(defaults.retry),
             backoff: self.backoff.unwrap_or(defaults.backoff),
-            wait: if self.leads { Some(NO_DEADLINE) } else { wait },
+            wait: if self.origin == Origin::Leader {
+                Some(NO_DEADLINE)
+            } else {
+                wait
+            },
             wait_retry: self.retry,
             fencing_token: self.fencing_token,
             reentrant: !self.not_reentrant,
@@ -361,9 +355,8 @@ impl Options {
             marks_with_lock: self.at_most_once && !self.is_stacked,
             keep_doubt: self.keep_doubt,
             settle: self.settle,
-            leads: self.leads,
+            origin: self.origin,
             is_standby: self.is_standby,
-            is_own_record: self.is_own_record,
             transaction: self.transaction,
             command_timeout: defaults.command_timeout.min(ttl / 3),
         })

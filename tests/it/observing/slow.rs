@@ -101,3 +101,16 @@ async fn quick_calls_and_leaders_log_nothing() {
         .unwrap();
     assert!(events::events_for("slow:e", "slow").is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_with_two_keys_logs_nothing() {
+    let locks = start();
+    let campaign = || {
+        locks
+            .lock_all(["slow:f", "slow:g"])
+            .lead(|_| sleep(120 * SECOND))
+    };
+    let (first, second) = tokio::join!(campaign(), campaign());
+    assert_eq!((first.unwrap(), second.unwrap()), (Some(()), Some(())));
+    assert!(events::events_for("slow:f", "slow").is_empty());
+}

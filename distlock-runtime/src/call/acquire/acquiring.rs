@@ -189,7 +189,7 @@ impl<'a> Acquiring<'a> {
             }
 
             self.call.begin_to_wait(request)?;
-            let is_first = self.call.lane == Lane::New && request.context.attempts() == 0;
+            let is_first = self.call.lane == Lane::New && request.attempts() == 0;
             let until = until
                 .filter(|until| !is_first || *until > burst)
                 .unwrap_or(burst);

@@ -45,7 +45,7 @@ impl Acquiring<'_> {
                 Err(refused) => refused,
             };
 
-            if request.context.attempts() > request.settings.retry || refused.is_permanent() {
+            if request.attempts() > request.settings.retry || refused.is_permanent() {
                 return Err(self.give_up(refused));
             }
             refused.report(self.acquisition);
@@ -143,7 +143,7 @@ impl Acquiring<'_> {
         let request = self.request();
         let mut pauses = request.settings.backoff.pauses();
 
-        if queue.was_ours() || request.context.attempts() > 0 {
+        if queue.was_ours() || request.attempts() > 0 {
             // This process has just held or asked for the lock. Give other processes a chance to
             // ask.
             self.call.engine.pause(pauses.jitter()).await?;

@@ -31,7 +31,7 @@ pub(super) fn busy(
         holder: refusal.plain_holder(),
         remaining: refusal.remaining,
         // A caller that has only waited in the local queue has sent no request itself.
-        attempts: request.context.attempts().max(1),
+        attempts: request.attempts().max(1),
         waited,
         held: frames::held().into_iter().map(|(key, _)| key).collect(),
         pause: RetryPause::for_age(busy_for),

@@ -78,7 +78,7 @@ impl Claim {
         timeout: Duration,
         next_try: Option<Duration>,
     ) -> impl Future<Output = Result<Lease, Refused>> {
-        self.acquisition.request.context.count_attempt();
+        self.acquisition.request.count_attempt();
 
         // An async function would store its arguments twice.
         async move {
@@ -213,7 +213,7 @@ impl Claim {
     /// Returns the mark that the next request carries, if that is the call's first one.
     fn first_mark(&mut self, was_unsettled: bool) -> Option<Arc<MarkChange>> {
         let request = &self.acquisition.request;
-        let is_first = request.context.attempts() <= 1 && !was_unsettled;
+        let is_first = request.attempts() <= 1 && !was_unsettled;
         if !(request.settings.marks_with_lock && is_first && self.engine.store.carries_marks()) {
             return None;
         }
@@ -346,7 +346,7 @@ impl Refused {
     ) -> NoLock {
         let key = |index| request.keys.at(index).to_string();
         // A caller that has only waited in the local queue has sent no request itself.
-        let attempts = request.context.attempts().max(1);
+        let attempts = request.attempts().max(1);
 
         let source = match self {
             Refused::Held(refusal) => return busy(engine, request, &refusal, started.age()).into(),

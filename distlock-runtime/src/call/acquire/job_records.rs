@@ -14,7 +14,7 @@ use crate::types::reserved::{JOB_SUFFIX, job_of};
 /// Returns whether one of the keys looks like a job's record. This sends nothing, and is rarely true.
 pub(super) fn may_collide(request: &Request) -> bool {
     let is_suspect = |key: &Key| job_of(key.as_str()).is_some();
-    request.keys.iter().any(is_suspect) && !request.settings.is_own_record
+    request.keys.iter().any(is_suspect) && !request.settings.origin.uses_own_record()
 }
 
 impl Engine {

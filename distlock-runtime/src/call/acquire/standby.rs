@@ -15,6 +15,7 @@ use crate::base::clock::Time;
 use crate::lease::Lease;
 use crate::queue::LocalQueue;
 use crate::request::Acquisition;
+use crate::types::options::Origin;
 
 /// The pause between two reads, in milliseconds. It leaves time to take over within a second.
 const PAUSE_MILLIS: Range<u64> = 800..900;
@@ -79,7 +80,7 @@ impl Acquiring<'_> {
     /// candidate. The delay shrinks to zero within two leases.
     fn newcomer_delay(&self) -> Duration {
         let settings = &self.request().settings;
-        if !settings.leads {
+        if settings.origin != Origin::Leader {
             return Duration::ZERO;
         }
 

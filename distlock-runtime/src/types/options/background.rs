@@ -1,4 +1,4 @@
-//! The options of leaders and scheduled jobs: the flags that they set, and the options that they
+//! The options of leaders and scheduled jobs: the origin that they set, and the options that they
 //! refuse.
 
 use std::time::Duration;
@@ -15,6 +15,40 @@ pub(crate) const TRIGGER_POLL: Duration = Duration::from_secs(1);
 /// The `wait` of a leader: a century.
 pub(super) const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
+/// The part of the program that makes a call.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+pub(crate) enum Origin {
+    #[default]
+    Application,
+    /// A campaign of `LockRequest::lead`.
+    Leader,
+    /// A scheduled job, for the lock on its own keys.
+    Job,
+    /// A scheduled job, for the idempotent call around one of its runs.
+    JobRun,
+    /// A scheduled job or an operator, for the job's state or another of its records.
+    JobRecord,
+}
+
+impl Origin {
+    /// Returns whether refusals, long waits and long holds are normal, and so aren't reported.
+    pub(crate) fn is_quiet(self) -> bool {
+        matches!(self, Origin::Leader | Origin::JobRun)
+    }
+
+    /// Returns whether the call belongs to its caller's trace. Some of a job's calls last as long as the
+    /// job, and would keep the caller's span open.
+    pub(crate) fn is_traced(self) -> bool {
+        matches!(self, Origin::Application | Origin::Leader)
+    }
+
+    /// Returns whether the call's key is that of one of distlock's own records.
+    pub(crate) fn uses_own_record(self) -> bool {
+        matches!(self, Origin::JobRun | Origin::JobRecord)
+    }
+}
+
 impl Options {
     /// Returns the options for a leader, which waits without a deadline. Rejects `wait` and
     /// `retry`.
@@ -24,8 +58,8 @@ impl Options {
             (_, Some(_)) => "retry",
             _ => {
                 return Ok(Options {
-                    leads: true,
-                    ..self.quiet().standby()
+                    origin: Origin::Leader,
+                    ..self.standby()
                 });
             }
         };
@@ -103,29 +137,13 @@ impl Options {
         }
     }
 
-    /// Returns the options for a call whose refusals, long waits and long holds aren't reported.
-    pub(crate) const fn quiet(self) -> Options {
-        Options {
-            is_quiet: true,
-            ..self
-        }
-    }
-
-    pub(crate) const fn is_quiet(&self) -> bool {
-        self.is_quiet
-    }
-
-    /// Returns the options for a call that a job makes for its own bookkeeping.
     #[cfg(feature = "idempotent")]
-    pub(crate) const fn bookkeeping(self) -> Options {
-        Options {
-            is_bookkeeping: true,
-            ..self
-        }
+    pub(crate) const fn made_by(self, origin: Origin) -> Options {
+        Options { origin, ..self }
     }
 
-    pub(crate) const fn is_bookkeeping(&self) -> bool {
-        self.is_bookkeeping
+    pub(crate) const fn origin(&self) -> Origin {
+        self.origin
     }
 
     /// Returns the options for the calls of the job that has this annotated function.
@@ -141,16 +159,9 @@ impl Options {
         self.job
     }
 
-    /// Allows the call to use the key of one of distlock's own records.
+    /// Returns the options for a call on one of a job's records.
     #[cfg(feature = "idempotent")]
     pub(crate) const fn own_record(self) -> Options {
-        Options {
-            is_own_record: true,
-            ..self
-        }
-    }
-
-    pub(crate) const fn is_own_record(&self) -> bool {
-        self.is_own_record
+        self.made_by(Origin::JobRecord)
     }
 }

@@ -3,6 +3,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use super::background::Origin;
 use super::{OnLost, Release};
 use crate::Backoff;
 use crate::store::LockMode;
@@ -74,14 +75,10 @@ pub(crate) struct Settings {
     /// The `settle` time, if the call has `recover`.
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) settle: Option<Duration>,
-    /// Whether the call is a campaign of `LockRequest::lead`.
-    pub(crate) leads: bool,
+    pub(crate) origin: Origin,
     /// Whether the call only waits to take over from a leader or a job's run. That may take for ever,
     /// and needs no FIFO order.
     pub(crate) is_standby: bool,
-    /// Whether the key is that of one of distlock's own records.
-    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
-    pub(crate) is_own_record: bool,
     /// The address of the transaction that the function borrows from its caller.
     pub(crate) transaction: Option<NonZeroUsize>,
     /// The timeout of a request. It is at most a third of the ttl, so that a lost reply leaves time

@@ -1,0 +1,135 @@
+//! The graceful shutdown of a lock manager.
+//!
+//! 1. In [`Stage::Closing`], new and waiting calls are rejected. Holders may finish, and may acquire more
+//!    locks (`holders.rs`). This lasts until no call is active, or until the deadline.
+//! 2. In [`Stage::Closed`], all remaining leases are lost, which stops their functions.
+//! 3. The watchdog saves the remaining results and releases the remaining locks. A lock with `min_hold` is
+//!    left to expire at the end of that time.
+//! 4. The store disconnects.
+//!
+//! A call is counted before it reads the stage, and a shutdown sets the stage before it reads the count.
+//! Either the call is rejected, or the shutdown waits for it.
+
+use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use super::Engine;
+use crate::base::clock::Time;
+use crate::base::sync::when;
+use crate::{LockError, LostReason};
+
+/// How long a shutdown waits in each step after its deadline.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// How far a shutdown has got. Before it begins, the stage is stored as zero.
+#[derive(Clone, Copy)]
+enum Stage {
+    /// Only holders can acquire locks.
+    Closing = 1,
+    /// Nobody can acquire a lock.
+    Closed = 2,
+}
+
+/// The stage of the shutdown, and the calls that it waits for.
+#[derive(Default)]
+pub(super) struct Shutdown {
+    stage: AtomicU8,
+    /// How many calls are acquiring, holding or releasing.
+    calls: AtomicUsize,
+    /// Notified when the stage changes and, during a shutdown, whenever a call ends.
+    changed: Notify,
+}
+
+impl Shutdown {
+    pub(super) fn call_started(&self) {
+        self.calls.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(super) fn call_ended(&self) {
+        self.calls.fetch_sub(1, Ordering::SeqCst);
+        if self.has_reached(Stage::Closing) {
+            self.changed.notify_waiters();
+        }
+    }
+
+    fn has_reached(&self, stage: Stage) -> bool {
+        self.stage.load(Ordering::SeqCst) >= stage as u8
+    }
+
+    /// Moves on to `stage`. A second shutdown can't move the stage back.
+    fn reach(&self, stage: Stage) {
+        self.stage.fetch_max(stage as u8, Ordering::SeqCst);
+    }
+
+    /// Waits until no call is active.
+    async fn idle(&self) {
+        let is_idle = || (self.calls.load(Ordering::SeqCst) == 0).then_some(());
+        when(&self.changed, is_idle).await;
+    }
+}
+
+impl Engine {
+    /// Fails if a shutdown rejects the caller, or if the watchdog couldn't start.
+    pub(crate) fn ensure_open(&self) -> Result<(), LockError> {
+        self.watchdog.ensure_running()?;
+
+        // A holder may need more locks to finish its work.
+        let is_rejected = self.is_closing()
+            && (self.shutdown.has_reached(Stage::Closed) || !self.guards.is_holder(self.number));
+        if is_rejected {
+            Err(LockError::ShuttingDown)
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.shutdown.has_reached(Stage::Closing)
+    }
+
+    /// Waits until a shutdown rejects the caller, and returns that error.
+    pub(super) async fn closed(&self) -> LockError {
+        when(&self.shutdown.changed, || self.ensure_open().err()).await
+    }
+
+    /// Waits until a shutdown has begun, even if the caller is a holder.
+    pub(crate) async fn closing(&self) {
+        when(&self.shutdown.changed, || self.is_closing().then_some(())).await;
+    }
+
+    /// Shuts down in the steps that the module describes. Holders get `deadline` to finish.
+    pub(crate) async fn shutdown(&self, deadline: Duration) {
+        self.shutdown.reach(Stage::Closing);
+        self.watchdog.begin_shutdown();
+        self.shutdown.changed.notify_waiters();
+
+        let until = Time::after(deadline);
+        self.wait_for(deadline, self.shutdown.idle()).await;
+
+        // Set before `lose_all`: a call whose lease is added after that sees the stage in
+        // `LockGuard::reported`, and releases its lock.
+        self.shutdown.reach(Stage::Closed);
+        let stopped = self.watchdog.lose_all(LostReason::Shutdown);
+        self.shutdown.changed.notify_waiters();
+
+        // A stopped call releases its own locks when it is polled. Release those of calls that
+        // nobody polls.
+        if !self.wait_for(GRACE, self.shutdown.idle()).await {
+            for lease in stopped.iter().filter(|lease| !lease.has_ended()) {
+                self.watchdog.release(lease.acquisition().clone());
+            }
+        }
+
+        // Saving results may use what is left of the deadline.
+        self.wait_for(until.remaining().max(GRACE), self.watchdog.idle())
+            .await;
+        self.watchdog.unsaved.report();
+
+        // A forked child shares its connections with the parent, and must not close them.
+        if self.watchdog.ensure_not_forked().is_ok() {
+            self.wait_for(GRACE, self.store.disconnect()).await;
+        }
+    }
+}
