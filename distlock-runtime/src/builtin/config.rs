@@ -90,7 +90,7 @@ impl StoreConfig {
     /// # Errors
     ///
     /// As for [`root_certificates`](Self::root_certificates).
-    #[allow(clippy::type_complexity)]
+    #[allow(clippy::type_complexity, reason = "an alias would be used only here")]
     pub fn client_certificate(&self) -> Result<Option<(Vec<u8>, Vec<u8>)>, LockError> {
         Ok(self
             .certificates

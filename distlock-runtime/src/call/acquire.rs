@@ -29,7 +29,7 @@ use super::release::guard::LockGuard;
 use super::release::min_hold;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
-use crate::events::Search;
+use crate::events::AcquireReport;
 use crate::request::Acquisition;
 use crate::store::StoreError;
 use crate::{LockError, events};
@@ -48,7 +48,7 @@ pub(super) fn acquire(
     acquisition: Acquisition,
 ) -> impl Future<Output = Result<LockGuard, NoLock>> {
     async move {
-        let search = Search::begin(acquisition.reporter());
+        let report = AcquireReport::begin(acquisition.reporter());
 
         if frames::any() || acquisition.request.keys.len() > 1 {
             engine.order.record(&acquisition.request);
@@ -59,24 +59,24 @@ pub(super) fn acquire(
         let rare = match NestedCall::of(&engine, &acquisition.request) {
             Some(call) => Some(boxed(reenter(engine.clone(), call))),
             None => (engine.kept_locks.find(&acquisition.request))
-                .map(|kept| boxed(find_unless_kept(engine.clone(), &acquisition, kept))),
+                .map(|kept| boxed(acquire_unless_kept(engine.clone(), &acquisition, kept))),
         };
 
-        // The block keeps `found` out of the future.
+        // The block keeps `acquired` out of the future.
         let for_recovery = {
-            let found = match rare {
+            let acquired = match rare {
                 Some(rare) => rare.await,
-                None => find(engine, &acquisition).await,
+                None => acquire_from_store(engine, &acquisition).await,
             };
-            end(search, &found);
+            report_end(report, &acquired);
 
-            if let Err(NoLock::Failed(error @ LockError::ShuttingDown)) = &found {
+            if let Err(NoLock::Failed(error @ LockError::ShuttingDown)) = &acquired {
                 events::not_run(acquisition.request.context.function, error);
             }
 
-            match lock_for_recovery(&found, &acquisition) {
+            match lock_for_recovery(&acquired, &acquisition) {
                 Some(locking) => locking,
-                None => return found,
+                None => return acquired,
             }
         };
 
@@ -87,10 +87,10 @@ pub(super) fn acquire(
 /// Returns the acquisition of a plain lock, if a call with `recover` has found a result that it
 /// can't read. Its gate then asks `recover`.
 fn lock_for_recovery(
-    found: &Result<LockGuard, NoLock>,
+    acquired: &Result<LockGuard, NoLock>,
     acquisition: &Acquisition,
 ) -> Option<BoxFuture<'static, Result<LockGuard, NoLock>>> {
-    let Err(NoLock::Done(saved)) = found else {
+    let Err(NoLock::Done(saved)) = acquired else {
         return None;
     };
 
@@ -109,18 +109,18 @@ pub(crate) async fn acquire_guard(
     engine: Arc<Engine>,
     acquisition: Acquisition,
 ) -> Result<LockGuard, LockError> {
-    let search = Search::begin(acquisition.reporter());
+    let report = AcquireReport::begin(acquisition.reporter());
     // Only a guard from before the shutdown lets its task take further locks. Otherwise, a loop
     // that hands its guards to other tasks could start new work until the deadline.
     let makes_a_holder = !engine.is_closing();
 
-    let found = match NestedCall::of(&engine, &acquisition.request) {
+    let acquired = match NestedCall::of(&engine, &acquisition.request) {
         Some(nested) => Err(nested.refusal_of_guard().into()),
-        None => find(engine, &acquisition).await,
+        None => acquire_from_store(engine, &acquisition).await,
     };
-    end(search, &found);
+    report_end(report, &acquired);
 
-    match found {
+    match acquired {
         Ok(guard) => {
             min_hold::begin(&guard);
             Ok(if makes_a_holder {
@@ -139,11 +139,11 @@ pub(crate) async fn acquire_guard(
 }
 
 /// Reports how the acquisition has ended.
-fn end(search: Search<'_>, found: &Result<LockGuard, NoLock>) {
-    match found {
-        Ok(guard) => search.found(guard.lease().is_nested()),
-        Err(NoLock::Done(_)) => search.found_result(),
-        Err(NoLock::Failed(error)) => search.gave_up(error),
+fn report_end(report: AcquireReport<'_>, acquired: &Result<LockGuard, NoLock>) {
+    match acquired {
+        Ok(guard) => report.acquired(guard.lease().is_nested()),
+        Err(NoLock::Done(_)) => report.replayed(),
+        Err(NoLock::Failed(error)) => report.gave_up(error),
     }
 }
 
@@ -152,15 +152,15 @@ async fn reenter(engine: Arc<Engine>, mut call: NestedCall<'_>) -> Result<LockGu
     call.exclude_siblings(&engine).await?;
 
     let added = match call.missing() {
-        Some(missing) => Some(find(engine.clone(), &missing).await?),
+        Some(missing) => Some(acquire_from_store(engine.clone(), &missing).await?),
         None => None,
     };
 
     call.enter(engine, added).await
 }
 
-/// Does what [`find`] does, but fails if the caller's own transaction keeps the lock `kept`.
-async fn find_unless_kept(
+/// Does what [`acquire_from_store`] does, but fails if the caller's own transaction keeps the lock `kept`.
+async fn acquire_unless_kept(
     engine: Arc<Engine>,
     acquisition: &Acquisition,
     kept: Kept,
@@ -171,12 +171,18 @@ async fn find_unless_kept(
         Err(error.into())
     };
 
-    let found = find(engine.clone(), acquisition);
-    select(boxed(found), boxed(deadlock)).await.factor_first().0
+    let acquired = acquire_from_store(engine.clone(), acquisition);
+    select(boxed(acquired), boxed(deadlock))
+        .await
+        .factor_first()
+        .0
 }
 
 /// Acquires locks from the store, or finds the saved result of an idempotent call.
-async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuard, NoLock> {
+async fn acquire_from_store(
+    engine: Arc<Engine>,
+    acquisition: &Acquisition,
+) -> Result<LockGuard, NoLock> {
     let call = engine.enter()?;
     let request = &acquisition.request;
 

@@ -57,7 +57,7 @@ pub struct Plain<R>(PhantomData<fn() -> R>);
 
 impl<R> Returned<R> {
     /// Creates the selector for `R`.
-    #[allow(clippy::new_without_default)]
+    #[allow(clippy::new_without_default, reason = "only generated code calls this")]
     pub fn new() -> Returned<R> {
         Returned(Plain::new())
     }
@@ -66,7 +66,7 @@ impl<R> Returned<R> {
 impl<R> Plain<R> {
     /// Creates the selector for `R`. Used directly for an `impl Trait`, which can't be named, and
     /// is no `Result`.
-    #[allow(clippy::new_without_default)]
+    #[allow(clippy::new_without_default, reason = "only generated code calls this")]
     pub fn new() -> Plain<R> {
         Plain(PhantomData)
     }

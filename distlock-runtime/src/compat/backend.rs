@@ -40,7 +40,10 @@ pub(super) type RouteSlot<'a> = &'a mut Option<Arc<dyn Route>>;
 /// Keeps locks. Any of its futures may be dropped at any time, and the outcome is then unknown.
 #[auto_impl::auto_impl(Arc)]
 // The default methods name their parameters, so that `auto_impl` can forward them.
-#[allow(unused_variables)]
+#[allow(
+    unused_variables,
+    reason = "the default methods document their parameters by name"
+)]
 pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Connects the running Tokio runtime: the caller's, and the watchdog's.
     fn prepare(&self) -> Reply<'_, ()>;

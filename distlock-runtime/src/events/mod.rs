@@ -538,15 +538,15 @@ pub(crate) enum Finality {
 
 /// Tracks the phase in which a call tries to get its locks, and reports its end exactly once.
 /// Dropping this reports a cancellation. It holds `None` if there are no metrics and no listener.
-pub(crate) struct Search<'a>(Option<Reporter<'a>>);
+pub(crate) struct AcquireReport<'a>(Option<Reporter<'a>>);
 
-impl<'a> Search<'a> {
-    pub(crate) fn begin(reporter: Reporter<'a>) -> Search<'a> {
-        Search(reporter.context.listens().then_some(reporter))
+impl<'a> AcquireReport<'a> {
+    pub(crate) fn begin(reporter: Reporter<'a>) -> AcquireReport<'a> {
+        AcquireReport(reporter.context.listens().then_some(reporter))
     }
 
     /// Reports that the call has its locks. `nested` says that its task already held them.
-    pub(crate) fn found(mut self, nested: bool) {
+    pub(crate) fn acquired(mut self, nested: bool) {
         // A listener gets an event for each lock instead.
         if let Some(reporter) = self.0.take()
             && HAS_METRICS
@@ -556,7 +556,7 @@ impl<'a> Search<'a> {
     }
 
     /// Ends the phase without a report. `Reporter::replayed` follows once the result is parsed.
-    pub(crate) fn found_result(mut self) {
+    pub(crate) fn replayed(mut self) {
         self.0 = None;
     }
 
@@ -567,7 +567,7 @@ impl<'a> Search<'a> {
     }
 }
 
-impl Drop for Search<'_> {
+impl Drop for AcquireReport<'_> {
     fn drop(&mut self) {
         if let Some(reporter) = self.0.take() {
             reporter.emit(|| LockEventKind::Cancelled {

@@ -108,7 +108,7 @@ enum IfHeld {
 }
 
 /// The state of one call.
-pub(super) struct Attempt<'a> {
+pub(super) struct RunCall<'a> {
     job: &'a Job,
     id: RunId,
     /// When the waits for the locks end.
@@ -119,33 +119,33 @@ pub(super) struct Attempt<'a> {
     permit: Mutex<Permit>,
 }
 
-impl Attempt<'_> {
+impl RunCall<'_> {
     /// Prepares a call that leaves if another replica has the run. It waits for the job's lock for
     /// `wait`.
-    pub(super) fn first(job: &Job, id: RunId, wait: Duration, permit: Permit) -> Attempt<'_> {
-        Attempt {
+    pub(super) fn first(job: &Job, id: RunId, wait: Duration, permit: Permit) -> RunCall<'_> {
+        RunCall {
             if_held: IfHeld::Leave,
             permit: Mutex::new(permit),
-            ..Attempt::waiting(job, id, wait)
+            ..RunCall::waiting(job, id, wait)
         }
     }
 
     /// Prepares a call that waits out another replica's run for `wait`, and takes it over after a crash.
-    pub(super) fn standby(job: &Job, id: RunId, wait: Duration) -> Attempt<'_> {
+    pub(super) fn standby(job: &Job, id: RunId, wait: Duration) -> RunCall<'_> {
         let if_held = if job.tolerates_standby(id) {
             IfHeld::StandBy
         } else {
             IfHeld::Queue
         };
-        Attempt {
+        RunCall {
             if_held,
-            ..Attempt::waiting(job, id, wait)
+            ..RunCall::waiting(job, id, wait)
         }
     }
 
     /// Prepares a call that waits for both locks for `wait`, and so can take the run over.
-    pub(super) fn waiting(job: &Job, id: RunId, wait: Duration) -> Attempt<'_> {
-        Attempt {
+    pub(super) fn waiting(job: &Job, id: RunId, wait: Duration) -> RunCall<'_> {
+        RunCall {
             job,
             id,
             deadline: Time::after(wait),
@@ -160,7 +160,7 @@ impl Attempt<'_> {
         self,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Ended, NoOutcome> {
-        let Attempt { job, id, .. } = self;
+        let RunCall { job, id, .. } = self;
 
         // Set if this replica has decided the outcome. The value delays a shutdown until the state
         // is written.
@@ -227,7 +227,7 @@ impl Attempt<'_> {
     }
 
     fn outer_lock(&self) -> LockRequest {
-        let Attempt { job, id, .. } = *self;
+        let RunCall { job, id, .. } = *self;
 
         // `run_locked` stops the job if the outer lock is lost, so that it can tell why.
         let request = job

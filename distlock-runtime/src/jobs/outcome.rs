@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 
 use super::JobRun;
-use super::attempt::{Attempt, Ended, MAX_END_DELAY, NoOutcome, Source};
+use super::attempt::{Ended, MAX_END_DELAY, NoOutcome, RunCall, Source};
 use super::job::{Job, Work};
 use super::limiter::{Permit, Priority};
 use super::run::{Run, RunId, SkipReason};
@@ -51,9 +51,9 @@ impl Job {
         let mut is_elsewhere = false;
         loop {
             let attempt = if is_elsewhere {
-                Attempt::standby(self, id, time_left())
+                RunCall::standby(self, id, time_left())
             } else if let Some(permit) = self.turn_to_start(id, time_left()).await? {
-                Attempt::first(self, id, time_left(), permit)
+                RunCall::first(self, id, time_left(), permit)
             } else {
                 return Ok(None);
             };
@@ -289,7 +289,7 @@ impl Job {
         // The run's process may have crashed, and so may one that has taken over.
         let wait = 2 * self.ttl + TAKEOVER_MARGIN;
         let recorded = loop {
-            match Attempt::waiting(self, earlier.id, wait).outcome(work).await {
+            match RunCall::waiting(self, earlier.id, wait).outcome(work).await {
                 Ok(ended) => break self.record_outcome(&ended.run).await,
                 // That run has found a still earlier one.
                 Err(NoOutcome::After(first)) => earlier = *first,

@@ -66,7 +66,7 @@ pub(crate) use self::release::{ReleaseOutcome, release};
 pub(crate) use self::retention::Retention;
 #[cfg(feature = "idempotent")]
 pub(crate) use self::save::{TOMBSTONE, save};
-pub(crate) use self::timing::{Progress, deadline};
+pub(crate) use self::timing::{RenewalState, deadline};
 pub(crate) use self::watchdog::{Parked, Watchdog};
 use crate::base::clock::Time;
 use crate::base::sync::{Mutex, MutexGuard, when};
@@ -106,7 +106,7 @@ pub struct Lease(Arc<Inner>);
 struct Inner {
     /// The renewal state, while the lease is in the watchdog's schedule. Changes only under the
     /// schedule's mutex.
-    progress: Mutex<Option<Progress>>,
+    progress: Mutex<Option<RenewalState>>,
     /// A unique number. It orders the leases that are due at the same time.
     number: u64,
     state: AtomicPhase,
@@ -293,7 +293,7 @@ impl Lease {
             .is_some_and(|progress| Time::now() < progress.end())
     }
 
-    fn progress(&self) -> MutexGuard<'_, Option<Progress>> {
+    fn progress(&self) -> MutexGuard<'_, Option<RenewalState>> {
         self.0.progress.lock()
     }
 

@@ -67,7 +67,7 @@ pub(crate) async fn release(
     let mut releasing = if rest.is_zero() {
         store.release(&locks, &answer)
     } else {
-        boxed(leave_for(rest, store, &locks, &answer))
+        boxed(expire_after(rest, store, &locks, &answer))
     };
 
     poll_fn(|cx| {
@@ -88,7 +88,7 @@ pub(crate) async fn release(
 
 /// Renews the locks for the last time, so that they expire after `rest`. It answers as a release
 /// does.
-async fn leave_for(
+async fn expire_after(
     rest: Duration,
     store: &dyn Store,
     locks: &[Lock<'_>],

@@ -1,8 +1,8 @@
 //! The watchdog's timer queue: leases and cleanups, each in a map that is ordered by due time. It
 //! does no I/O, and lives under the mutex in `shared.rs`.
 //!
-//! Invariant: a watched lease has a `Progress`, and its map key is `(progress.next(), number)`. So
-//! the lease itself tells where to find it, and its `Progress` must not change its `next()` while
+//! Invariant: a watched lease has a `RenewalState`, and its map key is `(progress.next(), number)`. So
+//! the lease itself tells where to find it, and its `RenewalState` must not change its `next()` while
 //! it is in the map.
 //!
 //! A lease stays in the map while its renewal is in flight, so that it expires on time without a
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::Lease;
 use super::cleanup::{Cleanup, Kind};
-use super::timing::{Action, Progress, Verdict};
+use super::timing::{Action, RenewalState, Verdict};
 use crate::LostReason;
 use crate::base::clock::Time;
 
@@ -53,7 +53,7 @@ pub(super) struct Work {
 
 impl Schedule {
     /// Adds a lease. Returns the time of its next action.
-    pub(super) fn watch(&mut self, lease: Lease, progress: Progress) -> Time {
+    pub(super) fn watch(&mut self, lease: Lease, progress: RenewalState) -> Time {
         let at = progress.next();
         *lease.progress() = Some(progress);
         if self.is_shutting_down {
@@ -64,7 +64,7 @@ impl Schedule {
     }
 
     /// Removes a lease. Returns its renewal state, if it was watched.
-    pub(super) fn unwatch(&mut self, lease: &Lease) -> Option<Progress> {
+    pub(super) fn unwatch(&mut self, lease: &Lease) -> Option<RenewalState> {
         let progress = lease.progress().take()?;
         let entry = self.leases.remove(&(progress.next(), lease.0.number));
         debug_assert!(entry.is_some(), "a lease's progress tells its key");
@@ -99,7 +99,7 @@ impl Schedule {
             Verdict::Lost => false,
         };
 
-        // The usual case: `Progress::sent` has already set this time, so the map key stays valid.
+        // The usual case: `RenewalState::sent` has already set this time, so the map key stays valid.
         if goes_on && progress.next() == due {
             *lease.progress() = Some(progress);
             return due;
@@ -264,10 +264,10 @@ mod tests {
         };
         let (twice, other, mut schedule) = (lease(), lease(), Schedule::default());
         for spread in [0.0, 0.5] {
-            schedule.watch(twice.clone(), Progress::start(now, &settings, spread));
+            schedule.watch(twice.clone(), RenewalState::start(now, &settings, spread));
         }
         schedule.unwatch(&twice);
-        schedule.watch(other, Progress::start(now, &settings, 1.0));
+        schedule.watch(other, RenewalState::start(now, &settings, 1.0));
         assert_eq!(
             schedule
                 .take_due(now.saturating_add(Duration::from_secs(1)))

@@ -52,7 +52,7 @@ pub(super) enum Action {
 
 /// The renewal state of a held lock.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Progress {
+pub(crate) struct RenewalState {
     ttl: Duration,
     /// The end of the lease, unless it is renewed.
     deadline: Time,
@@ -67,16 +67,16 @@ pub(crate) struct Progress {
     renewed_until: Time,
 }
 
-impl Progress {
+impl RenewalState {
     /// Returns the state after a grant whose request was sent at `sent`. `jitter` is a random
     /// number from 0 to 1, which spreads the renewals of locks that were acquired together.
-    pub(crate) fn start(sent: Time, settings: &Settings, jitter: f64) -> Progress {
+    pub(crate) fn start(sent: Time, settings: &Settings, jitter: f64) -> RenewalState {
         let half = period(settings.ttl) / 2;
         let first = sent
             .saturating_add(half)
             .saturating_add(half.mul_f64(jitter));
 
-        Progress {
+        RenewalState {
             ttl: settings.ttl,
             deadline: deadline(sent, settings.ttl),
             hold_limit: hold_limit(sent, settings),
@@ -87,8 +87,8 @@ impl Progress {
     }
 
     /// Returns the same state without renewals from `until` on.
-    pub(crate) fn renewed_until(self, until: Time) -> Progress {
-        Progress {
+    pub(crate) fn renewed_until(self, until: Time) -> RenewalState {
+        RenewalState {
             renewed_until: until,
             ..self
         }
@@ -96,8 +96,8 @@ impl Progress {
 
     /// Returns the same state with a `max_hold` that counts from `now`.
     #[cfg(feature = "idempotent")]
-    pub(super) fn held_from(self, now: Time, settings: &Settings) -> Progress {
-        Progress {
+    pub(super) fn held_from(self, now: Time, settings: &Settings) -> RenewalState {
+        RenewalState {
             hold_limit: hold_limit(now, settings),
             ..self
         }
@@ -106,7 +106,7 @@ impl Progress {
     /// Returns the state for the next local holder, whose `max_hold` counts from `now`. The reply
     /// to a renewal in flight goes to the previous holder's lease, so in that case another renewal
     /// is due at once.
-    pub(crate) fn passed_on(self, now: Time, settings: &Settings) -> Progress {
+    pub(crate) fn passed_on(self, now: Time, settings: &Settings) -> RenewalState {
         let due = if self.is_sent {
             now
         } else {
@@ -114,7 +114,7 @@ impl Progress {
         };
         let renewal = settings.watchdog.then_some(due);
 
-        Progress {
+        RenewalState {
             hold_limit: hold_limit(now, settings),
             renewal,
             is_sent: false,
@@ -258,7 +258,7 @@ mod tests {
     fn first_renewals_are_spread_over_half_a_period() {
         let settings = settings(Options::new());
         for (jitter, expected) in [(0.0, 500), (0.5, 750), (1.0, 1_000)] {
-            let progress = Progress::start(SENT, &settings, jitter);
+            let progress = RenewalState::start(SENT, &settings, jitter);
             assert_eq!(progress.next(), after(expected));
             assert_eq!(progress.action(after(expected)), Some(Action::Renew));
             assert_eq!(
@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn an_extension_counts_from_the_request_and_never_shortens() {
         let settings = settings(Options::new());
-        let mut progress = Progress::start(SENT, &settings, 1.0);
+        let mut progress = RenewalState::start(SENT, &settings, 1.0);
         progress.sent(after(1_000));
         assert_eq!(
             progress.next(),
@@ -290,7 +290,7 @@ mod tests {
     #[test]
     fn an_unknown_answer_is_no_loss_and_is_tried_again_until_the_deadline() {
         let settings = settings(Options::new());
-        let mut progress = Progress::start(SENT, &settings, 1.0);
+        let mut progress = RenewalState::start(SENT, &settings, 1.0);
         progress.sent(after(1_000));
         assert_eq!(progress.action(after(2_000)), Some(Action::Await));
         progress.awaits();
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn an_overtaken_renewal_is_retried_without_a_pause() {
-        let mut progress = Progress::start(SENT, &settings(Options::new()), 1.0);
+        let mut progress = RenewalState::start(SENT, &settings(Options::new()), 1.0);
         progress.sent(after(1_000));
         progress.answered(Verdict::Overtaken, after(1_000), after(2_500), 1.0);
         assert_eq!(progress.next(), after(2_500));
@@ -318,7 +318,7 @@ mod tests {
     #[test]
     fn a_renewal_that_is_due_is_not_sent_for_a_lease_that_is_over() {
         let settings = settings(Options::new());
-        let progress = Progress::start(SENT, &settings, 1.0);
+        let progress = RenewalState::start(SENT, &settings, 1.0);
         assert_eq!(
             progress.action(after(5_000)),
             Some(Action::GiveUp(LostReason::Expired))
@@ -328,7 +328,7 @@ mod tests {
     #[test]
     fn without_the_watchdog_only_the_deadline_is_left() {
         let settings = settings(Options::new().watchdog(false));
-        let progress = Progress::start(SENT, &settings, 0.5);
+        let progress = RenewalState::start(SENT, &settings, 0.5);
         assert_eq!(progress.next(), after(2_968));
         assert_eq!(progress.action(after(2_967)), None);
     }
@@ -336,7 +336,7 @@ mod tests {
     #[test]
     fn a_lease_whose_renewals_have_an_end_runs_out_behind_it() {
         let settings = settings(Options::new());
-        let mut progress = Progress::start(SENT, &settings, 1.0).renewed_until(after(1_500));
+        let mut progress = RenewalState::start(SENT, &settings, 1.0).renewed_until(after(1_500));
         assert_eq!(progress.action(after(1_000)), Some(Action::Renew));
         progress.answered(Verdict::Extended, after(1_000), after(1_001), 0.0);
         assert_eq!(progress.action(after(2_500)), None);
@@ -346,7 +346,7 @@ mod tests {
     #[test]
     fn max_hold_ends_a_lease_that_is_renewed() {
         let settings = settings(Options::new().max_hold(Duration::from_secs(4)));
-        let mut progress = Progress::start(SENT, &settings, 1.0);
+        let mut progress = RenewalState::start(SENT, &settings, 1.0);
         progress.answered(Verdict::Extended, after(3_500), after(3_500), 0.0);
         assert_eq!(progress.next(), after(4_000));
         assert_eq!(

@@ -21,7 +21,7 @@ use super::pending::PendingReleases;
 use super::schedule::Due;
 use super::shared::Shared;
 use super::unsaved::UnsavedResults;
-use super::{Lease, Phase, Progress, thread};
+use super::{Lease, Phase, RenewalState, thread};
 use crate::admission::Admission;
 use crate::base::clock::{MAX_TIMER, Time};
 use crate::base::sync::when;
@@ -127,7 +127,7 @@ impl Watchdog {
         token: Option<FencingToken>,
         sent: Time,
     ) -> Lease {
-        let progress = Progress::start(sent, &acquisition.request.settings, fastrand::f64());
+        let progress = RenewalState::start(sent, &acquisition.request.settings, fastrand::f64());
         self.add(acquisition, token, sent, progress)
     }
 
@@ -137,7 +137,7 @@ impl Watchdog {
         &self,
         acquisition: Acquisition,
         token: Option<FencingToken>,
-        progress: Progress,
+        progress: RenewalState,
     ) -> Lease {
         let now = Time::now();
         let progress = progress.passed_on(now, &acquisition.request.settings);
@@ -149,7 +149,7 @@ impl Watchdog {
         acquisition: Acquisition,
         token: Option<FencingToken>,
         from: Time,
-        progress: Progress,
+        progress: RenewalState,
     ) -> Lease {
         let lease = Lease::new(
             acquisition,
@@ -190,7 +190,7 @@ impl Watchdog {
     }
 
     /// Stops renewing a lease. Returns its renewal state, if it was watched.
-    pub(crate) fn unwatch(&self, lease: &Lease) -> Option<Progress> {
+    pub(crate) fn unwatch(&self, lease: &Lease) -> Option<RenewalState> {
         self.shared.lock().schedule.unwatch(lease)
     }
 

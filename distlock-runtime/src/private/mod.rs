@@ -347,7 +347,7 @@ pub fn run_or_else<F: Future, G>(
 }
 
 /// Makes a future of a synchronous body. It ends in its first poll.
-#[allow(clippy::unused_async)]
+#[allow(clippy::unused_async, reason = "the purpose is to make a future")]
 pub async fn synchronous<R>(body: impl FnOnce() -> R) -> R {
     body()
 }

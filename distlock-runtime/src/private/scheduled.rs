@@ -157,7 +157,10 @@ impl<T> Owned<T> {
 /// # Errors
 ///
 /// None.
-#[allow(clippy::unnecessary_wraps)]
+#[allow(
+    clippy::unnecessary_wraps,
+    reason = "generated code treats `every` and `cron` alike"
+)]
 pub fn every(period: Duration) -> Result<Schedule, LockError> {
     Ok(Schedule::every(period))
 }

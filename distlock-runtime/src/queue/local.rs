@@ -49,7 +49,7 @@ use super::StoreWait;
 use crate::FencingToken;
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
-use crate::lease::{Lease, Parked, Progress, WeakLease};
+use crate::lease::{Lease, Parked, RenewalState, WeakLease};
 use crate::store::{LockMode, Refusal, StoreError};
 use crate::types::key::Key;
 
@@ -114,7 +114,7 @@ pub(crate) enum HandOver {
 pub(crate) struct PassedLock {
     pub(crate) parked: Parked,
     /// The lease's deadline and renewal time, with which the next caller continues.
-    pub(crate) progress: Progress,
+    pub(crate) progress: RenewalState,
     pub(crate) mode: LockMode,
     pub(crate) ttl: Duration,
     /// The fencing token of the next caller, if the store has given any.

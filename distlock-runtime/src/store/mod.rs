@@ -166,7 +166,10 @@ use crate::base::erased::boxed;
 // Through an `Arc`, several lock managers can share a store.
 #[auto_impl::auto_impl(Arc)]
 // The default methods name their parameters for the documentation.
-#[allow(unused_variables)]
+#[allow(
+    unused_variables,
+    reason = "the default methods document their parameters by name"
+)]
 pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Acquires all locks, or none. It answers at once, and doesn't wait for a lock that somebody
     /// else holds.

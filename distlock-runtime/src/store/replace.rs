@@ -35,7 +35,7 @@ pub(crate) struct Replacement<'a> {
 
 impl<'a> Replacement<'a> {
     /// Returns the result to save, or `None` if the old one is to be deleted.
-    pub(crate) fn save(&self) -> Option<Save<'a>> {
+    pub(crate) fn new_result(&self) -> Option<Save<'a>> {
         (!self.keep.is_zero()).then_some(Save {
             result: self.new,
             keep: self.keep,

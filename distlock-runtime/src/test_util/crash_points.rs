@@ -10,10 +10,10 @@ use crate::base::sync::Mutex;
 
 /// One run of a scenario, with a crash at one point.
 #[derive(Debug)]
-pub(super) struct Round(Mutex<Progress>);
+pub(super) struct Round(Mutex<CrashPlan>);
 
 #[derive(Debug, Default)]
-struct Progress {
+struct CrashPlan {
     /// The points that the call still passes before it crashes.
     to_pass: u32,
     /// Whether a process has claimed this round's crash.
@@ -30,9 +30,9 @@ struct Progress {
 
 impl Round {
     pub(super) fn crashing_after(points: u32) -> Round {
-        Round(Mutex::new(Progress {
+        Round(Mutex::new(CrashPlan {
             to_pass: points,
-            ..Progress::default()
+            ..CrashPlan::default()
         }))
     }
 

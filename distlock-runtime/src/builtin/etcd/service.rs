@@ -305,7 +305,7 @@ impl Service for Etcd {
         replacement: Replacement<'_>,
     ) -> Result<Replaced> {
         let result = self.layout.result(lock.key);
-        let writes = match replacement.save() {
+        let writes = match replacement.new_result() {
             Some(save) => self.saves(lock.key, save),
             None => vec![result.clone().delete()],
         };

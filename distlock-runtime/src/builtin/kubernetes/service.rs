@@ -368,7 +368,7 @@ impl Service for Kubernetes {
         replacement: Replacement<'_>,
     ) -> Result<Replaced> {
         let key = self.key(lock);
-        let save = replacement.save();
+        let save = replacement.new_result();
         if replacement.old.is_none() && save.is_some() {
             let lease = lease::saving(lease::created_free(&key), save, self.latest_time());
             if self.create(&lease, None, lock.timeout).await?.is_some() {

@@ -36,7 +36,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{sleep, timeout};
 
 use super::names::NameWatch;
-use super::reconnect::{Progress, Reconnect, Usable};
+use super::reconnect::{ConnectState, Reconnect, Usable};
 use super::silence::{MIN_SILENCE, Silence, Tolerance};
 use crate::base::gauge::Gauge;
 use crate::base::sync::Mutex;
@@ -61,7 +61,7 @@ pub(crate) struct Link<C> {
 
 /// The sending side of an attempt to connect. It ends with [`fail`](Self::fail) or
 /// [`serve`](Self::serve). If it is dropped before, the waiting callers get an error.
-pub(crate) struct ConnectAttempt<C>(watch::Sender<Progress<Connection<C>>>);
+pub(crate) struct ConnectAttempt<C>(watch::Sender<ConnectState<Connection<C>>>);
 
 /// A client with the health of its connection. Dereferences to the client.
 pub(crate) struct Connection<C> {

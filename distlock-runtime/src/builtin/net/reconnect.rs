@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::store::StoreError;
 
 /// The outcome of an attempt, or `None` while it is in progress.
-pub(crate) type Progress<C> = Option<Result<Arc<C>, StoreError>>;
+pub(crate) type ConnectState<C> = Option<Result<Arc<C>, StoreError>>;
 
 /// A connection that can become unusable.
 pub(crate) trait Usable {
@@ -21,7 +21,7 @@ pub(crate) trait Usable {
 }
 
 /// The latest attempt to connect. Without an outcome, it is in progress while its sender lives.
-pub(crate) struct Reconnect<C>(Option<watch::Receiver<Progress<C>>>);
+pub(crate) struct Reconnect<C>(Option<watch::Receiver<ConnectState<C>>>);
 
 impl<C: Usable> Reconnect<C> {
     pub(crate) fn new() -> Self {
@@ -52,7 +52,7 @@ impl<C: Usable> Reconnect<C> {
 
     /// Returns the latest attempt if it is in progress, or has opened a connection that is still
     /// usable.
-    pub(crate) fn current(&self) -> Option<watch::Receiver<Progress<C>>> {
+    pub(crate) fn current(&self) -> Option<watch::Receiver<ConnectState<C>>> {
         self.0.clone().filter(|attempt| match &*attempt.borrow() {
             // `has_changed` fails if the sender was dropped.
             None => attempt.has_changed().is_ok(),
@@ -67,8 +67,8 @@ impl<C: Usable> Reconnect<C> {
     pub(crate) fn join(
         &mut self,
     ) -> (
-        watch::Receiver<Progress<C>>,
-        Option<watch::Sender<Progress<C>>>,
+        watch::Receiver<ConnectState<C>>,
+        Option<watch::Sender<ConnectState<C>>>,
     ) {
         if let Some(attempt) = self.current() {
             return (attempt, None);

@@ -68,7 +68,10 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
 
     /// Returns a page of keys, and the cursor of the next page. Without a cursor, a search for
     /// expired keys may begin anywhere.
-    #[allow(clippy::type_complexity)]
+    #[allow(
+        clippy::type_complexity,
+        reason = "an alias would hide the types from implementors"
+    )]
     fn keys(
         &self,
         search: Search,

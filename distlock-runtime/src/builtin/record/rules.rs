@@ -355,7 +355,7 @@ impl Record {
             return Err(key_is_busy());
         }
 
-        self.result = replacement.save().map(|save| Saved {
+        self.result = replacement.new_result().map(|save| Saved {
             text: save.result.into(),
             until: now.time.saturating_add(save.keep),
         });

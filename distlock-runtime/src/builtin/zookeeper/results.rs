@@ -156,7 +156,7 @@ impl Session {
                 Create(self.layout.parent(key), Vec::new(), persistent()),
                 Delete(self.layout.parent(key), None),
             ];
-            operations.extend(match (replacement.save(), version) {
+            operations.extend(match (replacement.new_result(), version) {
                 (Some(save), None) => Some(Create(path, encode(&save), persistent())),
                 (Some(save), Some(_)) => Some(SetData(path, encode(&save), version)),
                 // An expired result is left to the sweep.

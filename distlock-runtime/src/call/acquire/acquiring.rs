@@ -109,7 +109,7 @@ impl<'a> Acquiring<'a> {
 
     /// Gets a permit and sends one request. Returns `None` if `until` passes first, which says
     /// nothing about the lock or the store. For `next_try`, see [`Lock`](crate::store::Lock).
-    pub(super) async fn attempt(
+    pub(super) async fn try_acquire(
         &mut self,
         until: Time,
         next_try: Option<Duration>,
@@ -130,7 +130,10 @@ impl<'a> Acquiring<'a> {
         self.announce_request();
         let timeout = self.request().settings.command_timeout;
         engine
-            .until_or_closed(until, boxed(self.claim.ask(admitted, timeout, next_try)))
+            .until_or_closed(
+                until,
+                boxed(self.claim.acquire(admitted, timeout, next_try)),
+            )
             .await
     }
 

@@ -34,7 +34,7 @@ impl Acquiring<'_> {
             let admitted = self.admit(None).await?;
             let refused = match self
                 .claim
-                .ask(
+                .acquire(
                     admitted,
                     request.settings.command_timeout,
                     request.next_try(),
@@ -72,7 +72,7 @@ impl Acquiring<'_> {
         self.announce_request();
         let was_sent = admitted.is_ok();
 
-        match self.claim.ask(admitted, timeout, WILL_QUEUE).await {
+        match self.claim.acquire(admitted, timeout, WILL_QUEUE).await {
             Ok(lease) => Ok(Some(lease)),
             Err(refused) if refused.is_permanent() || !was_sent => Err(self.give_up(refused)),
             Err(failure @ Refused::Failed(_)) => boxed(self.repeat_until_answered(failure)).await,
@@ -110,7 +110,7 @@ impl Acquiring<'_> {
                 .await?;
             pause = (2 * pause).clamp(RETRY_PAUSE, MAX_PAUSE);
 
-            match self.attempt(until, WILL_QUEUE).await? {
+            match self.try_acquire(until, WILL_QUEUE).await? {
                 Some(Ok(lease)) => return Ok(Some(lease)),
                 Some(Err(refused @ (Refused::Failed(_) | Refused::Done(_)))) => {
                     failure = refused;
@@ -155,7 +155,7 @@ impl Acquiring<'_> {
         loop {
             let asked = Time::now();
             self.call.lane = Lane::Waiter;
-            let refused = match self.attempt(self.deadline, None).await? {
+            let refused = match self.try_acquire(self.deadline, None).await? {
                 Some(Ok(lease)) => return Ok(lease),
                 Some(Err(refused)) => refused,
                 None => self.last_refusal(queue),

@@ -72,7 +72,7 @@ impl Claim {
     /// # Cancel safety
     ///
     /// If the future is dropped while a request is in flight, the claim stays unsettled.
-    pub(in crate::call) fn ask(
+    pub(in crate::call) fn acquire(
         &mut self,
         admitted: Admitted,
         timeout: Duration,
@@ -107,7 +107,7 @@ impl Claim {
                 .await;
             }
 
-            match (self.ask_once(timeout, next_try).await, pending) {
+            match (self.send_acquisition(timeout, next_try).await, pending) {
                 // A call that goes on to the queue gets the lock there.
                 (Err(Refused::Held(_)), Some(last)) if next_try != WILL_QUEUE => {
                     boxed(
@@ -116,7 +116,7 @@ impl Claim {
                             .released(&self.acquisition.request, last),
                     )
                     .await;
-                    self.ask_once(timeout, next_try).await
+                    self.send_acquisition(timeout, next_try).await
                 }
                 (answer, _) => answer,
             }
@@ -156,7 +156,7 @@ impl Claim {
     }
 
     /// Sends one request, and updates `is_unsettled` from its reply.
-    async fn ask_once(
+    async fn send_acquisition(
         &mut self,
         timeout: Duration,
         next_try: Option<Duration>,

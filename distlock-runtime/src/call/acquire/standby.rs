@@ -45,7 +45,7 @@ impl Acquiring<'_> {
             }
 
             self.call.lane = Lane::Waiter;
-            let refused = match self.attempt(self.deadline, None).await? {
+            let refused = match self.try_acquire(self.deadline, None).await? {
                 Some(Ok(lease)) => return Ok(lease),
                 Some(Err(refused)) => refused,
                 None => self.last_refusal(queue),

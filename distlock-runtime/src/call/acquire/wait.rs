@@ -77,13 +77,13 @@ impl Acquiring<'_> {
             waiting: None,
         };
 
-        let found = self.wait_at_front(&queue, &mut at_front).await;
+        let acquired = self.wait_at_front(&queue, &mut at_front).await;
 
         // The local waiters get the saved result without a request of their own.
-        if let Err(NoLock::Done(result)) = &found {
+        if let Err(NoLock::Done(result)) = &acquired {
             queue.publish(result.clone());
         }
-        let (lease, hand_overs) = found?;
+        let (lease, hand_overs) = acquired?;
 
         // The holder of a shared lock leaves the front, so that the next caller can acquire its own
         // share at once.

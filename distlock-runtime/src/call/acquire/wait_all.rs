@@ -100,7 +100,10 @@ impl Acquiring<'_> {
         self.claim.replace(all);
 
         loop {
-            let refused = match self.attempt(self.deadline_for_an_answer(), None).await? {
+            let refused = match self
+                .try_acquire(self.deadline_for_an_answer(), None)
+                .await?
+            {
                 Some(Ok(lease)) => return Ok(Some(lease)),
                 Some(Err(refused)) => refused,
                 None => Refused::out_of_time(),

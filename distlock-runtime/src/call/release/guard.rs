@@ -1,6 +1,6 @@
 //! [`LockGuard`], the owner of acquired locks, and their release.
 //!
-//! In the plain case, [`LockGuard::free`] ends the lease, and releases the locks in the store with
+//! In the plain case, [`LockGuard::release_as`] ends the lease, and releases the locks in the store with
 //! one request. These cases differ:
 //!
 //! - A local caller waits, and may have the lock. It gets the lock without a request (`hand_over`).
@@ -9,8 +9,8 @@
 //! - The call is nested, its lease is retained, or it has a result but has lost its lock. The
 //!   watchdog saves the result, and the locks are left to the outer call or to `Drop`.
 //!
-//! `Drop` does whatever `free` hasn't done, without blocking: it passes the work to the last
-//! retention, to the next local caller, or to the watchdog. So `free` may fail or be cancelled at
+//! `Drop` does whatever `release_as` hasn't done, without blocking: it passes the work to the last
+//! retention, to the next local caller, or to the watchdog. So `release_as` may fail or be cancelled at
 //! any point.
 //!
 //! Invariant: the lease ends before the lock is released or handed over. So `Lease::is_held` is
@@ -112,7 +112,7 @@ impl LockGuard {
     /// If the future is dropped, distlock frees the lock in the background.
     #[doc(alias("unlock"))]
     pub async fn release(mut self) -> Result<(), LockError> {
-        self.free(Release::Confirmed)
+        self.release_as(Release::Confirmed)
             .await
             .map_err(|why| match why {
                 NotReleased::Lost(reason) => self.lease.lost_error(reason),
@@ -124,14 +124,14 @@ impl LockGuard {
 
     /// Releases the locks, in one of the ways that the module lists. `Drop` finishes what this
     /// leaves undone.
-    pub(in crate::call) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
+    pub(in crate::call) async fn release_as(&mut self, how: Release) -> Result<(), NotReleased> {
         if self.attempt.is_some() && !boxed(self.close_mark_before_release()).await {
             return self.lease.check().map_err(NotReleased::Lost);
         }
 
         let is_late = self.result.is_some() && !self.lease.is_held();
         if is_late || self.lease.is_nested() || !self.lease.seal() {
-            return boxed(self.leave(how)).await;
+            return boxed(self.end_without_release(how)).await;
         }
 
         match self
@@ -198,7 +198,7 @@ impl LockGuard {
 
     /// Ends a call without releasing its lease's locks: an outer call or a retention keeps them, or
     /// they are lost. Only the keys that a nested call has added are released.
-    async fn leave(&mut self, how: Release) -> Result<(), NotReleased> {
+    async fn end_without_release(&mut self, how: Release) -> Result<(), NotReleased> {
         self.save_while_held().await;
         self.lease.check().map_err(NotReleased::Lost)?;
 

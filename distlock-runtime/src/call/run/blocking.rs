@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::task::unconstrained;
 
 use super::Function;
-use super::lifecycle::{Body, Ending, Prepared, free, with_steps};
+use super::lifecycle::{Body, Ending, Prepared, release, with_steps};
 use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
 use crate::base::task::IoThread;
@@ -54,7 +54,7 @@ fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body
         .ok()
         .map(|prepared| prepared.engine.clone());
     let call = || {
-        let mut lifecycle = pin!(with_steps(|| prepared, acquire_with_io, free_with_io));
+        let mut lifecycle = pin!(with_steps(|| prepared, acquire_with_io, release_with_io));
         park_on(poll_fn(|cx| lifecycle.as_mut().poll(body.as_mut(), cx)))
     };
 
@@ -77,9 +77,9 @@ async fn acquire_with_io(
 
 /// Releases the lock. If the I/O thread is unavailable, the guard is dropped, and the watchdog
 /// releases the lock.
-async fn free_with_io(guard: LockGuard) -> Result<(), LockError> {
+async fn release_with_io(guard: LockGuard) -> Result<(), LockError> {
     let engine = guard.engine().clone();
-    engine.with_io(free(guard)).await.unwrap_or(Ok(()))
+    engine.with_io(release(guard)).await.unwrap_or(Ok(()))
 }
 
 impl Engine {
@@ -201,10 +201,10 @@ impl BlockingGuard {
     /// The same as for [`LockGuard::release`].
     #[doc(alias("unlock"))]
     pub fn release(mut self) -> Result<(), LockError> {
-        self.free()
+        self.release_now()
     }
 
-    fn free(&mut self) -> Result<(), LockError> {
+    fn release_now(&mut self) -> Result<(), LockError> {
         self.guard.take().map_or(Ok(()), |guard| {
             guard.engine().clone().block_on(guard.release())?
         })
@@ -214,6 +214,6 @@ impl BlockingGuard {
 impl Drop for BlockingGuard {
     fn drop(&mut self) {
         // A loss or a failed release is in the log already.
-        let _ = self.free();
+        let _ = self.release_now();
     }
 }

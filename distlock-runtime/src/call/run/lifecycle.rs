@@ -105,7 +105,7 @@ pub(crate) fn of_prepared(prepared: Result<Prepared, LockError>) -> Lifecycle<im
 pub(crate) fn lifecycle(
     prepare: impl FnOnce() -> Result<Prepared, LockError>,
 ) -> Lifecycle<impl Sized> {
-    with_steps(prepare, acquire, free)
+    with_steps(prepare, acquire, release)
 }
 
 /// Returns a lifecycle with custom steps to acquire and release. Blocking calls use that to enter
@@ -116,7 +116,7 @@ pub(in crate::call) fn with_steps<
 >(
     prepare: impl FnOnce() -> Result<Prepared, LockError>,
     acquire: impl Fn(Arc<Engine>, Acquisition) -> A,
-    free: impl Fn(LockGuard) -> R,
+    release: impl Fn(LockGuard) -> R,
 ) -> Lifecycle<impl Sized> {
     let phase = CallPhase::Preparing {
         prepare: Some(prepare),
@@ -125,7 +125,7 @@ pub(in crate::call) fn with_steps<
         phase,
         spans: CallSpans::default(),
         lease: None,
-        steps: (acquire, free),
+        steps: (acquire, release),
     };
     Lifecycle {
         state,
@@ -135,7 +135,7 @@ pub(in crate::call) fn with_steps<
 
 /// Releases the lock of a function that has ended. Fails if the lock was lost and the call has
 /// `on_lost = cancel`. A failed release is no error, because the watchdog retries it.
-pub(in crate::call) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
+pub(in crate::call) async fn release(mut guard: LockGuard) -> Result<(), LockError> {
     if guard.lease().settings().transaction.is_some() && guard.lease().is_held_in_transaction() {
         guard
             .engine()
@@ -143,8 +143,8 @@ pub(in crate::call) async fn free(mut guard: LockGuard) -> Result<(), LockError>
             .record(guard.lease().acquisition());
     }
 
-    let release = guard.lease().settings().release;
-    let released = guard.free(release).await;
+    let how = guard.lease().settings().release;
+    let released = guard.release_as(how).await;
 
     let lease = guard.lease();
     match released {
@@ -177,8 +177,8 @@ pin_project! {
 }
 
 /// Advances the state machine as far as possible.
-fn poll_state<P, A, R, Acquire, Free>(
-    mut state: Pin<&mut CallState<P, A, R, (Acquire, Free)>>,
+fn poll_state<P, A, R, Acquire, Release>(
+    mut state: Pin<&mut CallState<P, A, R, (Acquire, Release)>>,
     mut body: Pin<&mut dyn Body>,
     cx: &mut Context<'_>,
 ) -> Poll<Ending>
@@ -187,7 +187,7 @@ where
     A: Future<Output = Result<LockGuard, NoLock>>,
     R: Future<Output = Result<(), LockError>>,
     Acquire: Fn(Arc<Engine>, Acquisition) -> A,
-    Free: Fn(LockGuard) -> R,
+    Release: Fn(LockGuard) -> R,
 {
     if let Err(error) = begin_to_acquire(state.as_mut()) {
         body.stop();
@@ -195,7 +195,7 @@ where
     }
 
     let mut this = state.project();
-    let (_, free) = &*this.steps;
+    let (_, release) = &*this.steps;
 
     // Whether `begin_to_hold` has checked the lease in this poll, which saves a read of the clock.
     let mut checked = false;
@@ -230,7 +230,7 @@ where
                         let replaces_a_result =
                             record_result(&mut guard, running.held(), body.as_mut());
                         this.phase.set(CallPhase::Releasing {
-                            releasing: free(guard),
+                            releasing: release(guard),
                             replaces_a_result,
                         });
                     }
@@ -265,8 +265,8 @@ where
 
 /// At the first poll, prepares the call, and moves it on to `Acquiring`, or to `Done` after an error.
 #[inline]
-fn begin_to_acquire<P, A, R, Acquire, Free>(
-    state: Pin<&mut CallState<P, A, R, (Acquire, Free)>>,
+fn begin_to_acquire<P, A, R, Acquire, Release>(
+    state: Pin<&mut CallState<P, A, R, (Acquire, Release)>>,
 ) -> Result<(), LockError>
 where
     P: FnOnce() -> Result<Prepared, LockError>,

@@ -16,10 +16,10 @@ use crate::base::sync::Mutex;
 
 /// A handle to the state that says whether the function of a call has started.
 #[derive(Clone, Debug, Default)]
-pub struct Started(Arc<Progress>);
+pub struct Started(Arc<StartState>);
 
 #[derive(Debug, Default)]
-struct Progress {
+struct StartState {
     /// The type name of the body. It is set at the body's first poll.
     function: OnceLock<&'static str>,
     /// Whether `recover` has begun, and its answer hasn't been acted on yet.
@@ -50,9 +50,9 @@ impl Started {
     /// Returns the state of a future of `finish_on_drop`.
     #[cfg(feature = "idempotent")]
     pub(crate) fn of_whole_future() -> Started {
-        Started(Arc::new(Progress {
+        Started(Arc::new(StartState {
             delays: Some(Mutex::default()),
-            ..Progress::default()
+            ..StartState::default()
         }))
     }
 

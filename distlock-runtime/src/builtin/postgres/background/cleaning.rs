@@ -180,12 +180,12 @@ impl Sweeps {
         let mut pauses = Duration::ZERO;
         for mut sweep in std::mem::take(&mut self.running) {
             match sweep.next_batch(pools).await {
-                Ok(Progress::ContinueAfter(pause)) => {
+                Ok(SweepStep::ContinueAfter(pause)) => {
                     pauses += pause;
                     self.running.push(sweep);
                 }
-                Ok(Progress::Finished) => {}
-                Ok(Progress::Taken) => self.is_any_taken = true,
+                Ok(SweepStep::Finished) => {}
+                Ok(SweepStep::Taken) => self.is_any_taken = true,
                 Err(error) => self.result = Err(error),
             }
         }
@@ -204,7 +204,7 @@ struct Sweep {
 }
 
 /// The state of a sweep after a batch.
-enum Progress {
+enum SweepStep {
     ContinueAfter(Duration),
     Finished,
     /// Another process has taken the batch.
@@ -212,7 +212,7 @@ enum Progress {
 }
 
 impl Sweep {
-    async fn next_batch(&mut self, pools: &Arc<Pools>) -> Result<Progress> {
+    async fn next_batch(&mut self, pools: &Arc<Pools>) -> Result<SweepStep> {
         let begin = Instant::now();
         let rows = match pools
             .query(
@@ -226,18 +226,18 @@ impl Sweep {
             // The statement has timed out, so retry with a much smaller batch.
             Err(error) if self.limit > 1 && has_code(&error, &SqlState::QUERY_CANCELED) => {
                 self.limit = (self.limit / 10).max(1);
-                return Ok(Progress::ContinueAfter(Duration::ZERO));
+                return Ok(SweepStep::ContinueAfter(Duration::ZERO));
             }
             rows => rows?,
         };
         if rows.is_empty() {
-            return Ok(Progress::Taken);
+            return Ok(SweepStep::Taken);
         }
 
         let row = MaybeRow(rows.first());
         self.cursor = row.get("cursor")?;
         if self.cursor.is_none() {
-            return Ok(Progress::Finished);
+            return Ok(SweepStep::Finished);
         }
 
         if begin.elapsed() > SLOW_BATCH && self.limit > MAX_ROWS / 10 {
@@ -250,7 +250,7 @@ impl Sweep {
         } else {
             1
         };
-        Ok(Progress::ContinueAfter(begin.elapsed() * factor))
+        Ok(SweepStep::ContinueAfter(begin.elapsed() * factor))
     }
 }
 

@@ -298,7 +298,7 @@ pub(crate) fn replace(
     replacement: Replacement<'_>,
     identity: &Identity,
 ) -> Command {
-    let keep = replacement.save().map_or(0, |save| millis(save.keep));
+    let keep = replacement.new_result().map_or(0, |save| millis(save.keep));
     let command = eval
         .lock_and_result(lock, identity)
         .arg(replacement.new)

@@ -49,11 +49,11 @@ struct Group {
 /// The part of a listing that its group shares.
 struct Member {
     suffix: Option<String>,
-    progress: Mutex<Progress>,
+    progress: Mutex<ScanState>,
 }
 
 #[derive(Default)]
-struct Progress {
+struct ScanState {
     position: Position,
     inbox: Vec<String>,
 }
@@ -193,7 +193,7 @@ impl Scan<'_> {
 
     /// Returns the next page to scan, unless there are unread keys.
     fn wanted(&self) -> Option<(Arc<Pool>, Position)> {
-        let Progress { position, inbox } = &*self.member.progress.lock();
+        let ScanState { position, inbox } = &*self.member.progress.lock();
         let server = self.servers().get(position.server)?;
         inbox.is_empty().then(|| (server.clone(), *position))
     }

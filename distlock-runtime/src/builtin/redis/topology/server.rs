@@ -373,7 +373,7 @@ impl Server {
         replacement: Replacement<'_>,
     ) -> Result<Option<String>> {
         let connection = self.connection(lock.timeout).await?;
-        let must_confirm = !lock.is_of_holder && replacement.save().is_some();
+        let must_confirm = !lock.is_of_holder && replacement.new_result().is_some();
         let replicas = match &self.replicas {
             Some(replicas) if must_confirm => replicas,
             _ => return connection.replace_result(lock, replacement).await,

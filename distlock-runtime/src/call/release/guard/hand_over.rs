@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use super::LockGuard;
 use crate::FencingToken;
-use crate::lease::Progress;
+use crate::lease::RenewalState;
 use crate::queue::{HandOver, PassedLock};
 
 impl LockGuard {
     /// Hands the lock over to the next local caller, if one waits and may have it. Returns whether
     /// it did. `progress` is the lease's renewal state, and `remaining` the time that it had left.
-    pub(super) fn pass_on(&mut self, progress: Option<Progress>, remaining: Duration) -> bool {
+    pub(super) fn pass_on(&mut self, progress: Option<RenewalState>, remaining: Duration) -> bool {
         let settings = self.lease.settings();
         let (Some((front, hand_overs)), Some(progress)) = (&self.front, progress) else {
             return false;
