@@ -106,7 +106,9 @@ async fn a_client_that_does_not_read_keeps_no_row() {
             .run(async { Ok::<_, LockError>("r".repeat(900_000)) })
     };
     // The batch isn't sent at all if its connection has yet to prepare the statement, so this may
-    // take several tries.
+    // take several tries. The fault itself fails the test in any try.
+    let blocked_writers = "SELECT query FROM pg_stat_activity \
+                           WHERE wait_event = 'ClientWrite' AND backend_xid IS NOT NULL";
     let commits = async || {
         join_all((0..16).map(pay)).await;
         // These are several batches, so that each connection prepares it.
@@ -116,6 +118,8 @@ async fn a_client_that_does_not_read_keeps_no_row() {
         proxy.hold(Way::Replies);
         let new = deaf.lock(key.clone()).ttl(FOREVER).acquire();
         let committed = eventually("the commit", async || {
+            let blocked = server.query(blocked_writers).await;
+            assert!(blocked.is_empty(), "a row is kept by {blocked:?}");
             other.status(&key).await.unwrap().is_held()
         });
         let is_committed = tokio::select! {
