@@ -104,12 +104,17 @@ async fn an_inner_busy_lock_repeats_no_handler_under_at_most_once() {
         .route("/", post(handler))
         .layer(layer.at_most_once(true));
 
-    // The second request finds its key in doubt.
-    for status in [409, 500] {
+    // The first request leaves its key in doubt, and the second one finds it so.
+    for detail in ["may have been partly processed", "An earlier attempt"] {
         let request = Request::post("/")
             .header("Idempotency-Key", "k")
             .body(String::new());
         let response = app.clone().oneshot(request.unwrap()).await.unwrap();
-        assert_eq!(response.status(), status);
+        assert_eq!(response.status(), 500);
+
+        let body = axum::body::to_bytes(response.into_body(), 1_000)
+            .await
+            .unwrap();
+        assert!(String::from_utf8_lossy(&body).contains(detail), "{body:?}");
     }
 }

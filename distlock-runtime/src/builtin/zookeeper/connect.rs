@@ -401,7 +401,8 @@ async fn diagnose(host: &Host, name: &str) -> StoreError {
             Err(why) => format!("{name} could not be connected to ({why})"),
             Ok(_) => format!(
                 "{name} closed the connection; check that the port is ZooKeeper's, that the \
-                 server has a quorum and is below `maxClientCnxns`, and that the TLS settings match"
+                 server has a quorum and is below `maxClientCnxns`, and that the TLS settings and \
+                 certificates match"
             ),
         },
     )

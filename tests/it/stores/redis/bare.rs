@@ -436,6 +436,7 @@ async fn layouts_share_neither_locks_nor_results() {
 async fn what_cannot_work_is_refused_by_name() {
     let option_of = |error| match error {
         LockError::InvalidOption { option, reason, .. } if reason.contains("bare") => option,
+        LockError::InvalidKey { reason, .. } if reason.contains("bare") => "key",
         other => panic!("{other}"),
     };
     let locks = builder("redis://127.0.0.1:1?keys=bare")

@@ -161,7 +161,10 @@ async fn marks_work_behind_a_sharded_endpoint() {
 
 /// Requires that the mark of a success is still there, and won't outlast the result.
 pub(super) async fn assert_mark_expires_first(locks: &LockManager, key: &str) {
-    let expiry = async |key| locks.status(key).await.unwrap().result.unwrap().expires;
+    let expiry = async |key: String| {
+        let status = locks.store().status(Lock::new(&key, "", LONG)).await;
+        status.unwrap().result.unwrap().expires
+    };
     let result = expiry(key.to_owned()).await.unwrap();
     let mark = expiry(format!("{key}%distlock.mark")).await.unwrap();
     assert!(
