@@ -145,8 +145,7 @@ impl CleanupTask {
         // order, so it can't miss both.
         result.is_saved.store(is_saved, Ordering::Release);
         result.is_final.store(true, Ordering::Release);
-        let kind = std::mem::replace(&mut cleanup.kind, Kind::Release);
-        if let Kind::SaveAndRelease(lease) = &kind {
+        if let Some(lease) = cleanup.lease() {
             self.shared.lock().schedule.unwatch(lease);
         }
 
@@ -154,6 +153,9 @@ impl CleanupTask {
             reporter.result_lost("the lock was lost before, and another call has taken it");
         }
 
+        // The kind changes only after the report. If the application's log panics, the retry must
+        // still know that a call holds the locks.
+        let kind = std::mem::replace(&mut cleanup.kind, Kind::Release);
         let Kind::Save(retention, holder) = kind else {
             cleanup.forget_result();
             return ControlFlow::Continue(());

@@ -79,7 +79,7 @@ impl MarkedAttempt {
                 let is_open = slot.retry_until(until, || attempt.is_committing(&slot));
                 if is_open.await.is_ok_and(|is_open| !is_open) {
                     // This deletes the mark after a commit, and records the end after a rollback.
-                    return attempt.close_after(SaveOutcome::Unknown);
+                    return attempt.save_ended(SaveOutcome::Unknown);
                 }
 
                 // A shutdown waits for the first look, but not for the application's transaction.
@@ -120,7 +120,7 @@ impl MarkedAttempt {
     }
 
     /// Closes the mark in the background, after the result was saved or given up.
-    fn close_after(self: Arc<Self>, outcome: SaveOutcome) {
+    fn save_ended(self: Arc<Self>, outcome: SaveOutcome) {
         let is_deleted = self.deletion.get().is_some_and(|it| it.is_confirmed());
         let end = match outcome {
             SaveOutcome::Saved if is_deleted => SaveEnd::SavedAndUnmarked,
@@ -131,7 +131,7 @@ impl MarkedAttempt {
         let needs_last_write = self.state().save_ended(end);
         if needs_last_write {
             let time = self.root().settings().ttl;
-            self.close_within(time, ());
+            self.spawn_last_write(time, ());
         }
     }
 
@@ -155,11 +155,11 @@ impl MarkedAttempt {
 
     /// Tries once to make the last write of the mark.
     pub(crate) async fn close(&self) -> Result<(), StoreError> {
-        self.close_through(&self.slot).await
+        self.write_last(&self.slot).await
     }
 
     /// Implements [`close`](Self::close), with the timeout of `slot`.
-    async fn close_through(&self, slot: &MarkSlot) -> Result<(), StoreError> {
+    async fn write_last(&self, slot: &MarkSlot) -> Result<(), StoreError> {
         let last_write = self.state().last_write();
         match last_write {
             Some(LastWrite::Clear { own_text }) => {
@@ -256,20 +256,19 @@ impl MarkedAttempt {
             .collect();
 
         let time = self.lease.remaining();
-        self.close_within(time, (guard, outer));
+        self.spawn_last_write(time, (guard, outer));
     }
 
     /// Spawns the task that closes the mark. It keeps `locks`, and delays a shutdown, for its first
     /// try and at most for `time`.
-    fn close_within(self: Arc<Self>, time: Duration, locks: impl Send + 'static) {
+    fn spawn_last_write(self: Arc<Self>, time: Duration, locks: impl Send + 'static) {
         let locks = (locks, self.slot.engine.watchdog.expect_release());
         self.spawn(|attempt| async move {
             let start = Time::now();
 
             let slot = attempt.slot.in_background();
-            let close_for = |time| {
-                slot.retry_until(start.saturating_add(time), || attempt.close_through(&slot))
-            };
+            let close_for =
+                |time| slot.retry_until(start.saturating_add(time), || attempt.write_last(&slot));
             let mut closed = close_for(time).await;
             drop(locks);
 
@@ -318,7 +317,7 @@ impl Mark for MarkedAttempt {
     }
 
     fn close_after_save(self: Arc<Self>, outcome: SaveOutcome) {
-        self.close_after(outcome);
+        self.save_ended(outcome);
     }
 
     fn closing(&self) -> Option<Boxed<'_, ()>> {

@@ -252,7 +252,11 @@ impl Gate {
         // The state changes before the lease is checked. A loss after that check must find a running
         // attempt, so that the mark outlives the lease.
         let start = attempt.state().start_body();
-        let is_rerun = start.ok_or_else(outside_of_call)? == Start::Rerun;
+        if start.is_none() {
+            self.refuse_call();
+            return Err(outside_of_call());
+        }
+        let is_rerun = start == Some(Start::Rerun);
 
         let mut may_start = self.ensure_awaited(attempt);
         if is_rerun {

@@ -1,7 +1,7 @@
 //! Explores every state that any sequence of events can reach, including orders that no call produces.
 //!
 //! Next to each state, the tests track the facts about what has happened. The invariants are stated in terms
-//! of those facts, so they don't depend on how the phases are defined.
+//! of those facts.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -27,6 +27,7 @@ struct Facts {
     is_saved: bool,
     /// Whether a request has closed the mark, or the store has reported that it did.
     is_closed: bool,
+    has_earlier: bool,
 }
 
 type Event = fn(&mut State, &mut Facts);
@@ -45,6 +46,7 @@ const EVENTS: [(&str, Event); 18] = [
     }),
     ("found_earlier", |state, facts| {
         facts.is_sent &= facts.is_confirmed;
+        facts.has_earlier |= !facts.is_confirmed;
         state.found_earlier(StoredMark::parse("earlier".to_owned()).unwrap());
     }),
     ("mark_confirmed", |state, facts| {
@@ -181,7 +183,8 @@ fn running_work_has_a_horizon_and_no_last_write() {
         |it| it.facts.may_have_effect && !it.facts.has_work_ended && !it.facts.has_result,
         |it| {
             let state = &it.state;
-            state.horizon().is_some() && state.blocks_release() && state.last_write().is_none()
+            let is_kept_alive = state.is_running() && state.horizon().is_some();
+            is_kept_alive && state.blocks_release() && state.last_write().is_none()
         },
     );
 }
@@ -192,10 +195,51 @@ fn every_mark_gets_its_last_write() {
         |it| it.facts.is_sent && !it.facts.is_closed,
         |it| {
             let mut state = it.state.clone();
-            let _ = state.work_ended(String::new());
-            let _ = state.save_ended(SaveEnd::Unknown);
-            state.last_write().is_some()
+            let is_requested = if state.blocks_release() {
+                let _ = state.work_ended(String::new());
+                true
+            } else {
+                state.awaits_deletion() || state.save_ended(SaveEnd::Unknown)
+            };
+            is_requested && state.last_write().is_some()
         },
+    );
+}
+
+#[test]
+fn the_last_write_replaces_the_confirmed_text() {
+    check(
+        |it| {
+            it.facts.is_confirmed && it.state.own_text.is_some() && it.state.last_write().is_some()
+        },
+        |it| match it.state.last_write() {
+            Some(LastWrite::Clear { own_text } | LastWrite::End { own_text, .. }) => {
+                own_text == it.state.own_text
+            }
+            Some(LastWrite::Delete(deletion)) => deletion.known_text == it.state.own_text,
+            None => false,
+        },
+    );
+}
+
+#[test]
+fn a_moved_horizon_takes_effect() {
+    check(
+        |it| it.state.horizon().is_some(),
+        |it| {
+            let (mut state, length) = (it.state.clone(), 2 * HORIZON.length);
+            state.horizon_moved("later".to_owned(), Horizon { length, ..HORIZON });
+            state.horizon().is_some_and(|moved| moved.length == length)
+                && state.own_text().as_deref() == Some("later")
+        },
+    );
+}
+
+#[test]
+fn a_start_after_an_earlier_mark_is_a_rerun() {
+    check(
+        |it| it.state.is_marked(),
+        |it| (it.state.clone().start_body() == Some(Start::Rerun)) == it.facts.has_earlier,
     );
 }
 
