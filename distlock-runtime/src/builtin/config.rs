@@ -1,4 +1,4 @@
-//! The configuration from which every store is made: its URL, and the builder's settings.
+//! The configuration used to create a store: its URL and the builder's settings.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,15 +18,15 @@ pub(crate) const PREFIX: &str = "lock:";
 /// The default of the builder's `connect_timeout`.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The URL and the settings for a store with a [scheme of its
-/// own](crate::LockManager::register_store).
+/// The URL and settings passed to a store that [registers its own
+/// scheme](crate::LockManager::register_store).
 ///
-/// A store must refuse a prefix or a certificate that it can't use. Whoever has set one relies on
-/// it.
+/// If a prefix or a certificate is set, the user relies on it. A store that can't use it must
+/// therefore reject the configuration.
 #[derive(Clone, Default)]
 pub struct StoreConfig {
     pub(super) url: String,
-    /// The `?prefix=` of the URL. Every store accepts it, while only some accept the builder's
+    /// The URL's `?prefix=` parameter. Every store accepts it, but only some accept the builder's
     /// `prefix`.
     pub(super) url_prefix: Option<String>,
     pub(crate) prefix: Option<String>,
@@ -43,19 +43,21 @@ pub struct StoreConfig {
 }
 
 impl StoreConfig {
-    /// Returns the URL without the parameters `prefix`, `cacert`, `cert` and `key`. It may have a
-    /// password, so quote it in no error.
+    /// Returns the URL without the `prefix`, `cacert`, `cert` and `key` parameters.
+    ///
+    /// The URL may contain a password, so never include it in an error message.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Returns the prefix of the URL or the builder. Put it before each key, or keep the locks of
-    /// each prefix apart.
+    /// Returns the key prefix set in the URL or on the builder.
+    ///
+    /// Prepend it to each key, or keep locks with different prefixes separate in some other way.
     pub fn prefix(&self) -> Option<&str> {
         self.url_prefix.as_deref().or(self.prefix.as_deref())
     }
 
-    /// Returns how long to wait for each answer while connecting.
+    /// Returns how long to wait for each reply while connecting.
     pub fn connect_timeout(&self) -> Duration {
         self.connect_timeout.unwrap_or(CONNECT_TIMEOUT)
     }
@@ -65,31 +67,39 @@ impl StoreConfig {
         self.command_timeout.unwrap_or(COMMAND_TIMEOUT)
     }
 
-    /// Asks the builder's [`credentials`](crate::LockManagerBuilder::credentials) callback, if
-    /// there is one. Call it for each new connection.
+    /// Returns credentials from the builder's
+    /// [`credentials`](crate::LockManagerBuilder::credentials) callback, or `None` if no callback
+    /// is set.
+    ///
+    /// Call this method for each new connection.
     ///
     /// # Errors
     ///
-    /// A transient one, if the callback fails or is too slow.
+    /// Returns a transient error if the callback fails or takes too long.
     pub async fn credentials(&self) -> Result<Option<Credentials>, StoreError> {
         self.credentials.fetch(self.connect_timeout()).await
     }
 
-    /// Returns the certificate authorities to trust, in PEM. It reads their file again, so call it
-    /// for each new connection.
+    /// Returns the certificate authorities to trust, in PEM format.
+    ///
+    /// If they come from a file, each call reads the file again. Call this method for each new
+    /// connection.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if a file can't be used any more.
+    /// Returns [`LockError::InvalidOption`] if a certificate or key file is no longer usable.
     pub fn root_certificates(&self) -> Result<Option<Vec<u8>>, LockError> {
         Ok(self.certificates.read()?.roots.map(|roots| roots.text))
     }
 
-    /// Returns the client certificate and its private key in the same way.
+    /// Returns the client certificate and its private key, in PEM format.
+    ///
+    /// If they come from files, each call reads the files again. Call this method for each new
+    /// connection.
     ///
     /// # Errors
     ///
-    /// As for [`root_certificates`](Self::root_certificates).
+    /// Fails in the same cases as [`root_certificates`](Self::root_certificates).
     #[allow(clippy::type_complexity, reason = "an alias would be used only here")]
     pub fn client_certificate(&self) -> Result<Option<(Vec<u8>, Vec<u8>)>, LockError> {
         Ok(self
@@ -104,8 +114,8 @@ impl StoreConfig {
         self.prefix.as_ref().filter(|prefix| *prefix != PREFIX)
     }
 
-    /// Returns the prefix for a store that keeps it apart from its keys. It is empty if none is
-    /// set, and has at most 64 bytes.
+    /// Returns the prefix for a store that saves it separately from the keys. The prefix is empty
+    /// if none is set, and is limited to 64 bytes.
     #[cfg(any(feature = "mysql", feature = "file"))]
     pub(super) fn short_prefix(&self) -> Result<&str, LockError> {
         let prefix = self
@@ -219,8 +229,8 @@ impl StoreConfig {
         })
     }
 
-    /// Checks the settings that were changed from their defaults. Fails for one that `store`
-    /// neither `uses` nor `ignores`, and warns of one that it ignores.
+    /// Checks the settings that differ from their defaults. Fails if one of them is in neither
+    /// `uses` nor `ignores`, and logs a warning for each one that `store` ignores.
     pub(super) fn check(
         &self,
         store: &str,
@@ -287,20 +297,24 @@ pub(crate) enum EmptyPrefix {
     InVariable,
 }
 
-/// The names of locks in Redis, for [`keys`](crate::LockManagerBuilder::keys).
+/// The way locks are named in Redis, as set with [`keys`](crate::LockManagerBuilder::keys).
 ///
-/// Processes with different layouts share no lock, result, doubt or job.
+/// Processes that use different layouts don't share any locks, results, in-doubt keys or jobs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum KeyLayout {
-    /// The lock `order:42` is the key `<prefix>{order:42}`. This layout has all features.
+    /// Stores the lock `order:42` under the key `<prefix>{order:42}`.
+    ///
+    /// This layout supports all features.
     #[default]
     Tagged,
-    /// The lock `order:42` is the key `<prefix>order:42`. So it excludes any `SET NX` lock on that
-    /// key, and is excluded by it.
+    /// Stores the lock `order:42` under the key `<prefix>order:42`.
     ///
-    /// Read-write locks and semaphores are refused. Calls with `wait` poll, and have no FIFO order
-    /// across processes: a queue would never leave the key free for other programs.
+    /// The lock is mutually exclusive with any `SET NX` lock on the same key.
+    ///
+    /// Read-write locks and semaphores are rejected. Calls that use `wait` poll for the lock, and
+    /// aren't served in FIFO order across processes, because a queue would never leave the key free
+    /// for other programs.
     Bare,
 }
 
@@ -315,25 +329,30 @@ impl KeyLayout {
     }
 }
 
-/// A setting of Redis that a lock manager checks when it connects. If the setting is dangerous, the
-/// log has one warning.
+/// A check of a Redis setting, which the lock manager runs when it connects.
 ///
-/// [`skip_check`](crate::LockManagerBuilder::skip_check) turns a check off. The first four need the
-/// right `+info`. Without it, they find nothing.
+/// If the setting is dangerous, the lock manager logs a warning once. Use
+/// [`skip_check`](crate::LockManagerBuilder::skip_check) to turn a check off.
+///
+/// The first four checks need the `+info` permission, and can't detect anything without it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ServerCheck {
-    /// Whether the server is older than the versions that distlock is tested with.
+    /// Checks whether the server is older than the versions that distlock is tested with.
     Version,
-    /// Whether the server is a replica, which refuses locks.
+    /// Checks whether the server is a replica, which can't grant locks.
     Role,
-    /// Whether the server deletes keys when its memory is short (`maxmemory-policy`). These may be
-    /// locks that are held.
+    /// Checks whether the server evicts keys when it runs low on memory (`maxmemory-policy`).
+    ///
+    /// Such a server may evict locks that are still held.
     Eviction,
-    /// Whether the server forgets locks that are held when it restarts (`appendonly no`). This
-    /// check finds nothing while the server is loading its data.
+    /// Checks whether the server loses held locks when it restarts (`appendonly no`).
+    ///
+    /// This check can't detect the problem while the server is loading its data.
     Persistence,
-    /// Whether a Valkey runs without its module for Lua. Then only plain locks work.
+    /// Checks whether a Valkey server is running without its Lua module.
+    ///
+    /// Only plain locks work on such a server.
     Scripts,
 }
 

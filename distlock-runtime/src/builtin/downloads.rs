@@ -1,16 +1,16 @@
-//! Limits the bytes of saved results that are being read at once. Other replies on the connection,
-//! such as those to renewals, queue behind these bytes.
+//! Limits how many bytes of saved results are downloaded at a time, because other replies on the
+//! same connection, such as replies to renewals, have to queue behind them.
 //!
-//! The reply to an acquisition never contains a long result. It only says that there is one, and a
+//! The reply to an acquisition never contains a long result. It only reports that one exists, and a
 //! second request downloads it.
 //!
-//! The limit is a FIFO semaphore with one permit per byte. A future that nobody polls can keep its
-//! permits for ever, so a waiting read checks for progress after each timeout:
+//! The limit is a FIFO semaphore with one permit per byte. A future that is no longer polled could
+//! hold its permits forever, so a waiting read checks for progress after each timeout:
 //!
-//! - If a read has completed, it goes on waiting.
-//! - If reads have only failed, the store is probably down, and it fails, too.
-//! - If nothing has happened, the permits belong to stalled futures. It replaces the semaphore, and
-//!   all waiting reads queue again.
+//! - If another read has completed, it keeps waiting.
+//! - If other reads have only failed, the store is probably down, so the waiting read fails too.
+//! - If nothing has happened, stalled futures hold the permits. The waiting read replaces the
+//!   semaphore, and all waiting reads queue again.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -54,8 +54,8 @@ impl Default for Downloads {
 }
 
 impl Downloads {
-    /// Awaits `read` once there is room for its `bytes`. `time` is the timeout of `read`, which has
-    /// to enforce it by itself.
+    /// Awaits `read` once there is room for its `bytes`. `time` is the timeout of `read`, but this
+    /// method doesn't enforce it: `read` must do that.
     pub(crate) async fn run<T>(
         &self,
         bytes: usize,

@@ -1,4 +1,4 @@
-//! A map from locks to a store's local state about them, whose entries expire by themselves.
+//! A map that holds a store's local state for each lock. Entries expire automatically.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,9 +15,10 @@ const GRACE: Duration = Duration::from_secs(10);
 /// The shortest interval between two sweeps for expired entries.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// A map with one value per token and key. An entry expires once [`change`](Self::change) hasn't
-/// been called for it within its lock's ttl plus [`GRACE`]. So entries don't pile up, even if locks
-/// are never released.
+/// A map with one value per token and key.
+///
+/// An entry expires if [`change`](Self::change) isn't called for it within its lock's ttl plus
+/// [`GRACE`]. This stops entries from piling up even if locks are never released.
 pub(super) struct ExpiringMap<T> {
     /// The number of entries, so that [`is_empty`](Self::is_empty) needs no mutex.
     count: AtomicUsize,
@@ -26,7 +27,7 @@ pub(super) struct ExpiringMap<T> {
 
 /// The data behind the map's mutex.
 struct Table<T> {
-    /// Each value with its expiry, by the concatenated token and key.
+    /// Each value and its expiry time, indexed by the concatenation of token and key.
     values: HashMap<String, (T, Time)>,
     last_sweep: Time,
 }

@@ -1,5 +1,5 @@
-//! Tells whether a store has granted locks that are still held. Only then does it keep a connection
-//! for their renewals.
+//! Tracks whether any lock that a store has granted is still held. The store keeps a connection for
+//! renewals only while that is the case.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;

@@ -1,7 +1,7 @@
-//! The in-memory store: the rules of `record::rules`, applied to a map under one mutex.
+//! The in-memory store, which applies the rules in `record::rules` to a map behind a single mutex.
 //!
-//! It needs no Tokio runtime and has no timers. Expired entries are removed when their key is next
-//! used, or by a sweep when the map has doubled.
+//! It doesn't need a Tokio runtime and doesn't use timers. An expired entry is removed the next
+//! time its key is used, or by a sweep that runs whenever the map has doubled in size.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -24,29 +24,31 @@ use crate::store::{
     Released, Renewed, Replacement, Reply, Store, Unsupported, WaitEvent, each, paged, pages,
 };
 
-/// Keeps locks in the memory of this process, for tests and first steps. It excludes nobody in
-/// another process.
+/// A store that keeps locks in this process's memory, for tests and for trying out distlock.
+///
+/// It provides no mutual exclusion between processes.
 #[derive(Default)]
 pub struct MemoryStore {
     table: Mutex<Table>,
     has_warned: AtomicBool,
 }
 
-/// The data of a [`MemoryStore`].
+/// The contents of a [`MemoryStore`].
 #[derive(Default)]
 struct Table {
     records: HashMap<String, Record>,
-    /// The waiters' wakers, by token. The references are weak, because dropping a waker may drop a
-    /// whole task, which must not happen under the mutex.
+    /// The waker of each waiter, indexed by token. The references are weak because dropping a waker
+    /// may drop a whole task, which must not happen while the mutex is held.
     wakers: HashMap<String, Weak<AtomicWaker>>,
-    /// The number of records and wakers above which the next sweep runs.
+    /// The next sweep runs when the total number of records and wakers exceeds this value.
     sweep_at: usize,
-    /// The last fencing token. All keys share it, so that no record has to be kept for its token.
+    /// The last fencing token issued. All keys share this counter, so that no record has to be kept
+    /// just to remember its token.
     last_token: u64,
 }
 
 impl MemoryStore {
-    /// Makes a store without locks.
+    /// Creates an empty store.
     #[must_use]
     pub fn new() -> MemoryStore {
         MemoryStore::default()
@@ -64,9 +66,10 @@ impl MemoryStore {
         })
     }
 
-    /// Waits in a lock's queue until the lock is granted or has a saved result. Each poll checks
-    /// the record. distlock polls at least twice a second, so the expiry of a holder's lease needs
-    /// no timer.
+    /// Waits in a lock's queue until the lock is granted or its key has a saved result.
+    ///
+    /// Each poll checks the record. distlock polls at least twice a second, so no timer is needed
+    /// to notice that a holder's lease has expired.
     pub(crate) async fn queue(&self, lock: Lock<'_>, report: OnWaitEvent<'_>) -> Acquired {
         let waker = Arc::new(AtomicWaker::new());
         self.table
@@ -75,7 +78,8 @@ impl MemoryStore {
             .insert(lock.token.to_owned(), Arc::downgrade(&waker));
 
         poll_fn(|context| {
-            // Register before the check, so that a release in between wakes this task.
+            // Register the waker first, so that a release right after the check still wakes this
+            // task.
             waker.register(context.waker());
             report(WaitEvent::Asking);
             match self.step_one(lock.key, |record, now| {
@@ -91,7 +95,7 @@ impl MemoryStore {
         .await
     }
 
-    /// Makes the change of a mark that came with a request, if the mark is `old`.
+    /// Applies the mark change that came with a request, provided that the current mark is `old`.
     fn change_mark(&self, mark: &MarkChange, old: Option<&str>, keep: Duration) {
         let replacement = Replacement {
             old,
@@ -107,7 +111,7 @@ impl MemoryStore {
         }
     }
 
-    /// Returns the keys with this prefix and suffix that have a record, even an expired one.
+    /// Returns the keys that match `prefix` and `suffix`, including those whose record has expired.
     fn keys(&self, prefix: &str, suffix: &str) -> Vec<String> {
         self.table
             .lock()
@@ -118,7 +122,7 @@ impl MemoryStore {
             .collect()
     }
 
-    /// Like [`step`](Self::step), for one key.
+    /// Like [`step`](Self::step), but for a single key.
     fn step_one<T>(&self, key: &str, rule: impl FnOnce(&mut Record, Now) -> T) -> T {
         self.step(&[key], [Record::default()], |[record], now| {
             rule(record, now)
@@ -146,7 +150,7 @@ impl MemoryStore {
         table.sweep(now);
         drop(table);
 
-        // Wake outside the mutex, because a waker runs code of the application.
+        // Wake the waiters after unlocking the mutex, because a waker runs application code.
         for waker in due {
             waker.wake();
         }
@@ -156,7 +160,8 @@ impl MemoryStore {
 }
 
 impl Table {
-    /// Moves the records of `keys` into `records`. Returns when the result of each one expires.
+    /// Moves the records of `keys` into `records`, and returns the expiry time of each record's
+    /// result.
     fn take_out(&mut self, keys: &[&str], records: &mut [Record], now: Now) -> Vec<Option<Time>> {
         let mut results = Vec::new();
         for (key, record) in keys.iter().zip(records) {
@@ -170,8 +175,8 @@ impl Table {
         results
     }
 
-    /// Stores the records that haven't ended, and returns the wakers of the waiters that can
-    /// proceed. `results` is what [`take_out`](Self::take_out) has returned.
+    /// Stores the records that haven't expired, and returns the wakers of the waiters that can
+    /// proceed. `results` is the return value of [`take_out`](Self::take_out).
     fn put_back(
         &mut self,
         keys: &[&str],
@@ -194,8 +199,8 @@ impl Table {
         due
     }
 
-    /// Removes expired records and dropped wakers once their total has doubled, so the amortized
-    /// cost is constant.
+    /// Removes expired records and dropped wakers. To keep the amortized cost constant, this
+    /// happens only when the total number of records and wakers has doubled.
     fn sweep(&mut self, now: Now) {
         if self.records.len() + self.wakers.len() > self.sweep_at {
             self.records.retain(|_, record| record.end() > now.time);

@@ -1,6 +1,6 @@
-//! The networking that the stores share: URLs, credentials, TLS, connecting, and reconnecting.
+//! Networking code shared by the stores: URLs, credentials, TLS, connecting and reconnecting.
 
-// Each store uses a part of this.
+// Each store uses only part of this module.
 #![cfg_attr(
     not(all(
         feature = "postgres",

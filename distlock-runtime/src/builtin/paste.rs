@@ -1,9 +1,11 @@
-//! Finds the traces of a paste or of an unexpanded variable in a prefix, a schema or a path.
+//! Detects copy-and-paste mistakes and unexpanded variables in a prefix, schema or path.
 //!
-//! Such a name is valid, but it isn't the one that the other processes use. So this process would
-//! exclude none of them. A trace that is nearly surely an accident is refused. One that a real name
-//! may have, too, is a warning. The checks see a URL before it is decoded: whoever means such a
-//! character writes it percent-encoded, which also ends the warning.
+//! Such a name is valid, but it differs from the one that the other processes use, so this process
+//! wouldn't share any locks with them. A name that is almost certainly a mistake is rejected. A
+//! name that is suspicious but could be intentional causes a warning.
+//!
+//! The checks run before the URL is decoded. A user who really wants such a character can
+//! percent-encode it, which also silences the warning.
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tracing::warn;
@@ -19,17 +21,17 @@ const VARIABLE: &str = "a variable that wasn't expanded";
 
 const QUOTES: [char; 10] = ['"', '\'', '`', '‘', '’', '“', '”', '„', '«', '»'];
 
-/// Refuses a prefix or a schema that is an accident. `name` is its parameter in a URL.
+/// Rejects a prefix or schema that is clearly a mistake. `name` is the name of its URL parameter.
 ///
 /// # Errors
 ///
-/// The reason, and how to write the name on purpose. It doesn't quote the text, which may be a
-/// secret in the wrong place.
+/// Returns the reason, and how to write the name if it is intentional. The error doesn't quote the
+/// text, which may be a misplaced secret.
 pub(crate) fn check_name(name: &str, text: &str) -> Result<(), String> {
     accident_in(text).map_or(Ok(()), |trace| Err(refusal(trace, &in_parameter(name))))
 }
 
-/// Warns of a doubtful prefix or schema from a variable, a file or a flag.
+/// Warns about a suspicious prefix or schema that comes from a variable, a file or a flag.
 pub(crate) fn warn_of_setting(name: &str, text: &str) {
     let is_encoded = text.split('%').skip(1).any(starts_with_byte);
     let encoding = ('%', "percent-encoding, which only a URL decodes");
@@ -42,7 +44,7 @@ pub(crate) fn warn_of_setting(name: &str, text: &str) {
 /// Checks the parameters of a URL that name a place in the store.
 pub(super) fn check_parameters(url: &str) -> Result<(), LockError> {
     for parameter in super::net::url::Url::split(url).parameters() {
-        // In a URL of Sentinel, the service follows.
+        // In a Sentinel URL, the service name follows the `#`.
         let value = parameter.value.split('#').next().unwrap_or_default();
         if let name @ ("prefix" | "schema") = parameter.name {
             check_name(name, value).map_err(|why| invalid("url", format!("its `{name}` {why}")))?;
@@ -68,7 +70,7 @@ pub(super) fn check_path(path: &str) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Finds a trace that no name has on purpose.
+/// Finds a character that no name would contain on purpose.
 fn accident_in(text: &str) -> Option<Trace> {
     let inside = find(text, |character, rest| match character {
         '\r' => Some("a carriage return, as a file with Windows line endings has"),
@@ -92,7 +94,7 @@ fn around(text: &str) -> Option<Trace> {
         return Some((edges[0], "a quote around it"));
     }
 
-    // The other half of this pair may stand before the URL.
+    // The opening quote may be in front of the URL.
     let is_unpaired = edges.contains(&'"') && text.matches('"').count() % 2 == 1;
     is_unpaired.then_some(('"', "a quote around it"))
 }
@@ -113,7 +115,7 @@ fn doubt_in_path(path: &str) -> Option<Trace> {
     doubt_in(path).or_else(|| path.split('/').find_map(of_part))
 }
 
-/// Finds a trace that a real name may have, too.
+/// Finds a character that is suspicious, but that an intentional name could also contain.
 fn doubt_in(text: &str) -> Option<Trace> {
     let is_name = |character: char| character.is_ascii_alphabetic() || character == '_';
     let inside = find(text, |character, rest| match character {
@@ -142,7 +144,8 @@ fn lone_quote(text: &str) -> Option<Trace> {
     (text.matches(QUOTES).count() == 1 && !is_possessive).then_some((quote, "a stray quote"))
 }
 
-/// Returns the first character that `describe` has a text for. It also gets the text that follows.
+/// Returns the first character for which `describe` returns a description. `describe` also receives
+/// the text after the character.
 fn find(text: &str, describe: impl Fn(char, &str) -> Option<&'static str>) -> Option<Trace> {
     text.char_indices().find_map(|(index, character)| {
         let rest = text.get(index + character.len_utf8()..)?;
@@ -150,8 +153,8 @@ fn find(text: &str, describe: impl Fn(char, &str) -> Option<&'static str>) -> Op
     })
 }
 
-/// Returns whether the text after a `%` begins with `NAME%`. Text in which each `%` begins a
-/// percent-encoded byte is no variable.
+/// Returns whether the text after a `%` begins with `NAME%`. If every `%` starts a percent-encoded
+/// byte, the text isn't treated as a variable.
 fn is_windows_variable(rest: &str) -> bool {
     let is_name = |name: &str| {
         name.starts_with(|first: char| first.is_ascii_alphabetic())

@@ -1,7 +1,8 @@
-//! The Redis store: on one server, on a primary that Sentinel monitors, in a cluster, or on several
-//! independent servers (Redlock). This file chooses the implementation for a configuration.
+//! The Redis store, which runs on a single server, a primary monitored by Sentinel, a cluster, or
+//! several independent servers (Redlock).
 //!
-//! `redis/README.md` has a map of the files, and says what Redis contains.
+//! This file chooses the implementation for a configuration. See `redis/README.md` for a map of the
+//! files and a description of the data in Redis.
 
 mod urls;
 mod topology;
@@ -56,7 +57,8 @@ pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn 
     let info = configure(own.get_connection_info().clone());
     #[cfg(feature = "tls-no-provider")]
     if is_tls(&info) {
-        // A client with native TLS needs no provider, so a missing one is no error here.
+        // A client that uses native TLS doesn't need a provider, so a missing one isn't an error
+        // here.
         let _ = super::net::tls::install_provider();
     }
 

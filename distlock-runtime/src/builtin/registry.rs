@@ -1,4 +1,4 @@
-//! Chooses the store by the scheme of its URL, among the built-in and the registered schemes.
+//! Chooses a built-in or registered store based on the URL's scheme.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};

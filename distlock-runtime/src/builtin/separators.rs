@@ -1,12 +1,12 @@
-//! Rejects a URL in which a setting follows a wrong separator, such as a second `?` or a `;`.
+//! Rejects a URL in which a setting follows the wrong separator, such as a second `?` or a `;`.
 //!
-//! Such a setting becomes part of the text before it. It then has no effect, and if it is a
-//! password, an error may quote it as part of a database name or a path.
+//! Such a setting becomes part of the text before it, so it has no effect. If it is a password, an
+//! error may also reveal it as part of a database name or a path.
 //!
-//! Each `name=` in the URL is a candidate. Whether it is a mistake depends on the [`Part`] of the
-//! URL that contains it: a database name has no settings at all, while a password may contain
-//! anything except a setting that the store knows. The check sees the URL before it is decoded, so
-//! a percent-encoded separator or `=` is always part of a value.
+//! Each `name=` in the URL is a candidate. Whether it is a mistake depends on which [`Part`] of the
+//! URL contains it: a database name never contains settings, while a password may contain anything
+//! except a setting that the store knows. The check runs before the URL is decoded, so a
+//! percent-encoded separator or `=` is always part of a value.
 
 #[cfg(test)]
 mod tests;

@@ -1,11 +1,12 @@
-//! Decides when a process sweeps, which means that it deletes what has expired.
+//! Decides when a process sweeps the store to delete expired data.
 //!
-//! Only writes leave something to delete, so sweeps follow the writes, and not the number of
-//! processes. A process sweeps at its start, and afterwards when its own writes have earned that. No
-//! process depends on another, and one that only reads or renews doesn't sweep again.
+//! Only writes leave something to delete, so the number of sweeps depends on the number of writes
+//! rather than the number of processes. A process sweeps when it starts, and again whenever it has
+//! written enough to *earn* another sweep. No process depends on another, and a process that only
+//! reads or renews doesn't sweep again.
 //!
-//! A shutdown waits for the batch of a sweep. Otherwise, a service of short-lived processes might
-//! never delete what has expired.
+//! Shutdown waits for the sweep's current batch. Otherwise, a service made of short-lived processes
+//! might never delete its expired data.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,14 +21,14 @@ const MAX_DELAY: Duration = Duration::from_millis(250);
 /// The number of writes that earn the sweep of one page.
 pub(super) const WRITES_PER_PAGE: usize = 100;
 
-/// The time after which a single write earns a sweep.
+/// The time after which a single write is enough to earn a sweep.
 const MAX_REST: Duration = Duration::from_secs(3_600);
 
 /// The sweeps of one store.
 #[derive(Default)]
 pub(super) struct Sweeping {
-    /// Held while a batch runs. The batch has the timer, because the caller of a shutdown may have
-    /// no runtime.
+    /// Held while a batch runs. The batch applies the time limit itself, because the caller of a
+    /// shutdown may not have a runtime.
     running: Mutex<()>,
     /// The number of writes since the last sweep was earned.
     writes: AtomicUsize,
@@ -41,8 +42,8 @@ impl Sweeping {
         self.written.notify_waiters();
     }
 
-    /// Waits for a write that earns the next sweep, which costs `writes`. No timer ends this wait,
-    /// because the server may be asleep by then.
+    /// Waits for the write that earns the next sweep, which costs `writes` writes. The wait doesn't
+    /// end on a timer, because the server may be asleep by then.
     pub(super) async fn earned(&self, writes: usize) {
         let begin = Instant::now();
         loop {

@@ -1,18 +1,18 @@
-//! The wait loop that the stores share: ask for the lock, pause, and ask again.
+//! The wait loop shared by the stores: request the lock, pause, and try again.
 //!
-//! The store keeps the queue, and decides who gets the lock. This module only decides when a waiter
-//! asks. [`ask_until_granted`] is the bare loop. Redis, PostgreSQL and the record stores use it
-//! through `waiters`, which ends a pause in one of three ways:
+//! The store maintains the queue and decides who gets the lock. This module only decides when a
+//! waiter sends its next request. [`ask_until_granted`] is the basic loop. Redis, PostgreSQL and
+//! the record stores use it through `waiters`, where a pause can end in three ways:
 //!
-//! - `wakeups`: the server has notified the waiter.
-//! - `pace`: the waiter's polling interval is over. Each request is also the heartbeat that keeps
-//!   the waiter's position in the queue.
-//! - `heartbeats`: with many waiters, a background task sends their heartbeats in batches, and
-//!   wakes a waiter only when it has to ask by itself.
+//! - `wakeups`: the server notifies the waiter.
+//! - `pace`: the waiter's polling interval elapses. Each request also serves as the heartbeat that
+//!   keeps the waiter's position in the queue.
+//! - `heartbeats`: when there are many waiters, a background task sends their heartbeats in
+//!   batches, and wakes a waiter only when the waiter needs to send its own request.
 //!
-//! A notification is only a hint. A waiter learns of a grant only from the reply to its own
-//! request, and every pause ends without a notification, too. So a lost notification costs latency,
-//! and a spurious one costs a request.
+//! A notification is only a hint. A waiter learns that it has the lock only from the reply to its
+//! own request, and every pause ends even without a notification. A lost notification therefore
+//! only adds latency, and a spurious one only causes an extra request.
 
 pub(super) mod waiters;
 pub(super) mod heartbeats;

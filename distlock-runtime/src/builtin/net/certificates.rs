@@ -1,4 +1,4 @@
-//! Certificates and keys in PEM, as texts or as files that may be rotated.
+//! Certificates and keys in PEM format, given either directly or as files that may be rotated.
 
 use std::fs::File;
 use std::io::Read;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::base::text::OneLine;
 use crate::types::error::{LockError, invalid};
 
-/// The limit on a PEM file. A system's whole bundle of authorities has a tenth of this.
+/// The maximum size of a PEM file. A system's whole CA bundle is a tenth of this.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// The certificates that a store is configured with.
@@ -26,7 +26,7 @@ pub(crate) struct Pem {
     option: &'static str,
     /// The parameter or the variable that names the file, and its path.
     file: Option<(&'static str, PathBuf)>,
-    /// Whether the file is no regular file. A pipe can be read only once.
+    /// Whether the file is something other than a regular file. A pipe can be read only once.
     is_pipe: bool,
     /// The content. For a file, this is what was read last.
     pub(crate) text: Vec<u8>,
@@ -82,8 +82,8 @@ impl Pem {
         Ok(())
     }
 
-    /// Formats a path for an error. Returns an empty string if the path doesn't exist and may be a
-    /// pasted key, or a part of a password.
+    /// Formats a path for an error message. Returns an empty string if the path doesn't exist and
+    /// could be a pasted key or part of a password.
     fn shown(path: &Path) -> String {
         let text = path.to_string_lossy();
         // The shortest key has 64 characters of base64, which has no dot.
@@ -96,7 +96,7 @@ impl Pem {
         }
     }
 
-    /// Returns an error that names the option and the file, and quotes nothing of the content.
+    /// Returns an error that names the option and the file without revealing the contents.
     pub(crate) fn wrong(&self, reason: &str) -> LockError {
         let Some((name, path)) = &self.file else {
             return invalid(self.option, reason);
@@ -121,7 +121,7 @@ impl Certificates {
             .or(self.client.as_ref().map(|(certificate, _)| certificate))
     }
 
-    /// Returns the option by which a certificate was set, if one was.
+    /// Returns the name of the option that set a certificate, if any.
     pub(crate) fn option(&self) -> Option<&'static str> {
         self.first().map(|pem| pem.option)
     }
@@ -149,8 +149,8 @@ impl Certificates {
     }
 }
 
-/// Returns a fix to append to an error of rustls, for certificates that OpenSSL accepts and rustls
-/// doesn't. Empty for other errors.
+/// Returns advice to append to a rustls error about a certificate that OpenSSL would accept.
+/// Returns an empty string for other errors.
 pub(crate) fn hint(error: &str) -> &'static str {
     if error.contains("UnsupportedCertVersion") {
         "; the certificate is X.509 version 1: issue one of version 3, with a `subjectAltName`"

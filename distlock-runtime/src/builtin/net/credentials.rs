@@ -1,4 +1,4 @@
-//! Credentials that rotate while the process runs, through a callback of the application.
+//! Credentials supplied by an application callback, so that they can rotate while the process runs.
 
 use std::error::Error;
 use std::fmt;
@@ -11,11 +11,11 @@ use tokio::time::timeout;
 use crate::base::task::spawn_with_output;
 use crate::store::{Boxed, StoreError};
 
-/// How long a slow callback may go on beyond the connect timeout.
+/// How long a slow callback may keep running after the connect timeout.
 const OVERTIME: Duration = Duration::from_secs(30);
 
-/// A login, as the callback of
-/// [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials) returns it.
+/// The login details returned by a
+/// [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials) callback.
 #[derive(Clone)]
 pub struct Credentials {
     pub(crate) user: Option<String>,
@@ -23,7 +23,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Replaces the user and the password of the URL.
+    /// Creates credentials that replace both the user and the password in the URL.
     pub fn new(user: impl Into<String>, password: impl Into<String>) -> Credentials {
         Credentials {
             user: Some(user.into()),
@@ -31,7 +31,7 @@ impl Credentials {
         }
     }
 
-    /// Replaces only the password, for example with an access token.
+    /// Creates credentials that replace only the password, for example with an access token.
     pub fn password(password: impl Into<String>) -> Credentials {
         Credentials {
             user: None,
@@ -39,12 +39,12 @@ impl Credentials {
         }
     }
 
-    /// Returns the user, for a store. `None` means the user of the URL.
+    /// Returns the user that a store should log in as, or `None` to use the one in the URL.
     pub fn user(&self) -> Option<&str> {
         self.user.as_deref()
     }
 
-    /// Returns the password, for a store.
+    /// Returns the password that a store should log in with.
     pub fn expose_password(&self) -> &str {
         &self.password
     }
@@ -81,7 +81,8 @@ impl CredentialsProvider {
         let fetch = timeout(connect_timeout + OVERTIME, async move { callback().await });
         let task = spawn_with_output(&Handle::current(), fetch);
 
-        // Time out before the caller does, whose error wouldn't name the callback.
+        // Time out before the caller does, because the caller's error wouldn't mention the
+        // callback.
         let problem = match timeout(connect_timeout * 3 / 4, task).await {
             Ok(Ok(Ok(Ok(credentials)))) => return Ok(Some(credentials)),
             Ok(Ok(Ok(Err(error)))) => format!("failed: {error}"),

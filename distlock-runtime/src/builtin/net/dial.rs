@@ -1,8 +1,8 @@
-//! Connects to the first server that replies, among several hosts and among the addresses of each.
+//! Connects to the first server that replies, trying several hosts and each host's addresses.
 //!
 //! Attempts are staggered as in Happy Eyeballs (RFC 8305): the next one starts when an earlier one
-//! has failed, or after a short head start. So a silent server costs the head start, and not a
-//! whole timeout.
+//! fails, or after a short head start. An unresponsive server therefore delays the connection only
+//! by the head start, rather than by a whole timeout.
 
 use std::future::poll_fn;
 use std::io;
@@ -92,11 +92,11 @@ pub(crate) fn keepalive() -> TcpKeepalive {
         .with_interval(Duration::from_secs(5))
 }
 
-/// Runs `attempt` for the candidates in order, and returns the first success. The next attempt
-/// starts when one has failed, or after the head start.
+/// Runs `attempt` for each candidate in order, and returns the first success. The next attempt
+/// starts when one fails, or after the head start.
 ///
-/// After an error that `is_final`, the last attempts also get only the head start. Otherwise a
-/// silent candidate would run into the caller's timeout, which would hide that error.
+/// Once an error satisfies `is_final`, even the last attempts get only the head start. Otherwise an
+/// unresponsive candidate would trigger the caller's timeout, which would hide that error.
 pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>> + Send>(
     candidates: Vec<I>,
     time: Duration,
@@ -127,11 +127,13 @@ pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>> + Send>(
     }
 }
 
-/// Awaits a handshake of several round trips. Returns `None` once the server has been silent for
-/// `time`, or after [`MAX_ROUND_TRIPS`] times that. So a dead server costs `time`, and a slow one
-/// can still be connected to.
+/// Awaits a handshake that takes several round trips.
 ///
-/// Each poll counts as a sign of life from the server, so nothing else may share the waker.
+/// Returns `None` once the server has been silent for `time`, or after [`MAX_ROUND_TRIPS`] times
+/// `time` in total. This detects a dead server after `time`, while still allowing a slow one to
+/// finish.
+///
+/// Each poll is treated as a sign of life from the server, so nothing else may share the waker.
 pub(crate) async fn handshake<T>(time: Duration, mut steps: Boxed<'_, T>) -> Option<T> {
     let end = Instant::now() + time * MAX_ROUND_TRIPS;
     let mut silence = pin!(sleep(time));

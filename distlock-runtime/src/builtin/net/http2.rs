@@ -1,4 +1,5 @@
-//! The HTTP/2 client under etcd's gRPC and the Kubernetes API, and how both connect to a server.
+//! The HTTP/2 client used for etcd's gRPC API and the Kubernetes API, and the code that connects
+//! both stores to a server.
 
 use std::fmt::Display;
 use std::io;
@@ -63,7 +64,7 @@ pub(crate) type Response = http::Response<Vec<u8>>;
 pub(crate) struct Broken {
     pub(crate) why: String,
     /// Whether the server is known not to have processed the request, so that a retry is safe. For
-    /// example, the request has crossed a graceful GOAWAY, or its stream was refused.
+    /// example, the request raced with a graceful GOAWAY, or its stream was refused.
     pub(crate) is_unprocessed: bool,
 }
 
@@ -98,7 +99,7 @@ pub(crate) struct Peer {
 
 impl Target {
     /// Connects to the first server for which `greet` succeeds, and serves that connection until it
-    /// ends. The next attempt begins with the server after this one. `trial` makes the [`Trial`] for
+    /// closes. The next attempt starts with the following server. `trial` creates the [`Trial`] for
     /// a host.
     pub(crate) async fn serve<C: Send, F: Future<Output = Result<(C, Driver)>> + Send>(
         &self,

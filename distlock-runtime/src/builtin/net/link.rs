@@ -1,27 +1,27 @@
-//! One connection that all callers and runtimes share, and that is replaced when it breaks.
+//! A single connection that is shared by all callers and runtimes, and replaced when it breaks.
 //!
-//! A [`Link`] holds the latest attempt to connect, and so the current [`Connection`]. A thread of
-//! the store makes the attempt and drives the connection. So a caller that is blocked or cancelled
-//! can't stall either.
+//! A [`Link`] holds the latest connection attempt, and through it the current [`Connection`]. One
+//! of the store's own threads makes the attempt and drives the connection, so a caller that is
+//! blocked or cancelled can't stall either of them.
 //!
 //! # Life of a connection
 //!
-//! 1. [`Link::get`] finds no open connection and no attempt in progress, and starts a
-//!    [`ConnectAttempt`]. Concurrent callers wait for the same attempt, and share its outcome.
-//!    There is no backoff here: after a failure, the next `get` starts another attempt.
+//! 1. [`Link::get`] starts a [`ConnectAttempt`] if no connection is open and no attempt is in
+//!    progress. Concurrent callers wait for the same attempt and share its outcome. There is no
+//!    backoff at this level: after a failure, the next `get` starts another attempt.
 //! 2. *Open.* Callers await their requests through [`Connection::within`], which applies a timeout
-//!    and tracks whether the server replies at all.
-//! 3. *Retired.* The connection has been silent for too long, the store has seen an error
-//!    that suggests another server, or the host name has moved. New requests get a new connection.
-//!    Requests in flight go on, because they may have longer timeouts.
+//!    and tracks whether the server is replying at all.
+//! 3. *Retired.* The connection has been silent for too long, the store has seen an error that
+//!    suggests trying another server, or the host name now points elsewhere. New requests use a new
+//!    connection. Requests in flight continue, because they may have longer timeouts.
 //! 4. *Closed.* The connection has drained or broken, or the store has closed it. Requests that are
-//!    still in flight fail at once.
+//!    still in flight fail immediately.
 //!
 //! # Invariants
 //!
 //! - At most one attempt is in progress, and at most one connection is open.
 //! - The phase only moves forward.
-//! - A timeout alone doesn't retire a connection. `silence` has the rules for that.
+//! - A timeout alone doesn't retire a connection. See the `silence` module for the rules.
 
 use std::future::pending;
 use std::ops::Deref;
@@ -43,7 +43,7 @@ use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::store::StoreError;
 
-/// The longest time that requests may go on after their connection was retired.
+/// How long requests may keep running after their connection is retired.
 const MAX_DRAIN: Duration = Duration::from_secs(60);
 
 /// The interval at which a retired connection checks for requests in flight.
@@ -59,8 +59,8 @@ pub(crate) struct Link<C> {
     attempt: Mutex<Reconnect<Connection<C>>>,
 }
 
-/// The sending side of an attempt to connect. It ends with [`fail`](Self::fail) or
-/// [`serve`](Self::serve). If it is dropped before, the waiting callers get an error.
+/// The sending side of a connection attempt. Finish it with [`fail`](Self::fail) or
+/// [`serve`](Self::serve). If it is dropped instead, the waiting callers receive an error.
 pub(crate) struct ConnectAttempt<C>(watch::Sender<ConnectState<Connection<C>>>);
 
 /// A client with the health of its connection. Dereferences to the client.
@@ -73,8 +73,7 @@ pub(crate) struct Connection<C> {
     phase: watch::Sender<ConnectionPhase>,
     /// Counts the requests in flight.
     requests: Gauge,
-    /// Counts the requests that pin the connection. While there is one, a timeout doesn't retire
-    /// it.
+    /// Counts the requests that pin the connection. A timeout doesn't retire a pinned connection.
     pub(crate) pins: Gauge,
 }
 
@@ -133,11 +132,12 @@ impl<C> Link<C> {
         timeout(time, self.get()).await.unwrap_or_else(late)
     }
 
-    /// Retires the open connection if it was silent while a renewal, or a ping for one, has waited
-    /// for `time`. A pin doesn't prevent this.
+    /// Retires the open connection if it has stayed silent while a renewal, or a ping sent for a
+    /// renewal, waited for `time`. This applies even to a pinned connection.
     pub(crate) fn retire_if_silent_for(&self, time: Duration) {
         let connection = self.attempt.lock().connection();
-        // A ping is sent when its renewal has waited for as long again, so half the minimum is enough.
+        // By the time a ping is sent, its renewal has already waited just as long, so half the
+        // minimum is enough.
         if let Some(connection) = connection
             && connection.silence.record_timeout(time) >= time.max(MIN_SILENCE / 2)
         {

@@ -1,20 +1,24 @@
-//! Follows a host name that has moved away from the address of an open connection.
+//! Follows a host name that no longer resolves to the address of an open connection.
 //!
-//! New processes follow a changed DNS record at once. If an old process kept its connection, the
-//! two would grant locks on different servers. But a name also lies: for some time after a
-//! failover, it swings between the new primary and the demoted one. So a process leaves a server
-//! that it is connected to only if both hold:
+//! New processes pick up a changed DNS record immediately. If an older process kept its connection,
+//! the two would acquire locks on different servers. However, DNS can't be trusted blindly: for a
+//! while after a failover, the name flips between the new primary and the demoted one. A process
+//! therefore leaves its current server only if both of these conditions hold:
 //!
-//! 1. The name's answer lacks that server's address. A resolver that is down moves nothing.
-//! 2. One of the name's new addresses passes the store's [`Trial`]: it accepts our login, and takes
-//!    writes. A replica grants no locks, so staying is safe. A server that only refuses our login
-//!    may grant locks to others, so the log has a warning.
+//! 1. The DNS answer no longer includes that server's address. A resolver outage never causes a
+//!    move.
+//! 2. One of the name's new addresses passes the store's [`Trial`], which means that it accepts our
+//!    login and accepts writes. A replica grants no locks, so if the name points to one, it is safe
+//!    to stay. A server that only rejects our login may still grant locks to other processes, so
+//!    that case is logged as a warning.
 //!
-//! A thread of the store applies that rule to each name every [`PERIOD`]. The store then opens new
-//! connections, and lets the requests on the old ones finish. If the new address leads to the same
-//! server, that costs no lock. [`Names::addresses`] applies the rule to each further connection.
+//! One of the store's threads applies this rule to each name every [`PERIOD`]. After a move, the
+//! store opens new connections and lets the requests on the old ones finish. If the new address
+//! leads to the same server, no locks are lost. [`Names::addresses`] applies the same rule to each
+//! additional connection.
 //!
-//! MySQL has the same rule in its `servers`, which also guards against two writable servers.
+//! MySQL implements this rule in its `servers` module, which also guards against two writable
+//! servers.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -39,11 +43,11 @@ use crate::store::{Boxed, Cause, StoreError};
 /// The interval between two lookups of a name.
 pub(crate) const PERIOD: Duration = Duration::from_secs(5);
 
-/// The number of answers in a row that must lack an address, since answers may rotate.
+/// How many consecutive DNS answers must omit an address, since answers may rotate.
 pub(crate) const LOOKUPS: usize = 3;
 
-/// Connects to an address of a name, and succeeds if that server accepts our login and takes
-/// writes. An error has the cause `Forbidden` if only our user's rights keep it from writing.
+/// Connects to one of a name's addresses, and succeeds if that server accepts our login and accepts
+/// writes. The error has the cause `Forbidden` if only our user's permissions prevent the write.
 pub(crate) type Trial = Arc<dyn Fn(SocketAddr) -> Boxed<'static, Result<()>> + Send + Sync>;
 
 /// The addresses that are in use, each with its host name.
@@ -59,10 +63,10 @@ pub(crate) struct Names {
     thread: Mutex<Option<oneshot::Sender<()>>>,
 }
 
-/// Tells a connection whether its host name has moved. The default never moves.
+/// Tells a connection whether its host name has moved. The default value never reports a move.
 ///
-/// The address counts as in use while the watch lives. So drop it when the socket ends: the
-/// address of a dead server may soon belong to an unrelated one.
+/// The address is treated as in use for as long as the watch exists. Drop the watch when the socket
+/// closes, because a dead server's address may soon belong to an unrelated server.
 #[derive(Clone, Default)]
 pub(crate) struct NameWatch(Option<Arc<Moved>>);
 
@@ -71,10 +75,10 @@ pub(crate) struct NameWatch(Option<Arc<Moved>>);
 struct Peer {
     /// The connections that may use the address.
     connections: Vec<Weak<Moved>>,
-    /// Whether the name has moved here since the thread's last round. The address then counts as in
-    /// use, so that the new connections come here even if the name swings back.
+    /// Whether the name has moved here since the thread's last round. The address is then treated
+    /// as in use, so that new connections come here even if the name flips back.
     is_destination: bool,
-    /// Whether the log has a warning that the name has left this address for a worse one.
+    /// Whether we have already warned that the name has moved from this address to an unusable one.
     has_warned: bool,
 }
 
@@ -111,10 +115,10 @@ impl Names {
             return answer;
         };
 
-        // A failed lookup moves nothing: the addresses that are in use remain.
+        // If the lookup failed, keep the addresses that are in use.
         let mut answer = answer.unwrap_or_default();
         if answer.iter().any(|address| in_use.contains(address)) {
-            // The other addresses have passed no trial, and may be those of replicas.
+            // The other addresses haven't passed a trial, and may belong to replicas.
             sort_by_key(&mut answer, |address| !in_use.contains(address));
             return Ok(answer);
         }
@@ -130,9 +134,11 @@ impl Names {
         Ok([in_use, answer].concat())
     }
 
-    /// Fails if a connection to `address` would leave a server in use for one that fails the trial.
-    /// When the server in use is slow, a later one of the [`addresses`](Self::addresses) may reply
-    /// first. A store whose handshake doesn't reject a replica has to call this.
+    /// Fails if connecting to `address` would mean leaving the current server for one that fails
+    /// the trial.
+    ///
+    /// When the current server is slow, a later entry in [`addresses`](Self::addresses) may reply
+    /// first. A store must call this method if its handshake doesn't reject replicas.
     pub(crate) async fn admit(&self, host: &str, address: SocketAddr) -> Result<()> {
         let (in_use, trial) = self.in_use(host, address.port());
         if let Some((old, trial)) = in_use.first().zip(trial)
@@ -178,7 +184,8 @@ impl Names {
         }
     }
 
-    /// The name counts as moved when it has left any of `addresses`.
+    /// Watches a connection whose name is treated as moved once it stops resolving to any one of
+    /// `addresses`.
     fn watch_any(&self, host: &str, addresses: &[SocketAddr], trial: Trial) -> NameWatch {
         if !may_move(host) {
             return NameWatch::default();
@@ -199,9 +206,11 @@ impl Names {
         NameWatch(Some(moved))
     }
 
-    /// A lookup may block for long. On a runtime's blocking pool, it would delay the end of that
-    /// runtime. The thread's own runtime also runs between the rounds, because a trial may leave
-    /// tasks there, such as those of a provider of credentials.
+    /// Starts the thread that checks the names, unless it is already running.
+    ///
+    /// A lookup may block for a long time, so running it on a runtime's blocking pool would delay
+    /// that runtime's shutdown. The thread's own runtime keeps running between rounds because a
+    /// trial may leave tasks on it, such as those of a credentials provider.
     fn start_thread(&self) {
         let mut running = self.thread.lock();
         if running.as_ref().is_some_and(|alive| !alive.is_closed()) {
@@ -278,7 +287,7 @@ async fn check_all(peers: &Peers, several: &AtomicBool) {
     }
 }
 
-/// Tells the connections to an address if their name has left it for a better one.
+/// Notifies the connections to an address if their host name has moved to a better address.
 async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial, several: &AtomicBool) {
     let (host, from) = (&key.0, key.1);
     let Some(answer) = answer_without(host, from, several) else {
@@ -321,7 +330,7 @@ async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial, several
     }
 }
 
-/// Returns the addresses of `host`, if [`LOOKUPS`] answers in a row lack `old`.
+/// Returns the addresses of `host` if `old` is missing from [`LOOKUPS`] consecutive answers.
 fn answer_without(host: &str, old: SocketAddr, several: &AtomicBool) -> Option<Vec<SocketAddr>> {
     let mut addresses = Vec::new();
     for _ in 0..LOOKUPS {
@@ -334,14 +343,15 @@ fn answer_without(host: &str, old: SocketAddr, several: &AtomicBool) -> Option<V
     Some(addresses)
 }
 
-/// Returns the first address of `answer` for which the server at `old` may be left.
+/// Returns the first address in `answer` that can replace the server at `old`.
 async fn better_address(
     trial: &Trial,
     old: SocketAddr,
     answer: &[SocketAddr],
 ) -> Result<SocketAddr> {
     let attempt = async |new| match trial(new).await {
-        // A user who may write only its own keys can't pass the trial anywhere. Its login decides.
+        // A user who may write only its own keys can't pass the trial on any server. For such a
+        // user, a successful login is enough.
         Err(error) if error.is(Cause::Forbidden) => match timeout(PERIOD / 2, trial(old)).await {
             Ok(Ok(())) => Err(error),
             _ => Ok(new),

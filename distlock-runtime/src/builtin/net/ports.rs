@@ -1,4 +1,4 @@
-//! Recognizes a URL that has the port of another kind of server.
+//! Detects URLs whose port usually belongs to a different kind of server.
 
 /// The usual ports of the built-in stores.
 const PORTS: [(u16, &str); 8] = [
@@ -21,8 +21,8 @@ pub(crate) fn usual_server(address: &str) -> Option<(u16, &'static str)> {
     })
 }
 
-/// Takes the `message` about a failed connection to `store`. If the port in `address` usually
-/// belongs to another kind of server, puts that likely cause first.
+/// Returns `message`, which describes a failed connection to `store`. If the port in `address`
+/// usually belongs to another kind of server, prepends that as the likely cause.
 pub(crate) fn blame_port(store: &str, address: &str, message: String) -> String {
     match usual_server(address) {
         Some((port, server)) if server != store => format!(

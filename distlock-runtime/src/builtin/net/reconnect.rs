@@ -1,7 +1,7 @@
-//! Shares one attempt to connect among all callers that need the connection.
+//! Shares one connection attempt among all callers that need the connection.
 //!
-//! An attempt is a watch channel. One caller gets the sender, and has to connect. The others wait
-//! on receivers. The next attempt begins only if this one has failed, its sender was dropped
+//! An attempt is a watch channel. One caller gets the sender and must connect, while the others
+//! wait on receivers. A new attempt starts only if the previous one failed, its sender was dropped
 //! without an outcome, or its connection is no longer usable.
 
 use std::sync::Arc;

@@ -1,19 +1,20 @@
-//! Decides when a connection without replies counts as dead.
+//! Decides when to treat a connection that has stopped replying as dead.
 //!
-//! All calls share a connection, and each has its own timeout: a short `wait` or ttl shortens it.
-//! So a timeout alone proves nothing, and what counts is how long *no* request has had a reply.
+//! All calls share a connection, but each has its own timeout, which a short `wait` or ttl reduces.
+//! A single timeout therefore proves nothing. What matters is how long the connection has gone
+//! without a reply to *any* request.
 //!
-//! | The connection | It is replaced after a silence of |
+//! | If the connection | it is replaced after being silent for |
 //! |---|---|
 //! | is in use | the lock manager's command timeout |
-//! | was idle, so that a firewall may have forgotten it | the request's timeout, if connecting is much quicker than that |
+//! | was idle, so a firewall may have dropped it | the request's timeout, if connecting is much quicker than that |
 //! | carries a renewal | the renewal's timeout, because the lease can't wait |
 //!
-//! [`Silence::is_too_long`] has the first two rules. The stores apply the third in their renewals
-//! and pings.
+//! [`Silence::is_too_long`] implements the first two rules. The stores apply the third in their
+//! renewals and pings.
 //!
-//! Only Redis's own socket notices the reply to a request whose caller has given up. Elsewhere, the
-//! release that follows such a request ends the silence.
+//! Only our own Redis socket notices a reply to a request whose caller has given up. On other
+//! connections, the release that follows such a request ends the silence.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -25,9 +26,10 @@ pub(crate) const MIN_SILENCE: Duration = Duration::from_millis(250);
 
 /// The times of a connection's replies and timeouts, in nanoseconds.
 pub(crate) struct Silence {
-    /// When the last reply has arrived, or else when the connection was opened.
+    /// When the last reply arrived or, before the first reply, when the connection was opened.
     last_reply: AtomicU64,
-    /// When the first request was sent that has timed out since then. `u64::MAX` if there is none.
+    /// The send time of the earliest request that has timed out since the last reply, or `u64::MAX`
+    /// if there is none.
     first_unanswered: AtomicU64,
 }
 
@@ -36,7 +38,7 @@ pub(crate) struct Silence {
 pub(crate) struct Tolerance {
     /// The lock manager's command timeout.
     pub(crate) command_timeout: Duration,
-    /// How long it has taken to open the connection.
+    /// How long it took to open the connection.
     pub(crate) handshake: Duration,
 }
 
@@ -81,11 +83,11 @@ impl Silence {
     /// The next call then needn't try the connection.
     pub(crate) fn has_lasted(&self, tolerance: Tolerance) -> bool {
         let begin = self.begin();
-        // The first check spares a healthy connection the read of the clock.
+        // The first check avoids reading the clock on a healthy connection.
         begin != Time::FAR_FUTURE && begin.age() >= tolerance.command_timeout.max(MIN_SILENCE)
     }
 
-    /// Returns when the silence has begun, or the far future if there is none.
+    /// Returns when the silence began, or the far future if the connection isn't silent.
     fn begin(&self) -> Time {
         let first_unanswered = self.first_unanswered.load(Ordering::Relaxed);
         Time::from_nanos(first_unanswered).max(self.last_reply())

@@ -1,4 +1,6 @@
-//! The servers of a store, and how to log in to them. Both come from a URL of the form
+//! A store's servers and the login for them.
+//!
+//! Both come from a URL of the form
 //! `scheme://[user:password@]host[:port],..[/path][?name=value&..]`.
 
 use std::collections::HashMap;
@@ -42,7 +44,8 @@ pub(crate) struct Target {
     /// The lock manager's command timeout.
     pub(crate) command_timeout: Duration,
     pub(crate) credentials: CredentialsProvider,
-    /// Whether a server may check our rights, by a login or a client certificate.
+    /// Whether we identify ourselves with a login or a client certificate, so that a server may
+    /// check our permissions.
     pub(crate) has_identity: bool,
     pub(crate) names: Names,
     /// Whether the password of the last login ends in a line break.
@@ -135,8 +138,8 @@ impl Target {
         }
     }
 
-    /// Returns the tolerance of a connection whose handshake has begun at `begin`, and has just
-    /// ended.
+    /// Returns the tolerance for a connection whose handshake began at `begin` and has just
+    /// finished.
     pub(crate) fn tolerance(&self, begin: Time) -> Tolerance {
         Tolerance {
             command_timeout: self.command_timeout,

@@ -1,4 +1,4 @@
-//! The TLS settings of a store, with certificates that are read again for each new connection.
+//! A store's TLS settings. The certificates are read again for each new connection.
 
 #[cfg(feature = "tls-no-provider")]
 mod config;
@@ -30,8 +30,9 @@ pub(crate) enum Trust {
 }
 
 impl Trust {
-    /// Returns a warning for `doctor`, unless the host name is verified. It applies even to a local
-    /// address, which may be a tunnel: whoever asks for TLS doesn't trust the path to the server.
+    /// Returns a warning for `doctor` unless the host name is verified. The warning applies even to
+    /// a local address, which may be a tunnel: a user who asks for TLS doesn't trust the path to
+    /// the server.
     pub(crate) fn warning(self, fix: &str) -> Option<Finding> {
         let found = match self {
             Trust::Unchecked | Trust::Anybody => {
@@ -131,8 +132,9 @@ impl Tls {
         loaded.certificates.clone()
     }
 
-    /// Fails if TLS can't be set up, for example without any known authority. Installs nothing,
-    /// and passes without a provider, because the connection may turn out to have no TLS.
+    /// Fails if TLS can't be set up, for example because no certificate authority is known. The
+    /// connection may turn out not to use TLS, so this method doesn't install a provider, and
+    /// succeeds if there is none.
     #[cfg(feature = "postgres")]
     pub(crate) fn check(&self) -> Result<(), LockError> {
         if let Some(provider) = provider::available() {

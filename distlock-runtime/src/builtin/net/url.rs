@@ -1,7 +1,7 @@
-//! Splits the URLs of all stores, without ever quoting a password in an error.
+//! Splits store URLs into their parts, without ever revealing a password in an error.
 //!
-//! Passwords are often pasted without percent-encoding. A part of one may then look like a host or
-//! a parameter, so errors quote only what can't be such a part.
+//! Passwords are often pasted without percent-encoding, so part of a password may look like a host
+//! or a parameter. Errors therefore quote only text that can't belong to a password.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::types::error::{LockError, invalid};
 
-/// The fix in an error about a URL that may have an unencoded password.
+/// The advice given in an error about a URL that may contain an unencoded password.
 pub(crate) const ENCODE: &str =
     "percent-encode special characters in the password, such as `@` as `%40`";
 
@@ -26,7 +26,7 @@ pub(crate) struct Url<'a> {
 pub(crate) struct Parameter<'a> {
     pub(crate) name: &'a str,
     pub(crate) value: &'a str,
-    /// Whether this may be a part of a password, so that no error may quote the name.
+    /// Whether this could be part of a password, in which case errors must not quote the name.
     may_be_secret: bool,
 }
 
@@ -44,7 +44,7 @@ impl<'a> Url<'a> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
         let (credentials, rest) = rest.split_at(length_of_credentials(rest));
 
-        // A path of Windows may begin with `\\?\`, which is no query.
+        // A Windows path may begin with `\\?\`, which doesn't start a query.
         let is_verbatim = [r"\\?\", "//?/"]
             .iter()
             .any(|start| rest.starts_with(start));
@@ -232,8 +232,8 @@ impl fmt::Display for Host {
     }
 }
 
-/// Returns the length of `user:password@` at the start of `text`, or 0. A password may have `/` and
-/// `?` before its first `@`, as for libpq, and several `@`, as for sqlx.
+/// Returns the length of `user:password@` at the start of `text`, or 0. A password may contain `/`
+/// and `?` before its first `@`, as libpq allows, and several `@`, as sqlx allows.
 fn length_of_credentials(text: &str) -> usize {
     let Some((before, after)) = text
         .split_once('@')

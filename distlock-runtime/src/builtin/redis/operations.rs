@@ -1,4 +1,5 @@
-//! The lock operations, as requests over one connection, and the tracking of unanswered requests.
+//! Implements the lock operations as requests on a single connection, and tracks unanswered
+//! requests.
 
 pub(super) mod replicas;
 pub(super) mod unanswered;

@@ -1,4 +1,4 @@
-//! Commands, scripts, replies and errors. Nothing here does I/O.
+//! Commands, scripts, replies and errors. This module does no I/O.
 
 pub(super) mod batches;
 pub(super) mod capabilities;

@@ -1,4 +1,4 @@
-//! Routes each lock to its servers: one server, a node of a cluster, or a quorum of independent
+//! Routes each lock to its servers: a single server, a cluster node, or a quorum of independent
 //! servers.
 
 pub(super) mod cluster;

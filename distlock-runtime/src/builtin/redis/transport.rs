@@ -1,4 +1,4 @@
-//! Connections to one server. Behind Sentinel, that is the current primary.
+//! Connections to a single server. With Sentinel, that server is the current primary.
 
 pub(super) mod pool;
 pub(super) mod connector;

@@ -1,8 +1,8 @@
-//! Parses `scheme://[user:password@]host[:port],..[/db][?query][#service]`, also as other clients
-//! and providers write it.
+//! Parses `scheme://[user:password@]host[:port],..[/db][?query][#service]`, including the variants
+//! that other clients and providers use.
 //!
-//! No error quotes text that may be part of a password. If a password isn't percent-encoded, its
-//! parts may be anywhere in the URL.
+//! Errors never quote text that could be part of a password. If a password isn't percent-encoded,
+//! parts of it may appear anywhere in the URL.
 
 mod query;
 #[cfg(test)]
@@ -319,8 +319,8 @@ fn info(url: &str, has_protocol: bool) -> Result<ConnectionInfo, LockError> {
     Ok(info.set_redis_settings(settings))
 }
 
-/// Stands in for a method that `redis` has from 1.0.5 on, and that then takes precedence. With an
-/// older version, `CLIENT LIST` shows the name of that crate in place of ours.
+/// A fallback for a method that `redis` provides from version 1.0.5, where the real method takes
+/// precedence. With an older version, `CLIENT LIST` shows that crate's name instead of ours.
 #[allow(dead_code, reason = "only older versions of `redis` need it")]
 trait SetLibName: Sized {
     fn set_lib_name(self, _name: &str, _version: &str) -> Self {

@@ -1,26 +1,26 @@
-//! Batches the heartbeats of idle waiters, so that many waiters cost few requests.
+//! Batches the heartbeats of idle waiters, so that many waiters need only a few requests.
 //!
-//! A store drops a waiter from its queue unless it hears from it regularly. [`Heartbeats::due`] has
-//! an entry for each idle waiter, with the time of its next heartbeat. The entry is a weak pointer
-//! to an [`IdleWaiter`], which the waiter's future owns. So a waiter that is woken or cancelled
-//! leaves the schedule without a search.
+//! A store drops a waiter from its queue unless the waiter sends regular heartbeats.
+//! [`Heartbeats::due`] has an entry for each idle waiter, with the time of its next heartbeat. The
+//! entry is a weak pointer to an [`IdleWaiter`], which the waiter's future owns. A waiter that is
+//! woken or cancelled therefore drops out of the schedule without having to search for its entry.
 //!
-//! Every [`TICK`], the background task [`Heartbeats::run`] does this:
+//! Every [`TICK`], the background task [`Heartbeats::run`] takes these steps:
 //!
-//! 1. Take the due waiters, and group them by the server that has their key.
-//! 2. For each server without a round in flight, start a round. It sends the server's waiters in
-//!    batches, one after the other.
-//! 3. Schedule each waiter that is still refused again, and leave the refusal in its mailbox.
-//! 4. Wake each other waiter, which then asks by itself.
+//! 1. Take the waiters that are due, and group them by the server that has their key.
+//! 2. Start a round for each server that doesn't have one in flight. A round sends the heartbeats
+//!    of that server's waiters in batches, one batch at a time.
+//! 3. Reschedule each waiter that still can't have the lock, and leave the refusal in its mailbox.
+//! 4. Wake all other waiters, which then send their own requests.
 //!
 //! # Invariants
 //!
-//! - A heartbeat never adds a waiter to a queue. So a late heartbeat can't bring back a waiter that
+//! - A heartbeat never adds a waiter to a queue, so a late heartbeat can't bring back a waiter that
 //!   has left.
-//! - Each idle waiter is scheduled, is in a round, or has been woken. A failed request wakes its
-//!   waiters, and so does the end of the background task.
-//! - A waiter whose future hasn't been polled for [`MAX_SILENCE`] gets no more heartbeats. So it
-//!   loses its position, and doesn't block the queue.
+//! - Each idle waiter is either scheduled, in a round, or already woken. When a request fails or
+//!   the background task ends, the affected waiters are woken.
+//! - Heartbeats stop for a waiter whose future hasn't been polled for [`MAX_SILENCE`]. The waiter
+//!   then loses its position instead of blocking the queue.
 
 use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
@@ -46,8 +46,8 @@ const MAX_BATCH_LEN: usize = 500;
 /// The interval at which due heartbeats are collected.
 const TICK: Duration = Duration::from_millis(25);
 
-/// The heartbeat interval per waiter of the store. The interval grows with the number of waiters,
-/// which limits the store's writes.
+/// The amount that each of the store's waiters adds to the heartbeat interval. Growing the interval
+/// with the number of waiters limits the writes to the store.
 const SPACING: Duration = Duration::from_micros(100);
 
 /// The longest heartbeat interval. Redis treats a heartbeat that is dated further ahead as the sign
@@ -59,7 +59,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_SILENCE: Duration = Duration::from_secs(15);
 
 /// The reply to a batch: for each waiter, the refusal that still applies, or `None` if the waiter
-/// has to ask by itself.
+/// must send its own request.
 pub(crate) type Refusals = Vec<Option<Refusal>>;
 
 /// A store that can take the heartbeats of several waiters in one request.
@@ -69,8 +69,8 @@ pub(crate) trait SendHeartbeats: Sync {
         0
     }
 
-    /// Extends the queue positions of these waiters, by `extra` more than their own requests would.
-    /// Must never add a waiter to a queue.
+    /// Keeps these waiters in their queues for `extra` longer than their own requests would. Must
+    /// never add a waiter to a queue.
     fn send(
         &self,
         locks: &[Lock<'_>],
@@ -185,11 +185,11 @@ impl Heartbeats {
         }
     }
 
-    /// Sends the heartbeats of one server. Only one batch is in flight, so that a renewal never
-    /// queues behind more.
+    /// Sends the heartbeats for one server. Only one batch is in flight at a time, so a renewal
+    /// never queues behind more than one.
     ///
-    /// After a failure, the remaining waiters are woken without a request. They then ask by
-    /// themselves, under the lock manager's admission control.
+    /// After a failure, the remaining waiters are woken without a heartbeat. They then send their
+    /// own requests, which are subject to the lock manager's admission control.
     async fn round(
         &self,
         store: &impl SendHeartbeats,
@@ -243,7 +243,8 @@ impl Heartbeats {
             return wakeups.wake(idle.lock.get().token);
         }
 
-        // Stretch the interval to `extra`, but to at most half the time since the queue has moved.
+        // Stretch the interval to `extra`, but to no more than half the time since the queue last
+        // moved.
         let pause = pace
             .pause(wakeups.may_come(), now)
             .max(extra.min(now.saturating_since(pace.moved) / 2));

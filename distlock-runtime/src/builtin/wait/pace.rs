@@ -1,16 +1,16 @@
-//! Computes the polling interval of a waiter.
+//! Computes a waiter's polling interval.
 //!
 //! With notifications, a waiter polls only as a heartbeat. Without them, the first waiter polls
-//! fast while the queue moves, and backs off while it stands still. Waiters further back poll more
-//! slowly.
+//! frequently while the queue is moving, and backs off while it stands still. Waiters further back
+//! poll less often.
 
 use std::time::Duration;
 
 use crate::base::clock::Time;
 use crate::store::Lock;
 
-/// The number of waiters up to which each polls by itself, without batched heartbeats. Polling
-/// finds a free lock one request sooner.
+/// Up to this many waiters poll individually instead of using batched heartbeats. Polling finds a
+/// free lock one request sooner.
 pub(crate) const BATCH_THRESHOLD: usize = 16;
 
 /// The longest pause, and the heartbeat interval. It is less than a third of any
@@ -22,10 +22,10 @@ const MIN_PAUSE: Duration = Duration::from_millis(1);
 /// The longest pause of the first waiter, without notifications.
 pub(crate) const MAX_FIRST_PAUSE: Duration = Duration::from_millis(50);
 
-/// Returns how long a store keeps the position of a silent waiter.
+/// Returns how long a store keeps a silent waiter's position.
 ///
-/// A heartbeat that takes as long as the command timeout allows must not cost the position. The
-/// upper bound limits how long a crashed waiter blocks the others.
+/// A waiter must not lose its position just because a heartbeat takes the whole command timeout.
+/// The upper bound limits how long a crashed waiter blocks the others.
 pub(crate) fn waiter_timeout(lock: &Lock<'_>) -> Duration {
     lock.timeout
         .clamp(Duration::from_secs(1), Duration::from_secs(5))
@@ -52,8 +52,8 @@ impl Pace {
         (of_first * self.ahead.saturating_mul(2).saturating_add(1)).min(MAX_PAUSE)
     }
 
-    /// Shortens the first waiter's pause, so that it asks just after the holder's `remaining` time.
-    /// An expiry causes no notification.
+    /// Shortens the first waiter's pause so that it retries just after the holder's `remaining`
+    /// time is up, because no notification is sent when a lease expires.
     pub(crate) fn before_expiry(self, pause: Duration, remaining: Duration) -> Duration {
         if self.ahead == 0 {
             pause.min(remaining.saturating_add(MIN_PAUSE))

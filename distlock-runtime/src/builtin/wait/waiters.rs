@@ -1,9 +1,9 @@
-//! The wait loop for stores with a queue. It combines notifications, polling and batched
+//! The wait loop for stores that have a queue. It combines notifications, polling and batched
 //! heartbeats.
 //!
-//! After each refusal, a waiter computes its pause from its position in the queue. If the store has
-//! few waiters, the waiter sleeps for that pause or until it is notified, and asks again. With more
-//! than [`BATCH_THRESHOLD`] waiters, it hands its heartbeats to the background task, and sleeps
+//! After each refusal, a waiter computes a pause from its position in the queue. If the store has
+//! few waiters, the waiter sleeps until the pause is over or it is notified, and then retries. With
+//! more than [`BATCH_THRESHOLD`] waiters, it hands its heartbeats to the background task and sleeps
 //! until it is woken.
 
 use std::sync::Arc;

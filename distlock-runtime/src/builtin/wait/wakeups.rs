@@ -1,10 +1,10 @@
-//! Routes a server's notifications to the waiters, by their tokens.
+//! Routes a server's notifications to waiters by token.
 //!
-//! A store has one subscription for all its waiters, which begins when the first caller is refused,
-//! and ends some seconds after the last waiter has left.
+//! A store has one subscription for all of its waiters. The subscription starts when the first
+//! caller is refused, and ends a few seconds after the last waiter leaves.
 //!
-//! Each waiter has a [`Notify`], which keeps a notification that arrives during a request. A waiter
-//! that misses a notification finds the free lock with its next request or heartbeat.
+//! Each waiter has a [`Notify`], which remembers a notification that arrives during a request. A
+//! waiter that misses a notification discovers the free lock with its next request or heartbeat.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -73,8 +73,8 @@ impl Wakeups {
         self.needed.load(Ordering::Relaxed)
     }
 
-    /// Lets the subscription end without a warning, and begin again for the next waiter. Returns
-    /// `false` if there still are waiters.
+    /// Stops the subscription, without logging a warning, until the next waiter needs it. Returns
+    /// `false` if there are still waiters.
     pub(crate) fn pause(&self) -> bool {
         let waiters = self.by_token.lock();
         if waiters.is_empty() {
@@ -91,7 +91,8 @@ impl Wakeups {
                 self.begin.notified().await;
             }
 
-            // Another lock manager that shares the store may wait there, too, and may outlive ours.
+            // Pass the notification on. Another lock manager that shares the store may be waiting
+            // for it too, and may outlive ours.
             self.begin.notify_one();
 
             select(pin!(self.until_idle()), pin!(self.resubscribe(&subscribe))).await;
@@ -151,9 +152,9 @@ impl Wakeups {
         self.by_token.lock().len()
     }
 
-    /// Records that a subscription has begun, and wakes waiters, which may have missed a
-    /// notification before. Beyond [`BATCH_THRESHOLD`] waiters, the next heartbeat catches up
-    /// instead.
+    /// Records that a subscription has started, and wakes waiters that may have missed an earlier
+    /// notification. At most [`BATCH_THRESHOLD`] waiters are woken. The rest catch up with their
+    /// next heartbeat.
     pub(crate) fn subscribed(&self) {
         self.failed.store(false, Ordering::Relaxed);
         self.wake_up_to(BATCH_THRESHOLD);

@@ -1,4 +1,4 @@
-//! Builds the rustls configuration from certificates and a level of [`Trust`].
+//! Builds the rustls configuration from certificates and a [`Trust`] level.
 
 use std::sync::Arc;
 

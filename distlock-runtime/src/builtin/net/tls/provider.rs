@@ -1,7 +1,7 @@
-//! Chooses rustls's `CryptoProvider`, which is a setting of the whole process.
+//! Chooses the rustls `CryptoProvider`, which is a process-wide setting.
 //!
-//! The application's provider always wins. Without one, the feature `tls` supplies ring. A build
-//! with only the features `*-no-provider` supplies none.
+//! A provider installed by the application always takes precedence. Otherwise, the `tls` feature
+//! supplies ring. A build that enables only the `*-no-provider` features doesn't supply a provider.
 
 use std::sync::Arc;
 

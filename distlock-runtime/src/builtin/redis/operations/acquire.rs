@@ -1,7 +1,8 @@
-//! Acquires locks over one connection, and parses the replies.
+//! Acquires locks over a single connection and parses the replies.
 //!
-//! The first attempt for a plain exclusive lock is one `SET NX PX`. Everything else runs a script.
-//! Scripts recognize the caller's own value, so a request whose reply was lost can be retried.
+//! The first attempt to acquire a plain exclusive lock is a single `SET NX PX`. Everything else
+//! runs a script. The scripts recognize the caller's own value, so it is safe to retry a request
+//! whose reply was lost.
 
 use std::slice::from_ref;
 use std::time::Duration;
@@ -44,7 +45,7 @@ const GRANTED_WITH_MARK: i64 = 3;
 /// The `PTTL` of a key without an expiry.
 const NO_EXPIRY: i64 = -1;
 
-/// The kind of an acquisition, which decides on the command.
+/// The kind of acquisition, which determines the command to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AcquireKind {
     /// No earlier request with these tokens is unanswered.
@@ -81,8 +82,8 @@ impl Connection {
             });
         }
 
-        // A plain `SET` also serves a retry if there are no scripts: `query_holder` then recognizes
-        // our own value.
+        // On a server without scripts, a retry also uses a plain `SET`, and `query_holder`
+        // recognizes our own value.
         let may_set = kind == AcquireKind::First
             || kind == AcquireKind::Retry && !self.link.capabilities.has_scripts;
         match locks {
@@ -95,8 +96,8 @@ impl Connection {
         }
     }
 
-    /// Reads with one command whether a lock is busy. Returns the rest of the lease, which is zero if it
-    /// is unknown, or `None` if the lock may be free.
+    /// Checks with a single command whether a lock is held. Returns the time left on the lease
+    /// (zero if unknown), or `None` if the lock may be free.
     pub(crate) async fn busy_for(&self, lock: &Lock<'_>) -> Result<Option<Duration>> {
         let command = if lock.mode.is_shared() {
             "ZCARD"
@@ -107,14 +108,14 @@ impl Connection {
         let number = match self.send(&read, lock.timeout).await {
             Ok(Value::Int(number)) => number,
             Ok(other) => return Err(self.unexpected(&other)),
-            // A share is wanted, and the lock is held exclusively.
+            // The caller wants a shared lock, but the lock is held exclusively.
             Err(error) if is_wrong_type(&error) => return Ok(Some(Duration::ZERO)),
             Err(error) => return Err(self.explain(error)),
         };
 
         Ok(match lock.mode {
             LockMode::Exclusive => number.try_into().ok().map(Duration::from_millis),
-            // The set has a counter beside its holders.
+            // The set contains a counter in addition to the holders.
             LockMode::Permits(permits) if number > permits.into() => Some(Duration::ZERO),
             LockMode::Permits(_) | LockMode::Read => None,
         })
@@ -187,8 +188,8 @@ impl Connection {
             [found, remaining] => {
                 let found = self.text(found)?;
                 if is_value_of(lock, &found) {
-                    // An earlier request of ours has set the lock. Restart its lease, which the
-                    // caller counts from this attempt.
+                    // One of our earlier requests set the lock. Restart the lease, because the
+                    // caller measures it from this attempt.
                     let lock = since(begin, lock);
                     if self.link.capabilities.has_scripts {
                         return self.acquire_by_script(&lock, AcquireKind::Retry).await;
@@ -336,8 +337,8 @@ impl Connection {
         })
     }
 
-    /// Builds the refusal for the lock at `index`. `remaining` is its `PTTL`. A key without an
-    /// expiry is no lock, and gives an error, unless it is a bare key.
+    /// Builds the refusal for the lock at `index`, whose `PTTL` is `remaining`. A key without an
+    /// expiry isn't a lock and causes an error, unless it is a bare key.
     fn refused(
         &self,
         holder: &str,
@@ -357,8 +358,8 @@ impl Connection {
                 let found = "a value that is not a string, or an empty one";
                 return Err(StoreError::foreign(found).at(index));
             }
-            // Many locks have no expiry, such as redis-py's by default, or get it by a second
-            // command. Their holder deletes them.
+            // Many other libraries' locks have no expiry, like redis-py's by default, or receive it
+            // from a second command. Their holder deletes them.
             Value::Int(NO_EXPIRY) if is_foreign => {
                 name.push_str(HolderKind::WithoutExpiry.suffix());
                 Options::MAX_TTL

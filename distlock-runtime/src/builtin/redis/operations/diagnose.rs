@@ -1,4 +1,4 @@
-//! Turns a server's settings into the findings of `Store::diagnose`.
+//! Turns a server's settings into findings for `Store::diagnose`.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! Runs scripts over a connection. Also has releases and pings.
+//! Runs scripts over a connection, and implements releases and pings.
 //!
-//! A script is sent as `EVALSHA`. After a `NOSCRIPT` error it is resent as `EVAL`, within the same
-//! timeout.
+//! A script is first sent with `EVALSHA`. After a `NOSCRIPT` error, it is resent with `EVAL` within
+//! the same timeout.
 
 use std::time::Duration;
 
@@ -145,12 +145,12 @@ impl Connection {
     }
 
     /// Checks the server by setting the expiry of a key that never exists. Unlike `PING`, this
-    /// needs no further ACL right, follows the slot in a cluster, and fails on a server that
+    /// needs no extra ACL permission, follows the slot in a cluster, and fails on a server that
     /// rejects writes.
     pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         let command = |name| Command::new(name).name(&self.identity().name_of(lock), ":ping");
 
-        // Without scripts, our user may lack the right to `PEXPIRE`.
+        // Without scripts, our user may not have permission to run `PEXPIRE`.
         let ping = if self.link.capabilities.has_scripts {
             command("PEXPIRE").number(1)
         } else {
@@ -205,7 +205,7 @@ impl Connection {
     }
 
     /// Runs a script by its hash. If the server doesn't know the script, for example after a
-    /// restart, a failover or a `SCRIPT FLUSH`, the text follows.
+    /// restart, a failover or a `SCRIPT FLUSH`, sends the script's text instead.
     pub(crate) async fn call(
         &self,
         script: &Source,
@@ -226,8 +226,8 @@ impl Connection {
         reply.map_err(|error| self.endpoint.explain(error, Some(script)))
     }
 
-    /// Marks a script's command as one that may join a batch, if the server allows it: a batch has
-    /// keys of several slots.
+    /// Marks a script's command as batchable if the server allows batches, which contain keys from
+    /// several slots.
     pub(crate) fn batchable(
         &self,
         mut command: Command,

@@ -35,8 +35,8 @@ impl Connection {
         let mut status = LockStatus::new(lock.key);
         for (kind, value, remaining) in &holders {
             let value = String::from_utf8_lossy(value);
-            // The script sends no value for a key that has no string. Without an expiry, that is
-            // data.
+            // The script returns no value for a key that isn't a string. If such a key has no
+            // expiry either, it is application data.
             let may_be_lock = *remaining >= 0 || !value.is_empty();
             if self.identity().is_bare() && may_be_lock && !is_bare_lock(&value) {
                 status.holders.push(Holder {

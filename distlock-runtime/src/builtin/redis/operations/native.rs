@@ -1,5 +1,5 @@
-//! Releases and renewals by the compare-and-delete and compare-and-set commands of newer servers.
-//! Such a command costs the server a sixth of a script.
+//! Releases and renews locks with the native compare-and-delete and compare-and-set commands of
+//! newer servers. These commands cost the server a sixth as much as a script.
 
 use std::sync::atomic::Ordering;
 
@@ -15,15 +15,15 @@ use crate::builtin::redis::transport::connection::{Connection, left, timeout_of}
 use crate::store::Lock;
 
 impl Connection {
-    /// Releases an exclusive lock that nobody waits for. Nothing is released if the lock isn't
-    /// ours, or if others wait: they have added a flag to the value.
+    /// Releases an exclusive lock that has no waiters. Does nothing if the lock isn't ours, or if
+    /// waiters have added their flag to the value.
     pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Result<Freed> {
         let name = self.identity().name_of(lock);
         if !self.refuses_native.load(Ordering::Relaxed)
             && let Some(delete) = self.link.capabilities.delete(&name, lock)
         {
             match self.send(&delete, lock.timeout).await {
-                // Our user may lack the right, or a proxy may not know the command.
+                // Our user may not have permission, or a proxy may not know the command.
                 Err(error) if is_unsupported(&error) => {
                     self.refuses_native.store(true, Ordering::Relaxed);
                 }

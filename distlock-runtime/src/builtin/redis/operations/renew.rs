@@ -1,5 +1,5 @@
-//! Renews locks. One command renews many exclusive locks, which costs client and server less than a
-//! command for each.
+//! Renews locks. Many exclusive locks are renewed in a single command, which is cheaper for both
+//! client and server than one command per lock.
 
 use futures_util::future::join;
 use redis::Value;
@@ -29,8 +29,8 @@ impl Connection {
         replies
     }
 
-    /// Renews exclusive locks in one command. A shared lock, and a lock with a result to save, has
-    /// a command of its own. So has each lock if there may be several shards.
+    /// Renews exclusive locks in a single command. Shared locks and locks with a result to save get
+    /// one command each, as do all locks if there may be several shards.
     async fn send_renewals(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
         if !self.link.capabilities.has_scripts {
             return self.renew_without_scripts(locks, begin).await;

@@ -1,25 +1,26 @@
-//! Waits until enough replicas acknowledge a lock or a saved result (`replica_acks`).
+//! Waits for enough replicas to acknowledge a lock or a saved result (`replica_acks`).
 //!
-//! `WAIT` blocks its connection until replicas acknowledge or its timeout passes. So it runs on a
-//! second connection. On the shared one, a failing replica would stall every caller.
+//! `WAIT` blocks its connection until the replicas acknowledge or it times out, so it runs on a
+//! second connection. On the shared connection, a failing replica would stall every caller.
 //!
 //! # Steps
 //!
 //! 1. The caller opens the second connection, and then acquires the lock over the shared one.
 //! 2. The caller joins the second connection's `AckBatch`, with a renewal for each of its locks.
-//! 3. One member at a time is the leader. It pipelines the renewals of all members, and one `WAIT`.
+//! 3. One member at a time acts as the leader. It pipelines all members' renewals, followed by one
+//!    `WAIT`.
 //! 4. If enough replicas acknowledge, each member whose renewals succeeded is confirmed. A member
-//!    whose renewal failed gets that error. If too few acknowledge, only the leader fails, and the
-//!    next leader retries for the others within its own timeout.
+//!    whose renewal failed receives that error. If too few replicas acknowledge, only the leader
+//!    fails, and the next leader retries for the others within its own timeout.
 //!
 //! # Why this is correct
 //!
-//! `WAIT` covers only the writes of its own connection, and the renewals are those writes.
-//! Replication keeps the order of writes, so a replica that has a renewal also has the earlier
-//! acquisition. The renewal also proves that this server still has the lock.
+//! `WAIT` covers only the writes made on its own connection, which in this case are the renewals.
+//! Replication preserves the order of writes, so a replica that has received a renewal has also
+//! received the earlier acquisition. The renewal also proves that this server still has the lock.
 //!
-//! This can't be a `Store` that wraps another: `WAIT` must go to the node that has granted the
-//! lock, and only the code that follows a cluster's redirects knows that node.
+//! This logic can't be a wrapper around another `Store`, because `WAIT` must go to the node that
+//! granted the lock. Only the code that follows a cluster's redirects knows which node that is.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,11 +88,12 @@ impl Replicas {
         }
     }
 
-    /// Fails if a Sentinel primary seems to be isolated, so that the renewals which were just sent
-    /// over `connection` don't count. A successor may be granting the same locks.
+    /// Fails if a Sentinel primary appears to be isolated, so that the renewals just sent over
+    /// `connection` don't count. A new primary may be granting the same locks.
     ///
-    /// Replicas are asked only while most sentinels are silent, so a dead replica alone costs no
-    /// lock. `WAIT` uses the renewals' own connection, because a new one would need a sentinel.
+    /// Replicas are checked only while most sentinels are silent, so a dead replica alone never
+    /// causes a lost lock. `WAIT` runs on the renewals' own connection, because opening a new one
+    /// would need a sentinel.
     pub(crate) async fn check_isolation(
         &self,
         connection: &Connection,
@@ -108,7 +110,8 @@ impl Replicas {
             .number(millis(MAX_RENEWAL_WAIT.min(timeout / 4)));
         let confirmed = connection.number(&connection.request(&wait, timeout).await?)?;
 
-        // The watcher may only have been late, and has had time for another poll.
+        // Check again, because the watcher may just have been late, and has now had time for
+        // another poll.
         if confirmed >= i64::from(self.count) || has_majority() {
             return Ok(());
         }

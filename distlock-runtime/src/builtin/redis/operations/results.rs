@@ -1,8 +1,9 @@
 //! Reads, deletes and replaces saved results.
 //!
-//! Scripts write the results, and a proxy routes a script by its first key, which is the lock. It
-//! may route a plain command for the result elsewhere: to another shard, or to a replica. A missing
-//! result or mark would let the work run again, so only a script may report that there is none.
+//! Results are written by scripts, and a proxy routes a script by its first key, which is the lock.
+//! The proxy may route a plain command on the result's key to another shard or to a replica
+//! instead. Wrongly concluding that a result or mark is missing would let the work run again, so
+//! only a script is trusted to report that there is none.
 
 use redis::Value;
 
@@ -41,7 +42,7 @@ impl Connection {
         self.optional_text(&result)
     }
 
-    /// Deletes the saved result that `lock` means. Returns `true` if there was one.
+    /// Deletes the saved result that `lock` refers to. Returns `true` if there was one.
     pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
         let removed = match lock.result_tail {
             Some(tail) if self.link.capabilities.has_scripts => {

@@ -1,30 +1,33 @@
-//! Tracks unanswered acquisitions. They got no reply, so they may have set a lock, or may
-//! still set it. A release over another connection could overtake such a request. The lock would
-//! then block others until it expires.
+//! Tracks acquisitions that never received a reply.
+//!
+//! An unanswered request may have set a lock, or may still set it. A release sent over another
+//! connection could overtake that request, and the lock would then block other callers until it
+//! expires.
 //!
 //! # Data
 //!
-//! [`Unanswered`] maps a lock (token and key) to an entry, [`PendingRequests`], which lists the
-//! connection of each unanswered request. An entry expires some seconds after the lock's ttl.
+//! [`Unanswered`] maps a lock (token and key) to a [`PendingRequests`] entry, which lists the
+//! connection of each unanswered request. An entry expires a few seconds after the lock's ttl.
 //!
 //! # Invariant
 //!
-//! Redis runs the commands of a connection in order. So a reply to a later command on the same
-//! connection proves that the request has run, or never will. Only a batched release can be written
-//! before an earlier acquisition, so step 4 first closes the open batches.
+//! Redis runs each connection's commands in order. A reply to a later command on the same
+//! connection therefore proves that the request has either run or never will. The only command that
+//! can be written ahead of an earlier acquisition is a batched release, so step 4 closes the open
+//! batches first.
 //!
 //! # Steps
 //!
-//! 1. Each acquisition runs under an [`InFlight`] guard. If it is cancelled or gets no reply, the
-//!    guard adds its connection to the entry.
-//! 2. A reply to a later acquisition of the lock resolves the requests on that connection.
-//! 3. A release first goes over the current connection. If it finds the lock held and the
-//!    [`Origin`] is known, it skips step 4.
-//! 4. Otherwise the release is repeated over each connection in the entry. A reply resolves the
-//!    requests on that connection. Without a reply, the connection is dropped, and its requests
+//! 1. Each acquisition runs under an [`InFlight`] guard. If the acquisition is cancelled or
+//!    receives no reply, the guard adds its connection to the entry.
+//! 2. A reply to a later acquisition of the same lock resolves the requests on that connection.
+//! 3. A release is first sent over the current connection. If it finds the lock held and the
+//!    [`Origin`] is known, step 4 is skipped.
+//! 4. Otherwise, the release is repeated over each connection in the entry. A reply resolves the
+//!    requests on that connection. If there is no reply, the connection is dropped and its requests
 //!    stay unanswered.
-//! 5. While the entry exists, a release reports `settled: false`, and the lock manager repeats it
-//!    later.
+//! 5. As long as the entry exists, a release reports `settled: false`, and the lock manager repeats
+//!    the release later.
 
 use std::sync::Arc;
 
@@ -37,8 +40,8 @@ use crate::builtin::redis::transport::connection::{Connection, since};
 use crate::builtin::wait::waiters::AcquireReply;
 use crate::store::{Lock, Released, StoreError};
 
-/// The number of connections from which an entry gives up that of its oldest request for each new
-/// request. An entry keeps its connections open.
+/// The limit on the connections that an entry keeps open. At the limit, each new request makes the
+/// entry drop the connection of its oldest request.
 const MAX_CONNECTIONS: usize = 4;
 
 /// The unanswered requests of a store.
@@ -146,7 +149,7 @@ impl Unanswered {
 enum Origin {
     /// A request that was granted. The unanswered requests may still arrive.
     Grant,
-    /// The only unanswered request, which so has arrived.
+    /// The only unanswered request, which must therefore have arrived.
     OnlyRequest,
     /// Any of several requests, or a handover from the queue.
     Unknown,

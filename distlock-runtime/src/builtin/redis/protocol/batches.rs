@@ -1,15 +1,17 @@
-//! The scripts for group commit. Each does the work of a single-lock script for several callers,
-//! the members of a batch. `transport/socket/queue.rs` forms the batches.
+//! The scripts for group commit.
 //!
-//! Four arguments cost Redis as much as a command. So a batch has only the keys that it needs, and
-//! each common argument once. Its arguments are the number of keys per member, the common
-//! arguments, and then each member's own.
+//! Each of these scripts does the work of a single-lock script for several callers, called the
+//! *members* of a batch. `transport/socket/queue.rs` forms the batches.
 //!
-//! A batch returns for each member what the single script would. Nil means that the member has to
-//! be resent alone.
+//! Four arguments cost Redis as much as a command, so a batch includes only the keys that it needs,
+//! and sends each common argument once. Its arguments are the number of keys per member, then the
+//! common arguments, and then each member's own arguments.
 //!
-//! Batches need a server that is known to have one shard, since a proxy may route a script by its
-//! first key.
+//! For each member, a batch returns what the single-lock script would have returned. Nil means that
+//! the member must be resent on its own.
+//!
+//! Batches are used only on a server that is known to have a single shard, because a proxy may
+//! route a script by its first key.
 
 use std::sync::LazyLock;
 
@@ -96,7 +98,7 @@ pub(crate) fn of(
     } else if is(&RELEASE.source) && lock.mode.is_shared() {
         (&RELEASING_SHARES, lock.save.is_none())
     } else if is(&RELEASE.source) {
-        // One lock without a result comes here only because others wait.
+        // A single lock without a result reaches this point only when it has waiters.
         (
             &RELEASING,
             has_wait_flag(lock) && (lock.save.is_some() || !is_only),
@@ -112,7 +114,8 @@ pub(crate) fn of(
             is_plain && lock.idempotent && !lock.asked_before,
         )
     } else if is(&ACQUIRE_ALL) {
-        // With a pause before the next try, the command also has the keys of reservations.
+        // If the caller pauses before its next attempt, the command also includes the reservation
+        // keys.
         (
             &ACQUIRING_ALL,
             is_plain && lock.next_try.is_none_or(|pause| pause.is_zero()),

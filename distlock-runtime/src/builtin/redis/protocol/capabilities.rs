@@ -12,9 +12,9 @@ pub(crate) struct Capabilities {
     deletes: Deletes,
     /// Whether the server runs Lua scripts. Valkey may run without its Lua module.
     pub(crate) has_scripts: bool,
-    /// Whether the server is a Redis or Valkey in the mode `standalone`, and so has all keys. A
-    /// proxy may send a whole script to the shard of its first key. Envoy does, and reports that
-    /// mode, too.
+    /// Whether the server is Redis or Valkey in `standalone` mode, and therefore has all keys. A
+    /// proxy may send a whole script to the shard of its first key. Envoy does this, even though it
+    /// also reports that mode.
     pub(crate) is_standalone: bool,
     /// Whether the server was a replica at the login.
     pub(crate) is_replica: bool,

@@ -1,4 +1,4 @@
-//! Builds commands in RESP, the wire format of Redis.
+//! Builds commands in RESP, the Redis wire format.
 
 use redis::Cmd;
 

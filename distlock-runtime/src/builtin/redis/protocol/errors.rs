@@ -1,5 +1,5 @@
-//! Converts the errors of the `redis` crate to `StoreError`s. These say whether the request may
-//! have run, whether a retry may succeed, and how to fix the cause.
+//! Converts errors from the `redis` crate to `StoreError`s, which tell the caller whether the
+//! request may have run, whether a retry may succeed, and how to fix the cause.
 
 use std::error::Error;
 use std::io;
@@ -62,7 +62,7 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
 /// include the password.
 const QUOTED: &str = ", with args beginning with";
 
-/// The end of the message about a connection that was closed in place of a reply.
+/// The end of the error message for a connection that the server closed instead of replying.
 pub(crate) const CLOSING_PROXY: &str =
     "as a proxy does that lacks a command; docs/stores/redis.md says what a proxy must pass on";
 
@@ -79,9 +79,11 @@ fn unquoted(error: &RedisError) -> Option<&str> {
     )
 }
 
-/// Like [`explain`], but names the ACL right that our user lacks, or the command that scripts may
-/// not run. The server doesn't always name them. We can, from the `prefix` of all our keys and
-/// channels, and from the text of the `script`.
+/// Like [`explain`], but names the ACL permission that our user is missing, or the command that
+/// scripts aren't allowed to run.
+///
+/// The server doesn't always name them, but we can work them out from the text of the `script` and
+/// the `prefix` that all our keys and channels share.
 pub(crate) fn explain_with(
     error: RedisError,
     address: &str,
@@ -154,7 +156,7 @@ impl DialError for RedisError {
 
 /// Returns the error for a connect timeout.
 pub(crate) fn not_connected_within(time: Duration, address: &str) -> StoreError {
-    // A port without TLS takes the handshake for the start of a command, and waits for the rest.
+    // A port without TLS mistakes the handshake for the start of a command, and waits for the rest.
     let hint = if address.ends_with("(TLS)") {
         "; it is down, or this port has no TLS"
     } else {
@@ -349,7 +351,7 @@ pub(crate) fn is_unsupported(error: &RedisError) -> bool {
 }
 
 pub(crate) fn is_wrong_type(error: &RedisError) -> bool {
-    // `DELEX` has a text of its own.
+    // `DELEX` uses a different error message.
     error.code() == Some("WRONGTYPE") || mentions(error, "Key should be of string type")
 }
 

@@ -1,4 +1,4 @@
-//! The names that a store uses in Redis, and the highest fencing token that it has seen.
+//! The names that a store uses in Redis, and the highest fencing token that the store has seen.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -48,7 +48,7 @@ impl Identity {
         self.layout == KeyLayout::Bare
     }
 
-    /// Refuses a lock that the layout can't have.
+    /// Rejects a lock that the layout doesn't support.
     pub(crate) fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         if !self.is_bare() {
             return Ok(());

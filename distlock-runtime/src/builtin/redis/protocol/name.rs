@@ -1,4 +1,4 @@
-//! The names of a lock and of its helper keys in Redis, and their cluster slot.
+//! Computes the Redis key names of a lock and its helper keys, and their cluster slot.
 //!
 //! | Layout | The lock | A helper key |
 //! |---|---|---|
@@ -7,11 +7,12 @@
 //!
 //! # Invariants
 //!
-//! - A lock and its helper keys are in one slot, so that one script can use them all.
-//! - No two keys share a name. In the tagged layout, the key is encoded and so has no `}`. In the
-//!   bare layout, the tag has no `}`, and a key that begins with [`BARE_HELPERS`] is refused.
-//! - The helper keys of a bare lock have a namespace of their own. The application may use a name
-//!   such as `{order:42}:result` itself.
+//! - A lock and its helper keys are in the same slot, so a single script can access all of them.
+//! - No two keys map to the same name. In the tagged layout, the key is encoded and therefore
+//!   contains no `}`. In the bare layout, the tag contains no `}`, and keys that begin with
+//!   [`BARE_HELPERS`] are rejected.
+//! - A bare lock's helper keys have their own namespace, because the application may already use a
+//!   name such as `{order:42}:result`.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -158,8 +159,8 @@ impl Pattern<'_> {
         }
     }
 
-    /// Returns the key in a name, if it is one of the selected ones. `name` lacks the store's
-    /// prefix.
+    /// Extracts the key from a Redis name, if it matches this pattern. `name` doesn't include the
+    /// store's prefix.
     pub(crate) fn key_in(self, layout: KeyLayout, name: &str) -> Option<String> {
         let name = match self.suffix {
             Some(_) => name.strip_suffix(RESULT)?,

@@ -1,4 +1,4 @@
-//! The meanings of the integers that the scripts return for a release and for a renewal.
+//! Interprets the integers that the release and renewal scripts return.
 
 /// The outcome of a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Splits a stream of RESP bytes into replies, and parses them.
+//! Splits a stream of RESP bytes into replies and parses them.
 
 use std::str::FromStr;
 

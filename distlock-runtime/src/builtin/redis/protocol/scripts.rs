@@ -1,5 +1,5 @@
-//! The Lua scripts, and the commands that run them. Each `.lua` file documents its keys, its
-//! arguments and its reply.
+//! The Lua scripts and the commands that run them. Each `.lua` file documents its own keys,
+//! arguments and reply.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -345,8 +345,8 @@ pub(crate) fn acquire_all(
     locks: &[Lock<'_>],
     identity: &Identity,
 ) -> Command {
-    // Name only the keys that are needed. While a slot migrates, each further key may be on another
-    // node than the rest.
+    // Pass only the keys that are needed. While a slot is migrating, each additional key may be on
+    // a different node from the rest.
     let helpers = [
         (FENCE, first.fenced),
         (RESERVATION, pause(first) > 0 || first.mode.is_shared()),

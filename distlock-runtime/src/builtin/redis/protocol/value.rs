@@ -1,16 +1,18 @@
-//! The value of a lock in Redis. Programs in other languages read and write the same format.
+//! The format of a lock's value in Redis. Programs in other languages read and write the same
+//! format.
 
 use super::command::Command;
 use crate::base::clock::from_unix_millis;
 use crate::store::{Holder, Lock, LockMode};
 
-/// Returns the parts of a lock's value: `<token>--<time>/<owner>`. The time is in milliseconds
-/// since 1970, and may be missing with its dashes. Older versions accept digits and dashes there. A
-/// revocation adds `.revoked` before the slash.
+/// Returns the parts of a lock's value, `<token>--<time>/<owner>`.
 ///
-/// If the lock is exclusive and wasn't acquired through the queue, a slash follows. The scripts
-/// append the wait flag `+` to such a value while others wait. So a plain compare-and-delete fails
-/// exactly when the release has to serve a queue.
+/// The time is in milliseconds since 1970, and may be omitted along with its dashes. Older versions
+/// accept digits and dashes in that position. A revocation inserts `.revoked` before the slash.
+///
+/// If the lock is exclusive and wasn't acquired through the queue, the value ends with another
+/// slash. The scripts append the wait flag `+` to such a value while the lock has waiters. As a
+/// result, a plain compare-and-delete fails exactly when the release has to serve a queue.
 fn parts<'a>(lock: &Lock<'a>, digits: &'a mut itoa::Buffer) -> [&'a str; 6] {
     let (dashes, time) = if lock.asked_at == 0 {
         ("", "")
@@ -50,9 +52,9 @@ impl Command {
 /// data, so no message quotes it.
 pub(crate) const OTHER_PROGRAM: &str = "another program";
 
-/// Returns `true` if the value of a bare key is one of ours. The application's own data may begin
-/// with a UUID, too, so this also asks for the time and the final slash. `revoke.lua` has the same
-/// rule.
+/// Returns `true` if distlock wrote this value of a bare key. The application's own data may also
+/// begin with a UUID, so the time and the final slash are required too. `revoke.lua` applies the
+/// same rule.
 pub(crate) fn is_bare_lock(value: &str) -> bool {
     let Holder { token, since, .. } = holder(value, LockMode::Exclusive);
     token.is_some() && since.is_some() && value.ends_with('/')

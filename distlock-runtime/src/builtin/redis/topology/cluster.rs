@@ -1,12 +1,13 @@
 //! Routes requests to the nodes of a Redis Cluster. A lock and its helper keys share a hash tag, so
-//! they are in one slot.
+//! they are in the same slot.
 //!
 //! - `topology` caches which node owns each slot, and refreshes that map.
 //! - `view` parses and merges what the nodes report.
-//! - `redirects` follows `MOVED`, `ASK`, `TRYAGAIN` and `CLUSTERDOWN` for one request.
+//! - `redirects` handles `MOVED`, `ASK`, `TRYAGAIN` and `CLUSTERDOWN` for one request.
 //!
-//! The `redis` crate has a cluster client, too, but one task drives its connections to all nodes.
-//! While that task reconnects to one node, commands to all others wait, including renewals.
+//! The `redis` crate has its own cluster client, but that client drives the connections to all
+//! nodes from a single task. While the task reconnects to one node, commands to all the other nodes
+//! have to wait, including renewals.
 
 mod redirects;
 mod topology;
@@ -37,9 +38,9 @@ use crate::builtin::wait::wakeups::Wakeups;
 use crate::store::{Answer, Boxed, Cause, Finding, Lock, Released, Renewed, StoreError};
 
 impl Cluster {
-    /// Sends each node one request for its locks, by `all`, concurrently. So a failing node delays
-    /// no replies about the locks of other nodes. A lock that is redirected, or whose node is
-    /// unknown, is sent alone by `one`, which follows redirects.
+    /// Calls `all` concurrently to send each node one request for its locks, so that a failing node
+    /// doesn't delay the replies from other nodes. A lock that is redirected, or whose node is
+    /// unknown, is sent individually with `one`, which follows redirects.
     async fn fan_out<T: Send>(
         &self,
         locks: &[Lock<'_>],
@@ -47,7 +48,8 @@ impl Cluster {
         all: for<'a> fn(&'a Server, &'a [Lock<'a>], Answer<'a, T>) -> Boxed<'a, ()>,
         one: for<'a> fn(&'a Cluster, &'a Lock<'a>) -> Boxed<'a, Result<T>>,
     ) {
-        // The map goes stale between the renewals of a long ttl, and each lock would be sent alone.
+        // With a long ttl, the map goes stale between renewals. Without a refresh, each lock would
+        // be sent individually.
         if locks.len() > 1
             && let Err(error) = self.refresh_if_stale(timeout_of(locks)).await
         {
@@ -90,8 +92,9 @@ impl Cluster {
         join_all(parts).await;
     }
 
-    /// Pings all nodes with slots, and returns the reply of `owner`. Connections often go silent
-    /// together, and finding them one after the other would use up the leases.
+    /// Pings all nodes that own slots, and returns the reply from `owner`. Connections often go
+    /// silent at the same time, and discovering that one by one would take so long that the leases
+    /// expire.
     async fn ping_with_other_owners(&self, owner: &Arc<Server>, lock: &Lock<'_>) -> Result<()> {
         let mut others = self.owners();
         others.retain(|node| !Arc::ptr_eq(node, owner));
@@ -142,15 +145,15 @@ impl SendHeartbeats for Cluster {
 }
 
 impl Servers for Cluster {
-    /// Discovers the nodes, and connects to those that own slots. One working node is enough: locks
-    /// may be on other nodes than a failed one, and a replica may soon replace that.
+    /// Discovers the nodes and connects to those that own slots. One working node is enough,
+    /// because the locks may not be on a failed node, and a replica may soon replace it.
     async fn connect(&self) -> Result<()> {
         self.discover().await?;
 
         let mut tries = TaskSet::new();
         for node in self.owners() {
-            // Check the rights on a key of this node. Any other key would count as a `MOVED` error
-            // in the server's statistics.
+            // Check permissions with a key that this node owns. Any other key would show up as a
+            // `MOVED` error in the server's statistics.
             let is_own = |key: &String| {
                 self.known_owner(self.slot(key))
                     .is_some_and(|owner| Arc::ptr_eq(&owner, &node))
@@ -166,8 +169,9 @@ impl Servers for Cluster {
         // Let slow nodes finish connecting in the background.
         tries.detach_all();
 
-        // A missing right sorts last, and fails the call. A node that is down grants no lock,
-        // but a node on which we lack a right would grant locks that we can't renew or release.
+        // A missing permission sorts last and fails the call. A node that is down grants no locks,
+        // but a node where we are missing a permission would grant locks that we can't renew or
+        // release.
         sort_by_key(&mut failures, |error| error.is(Cause::IncompleteRights));
         match failures.pop() {
             Some(error) if connected.is_empty() || error.is(Cause::IncompleteRights) => Err(error),
@@ -307,9 +311,9 @@ impl Servers for Cluster {
         }
     }
 
-    /// Subscribes at one node, because the cluster forwards messages to all nodes. Moves to another
-    /// node when that one loses its slots or stops replying. The subscription's connection would
-    /// show neither.
+    /// Subscribes on a single node, because the cluster forwards messages to all nodes. Switches to
+    /// another node if that one loses its slots or stops replying, neither of which the
+    /// subscription's own connection would reveal.
     async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
         loop {
             let node = match self.answering().await {

@@ -10,12 +10,13 @@ use crate::builtin::Result;
 use crate::builtin::redis::protocol::errors::is_forbidden_key;
 use crate::store::{Lock, LockStatus, Pages, paged};
 
-/// The most status scripts in flight. A renewal on the same server waits behind no more than these.
+/// The maximum number of status scripts in flight. This limits how many a renewal on the same
+/// server may have to wait behind.
 const PIPELINE: usize = 64;
 
-/// Lists the `status` of each lock that `scan` finds. Skips keys that contain something that isn't
-/// a lock. A bare key counts only if distlock holds it, because another program's lock looks like
-/// any other data.
+/// Lists the `status` of each lock that `scan` finds, skipping keys that contain something other
+/// than a lock. A bare key is listed only if distlock holds it, because another program's lock
+/// looks like any other data.
 pub(super) fn list<'a, F>(
     scan: Scan<'a>,
     status: impl Fn(String) -> F + Copy + Send + Sync + 'a,

@@ -1,28 +1,31 @@
-//! Redlock: locks on several independent servers. See
+//! Redlock, which keeps locks on several independent servers. See
 //! <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>.
 //!
-//! A lock is held while a majority of the servers has its value. Any two majorities share a server,
-//! and a server has one value per key. So two callers can't both hold a lock, unless a server loses
-//! a value early. The lock manager counts the lease from before the request, which covers the time
-//! that the vote takes. Only exclusive locks are supported, without a queue or saved results.
+//! A lock is held as long as a majority of the servers stores its value. Any two majorities share a
+//! server, and a server stores only one value per key. Two callers therefore can't hold the same
+//! lock unless a server loses a value early. The lock manager measures the lease from before the
+//! request was sent, which accounts for the time that the vote takes. Only exclusive locks are
+//! supported, and there is no queue and no saved results.
 //!
 //! # Acquiring
 //!
 //! 1. Create a value for this attempt (`placement.rs`).
 //! 2. Send it to the servers concurrently (`round.rs`, `rpc.rs`). Stop waiting as soon as a
-//!    majority has granted the lock, or no longer can (`quorum.rs`).
-//! 3. If a fencing token is needed, take the highest that the servers have issued, and store it on
-//!    a majority. Any later majority overlaps with that one, and so issues a higher token.
-//! 4. If the attempt has failed, delete its value wherever it may exist. While that is unconfirmed
-//!    for any server, the outcome says so, and the lock manager releases the lock again later.
+//!    majority has granted the lock, or a majority is no longer possible (`quorum.rs`).
+//! 3. If a fencing token is needed, take the highest one that the servers issued and store it on a
+//!    majority. Any later majority overlaps with this one, and will therefore issue a higher token.
+//! 4. If the attempt fails, delete its value wherever it may exist. If any server hasn't confirmed
+//!    the deletion, the outcome reports this, and the lock manager releases the lock again later.
 //!
 //! # Renewing and releasing
 //!
-//! Both go to the servers on which a value may exist, and report each lock as soon as a majority
-//! agrees. The other servers count as not having the lock. After a renewal, the value is also set
-//! on the servers that lack it, so that a lock survives the loss of one server after another.
+//! Renewals and releases go to the servers on which a value may exist, and report the outcome for
+//! each lock as soon as a majority agrees. The other servers are treated as not having the lock.
+//! After a renewal, the value is also set on the servers that don't have it, so that a lock
+//! survives when servers fail one after another.
 //!
-//! Requests to slow servers outlive the call, and their replies are still recorded.
+//! Requests to slow servers keep running after the call returns, and their replies are still
+//! recorded.
 
 mod rpc;
 mod node;
@@ -63,7 +66,7 @@ use crate::store::{
 /// The time that `connect` waits for the other servers once a majority is connected.
 const GRACE: Duration = Duration::from_millis(250);
 
-/// The most servers in a Redlock.
+/// The maximum number of servers in a Redlock.
 pub(crate) const MAX_SERVERS: usize = 64;
 
 /// The store that keeps locks on several independent servers.
@@ -105,8 +108,8 @@ impl Store for Redlock {
         })
     }
 
-    /// Connects to all servers, and succeeds with a majority. The others get [`GRACE`] more, and
-    /// join later if they come back.
+    /// Connects to all servers, and succeeds if a majority is reachable. The others get an extra
+    /// [`GRACE`] to connect, and join later if they come back.
     fn connect(&self) -> Boxed<'_, Result<()>> {
         boxed(async move {
             let mut round = Round::with_all(&self.nodes, |_| true, |node, _| rpc::connect(node));
@@ -365,8 +368,8 @@ impl Store for Redlock {
 }
 
 impl Redlock {
-    /// Returns the rest of the lease if a majority has the lock. Unlike a refused attempt, this read
-    /// needs no rollback on the servers that answer late.
+    /// Returns the time left on the lease if the lock is held on a majority. Unlike a refused
+    /// attempt, this read needs no rollback on the servers that reply late.
     async fn busy_for(&self, lock: &Lock<'_>) -> Option<Duration> {
         let read = |node, _| rpc::busy_for(node, OwnedLock::new(lock));
         let mut round = Round::begin(&self.nodes, |_| true, read);
@@ -494,9 +497,9 @@ impl Redlock {
         }
     }
 
-    /// Sets held locks on the servers that certainly lack them: those that were unreachable at the
-    /// acquisition, or have restarted without their data. Doesn't wait for the replies. The new
-    /// copies count from the next renewal on.
+    /// Sets held locks on the servers that are known not to have them, because they were
+    /// unreachable during the acquisition or have restarted without their data. Doesn't wait for
+    /// the replies. The new copies count from the next renewal.
     async fn set_missing(&self, locks: &[Lock<'_>]) {
         let requests = Request::about(locks, |lock| self.placements.holding(lock));
         let is_missing = |node: &Node| {

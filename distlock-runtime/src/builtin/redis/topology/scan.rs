@@ -1,16 +1,19 @@
-//! Scans for keys, on one server after the other. A `SCAN` costs the whole database whatever it
-//! matches, so listings that begin together share their requests.
+//! Scans for keys, one server at a time.
+//!
+//! A `SCAN` walks the whole database regardless of what it matches, so listings that start together
+//! share their requests.
 //!
 //! # Data
 //!
-//! The listings of a [`Group`] each have their own position, and an inbox of keys. A listing whose
-//! inbox is empty waits for its turn, and scans for all listings that are at its position.
+//! Each listing in a [`Group`] has its own position and an inbox of keys. A listing whose inbox is
+//! empty waits for its turn, and then scans on behalf of all listings at the same position.
 //!
 //! # Invariants
 //!
-//! - A listing gets only the replies to requests that were sent after it began.
-//! - No listing depends on another. One with a full inbox is left behind, and later goes on from its
-//!   own position. One that isn't polled during its turn delays the others once, by [`MAX_WAIT`].
+//! - A listing only receives replies to requests that were sent after it started.
+//! - No listing depends on another. A listing with a full inbox is left behind, and later continues
+//!   from its own position. A listing that isn't polled during its turn delays the others once, by
+//!   [`MAX_WAIT`].
 
 use std::collections::HashSet;
 use std::mem::take;
@@ -27,7 +30,7 @@ use crate::builtin::redis::protocol::name::Pattern;
 use crate::builtin::redis::transport::pool::Pool;
 use crate::store::{Reply, is_listed};
 
-/// The number of unread keys from which a listing is left behind.
+/// A listing with at least this many unread keys is left behind.
 const MAX_INBOX_LEN: usize = 10_000;
 
 /// The longest wait for a turn. After that, a listing takes no more turns, and just scans.

@@ -1,6 +1,8 @@
-//! The lock operations on one server: a single Redis, the primary of a Sentinel service, or a node
-//! of a cluster or a Redlock. This layer gets a connection from the pool, and waits for replicas if
-//! that is configured (`confirmed`).
+//! The lock operations on one server, which may be a standalone Redis, the primary of a Sentinel
+//! service, or a node in a cluster or a Redlock.
+//!
+//! This layer takes a connection from the pool, and waits for replicas if it is configured to (see
+//! `confirmed`).
 
 mod interface;
 mod release;

@@ -1,7 +1,7 @@
-//! The `Store` for deployments with one primary copy of each lock: a single server, a Sentinel
-//! service, and a cluster.
+//! The `Store` for deployments that keep one primary copy of each lock: a single server, a Sentinel
+//! service or a cluster.
 //!
-//! On top of [`Servers`], it retries an acquisition after a closed connection, tracks unanswered
+//! It builds on [`Servers`]. It retries an acquisition after a closed connection, tracks unanswered
 //! requests, acquires locks across slots, and runs the waiters' subscription and heartbeats.
 
 use std::fmt;
@@ -32,8 +32,8 @@ use crate::store::{
     Released, Renewed, Replacement, Shard, Store, StoreError, Unsupported, pages,
 };
 
-/// The most acquisitions in flight per server. A server handles this many pipelined requests within
-/// some milliseconds.
+/// The maximum number of acquisitions in flight per server. A server handles this many pipelined
+/// requests within a few milliseconds.
 pub(super) const MAX_IN_FLIGHT: usize = 256;
 
 /// The store that keeps locks on one server or in a cluster.
@@ -114,7 +114,8 @@ impl<S: Servers> RedisStore<S> {
         locks: &[Lock<'a>],
         kind: AcquireKind,
     ) -> Result<AcquireReply> {
-        // A proxy may have its own hash, so there even the keys of one slot are acquired apart.
+        // A proxy may use a different hash function, so behind a proxy even keys in the same slot
+        // are acquired separately.
         let apart = |lock: &Lock<'a>| (!self.setup.in_cluster).then_some(lock.key);
         let slots = Part::by(locks, |lock| {
             (self.setup.identity.slot(lock.key), apart(lock))
@@ -393,7 +394,7 @@ impl<S: Servers> Store for RedisStore<S> {
         keep: Duration,
     ) -> Boxed<'a, Result<Option<String>>> {
         boxed(async move {
-            // The request can borrow only from the lock, so it owns its texts.
+            // The request can borrow only from the lock, so it needs its own copies of the strings.
             self.servers
                 .on_owner(&lock, |server, lock| {
                     let (old, new) = (old.map(str::to_owned), new.to_owned());

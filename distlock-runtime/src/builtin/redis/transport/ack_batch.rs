@@ -1,8 +1,8 @@
-//! The callers that wait for replicas over one connection, and share one `WAIT`.
+//! Lets callers that are waiting for replicas on the same connection share one `WAIT`.
 //!
-//! A server handles the `WAIT`s of a connection one after the other, each with a round trip to the
-//! replicas. If each caller sent its own, many would time out. `operations/replicas.rs` has the
-//! steps.
+//! A server handles a connection's `WAIT`s one at a time, and each needs a round trip to the
+//! replicas. If every caller sent its own, many would time out. `operations/replicas.rs` describes
+//! the steps.
 
 use std::sync::{Arc, Weak};
 

@@ -1,6 +1,7 @@
-//! Checks a server's settings and our user's rights after connecting. A dangerous setting is logged
-//! as a warning. It is an error if a command is missing or forbidden, or if the URL has the wrong
-//! scheme for the server.
+//! Checks the server's settings and our user's permissions after connecting.
+//!
+//! A dangerous setting is logged as a warning. A missing or forbidden command is an error, and so
+//! is a URL with the wrong scheme for the server.
 
 use std::time::Duration;
 
@@ -73,8 +74,8 @@ impl Connection {
         }
     }
 
-    /// Fails if the URL names one server, and that is a node of a cluster. Only some keys would
-    /// work there. A proxy may also say that it is a cluster, so this asks for keys.
+    /// Fails if the URL is for a single server but that server is a cluster node, where only some
+    /// keys would work. A proxy may also claim to be a cluster, so this check reads sample keys.
     pub(crate) async fn check_topology(&self) -> Result<(), StoreError> {
         if self.endpoint.setup.in_cluster || self.link.capabilities.is_standalone {
             return Ok(());
@@ -96,8 +97,8 @@ impl Connection {
         }
     }
 
-    /// Fails if our user may set a lock, but can't renew or release it: a right is missing, or a
-    /// command is disabled. The probing commands change nothing.
+    /// Fails if our user can set a lock but can't renew or release it, because a permission is
+    /// missing or a command is disabled. The probing commands don't change anything.
     pub(crate) async fn check_rights(&self, key: &str) -> Result<(), StoreError> {
         let name = self.identity().name_of(&Lock::new(key, "", Duration::ZERO));
         let on_key = |command| Command::new(command).name(&name, ":ping");
@@ -121,8 +122,9 @@ impl Connection {
 
         let errors = self.probe(&commands).await?;
 
-        // The ACL of the code that shares bare keys allows those, but not the helper keys, which a
-        // release may name. A user who may at least read them can inspect locks.
+        // An ACL written for the code that shares bare keys allows those keys, but not the helper
+        // keys that a release may use. A user who can at least read the helper keys can inspect
+        // locks.
         let of_read = errors.get(1).and_then(Option::as_ref);
         if self.identity().is_bare() && of_read.is_some_and(is_forbidden_key) {
             return Err(StoreError::permanent(format!(

@@ -1,4 +1,4 @@
-//! The settings that all connections of a store share.
+//! The settings shared by all of a store's connections.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};

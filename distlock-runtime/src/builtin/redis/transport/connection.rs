@@ -1,9 +1,9 @@
 //! A connection to a server, and its health.
 //!
-//! The outcome of each command updates the health. The pool replaces a connection that is broken,
-//! has been silent for too long, leads to a former primary, or has an address that the host name
-//! has left. Commands in flight on the old
-//! connection can still get their replies.
+//! The outcome of each command updates the connection's health. The pool replaces a connection that
+//! is broken, has been silent for too long, leads to a former primary, or uses an address that the
+//! host name has moved away from. Commands in flight on the old connection can still receive their
+//! replies.
 
 use std::iter::from_fn;
 use std::slice::from_ref;
@@ -29,7 +29,7 @@ use crate::builtin::redis::protocol::identity::Identity;
 use crate::builtin::redis::protocol::scripts::Source;
 use crate::store::{Lock, StoreError, WILL_QUEUE};
 
-/// The time without any reply after which the timeout of a renewal retires the connection. A
+/// A renewal that times out retires the connection if there have been no replies for this long. A
 /// renewal with a shorter timeout retires it sooner, because its lease is short.
 const MAX_RENEWAL_SILENCE: Duration = Duration::from_millis(500);
 
@@ -231,8 +231,8 @@ impl Connection {
         }
     }
 
-    /// Marks the connection as broken if it was silent while a renewal, or a ping for one, has
-    /// waited for `time`.
+    /// Marks the connection as broken if it has stayed silent while a renewal, or a ping sent for a
+    /// renewal, waited for `time`.
     pub(crate) fn retire_if_silent_for(&self, time: Duration) {
         if self.link.silence().record_timeout(time) >= MAX_RENEWAL_SILENCE.min(time) {
             self.link.broken.store(true, Ordering::Release);

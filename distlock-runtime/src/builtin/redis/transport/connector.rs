@@ -1,4 +1,4 @@
-//! Opens connections to a server, and subscribes to the notifications for waiters.
+//! Opens connections to a server, and subscribes to notifications for waiters.
 
 use std::future::pending;
 use std::pin::pin;
@@ -116,11 +116,12 @@ impl Connector {
         }
     }
 
-    /// Opens a connection. If an attempt is slow, starts further attempts in parallel, and returns
-    /// the outcome of the first that ends. So a single lost packet doesn't cost a lease.
+    /// Opens a connection. If an attempt is slow, starts more attempts in parallel and returns the
+    /// outcome of the first to finish. This way, a single lost packet can't cause a lease to
+    /// expire.
     ///
-    /// `again` marks a reconnect, which begins with a short random backoff, so that a failing
-    /// server isn't flooded.
+    /// `again` indicates a reconnect, which starts with a short random backoff to avoid flooding a
+    /// failing server.
     pub(crate) async fn connect(&self, again: bool) -> Result<Arc<Connection>> {
         if again {
             let backoff = Duration::from_millis(fastrand::u64(20..50));

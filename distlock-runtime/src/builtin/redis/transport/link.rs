@@ -1,5 +1,5 @@
-//! A logged-in connection, over our own `Socket` or over a connection of the `redis` crate. It
-//! sends commands, and knows nothing about locks.
+//! A logged-in connection that uses either our own `Socket` or a connection from the `redis` crate.
+//! It sends commands, and knows nothing about locks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,8 +37,8 @@ enum Transport {
     Tls {
         redis: MultiplexedConnection,
         silence: Arc<Silence>,
-        /// The crate resolves the name itself, so a watch that outlives the socket leads no new
-        /// connection to the old address.
+        /// The `redis` crate resolves the name itself, so even if this watch outlives the socket,
+        /// it can't send a new connection to the old address.
         _peer: NameWatch,
     },
 }
@@ -60,8 +60,8 @@ pub(super) async fn establish(
             .set_connection_timeout(None)
             .set_response_timeout(None);
         if settings.protocol().supports_resp3() {
-            // With RESP3, the `redis` crate reports the end of a connection by a push. So no
-            // command has to fail to find it out.
+            // With RESP3, the `redis` crate reports a disconnect with a push message, so we find
+            // out without a command having to fail.
             let broken = broken.clone();
             config = config.set_push_sender(move |push: PushInfo| {
                 if push.kind == PushKind::Disconnection {
@@ -91,7 +91,7 @@ pub(super) async fn establish(
     if settings.protocol().supports_resp3() {
         match link.send(&Command::new("HELLO"), MAX_TIMER).await {
             Ok(hello) => link.capabilities = Capabilities::of(&hello),
-            // A lost reply must not make the server count as a proxy from now on.
+            // Losing this reply must not cause the server to be treated as a proxy from now on.
             Err(error) if error.is_io_error() => return Err(error),
             Err(_) => {}
         }

@@ -1,11 +1,12 @@
-//! The connections to one server: one for each Tokio runtime that uses it.
+//! The connections to one server, one for each Tokio runtime that uses it.
 //!
-//! A connection is driven by a task on the runtime that has opened it. If runtimes shared a
-//! connection, one that is blocked or shut down would stall the others, above all the renewals.
+//! A connection is driven by a task on the runtime that opened it. If runtimes shared a connection,
+//! a runtime that is blocked or shut down would stall the others, and most importantly the
+//! renewals.
 //!
-//! Each runtime has a [`Slot`] with its latest attempt to connect. All callers of the runtime share
-//! that attempt, and then its connection while it is usable. A task on the runtime owns a
-//! [`SlotRemover`], so the slot is removed when the runtime shuts down.
+//! Each runtime has a [`Slot`] that holds its latest connection attempt. All callers on that
+//! runtime share the attempt, and then share the connection for as long as it is usable. A task on
+//! the runtime owns a [`SlotRemover`], which removes the slot when the runtime shuts down.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -75,8 +76,9 @@ impl Pool {
         }
     }
 
-    /// Reopens the watchdog's connection if it was closed, as it may be after an idle time. Otherwise
-    /// work could start on the server's last connection, and its lock couldn't be renewed.
+    /// Reopens the watchdog's connection if it was closed, as can happen after an idle period.
+    /// Otherwise, work could start on the last connection that the server allows, and its lock
+    /// couldn't be renewed.
     pub(crate) async fn reconnect_watchdog(self: &Arc<Self>, timeout: Duration) -> Result<()> {
         let if_disconnected = |slot: &Slot| {
             let runtime = slot.watchdog.as_ref()?;

@@ -3,14 +3,14 @@
 //! # A search
 //!
 //! 1. [`Service::find`] queries all sentinels concurrently for the primary's address and epoch.
-//! 2. It connects to each server that a sentinel names, and checks its `ROLE`.
-//! 3. After each reply, [`PrimaryElection`] says whether there is a winner. Once any server has
-//!    confirmed that it is a primary, missing replies get only [`GRACE`] more.
-//! 4. The winner becomes the known primary. If its address is new, connections to the old primary
-//!    become unusable.
+//! 2. It connects to each server that a sentinel names, and checks that server's `ROLE`.
+//! 3. After each reply, [`PrimaryElection`] decides whether there is a winner. Once any server has
+//!    confirmed that it is a primary, the search waits at most [`GRACE`] for the remaining replies.
+//! 4. The winner becomes the known primary. If its address has changed, connections to the old
+//!    primary become unusable.
 //!
-//! Each new connection begins with a search. Between searches, `watch.rs` polls the sentinels,
-//! and `isolation.rs` notices when the primary may have been replaced behind a partition.
+//! Every new connection starts with a search. Between searches, `watch.rs` polls the sentinels, and
+//! `isolation.rs` detects when the primary may have been replaced on the other side of a partition.
 
 mod query;
 mod election;
@@ -37,9 +37,9 @@ use crate::builtin::net::url::Host;
 use crate::builtin::{Credentials, Result};
 use crate::store::Boxed;
 
-/// The time that a search waits for missing replies once it has found a primary, because another
-/// sentinel may know a later one. This is many round trips, so it only passes if a sentinel or a
-/// named server is silent.
+/// How long a search waits for the remaining replies after finding a primary, in case another
+/// sentinel knows of a newer one. This allows for many round trips, so the full time elapses only
+/// if a sentinel or a named server is silent.
 const GRACE: Duration = Duration::from_millis(100);
 
 /// A Sentinel service: a primary with its replicas, and the sentinels that monitor them.
@@ -53,8 +53,7 @@ pub(crate) struct Service {
     setup: Arc<Setup>,
     /// The winner of the latest search. Receivers are notified only if the address changes.
     known: latest::Sender<Option<KnownPrimary>>,
-    /// The start of the latest search or poll that has left the known primary standing, in
-    /// nanoseconds.
+    /// The start time, in nanoseconds, of the latest search or poll that upheld the known primary.
     confirmed: AtomicU64,
     /// The start of the latest search or poll in which a majority of the sentinels named the known
     /// primary, in nanoseconds.

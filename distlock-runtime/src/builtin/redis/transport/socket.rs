@@ -1,32 +1,32 @@
-//! A pipelined connection that many callers share.
+//! A pipelined connection shared by many callers.
 //!
-//! The `redis` crate has such connections, too. But it passes each command to a writer task, and
-//! that handoff dominates the time of a locked call. Here the callers write to the socket
-//! themselves.
+//! The `redis` crate offers this too, but it passes each command to a writer task, and that handoff
+//! dominates the time that a locked call takes. Here, callers write to the socket themselves.
 //!
 //! # Data
 //!
-//! One mutex guards the [`Queue`] of commands and the [`Writer`]. A task, the [`Reader`], owns the
-//! read half.
+//! One mutex guards the [`Queue`] of commands and the [`Writer`]. The [`Reader`] task owns the read
+//! half of the socket.
 //!
 //! # Steps
 //!
-//! 1. A caller adds its command to the queue, with a oneshot channel for the reply.
-//! 2. If the connection was idle, or [`FLUSH_BYTES`] are unsent, the caller writes at once. It
-//!    never waits for the socket.
-//! 3. Otherwise the caller wakes the reader. The reader yields once, so that other ready tasks can
-//!    add their commands, and then writes all of them together.
-//! 4. If a write returns `Pending`, only the reader writes until the socket has taken everything.
-//! 5. The reader passes each reply to the oldest entry of the queue.
+//! 1. A caller adds its command to the queue, along with a oneshot channel for the reply.
+//! 2. If the connection was idle, or at least [`FLUSH_BYTES`] are waiting to be sent, the caller
+//!    writes immediately. It never waits for the socket.
+//! 3. Otherwise, the caller wakes the reader. The reader yields once so that other ready tasks can
+//!    add their commands, and then writes all the commands together.
+//! 4. If a write returns `Pending`, only the reader writes until the socket has accepted
+//!    everything.
+//! 5. The reader passes each reply to the oldest entry in the queue.
 //!
 //! # Invariants
 //!
-//! - Replies are matched to callers by order alone. So a caller that times out or is cancelled
-//!   keeps its entry, and any error in writing, reading or parsing ends the connection.
-//! - There is one write at a time: a task takes the `Writer` out of the mutex to write. The mutex
-//!   is never held during I/O.
-//! - Unsent commands are never stranded: a task is writing and will look at the queue afterwards,
-//!   or the reader has been woken, or the reader waits for a full socket.
+//! - Replies are matched to callers by order alone. A caller that times out or is cancelled
+//!   therefore keeps its entry, and any write, read or parse error closes the connection.
+//! - Only one write runs at a time, because a task must take the `Writer` out of the mutex to
+//!   write. The mutex is never held during I/O.
+//! - Unsent commands are never stranded. Either a task is writing and will check the queue
+//!   afterwards, or the reader has been woken, or the reader is waiting for room in a full socket.
 
 mod queue;
 #[cfg(test)]
@@ -53,10 +53,11 @@ use crate::builtin::net::silence::Silence;
 use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::protocol::replies::{End, parse};
 
-/// The number of unsent bytes, about ten commands, at which a caller writes at once. If we waited
-/// for more, the server would idle meanwhile.
-/// `cargo xtask compare --only shared --only apart --only redlock` measures the effect of another
-/// number.
+/// The number of unsent bytes, about ten commands' worth, at which a caller writes immediately.
+/// Waiting for more would leave the server idle.
+///
+/// To measure the effect of a different value, run
+/// `cargo xtask compare --only shared --only apart --only redlock`.
 const FLUSH_BYTES: usize = 1_200;
 
 /// The size of the buffer for one read.
@@ -75,7 +76,7 @@ struct Shared {
     state: Mutex<SocketState>,
     /// Set when the connection ends.
     broken: Arc<AtomicBool>,
-    /// The reader ends the silence, so the reply to a caller that has given up counts, too.
+    /// The reader records each reply here, so a reply counts even if its caller has given up.
     silence: Silence,
 }
 
@@ -378,7 +379,7 @@ impl Reader {
             rest = next;
             let reply = parse(reply)?;
 
-            // A RESP3 push is no reply to a command.
+            // A RESP3 push message isn't a reply to a command.
             if !matches!(reply, Value::Push { .. }) {
                 let callers = self.shared.state.lock().queue.next_callers();
                 let failed = callers

@@ -1,4 +1,4 @@
-//! Opens the TCP, TLS or Unix stream to a server or a sentinel.
+//! Opens a TCP, TLS or Unix stream to a server or a sentinel.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,8 +14,8 @@ use crate::builtin::net::names::{NameWatch, Trial};
 use crate::builtin::net::tls::Tls;
 use crate::builtin::redis::protocol::errors::{lacks_tls, with_hint_at_start};
 
-/// Set once the `redis` crate has shown that it was built without TLS for Tokio. The application
-/// chooses its features, and only an attempt to connect tells them.
+/// Set once we learn that the `redis` crate was built without TLS support for Tokio. The
+/// application chooses that crate's features, and only a connection attempt reveals them.
 static CRATE_LACKS_TLS: AtomicBool = AtomicBool::new(false);
 
 /// The halves of an open connection.

@@ -1,5 +1,5 @@
-//! Opens links that follow their host name, and has the trials that a new address of the name has
-//! to pass first.
+//! Opens links that follow their host name when it moves, and defines the trials that the name's
+//! new address must pass first.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

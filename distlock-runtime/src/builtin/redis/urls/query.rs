@@ -1,4 +1,4 @@
-//! Parses the query parameters of a URL.
+//! Parses a URL's query parameters.
 
 use percent_encoding::percent_decode_str;
 use redis::RedisConnectionInfo;
@@ -125,8 +125,8 @@ impl Query {
             }
         }
 
-        // All sentinels speak RESP2, which is enough for our queries. Without a library name, our
-        // user needs one right less.
+        // All sentinels speak RESP2, which is enough for our queries. Skipping the library name
+        // means that our user needs one less permission.
         let login = RedisConnectionInfo::default().set_skip_set_lib_name();
         let sentinel_login = match (user, password) {
             (None, None) => login,

@@ -1,13 +1,13 @@
-//! Follows the redirects of one request in a cluster.
+//! Follows a cluster's redirects for one request.
 //!
-//! The caller sends its command to [`Redirects::node`], and passes each error to
-//! [`Redirects::follow`], until that returns `false`:
+//! The caller sends its command to [`Redirects::node`] and passes any error to
+//! [`Redirects::follow`], repeating until `follow` returns `false`:
 //!
-//! - `MOVED` updates the slot map, and selects the named node.
-//! - `ASK` selects the named node with `ASKING`, and leaves the map alone.
-//! - `TRYAGAIN` and `CLUSTERDOWN` back off, and select the slot's owner again.
+//! - `MOVED` updates the slot map and selects the named node.
+//! - `ASK` selects the named node with `ASKING`, without changing the map.
+//! - `TRYAGAIN` and `CLUSTERDOWN` cause a backoff, after which the slot's owner is selected again.
 //!
-//! All attempts share one deadline. A redirect to a node that the cluster doesn't know is not
+//! All attempts share one deadline. Redirects to nodes that the cluster doesn't know are not
 //! followed.
 
 use std::error::Error;
@@ -227,7 +227,7 @@ impl<'a> Redirects<'a> {
 
     /// Sleeps for `pause`, and then returns the slot's owner.
     async fn owner_after(&mut self, pause: Duration) -> Option<Arc<Server>> {
-        // A migration or a failover ends by itself, so only the deadline limits these retries.
+        // A migration or failover eventually finishes, so only the deadline limits these retries.
         self.followed = 0;
         tokio::time::sleep(pause.min(self.left())).await;
         self.cluster.owner(self.slot, self.left()).await.ok()

@@ -1,20 +1,20 @@
-//! The cached topology of a cluster: its nodes, and the owner of each slot.
+//! The cached topology of a cluster: its nodes and the owner of each slot.
 //!
 //! # Data
 //!
-//! [`Topology`] has the slot map, a `Server` for each node in use, and the ids and addresses of all
-//! nodes. Requests read it under a read lock. Two things update it: a `MOVED` reply moves one slot,
-//! and a refresh (`discovery.rs`) merges the views of several nodes (`view.rs`).
+//! [`Topology`] holds the slot map, a `Server` for each node in use, and the IDs and addresses of
+//! all nodes. Requests access it under a read lock. It is updated in two ways: a `MOVED` reply
+//! moves one slot, and a refresh (`discovery.rs`) merges the views of several nodes (`view.rs`).
 //!
 //! # Invariants
 //!
-//! - A slot's owner is trusted only while the last refresh began less than [`MAX_AGE`] ago. After
-//!   that, requests refresh first. `MOVED` isn't enough: a former primary that doesn't know of its
-//!   failover may still grant locks.
-//! - A refresh uses only views that know most of the cached node ids. So a node that has joined
+//! - A slot's owner is trusted only if the last refresh began less than [`MAX_AGE`] ago. Otherwise,
+//!   requests refresh the map first. Relying on `MOVED` isn't enough, because a former primary that
+//!   doesn't know it has been replaced may still grant locks.
+//! - A refresh uses only views that contain most of the cached node IDs, so a node that has joined
 //!   another cluster can't lead us there. Only the seeds can replace the whole cluster.
-//! - A node keeps its `Server`, with its connections, until no view has named it for
-//!   [`FORGET_AFTER`].
+//! - A node keeps its `Server`, and that server's connections, until no view has mentioned the node
+//!   for [`FORGET_AFTER`].
 
 mod discovery;
 
@@ -43,7 +43,8 @@ use crate::builtin::redis::transport::connector::Target;
 /// The age at which the slot map is stale. The process may have been paused during a failover.
 const MAX_AGE: Duration = Duration::from_secs(3);
 
-/// The time to wait for the other nodes once one has replied. It only passes if a node is silent.
+/// How long to wait for the other nodes once one has replied. The full time elapses only if a node
+/// is silent.
 const GRACE: Duration = Duration::from_millis(250);
 
 /// The time after which a node that no view names is dropped. Its requests have ended by then.

@@ -1,14 +1,14 @@
-//! Parses what the nodes of a cluster report, and merges it into a slot map. Pure: no clock, no
-//! I/O.
+//! Parses what the nodes of a cluster report, and merges it into a slot map. This module doesn't
+//! read the clock or do any I/O.
 //!
-//! A [`View`] is one node's report, with a [`Claim`] for each primary. Views may disagree: an old
-//! primary that comes back, or one behind a partition, doesn't know of later failovers. Each
-//! failover raises the epoch of the new owner, so [`SlotMap::merge`] decides each slot like this:
+//! A [`View`] is one node's report, with a [`Claim`] for each primary. Views may disagree, because
+//! an old primary that comes back, or one behind a partition, doesn't know about later failovers.
+//! Each failover raises the new owner's epoch, so [`SlotMap::merge`] assigns each slot as follows:
 //!
-//! 1. The claim with the highest epoch wins, even if only one view has it.
-//! 2. That claim replaces a cached owner with a higher epoch only if a majority of the nodes has
-//!    reported. So a stale minority can't revive an old owner, but a cluster that was set up anew
-//!    with lower epochs is accepted.
+//! 1. The claim with the highest epoch wins, even if only one view contains it.
+//! 2. If the cached owner has a higher epoch, that claim replaces it only if a majority of the
+//!    nodes has reported. This stops a stale minority from reviving an old owner, but still accepts
+//!    a cluster that was rebuilt with lower epochs.
 //! 3. A slot that no view claims keeps its owner.
 
 use std::collections::{BTreeSet, HashMap};

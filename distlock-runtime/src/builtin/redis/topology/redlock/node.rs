@@ -1,7 +1,7 @@
-//! One server of a Redlock, and its health.
+//! Tracks the health of one server in a Redlock.
 //!
-//! The health decides whether a round sends to the server at once or defers it, and when a failure
-//! is logged. It never changes the size of the quorum.
+//! The server's health determines whether a round sends it a request immediately or defers it, and
+//! when a failure is logged. It never changes the size of the quorum.
 
 use std::fmt;
 use std::sync::Arc;
@@ -46,7 +46,8 @@ struct Pending {
     open: usize,
     /// The time of the last reply, or of the first request if there has been none.
     last_reply: Time,
-    /// The latest deadline of the requests. Requests that outlast it aren't being polled.
+    /// The latest deadline of the requests. A request that is still pending after this isn't being
+    /// polled.
     until: Time,
 }
 
@@ -143,7 +144,8 @@ impl Node {
     /// Logs that the server is failing, once until it recovers.
     pub(super) fn log_failure(&self, error: &StoreError) {
         if !self.logged.swap(true, Ordering::Relaxed) {
-            // The exchange fails if the start of the failure is known, and that time has to stay.
+            // The exchange fails if the failure's start time is already recorded, which preserves
+            // that time.
             let _ = self.fails_since.compare_exchange(
                 0,
                 Time::now().as_nanos(),
@@ -193,7 +195,7 @@ impl InFlight {
     /// Records the outcome of the request in the server's health.
     pub(super) fn finish<T>(&self, answer: &Result<T>) {
         match answer {
-            // If a key holds something that is no lock, that isn't the server's fault.
+            // It isn't the server's fault if a key holds something other than a lock.
             Err(error) if !error.is_foreign() => {
                 self.node.failed(error);
                 if error.is_unanswered() {

@@ -1,4 +1,4 @@
-//! Reads the status of a lock across all servers, and revokes it.
+//! Reads a lock's status across all servers, and revokes locks.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

@@ -1,7 +1,7 @@
-//! Tracks on which servers the values of a lock may exist.
+//! Tracks which servers may have each of a lock's values.
 //!
 //! Each attempt to acquire a lock has its own [`LockValue`]: `<token>`, then `<token>.2`, and so
-//! on. A failed attempt is rolled back while the next one runs. With distinct values, a late
+//! on. A failed attempt is rolled back while the next one runs. Because their values differ, a late
 //! release can't delete what the next attempt has set.
 //!
 //! # Data
@@ -14,13 +14,14 @@
 //! - `may_exist` errs on the safe side. It is set before a `SET` is sent, and cleared only when a
 //!   reply proves that the value is absent and that no `SET` can still arrive.
 //! - No `SET` begins once a value is closed. A release closes the value before it reads
-//!   `may_exist`. So either the release sees the server, or the `SET` is not sent.
-//! - A value has one `SET` at a time on a server, or two if the first was resent after a closed
-//!   connection. So a deletion proves absence, and after a resend the second deletion does.
-//! - A request that finds nothing proves absence only if no `SET` overlapped with it. See
-//!   [`Probe`].
+//!   `may_exist`, so either the release sees the server or the `SET` is never sent.
+//! - A value has at most one `SET` at a time on a server, or two if the first was resent after the
+//!   connection closed. One deletion therefore proves that the value is absent, except after a
+//!   resend, when it takes a second deletion.
+//! - A request that finds nothing proves that the value is absent only if no `SET` overlapped with
+//!   it. See [`Probe`].
 //!
-//! A lock is settled when none of its values may exist anywhere. It is then forgotten.
+//! A lock is *settled* once none of its values can exist on any server. It is then forgotten.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,8 +48,8 @@ struct Placement {
 /// The value of one attempt to acquire a lock, and its state on each server.
 #[derive(Default)]
 pub(super) struct LockValue {
-    /// The token in the value: that of the lock, with a number behind it from the second attempt
-    /// on.
+    /// The token in the value. This is the lock's token, followed by a number from the second
+    /// attempt onward.
     pub(super) token: String,
     /// The time in the value, in milliseconds since 1970.
     pub(super) asked_at: u64,
@@ -144,8 +145,8 @@ impl Placements {
         values
     }
 
-    /// Returns the values by which a lock may be held: the granted ones, and the latest. These
-    /// differ while a held lock is acquired again.
+    /// Returns the values under which a lock may be held: the granted values and the latest one.
+    /// These differ while a lock that is already held is being acquired again.
     pub(super) fn holding(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
         let mut values = self.of(lock);
         let last = values.last().cloned();

@@ -1,12 +1,13 @@
-//! Counts the replies of the servers. Pure: no clock, no I/O.
+//! Counts the servers' replies. This module doesn't read the clock or do any I/O.
 //!
-//! A quorum is more than half of all configured servers. Each server says yes, says no, or fails. A
-//! failure counts toward neither side, because the request may have run. So there are two tests:
+//! A quorum is more than half of all configured servers. Each server votes yes, votes no, or fails.
+//! A failure counts toward neither side, because the request may have run. This leads to two
+//! different tests:
 //!
-//! - [`Votes::verdict`] is `No` as soon as refusals and failures together rule out a quorum. That
-//!   ends an acquisition.
-//! - [`Votes::is_decided`] ignores failures. So a renewal or a release reports a lock as lost only
-//!   if enough servers have said so, and reports an error otherwise.
+//! - [`Votes::verdict`] is `No` as soon as refusals and failures together rule out a quorum. An
+//!   acquisition stops at that point.
+//! - [`Votes::is_decided`] ignores failures. A renewal or release therefore reports a lock as lost
+//!   only if enough servers have said so, and reports an error otherwise.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -31,7 +32,7 @@ pub(super) struct Votes {
     nodes: usize,
     yes: usize,
     no: usize,
-    /// The servers on which the key holds something that is no lock. They count as a no.
+    /// The servers on which the key holds something other than a lock. Each counts as a no.
     foreign: Vec<(usize, StoreError)>,
     /// The servers that failed.
     failed: Vec<(usize, StoreError)>,
@@ -63,7 +64,7 @@ impl Votes {
         self.no + self.foreign.len()
     }
 
-    /// Returns `true` if the other servers are too few for a quorum without this many `nodes`.
+    /// Returns `true` if a quorum is impossible without this many `nodes`.
     fn blocks_quorum(&self, nodes: usize) -> bool {
         nodes > self.nodes - self.quorum()
     }

@@ -1,4 +1,4 @@
-//! The owned form of a lock, for requests that may outlive their call.
+//! An owned copy of a lock, for requests that may outlive their call.
 
 use std::sync::Arc;
 use std::time::Duration;

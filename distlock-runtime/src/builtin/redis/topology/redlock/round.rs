@@ -1,7 +1,8 @@
 //! Sends a request to several servers concurrently, and yields the replies as they arrive.
 //!
-//! A server that is disconnected or silent can be deferred: it gets the request only if the others
-//! can't decide. So a dead server doesn't slow down each call.
+//! A server that is disconnected or silent can be *deferred*, which means that it receives the
+//! request only if the other servers can't decide the outcome. This stops a dead server from
+//! slowing down every call.
 
 use std::sync::Arc;
 

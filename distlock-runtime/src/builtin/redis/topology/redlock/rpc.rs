@@ -1,7 +1,7 @@
-//! The requests to one server of a Redlock.
+//! The requests sent to a single server in a Redlock.
 //!
-//! Each function records its reply in the `Node` and in the lock's values before it returns. So the
-//! reply also counts if the caller has stopped waiting.
+//! Each function records its reply in the `Node` and in the lock's values before returning, so the
+//! reply takes effect even if the caller has stopped waiting.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Acquires locks and saves results that replicas must confirm (`replica_acks`).
+//! Acquires locks and saves results when replicas must confirm them (`replica_acks`).
 
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -26,13 +26,14 @@ impl Server {
         sent_on: &'a mut Option<Arc<Connection>>,
     ) -> Boxed<'a, Result<AcquireReply>> {
         boxed(async move {
-            // Open both connections first, so that connecting takes nothing from the request's timeout.
+            // Open both connections first, so that connecting doesn't use up the request's timeout.
             let begin = Time::now();
             let timeout = time_to_connect(locks, self.connect_timeout());
             self.pool.get(timeout).await?;
             let route = replicas.connect(left(timeout, begin)).await?;
 
-            // A lock that the replicas don't confirm is released here, and its mark would stay.
+            // Don't create marks here. A lock that the replicas don't confirm is released below,
+            // which would leave its mark behind.
             let unmarked: Vec<_> = locks
                 .iter()
                 .map(|&lock| Lock { mark: None, ..lock })

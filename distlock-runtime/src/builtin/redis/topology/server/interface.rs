@@ -1,4 +1,4 @@
-//! [`Servers`], the interface that a single server and a cluster have in common.
+//! Defines [`Servers`], the interface shared by a single server and a cluster.
 
 use std::fmt;
 use std::future::pending;

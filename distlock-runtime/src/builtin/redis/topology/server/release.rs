@@ -1,8 +1,10 @@
-//! The slow paths of a release: several locks, locks with waiters, and migrating slots.
+//! The slow paths for releasing locks: several locks at a time, locks with waiters, and migrating
+//! slots.
 //!
-//! A release by `RELEASE` is retried once if the connection was closed, because the server may have
-//! closed an idle one. Only a retry that finds the lock replaces the error. "Not held" proves
-//! nothing then, because the first request may have released the lock.
+//! A `RELEASE` is retried once if the connection was closed, because the server may have closed it
+//! for being idle. The retry's reply replaces the error only if the retry finds the lock. A "not
+//! held" reply proves nothing at that point, because the first request may already have released
+//! the lock.
 
 use super::Server;
 use crate::base::clock::Time;

@@ -1,28 +1,29 @@
-//! Decides which of the servers that sentinels name is the primary. Pure: no clock, no I/O.
+//! Decides which of the servers named by the sentinels is the primary. This module doesn't read the
+//! clock or do any I/O.
 //!
-//! Neither source can be trusted alone. An old primary that comes back reports the role `master`
-//! for some seconds, and a sentinel that has missed the failover still names it. But each failover
-//! raises the service's epoch, so the highest epoch identifies the latest primary, even if only one
-//! sentinel reports it.
+//! Neither the sentinels nor the servers can be trusted on their own. An old primary that comes
+//! back reports the role `master` for a few seconds, and a sentinel that missed the failover still
+//! names it. However, each failover raises the service's epoch, so the highest epoch identifies the
+//! latest primary even if only one sentinel reports it.
 //!
 //! # Data
 //!
-//! The election has a [`Vote`] for each sentinel, and a [`Candidate`] for each server that a vote
-//! names. A candidate has its [`Support`], and the result of its [`RoleCheck`].
+//! The election holds a [`Vote`] for each sentinel, and a [`Candidate`] for each server that a vote
+//! names. A candidate has its [`Support`] and the result of its [`RoleCheck`].
 //!
 //! # Rules
 //!
 //! 1. Until the election is over, there is no winner while a vote is missing, or while a better
-//!    candidate has not reported its role.
-//! 2. Candidates rank by epoch, then by number of votes, then by the order of the sentinels.
-//! 3. The best candidate that reports the role of a primary and passes rules 4 and 5 wins.
-//! 4. If a candidate with a higher epoch was passed over, the winner needs the votes of a majority
-//!    of all sentinels.
-//! 5. If the [`Predecessor`] has a higher epoch, the winner needs that majority, too. And the votes
+//!    candidate hasn't reported its role.
+//! 2. Candidates are ranked by epoch, then by number of votes, then by the order of the sentinels.
+//! 3. The winner is the best candidate that reports being a primary and passes rules 4 and 5.
+//! 4. If a candidate with a higher epoch was passed over, the winner needs votes from a majority of
+//!    all sentinels.
+//! 5. If the [`Predecessor`] has a higher epoch, the winner also needs that majority, and the votes
 //!    must be newer than the predecessor.
 //!
-//! Rules 4 and 5 keep a stale minority from reviving an old primary. A majority may lower the
-//! epoch, because epochs restart when the sentinels are set up anew.
+//! Rules 4 and 5 stop a stale minority from reviving an old primary. A majority is allowed to lower
+//! the epoch, because epochs restart when the sentinels are set up from scratch.
 
 use std::cmp::Reverse;
 
@@ -47,7 +48,7 @@ enum RoleCheck<C> {
     Pending,
     /// The server has reported the role of a primary, over this connection.
     Primary(C),
-    /// The server is unreachable, or is no primary.
+    /// The server is unreachable or isn't a primary.
     Rejected(StoreError),
 }
 

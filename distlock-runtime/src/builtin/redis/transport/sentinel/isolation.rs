@@ -1,12 +1,14 @@
-//! Notices a primary that is cut off together with this process.
+//! Detects when the primary and this process are on the same side of a network partition, cut off
+//! from the rest.
 //!
-//! Such a primary keeps accepting writes, while the sentinels on the other side promote a replica.
-//! It shows two symptoms: most sentinels don't answer, and no replica acknowledges its writes.
-//! Either symptom alone usually means that some servers are down, which must not cost a lock. The
-//! price is that a primary which is cut off together with one of its replicas goes unnoticed.
+//! An isolated primary keeps accepting writes while the sentinels on the other side promote a
+//! replica. There are two symptoms: most sentinels don't reply, and no replica acknowledges the
+//! primary's writes. Either symptom alone usually just means that some servers are down, which must
+//! not cause a lost lock. The drawback is that an isolated primary goes unnoticed if one of its
+//! replicas is cut off along with it.
 //!
 //! This module tracks the first symptom, and logs an error when it sees both. With `replica_acks`,
-//! renewals also check for the second one, in `operations/replicas.rs`.
+//! renewals also check for the second symptom (see `operations/replicas.rs`).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

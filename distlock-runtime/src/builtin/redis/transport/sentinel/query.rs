@@ -1,5 +1,5 @@
-//! The two queries of a search: which server does a sentinel name, and does that server report the
-//! role of a primary?
+//! The two queries that make up a search: asking a sentinel which server is the primary, and asking
+//! that server to confirm its role.
 
 use redis::{ConnectionInfo, ErrorKind, RedisError, Value};
 

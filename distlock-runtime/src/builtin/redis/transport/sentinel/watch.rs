@@ -1,12 +1,12 @@
-//! Detects failovers that break no connection.
+//! Detects failovers that don't break any connection.
 //!
-//! After a failover, the old primary accepts writes over its open connections for some more
-//! seconds. This lasts until `SENTINEL FAILOVER` makes it a replica or, after a freeze, until the
-//! sentinels notice that it is back. All these writes are lost, including locks.
+//! After a failover, the old primary keeps accepting writes on its open connections for a few more
+//! seconds. This lasts until `SENTINEL FAILOVER` turns it into a replica or, if it was frozen,
+//! until the sentinels notice that it is back. All of these writes are lost, including locks.
 //!
-//! So a watcher polls the sentinels every [`PERIOD`]. If any names another server, the watcher runs
-//! a search. A connection is usable only while it leads to the known primary, and the last poll or
-//! search that left this primary standing is younger than [`MAX_AGE`].
+//! To detect this, a watcher polls the sentinels every [`PERIOD`], and runs a search if any of them
+//! names another server. A connection is usable only while it leads to the known primary, and a
+//! poll or search has upheld that primary within the last [`MAX_AGE`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -32,8 +32,8 @@ const MAX_AGE: Duration = Duration::from_secs(2);
 /// The timeout for each reply in a search that the watcher starts.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The time for which the same dissenting votes start no new search, after a search has confirmed
-/// the known primary.
+/// After a search has confirmed the known primary, the same dissenting votes don't trigger another
+/// search for this long.
 const COOLDOWN: Duration = Duration::from_secs(5);
 
 /// A sentinel's index, and the server and epoch that it names.

@@ -1,30 +1,31 @@
-//! The commands of a socket that have no reply yet, and group commit: scripts that are ready at the
-//! same time share one command.
+//! Queues a socket's commands until their replies arrive, and implements group commit, in which
+//! scripts that are ready at the same time share one command.
 //!
 //! # Data
 //!
-//! [`Queue`] has the encoded commands that are still unsent, a FIFO with the [`Callers`] of each
-//! encoded command, and the open batches, which are not encoded yet. Behind those wait the
-//! *deferred* commands.
+//! [`Queue`] holds the encoded commands that haven't been sent, a FIFO with the [`Callers`] of each
+//! encoded command, and the open batches, which aren't encoded yet. *Deferred* commands wait behind
+//! the open batches.
 //!
 //! # Steps
 //!
-//! 1. A batchable command joins the open batch with the same script, number of keys and common
-//!    arguments, or opens a new one.
+//! 1. A batchable command joins the open batch that has the same script, number of keys and common
+//!    arguments. If there is none, it opens a new batch.
 //! 2. All open batches close at the next write, when one of them is full, and before any command
-//!    that is not batchable. So no command waits for a batch to fill. A plain `SET` doesn't close
-//!    them, but is deferred until they close. Busy callers alternate between `SET` and release, so
-//!    batches of releases would otherwise have only about two members.
-//! 3. A batch with one member is sent as that member's own command. A larger one is sent as its
+//!    that isn't batchable. This means that no command waits for a batch to fill. A plain `SET`
+//!    doesn't close the batches, but is deferred until they close. Busy callers alternate between
+//!    `SET` and release, so release batches would otherwise have only about two members.
+//! 3. A batch with one member is sent as that member's own command. A larger batch is sent as a
 //!    batch script, which returns an array with a reply for each member.
-//! 4. A member whose reply is nil is resent alone. If the whole batch fails, all members are.
-//!    Unless that error is `NOSCRIPT`, batching stops for [`PAUSE`].
+//! 4. A member whose reply is nil is resent on its own. If the whole batch fails, all members are
+//!    resent, and batching stops for [`PAUSE`] unless the error is `NOSCRIPT`.
 //!
 //! # Invariants
 //!
-//! - `callers` has one entry for each encoded command without a reply, in the order of the wire.
-//! - Of the batches that close together, releases go first, and the deferred commands follow
-//!   all of them. So an acquisition overtakes a release only if that has to be resent.
+//! - `callers` has one entry for each encoded command that is awaiting a reply, in wire order.
+//! - When batches close together, the releases go first, and the deferred commands follow all of
+//!   the batches. An acquisition can therefore overtake a release only if the release has to be
+//!   resent.
 //! - A member whose caller has gone is not resent.
 
 use std::collections::VecDeque;
@@ -62,15 +63,15 @@ pub(super) struct Queue {
     deferred_callers: Vec<Sender<Value>>,
     /// The batch scripts that were sent by `EVAL`, so that `EVALSHA` should work.
     loaded: Vec<&'static BatchScript>,
-    /// The time at which a whole batch last failed with another error than `NOSCRIPT`.
+    /// When a whole batch last failed with an error other than `NOSCRIPT`.
     refused_at: Option<Time>,
 }
 
 /// The recipients of one reply. Dropping a sender gives its caller an error.
 pub(super) enum Callers {
-    /// A single caller. The value is set for a resent release: it is the error of its batch, which
-    /// may have run. If the resent release finds no lock, the caller gets that error, and not a
-    /// false report of a lost lock.
+    /// A single caller. For a resent release, the value is the error of its batch, which may have
+    /// run anyway. If the resent release finds no lock, the caller receives that error instead of a
+    /// false report that the lock was lost.
     One(Sender<Value>, Option<Value>),
     Batch(Batch),
 }

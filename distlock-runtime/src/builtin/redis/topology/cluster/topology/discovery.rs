@@ -1,21 +1,21 @@
 //! Refreshes the cached topology.
 //!
-//! A background task refreshes every [`PERIOD`] from [`SAMPLE`] random nodes, and soon after a
-//! failure from all nodes. A request refreshes by itself if the owner of its slot is unknown or
-//! stale. Concurrent callers share one refresh. The background task rests while there are no
-//! requests, so the first request after that finds the map stale.
+//! A background task refreshes it from [`SAMPLE`] random nodes every [`PERIOD`], and from all nodes
+//! soon after a failure. A request runs a refresh itself if the owner of its slot is unknown or
+//! stale. Concurrent callers share one refresh. The background task pauses while there are no
+//! requests, so the first request after an idle period finds the map stale.
 //!
 //! # Steps
 //!
 //! 1. Query the nodes concurrently with `CLUSTER NODES` and `CLUSTER SLOTS`.
 //! 2. Discard the views that describe another cluster.
-//! 3. If no remaining view has slots, query the seeds. If all that reply describe another cluster,
-//!    adopt that cluster.
+//! 3. If none of the remaining views has slots, query the seeds. If every seed that replies
+//!    describes another cluster, adopt that cluster.
 //! 4. Merge the views into the topology.
 //!
-//! The nodes know each other by address, so a seed's host name may move to another cluster
-//! unnoticed. The background task therefore also queries the seeds that are names. So does the
-//! refresh of a stale map.
+//! The nodes know each other by address, so a seed's host name could move to another cluster
+//! unnoticed. To catch this, the seeds that are host names are also queried by the background task,
+//! and whenever a stale map is refreshed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,11 +40,11 @@ use crate::store::StoreError;
 /// The interval between background refreshes.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The number of periods without a request after which the background task rests. They outlast the
-/// pause between two renewals of the default ttl.
+/// The number of periods without a request after which the background task pauses. Together they
+/// last longer than the interval between renewals at the default ttl.
 const MAX_IDLE_PERIODS: u32 = 12;
 
-/// The interval between two queries of the seeds that are names.
+/// The interval between queries to the seeds that are host names.
 const SEED_PERIOD: Duration = Duration::from_secs(2);
 
 /// The shortest time between two refreshes that failures trigger.
@@ -109,7 +109,7 @@ impl Cluster {
     pub(crate) async fn lost(&self, node: &Arc<Server>) {
         loop {
             tokio::time::sleep(PERIOD).await;
-            // A waiter may send nothing for long, and relies on the subscription.
+            // A waiter may send nothing for a long time, but still relies on the subscription.
             self.record_use();
 
             let has_slots = self.owners().iter().any(|owner| Arc::ptr_eq(owner, node));
