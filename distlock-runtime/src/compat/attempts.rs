@@ -1,13 +1,13 @@
 //! Tracks the unanswered requests to a `Backend`.
 //!
-//! A request that timed out may still arrive, and set its lock after the release. A `Store` reports
-//! that itself in `Released::settled`. A `Backend` doesn't, so this module keeps a record for each
-//! token and key:
+//! A request that timed out may still reach the server, and acquire its lock after the release. A
+//! `Store` reports this possibility in `Released::settled`. A `Backend` doesn't, so this module
+//! keeps a record for each token and key:
 //!
 //! 1. `begin` counts a request as unanswered before it is sent.
-//! 2. Dropping `InFlight` takes it off the count if it got a reply. A record that has neither a
-//!    grant nor an unanswered request is removed.
-//! 3. A release reads the count to decide whether it is settled, and then removes the record.
+//! 2. Dropping `InFlight` decrements the count if the request received a reply. The record is
+//!    removed if the lock wasn't granted and no requests are unanswered.
+//! 3. A release uses the count to decide whether it is settled. If it is, the record is removed.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,16 +1,18 @@
-//! The trait `Backend` and its types. Programs depend on each signature and default in this module.
+//! The `Backend` trait and its related types. Existing programs depend on every signature and
+//! default implementation in this module.
 //!
-//! A `Backend` runs through an adapter, with these limits:
+//! distlock uses a `Backend` through an adapter, which has these limitations:
 //!
-//! - It saves no results.
-//! - `migrate` does nothing. If your `Backend` wraps the result of `LockManager::backend`, call
-//!   `migrate` on that lock manager.
-//! - A single lock always goes to `release`, never to `release_all`. Nothing calls `passed_on`.
-//! - An `interrupted` attempt is repeated at once only if its values can be reused. Otherwise it
-//!   counts against `retry`.
+//! - A `Backend` can't save results.
+//! - `migrate` does nothing. If your `Backend` wraps the backend returned by
+//!   `LockManager::backend`, call `migrate` on that lock manager instead.
+//! - A single lock is always released with `release`, never with `release_all`. `passed_on` is
+//!   never called.
+//! - An `interrupted` attempt is retried immediately only if its values can be reused. Otherwise,
+//!   it counts against `retry`.
 //! - The built-in backends ignore the fields of `Fencing`, and always reserve 16 tokens.
-//! - The result of `LockManager::backend` names a holder without its token. Its `listen` reports
-//!   only releases that go through it.
+//! - The backend returned by `LockManager::backend` reports a holder's name but not its token. Its
+//!   `listen` method reports only the releases that are made through that backend.
 
 #![allow(missing_docs, reason = "the module is hidden")]
 
@@ -37,7 +39,10 @@ pub(super) type Replies<'a, T> = BoxFuture<'a, Vec<Result<T, BackendError>>>;
 /// The slot in which a backend stores the connection of an attempt.
 pub(super) type RouteSlot<'a> = &'a mut Option<Arc<dyn Route>>;
 
-/// Keeps locks. Any of its futures may be dropped at any time, and the outcome is then unknown.
+/// A storage backend for locks.
+///
+/// Any future that a backend returns may be dropped at any time, in which case the outcome of the
+/// request is unknown.
 #[auto_impl::auto_impl(Arc)]
 // The default methods name their parameters, so that `auto_impl` can forward them.
 #[allow(
@@ -45,37 +50,45 @@ pub(super) type RouteSlot<'a> = &'a mut Option<Arc<dyn Route>>;
     reason = "the default methods document their parameters by name"
 )]
 pub trait Backend: fmt::Debug + Send + Sync + 'static {
-    /// Connects the running Tokio runtime: the caller's, and the watchdog's.
+    /// Connects to the server from the current Tokio runtime.
+    ///
+    /// This is called on both the caller's runtime and the watchdog's runtime.
     fn prepare(&self) -> Reply<'_, ()>;
 
-    /// Returns the number of the server that has `key`. Each server gets its own batches, so that a
-    /// slow one delays no other.
+    /// Returns a number that identifies the server that stores `key`.
+    ///
+    /// Each server receives its own batches, so that a slow server doesn't delay the others.
     fn place(&self, key: &str) -> usize {
         0
     }
 
-    /// Returns whether a failed attempt may be repeated with the same value. If not, the backend
-    /// has no queue either.
+    /// Returns whether a failed attempt may be retried with the same value.
+    ///
+    /// If this returns `false`, the backend is also treated as having no queue.
     fn reuses_values(&self) -> bool {
         true
     }
 
-    /// Returns the reason if the backend has only exclusive locks.
+    /// Returns an explanation if the backend supports only exclusive locks.
     fn only_exclusive(&self) -> Option<&'static str> {
         Some("this backend has none but exclusive locks")
     }
 
-    /// Does nothing, and distlock doesn't call it. It exists for wrappers that forward it.
+    /// Does nothing.
+    ///
+    /// distlock never calls this method. It exists only for wrappers that forward it.
     fn passed_on(&self, entry: Entry<'_>) {}
 
-    /// Returns the store that a lock manager can use in place of this backend. Only distlock
-    /// implements this.
+    /// Returns a store that a lock manager can use instead of this backend.
+    ///
+    /// Only distlock's own backends implement this method.
     fn __store(&self) -> Option<Arc<dyn Store>> {
         None
     }
 
-    /// Sets `entry` if its key is free, or has the same value. The backend may fill in `route`
-    /// before it sends the request.
+    /// Acquires the lock for `entry` if its key is free or already has the same value.
+    ///
+    /// The backend may set `route` before it sends the request.
     fn acquire<'a>(
         &'a self,
         entry: Entry<'a>,
@@ -83,8 +96,10 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         route: RouteSlot<'a>,
     ) -> Reply<'a, Acquired>;
 
-    /// Sets `entry` if it is next. Otherwise it stays in the queue, as long as this is repeated
-    /// within [`PATIENCE`].
+    /// Acquires the lock for `entry` if it is next in the queue.
+    ///
+    /// Otherwise, the entry stays in the queue for as long as the caller keeps calling this method
+    /// at intervals of at most [`PATIENCE`].
     fn wait<'a>(&'a self, entry: Entry<'a>, route: RouteSlot<'a>) -> Reply<'a, Turn> {
         Box::pin(async move {
             Ok(match self.acquire(entry, Attempt::Repeated, route).await? {
@@ -110,12 +125,14 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         Box::pin(std::future::pending())
     }
 
-    /// Returns whether `acquire_all` is atomic. If not, each attempt needs new values.
+    /// Returns whether `acquire_all` is atomic.
+    ///
+    /// If it isn't, each attempt needs new values.
     fn acquires_all_at_once(&self) -> bool {
         false
     }
 
-    /// Sets all entries, or none.
+    /// Acquires the locks for all of the entries, or for none of them.
     fn acquire_all<'a>(
         &'a self,
         entries: &'a [Entry<'a>],
@@ -159,50 +176,56 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         ))))
     }
 
-    /// Deletes `entry` if it is held, and removes it from the queue.
+    /// Releases the lock for `entry` if it is held, and removes the entry from the queue.
     fn release<'a>(&'a self, entry: Entry<'a>) -> Reply<'a, Released>;
 
-    /// Restarts the lease of each entry that is held. The answers are in the order of the entries.
+    /// Renews the lease of each entry that is held.
+    ///
+    /// The replies are in the same order as the entries.
     fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Renewed>;
 
-    /// Releases each entry. The answers are in the order of the entries.
+    /// Releases each entry.
+    ///
+    /// The replies are in the same order as the entries.
     fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Released>;
 }
 
-/// The connection of an attempt. A release over it can't overtake that attempt.
+/// The connection over which an attempt was sent.
+///
+/// A release that is sent over the same connection can't overtake the attempt.
 pub trait Route: Send + Sync {
     fn release<'a>(&'a self, entry: Entry<'a>) -> Reply<'a, Released>;
 }
 
-/// Receives the notifications of [`Backend::listen`].
+/// A receiver for the notifications from [`Backend::listen`].
 pub trait Listener: Send + Sync {
     fn connected(&self);
 
     fn handed_over(&self, token: &str);
 }
 
-/// How long a waiting caller may be silent before others skip it.
+/// How long a waiting caller can go without polling before other callers skip it.
 pub const PATIENCE: Duration = Duration::from_secs(1);
-/// How long a caller has to claim a lock that was handed over.
+/// How long a caller has to claim a lock that has been handed over to it.
 pub const CLAIM: Duration = Duration::from_secs(1);
-/// How long a waiting caller may be silent before it loses its place.
+/// How long a waiting caller can go without polling before it loses its place in the queue.
 pub const FORGET: Duration = Duration::from_secs(10);
 
-/// Tells whether a lock was requested before.
+/// Indicates whether a lock has been requested before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attempt {
     First,
     Repeated,
 }
 
-/// The reply of [`Backend::acquire`].
+/// The reply returned by [`Backend::acquire`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Acquired {
     Granted(Option<FencingToken>),
     Held { value: String, remaining: Duration },
 }
 
-/// The reply of [`Backend::acquire_all`].
+/// The reply returned by [`Backend::acquire_all`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AcquiredAll {
     Granted(Option<FencingToken>),
@@ -217,7 +240,7 @@ pub enum AcquiredAll {
     },
 }
 
-/// The reply of [`Backend::wait`].
+/// The reply returned by [`Backend::wait`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Turn {
     Come {
@@ -231,14 +254,16 @@ pub enum Turn {
     },
 }
 
-/// The reply of [`Backend::renew`].
+/// The reply returned by [`Backend::renew`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewed {
     Extended,
     NotHeld,
 }
 
-/// The reply of [`Backend::release`]. `Left` means that the entry was only in the queue.
+/// The reply returned by [`Backend::release`].
+///
+/// `Left` means that the entry was waiting in the queue and didn't hold the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Released {
     Freed,

@@ -1,4 +1,4 @@
-//! A [`Store`] over a [`Backend`], so that a lock manager can use it.
+//! An adapter that wraps a [`Backend`] in a [`Store`], so that a lock manager can use it.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -348,7 +348,8 @@ impl BackendStore {
     }
 
     fn entry<'a>(&'a self, lock: &Lock<'a>, value: &'a str) -> Entry<'a> {
-        // The lock manager counts on from a token when it passes a lock to its next caller.
+        // Reserve a range, because the lock manager increments the token locally when it hands a
+        // lock to its next caller.
         let count = u32::try_from(FencingToken::STEP).unwrap_or(u32::MAX);
         Entry {
             kind: lock.mode,

@@ -1,4 +1,4 @@
-//! The deprecated entry point of the conformance tests, for a `Backend`.
+//! The deprecated function that runs the conformance tests on a `Backend`.
 
 use std::sync::Arc;
 

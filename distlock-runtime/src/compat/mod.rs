@@ -1,8 +1,8 @@
-//! The deprecated API, as a layer over [`Store`](crate::store::Store). `docs/upgrading.md` lists
-//! what to write instead.
+//! The deprecated API, implemented on top of [`Store`](crate::store::Store). See
+//! `docs/upgrading.md` for the replacements.
 //!
 //! There is an adapter for each direction. `BackendStore` lets a lock manager use an application's
-//! `Backend`. `StoreBackend` lets an application use a `Store` as a `Backend`.
+//! `Backend`, and `StoreBackend` lets an application use a `Store` as a `Backend`.
 
 #![allow(deprecated)]
 

@@ -1,5 +1,5 @@
-//! A [`Backend`] over a [`Store`]: `MemoryBackend`, `TestBackend`, and what `LockManager::backend`
-//! returns.
+//! An adapter that wraps a [`Store`] in a [`Backend`]. It is used for `MemoryBackend`,
+//! `TestBackend` and the backend returned by `LockManager::backend`.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -40,7 +40,7 @@ pub struct StoreBackend<S> {
 }
 
 impl<S: Default> StoreBackend<S> {
-    /// Makes a backend without locks.
+    /// Creates an empty backend.
     #[must_use]
     pub fn new() -> Self {
         Self::default()

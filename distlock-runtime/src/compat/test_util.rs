@@ -1,4 +1,4 @@
-//! `TestBackend`, the deprecated form of `TestStore`.
+//! `TestBackend`, the deprecated predecessor of `TestStore`.
 
 use std::time::Duration;
 

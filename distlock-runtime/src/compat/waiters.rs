@@ -1,7 +1,8 @@
-//! A local mirror of the callers that wait through one `StoreBackend`.
+//! A local record of the callers that are waiting through one `StoreBackend`.
 //!
-//! The store decides who gets a lock, but doesn't expose its queue. A `Backend` has to say which
-//! waiter is first, and notify that waiter after a release. This FIFO list serves only for that.
+//! The store decides who acquires a lock, but doesn't expose its queue. However, a `Backend` has to
+//! report which waiter is first, and notify that waiter after a release. This FIFO list exists only
+//! for those two purposes.
 
 use tokio::sync::broadcast;
 

@@ -1,4 +1,4 @@
-//! The rules for exclusive locks, which every store has.
+//! The rules for exclusive locks, which every store must support.
 
 use std::time::{Duration, Instant};
 
@@ -220,7 +220,8 @@ async fn each_of_many_locks_has_its_answer(store: Tested) {
         .map(|number| store.on(number).lock("anna"))
         .collect();
 
-    // One by one, a busy server would take longer than the first lease lasts.
+    // If the locks were acquired one by one, the first lease could expire before a busy server had
+    // granted them all.
     for chunk in locks.chunks(15) {
         join_all(chunk.iter().step_by(3).map(|lock| store.granted(*lock))).await;
     }
@@ -241,8 +242,8 @@ async fn several_locks_are_acquired_or_none(store: Tested) {
     store.release_all(&anna, &[true; 3]).await;
 }
 
-/// Checks that a caller gets `lock` on none of three keys while ben holds the second one. Returns
-/// the caller's locks.
+/// Checks that a request for `lock` on three keys acquires none of them while ben holds the second
+/// key. Returns the requested locks.
 pub(super) async fn none_if_one_is_held(store: &Tested, lock: Lock<'static>) -> [Lock<'static>; 3] {
     let locks = store.several(lock);
     let ben = store.on(2).lock("ben");

@@ -1,4 +1,4 @@
-//! The rules that test a store through a lock manager.
+//! The rules that are tested through a lock manager, rather than by calling the store directly.
 
 use std::future::pending;
 use std::sync::Arc;

@@ -1,8 +1,11 @@
-//! The rules that every store must keep, as tests: call [`check`] in a test of your store.
+//! A test suite for the rules that every store must follow.
 //!
-//! A store is asked only for what it has: see [`Store::check`] and [`Store::wait`]. Each rule has
-//! keys of its own and leaves none behind, so others may use the store meanwhile. All rules
-//! together take about 15 seconds, because some wait for leases to end.
+//! To test your own store, call [`check`] from a test.
+//!
+//! The suite tests only the features that the store supports, as reported by [`Store::check`] and
+//! [`Store::wait`]. Each rule uses its own keys and cleans them up afterwards, so other clients can
+//! use the store at the same time. The whole suite takes about 15 seconds, because some rules wait
+//! for leases to expire.
 
 // A broken rule panics, as in any test.
 #![allow(
@@ -50,16 +53,16 @@ const LONG: Duration = Duration::from_secs(60);
 /// The timeout for something that must happen.
 const MAX_WAIT: Duration = Duration::from_secs(30);
 
-/// Checks all rules on the running Tokio runtime.
+/// Checks that `store` follows all the rules, using the current Tokio runtime.
 ///
 /// # Panics
 ///
-/// If the store breaks a rule. The text names it, and says what the store must do. Locks of a
-/// failed run may be held for another minute.
+/// Panics if the store breaks a rule. The message names the rule and explains what the store must
+/// do. After a failure, some locks may stay held for another minute.
 ///
 /// # Examples
 ///
-/// The module [`store`](crate::store) has a store that passes.
+/// See the [`store`](crate::store) module for a store that passes.
 pub async fn check(store: Arc<dyn Store>) {
     store
         .connect()
@@ -297,7 +300,7 @@ impl Tested {
         self.refused(self.lock("newcomer")).await;
     }
 
-    /// Checks that nobody holds the lock on the key, by acquiring it alone.
+    /// Checks that nobody holds the lock on the key, by acquiring it exclusively.
     async fn free(&self) {
         let last = self.lock("last");
         self.eventually_granted(&[last]).await;

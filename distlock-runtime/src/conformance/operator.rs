@@ -1,5 +1,5 @@
-//! The rules for the methods that a store may leave out. Each is checked only if the store
-//! implements it.
+//! The rules for a store's optional methods. Each method is checked only if the store implements
+//! it.
 
 use futures_util::TryStreamExt;
 

@@ -288,7 +288,7 @@ async fn the_smallest_number_of_permits_counts(store: Tested) {
     store.granted(five).await;
     store.release_all(&[two[0], two[1], five], &[true; 3]).await;
 
-    // A number counts until its holder's lease ends.
+    // A holder's number of permits stays in effect until its lease expires.
     store.granted(short(permit(1, "anna"))).await;
     let both = [permit(5, "ben"), permit(5, "cara")];
     store.refused(both[0]).await;

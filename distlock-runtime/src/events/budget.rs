@@ -1,4 +1,4 @@
-//! A rate limit for log lines, with fixed windows.
+//! A fixed-window rate limiter for log lines.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

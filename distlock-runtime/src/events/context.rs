@@ -1,4 +1,4 @@
-//! The state of one call that its log events and metrics share.
+//! The per-call state that is shared by a call's log events and metrics.
 
 use std::borrow::Cow;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -17,8 +17,8 @@ use crate::types::options::Origin;
 
 /// The caller's span, the listener and the log's state for one call.
 pub(crate) struct CallContext {
-    /// The parent of the call's events, so that they have the fields of its request also when the
-    /// watchdog logs them.
+    /// The parent span of the call's events. It gives them the fields of the caller's request, even
+    /// when the watchdog logs them.
     caller: Mutex<Span>,
     /// The path of the annotated function, if there is one.
     pub(crate) function: Option<&'static str>,
@@ -33,7 +33,7 @@ pub(crate) struct CallContext {
     pub(crate) asked: Time,
     /// Whether a refusal is normal for this call, because it has an explicit `wait` of zero.
     pub(crate) skips_if_busy: bool,
-    /// The part of a hold that isn't slow, because the call has asked for it.
+    /// The hold time that the call has requested, which doesn't count towards a slow hold.
     pub(crate) min_hold: Duration,
     /// The number of milestones (`slow`) that the call's wait and its hold have passed.
     pub(super) wait_milestones: AtomicU8,

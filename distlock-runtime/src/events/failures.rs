@@ -1,9 +1,9 @@
 //! Rate limiting for warnings about store failures.
 //!
-//! The calls of one lock manager share a budget of `MAX_WARNINGS` for each period of ten
-//! seconds. During an outage, transient failures get no warnings at all: `OutageLog` reports the
-//! outage instead. Suppressed warnings are logged at debug level, and a later message has their
-//! count. Metrics and listeners still get every event.
+//! The calls of one lock manager share a budget of `MAX_WARNINGS` warnings every ten seconds.
+//! During an outage, transient failures don't cause any warnings, because `OutageLog` reports the
+//! outage instead. Suppressed warnings are logged at debug level, and a later message says how many
+//! there were. Metrics and listeners still receive every event.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The log events and metrics of scheduled jobs. Times are seconds since 1970.
+//! Log events and metrics for scheduled jobs. All times are in seconds since 1970.
 
 use std::time::Duration;
 
@@ -126,7 +126,8 @@ impl JobLog {
         }
     }
 
-    /// Logs the start of a run. Until the returned value is dropped, a gauge has `overrun`.
+    /// Logs the start of a run, and sets the overrun gauge to `overrun` until the returned value is
+    /// dropped.
     pub(crate) fn started(&self, run: &LoggedRun, overrun: u64) -> RunningGauge<'_> {
         event!(info, self, run, "job started");
         self.set_gauge(OVERRUN, overrun);
@@ -238,8 +239,8 @@ impl JobLog {
         self.shown.in_events.then(|| error.to_string())
     }
 
-    /// Sets the gauges for the end of the last success, for the end of a run that has failed for
-    /// good since, and for when the job is overdue.
+    /// Sets the job's health gauges. `success` is when the last successful run ended. `failure` is
+    /// when a later run failed with no attempts left. `overdue` is when the job becomes overdue.
     pub(crate) fn health(&self, success: Option<u64>, failure: Option<u64>, overdue: Option<u64>) {
         if let Some(success) = success {
             self.set_gauge("distlock_job_last_success_timestamp_seconds", success);
@@ -250,8 +251,8 @@ impl JobLog {
         }
     }
 
-    /// Withdraws this replica's view of the job, because a series can't be removed. The alerts
-    /// then go by the other replicas, or by the last values that they have recorded.
+    /// Resets the gauges so that the alerts ignore this replica, because a series can't be removed.
+    /// The alerts then use the other replicas' values, or the last values that they recorded.
     pub(crate) fn withdraw_gauges(&self) {
         // The NaN comes first, so that the alerts don't take the 0 for the end of a failure.
         recorders::set_gauge(OVERDUE, &[self.label()], f64::NAN);

@@ -1,7 +1,7 @@
 //! The public event types, and the thread that delivers events to the application's listener.
 //!
-//! Events go through a bounded channel. If that is full, they are dropped and counted, so a slow
-//! listener never delays a lock.
+//! Events are sent through a bounded channel. If the channel is full, events are dropped and
+//! counted, so that a slow listener never delays a lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
@@ -13,79 +13,84 @@ use tracing::warn;
 use super::contained;
 use crate::{FencingToken, LostReason, Mode};
 
-/// Describes something that happened to a lock.
-/// [`LockManagerBuilder::listener`](crate::LockManagerBuilder::listener) gets these events, and has
-/// an example.
+/// An event that describes something that happened to a lock.
+///
+/// See [`LockManagerBuilder::listener`](crate::LockManagerBuilder::listener) for an example of how
+/// to receive these events.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct LockEvent {
     /// The key of the lock.
     pub key: String,
-    /// The annotated function, with its module. `None` for calls without the attribute.
+    /// The annotated function, including its module path, or `None` if the call doesn't use the
+    /// attribute.
     pub function: Option<&'static str>,
-    /// The mode of the lock. This is [`Mode::Exclusive`] for writers, too. `None` for a lock
-    /// with permits.
+    /// The mode of the lock, or `None` if the lock has permits.
+    ///
+    /// Writers are also reported as [`Mode::Exclusive`].
     pub mode: Option<Mode>,
-    /// How many calls may hold the lock at the same time. `None` for a lock without permits.
+    /// The number of calls that may hold the lock at the same time, or `None` if the lock doesn't
+    /// have permits.
     pub permits: Option<u32>,
-    /// The token of this acquisition. The log shows the same one.
+    /// The lock token that identifies this acquisition. The same token appears in the log.
     pub token: String,
-    /// How many attempts there have been, including the current one.
+    /// The number of attempts so far, including the current one.
     pub attempt: u64,
     /// The kind of event, with its details.
     pub kind: LockEventKind,
-    /// How many events before this one were left out, because the listener was too slow.
+    /// The number of events that were dropped before this one because the listener was too slow.
     pub missed: u64,
 }
 
-/// Tells what happened to a lock.
+/// The kinds of event that can happen to a lock.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum LockEventKind {
-    /// A call got its lock.
+    /// A call acquired its lock.
     #[non_exhaustive]
     Acquired {
-        /// The time from the call to the lock.
+        /// How long the call took to acquire the lock.
         waited: Duration,
-        /// The fencing token, if the call asked for one.
+        /// The fencing token, if the call requested one.
         fencing_token: Option<FencingToken>,
     },
-    /// An attempt failed because somebody else holds the lock.
+    /// An attempt failed because another caller holds the lock.
     #[non_exhaustive]
     Refused {
         /// The name of the holder.
         holder: String,
-        /// The time until the holder's lease ends, unless it is renewed.
+        /// The time until the holder's lease expires, unless it is renewed.
         remaining: Duration,
     },
-    /// An attempt failed for another reason, for example because the store didn't answer in time.
+    /// An attempt failed for a reason other than a busy lock, such as the store not replying in
+    /// time.
     #[non_exhaustive]
     Failed {
-        /// The text of the store's error.
+        /// The store's error message.
         error: String,
     },
-    /// A call gave up. Its function doesn't run.
+    /// A call gave up without running its function.
     #[non_exhaustive]
     GaveUp {
         /// The error that the call returns.
         error: String,
-        /// The kind of error in one word, for example `busy`, `store` or `shutting_down`.
+        /// A one-word label for the kind of error, such as `busy`, `store` or `shutting_down`.
         reason: &'static str,
-        /// How long the call had tried.
+        /// How long the call spent trying to acquire the lock.
         waited: Duration,
     },
-    /// A call was dropped before it got its lock.
+    /// A call was dropped before it acquired its lock.
     #[non_exhaustive]
     Cancelled {
-        /// How long the call had tried.
+        /// How long the call spent trying to acquire the lock.
         waited: Duration,
     },
-    /// A call inside a locked function reuses the lock of the outer call.
+    /// A call inside a locked function reused the outer call's lock.
     Nested,
-    /// An idempotent call was answered by a saved result. Its function doesn't run.
+    /// An idempotent call returned a saved result instead of running its function.
     #[non_exhaustive]
     Replayed {
-        /// The time from the call to the result.
+        /// How long the call took to receive the result.
         waited: Duration,
     },
     /// The lease was extended.
@@ -94,58 +99,67 @@ pub enum LockEventKind {
         /// How late the renewal was.
         late: Duration,
     },
-    /// A renewal failed. distlock tries again until the lease ends.
+    /// A renewal failed. distlock keeps retrying until the lease expires.
     #[non_exhaustive]
     RenewalFailed {
-        /// The text of the store's error.
+        /// The store's error message.
         error: String,
-        /// The time until the lease ends.
+        /// The time until the lease expires.
         remaining: Duration,
     },
     /// The lock was lost.
     #[non_exhaustive]
     Lost {
-        /// How the lock was lost.
+        /// The reason why the lock was lost.
         reason: LostReason,
         /// How long the lock was held.
         held_for: Duration,
     },
-    /// The call is over, or its guard was dropped. distlock may still be freeing the lock.
+    /// The call finished, or its guard was dropped. distlock may still be releasing the lock.
     #[non_exhaustive]
     Ended {
         /// How long the lock was held.
         held_for: Duration,
     },
-    /// A release failed. distlock tries again in the background.
+    /// A release failed. distlock retries it in the background.
     #[non_exhaustive]
     ReleaseFailed {
-        /// The text of the store's error.
+        /// The store's error message.
         error: String,
     },
-    /// distlock freed in the background what a call had left behind, or might have left behind.
+    /// distlock cleaned up in the background after a call that left a lock behind, or might have
+    /// done so.
     #[non_exhaustive]
     Reclaimed {
-        /// Whether there was something to free.
+        /// Whether there was actually a lock to release.
         freed: bool,
     },
-    /// distlock couldn't free a lock. It stays until its `ttl` is over.
+    /// distlock couldn't release a lock, so the lock stays held until its `ttl` has passed.
     LeftToExpire,
-    /// An idempotent call was dropped while its function ran. The next call may repeat the work:
-    /// see [`OnDrop`](crate::OnDrop).
+    /// An idempotent call was dropped while its function was running.
+    ///
+    /// The next call may repeat the work. See [`OnDrop`](crate::OnDrop).
     #[non_exhaustive]
     Dropped {},
-    /// A call with `at_most_once` has left its key in doubt, or has found it so.
+    /// A call with `at_most_once` left its key in doubt, or found that the key was already in
+    /// doubt.
     #[non_exhaustive]
     InDoubt {
-        /// The outcome: the call `left` the doubt, was `refused`, found it still `settling`,
-        /// `recovered` a result, `failed` in `recover`, or `reran` its function. `not_done`
-        /// means that `LockManager::recover` has found nothing.
+        /// What happened, as one of these values:
+        ///
+        /// - `left`: the call left the key in doubt.
+        /// - `refused`: the call was rejected.
+        /// - `settling`: the call found that `settle` hadn't passed yet.
+        /// - `recovered`: the call recovered a result.
+        /// - `failed`: the call failed in `recover`.
+        /// - `reran`: the call ran its function again.
+        /// - `not_done`: `LockManager::recover` found nothing.
         outcome: &'static str,
     },
-    /// The function of an idempotent call has succeeded, but later calls won't get its result.
+    /// An idempotent call's function succeeded, but later calls won't receive its result.
     #[non_exhaustive]
     NotSaved {
-        /// The reason, and what later calls get instead.
+        /// Why the result wasn't saved, and what will happen to later calls instead.
         reason: String,
     },
 }
@@ -190,8 +204,9 @@ impl Listener {
     }
 }
 
-/// The sleep of the listener's thread when the channel is empty. Events that arrive meanwhile don't
-/// have to wake the thread. Waking it for each event would add up to a sixth to the cost of a lock.
+/// How long the listener's thread sleeps when the channel is empty. Events that arrive during this
+/// time don't have to wake the thread. Waking it for every event would increase the cost of a lock
+/// by up to a sixth.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 
 /// Delivers events until the sender is dropped. Only the first panic of `callback` is logged.

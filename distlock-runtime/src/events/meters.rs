@@ -1,5 +1,5 @@
-//! Metrics, through the `metrics` facade. Lock keys are never labels, because their cardinality is
-//! unbounded.
+//! Records metrics through the `metrics` facade. Lock keys are never used as labels, because their
+//! cardinality is unbounded.
 
 pub(super) mod recorders;
 

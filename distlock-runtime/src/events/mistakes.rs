@@ -1,4 +1,4 @@
-//! Log events for mistakes of the application that would otherwise go unnoticed.
+//! Log events for mistakes in the application that would otherwise go unnoticed.
 
 use std::sync::Once;
 

@@ -1,11 +1,15 @@
 //! Observability: log events, metrics, and events for the application's listener.
 //!
-//! `Reporter` has a method for each thing that can happen to a lock. So log fields have the same
-//! names everywhere: `function`, `key`, `token`, `ttl`, `attempt`, `result`, and for a shared lock
-//! `kind` and `permits`.
+//! `Reporter` has a method for everything that can happen to a lock, which ensures that log fields
+//! have the same names everywhere. The common fields are `function`, `key`, `token`, `ttl`,
+//! `attempt` and `result`. Shared locks also have `kind` and `permits`.
 //!
-//! Levels: debug for normal operation and its spans, info for slow calls, duplicate calls and recoveries, warn
-//! for refusals and delays, error for a lost lock or result.
+//! The log levels are used as follows:
+//!
+//! - Debug: normal operation and its spans.
+//! - Info: slow calls, duplicate calls and recoveries.
+//! - Warn: refusals and delays.
+//! - Error: a lost lock or a lost result.
 
 mod budget;
 mod context;
@@ -174,8 +178,8 @@ impl Reporter<'_> {
         self.not_replayed(Some(reason), text);
     }
 
-    /// Warns of a record that the call can't use. Clients can cause that at will, so beyond a budget
-    /// this logs at debug level.
+    /// Warns about a record that the call can't use. Clients can cause this at will, so once the
+    /// rate limit is reached, it is logged at debug level instead.
     fn not_replayed(self, reason: Option<&str>, text: &str) {
         let reason = reason.map(|reason| field::display(OneLine(reason)));
 
@@ -190,7 +194,8 @@ impl Reporter<'_> {
     }
 
     fn gave_up(self, error: &LockError, waited: Duration) {
-        // All replicas of a job but one find its run held. That must raise no alert.
+        // All but one of a job's replicas find that the run's lock is busy. This is normal, and
+        // must not raise an alert.
         if self.context.origin.is_quiet() && error.is_busy() {
             return;
         }
@@ -233,7 +238,7 @@ impl Reporter<'_> {
         );
     }
 
-    /// Reports what a call with `at_most_once` has done about a doubt.
+    /// Reports how a call with `at_most_once` has handled a key that is in doubt.
     #[cfg(feature = "idempotent")]
     pub(crate) fn doubt(self, outcome: &'static str, text: &str) {
         self.emit(|| LockEventKind::InDoubt { outcome });

@@ -1,5 +1,5 @@
-//! Warnings of idempotent calls that succeed, and probably with a wrong result. A process logs each
-//! of them once.
+//! Warnings about idempotent calls that succeed but probably return the wrong result. Each warning
+//! is logged once per process.
 
 use tracing::warn;
 
@@ -26,7 +26,7 @@ pub(crate) fn shared_name(name: &str, mut functions: [&str; 2]) {
     }
 }
 
-/// Warns that `unmarked` uses the keys `class`, on which `marked` may leave doubts.
+/// Warns that `unmarked` uses the keys in `class`, which `marked` may leave in doubt.
 pub(crate) fn ignored_marks(class: &str, marked: &str, unmarked: &str) {
     if LOGGED.is_new(&["marks", class, marked, unmarked]) {
         warn!(

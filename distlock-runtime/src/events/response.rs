@@ -1,6 +1,7 @@
-//! Reports a `LockError` to an HTTP client, and its cause to the log.
+//! Converts a `LockError` into an HTTP response, and logs its cause.
 //!
-//! The bodies are problem details of RFC 9457. They are constant, so they leak no host, key or customer.
+//! The response bodies are problem details, as defined in RFC 9457. They are constant, so they
+//! can't leak a host, a key or a customer's identity.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,12 +19,15 @@ const MISCONFIGURED: &str = "misconfigured";
 /// Whether any lock manager keeps keys out of the log. An error doesn't know its lock manager.
 static HIDES_KEYS: AtomicBool = AtomicBool::new(false);
 
-/// Answers with the error's [status](LockError::http_status) and
-/// [`Retry-After`](LockError::retry_after), as `http::IdempotencyLayer` does. The body is
-/// `application/problem+json`, and shows no key or host. Middleware finds the error in the
-/// response's extensions, as an `Arc<LockError>`.
+/// Converts the error into an HTTP response, in the same way as `http::IdempotencyLayer`.
 ///
-/// The cause is logged: as an error if it is a mistake in the program, and otherwise at info level.
+/// The response has the error's [status](LockError::http_status) and
+/// [`Retry-After`](LockError::retry_after) header. The body is `application/problem+json`, and
+/// doesn't reveal any keys or hosts. Middleware can find the error in the response's extensions, as
+/// an `Arc<LockError>`.
+///
+/// The cause is logged at error level if it is a mistake in the program, and at info level
+/// otherwise.
 impl IntoResponse for LockError {
     fn into_response(self) -> Response {
         let status = self.http_status();

@@ -1,4 +1,4 @@
-//! The audit log of `LockManager::revoke`.
+//! The audit log for `LockManager::revoke`.
 
 use tracing::info;
 

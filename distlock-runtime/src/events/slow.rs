@@ -1,8 +1,9 @@
-//! The log lines of calls that wait long for a lock, or hold it long.
+//! Logging for calls that wait for a lock, or hold it, for a long time.
 //!
-//! A wait or a hold logs a line when it has passed one of `MILESTONES`, and one at its end if it
-//! has passed the first. So it logs at most seven lines for each key. A lock manager also has a
-//! budget for each of the two kinds, beyond which lines are logged at debug level.
+//! A line is logged each time a wait or a hold passes one of the `MILESTONES`. If it has passed the
+//! first milestone, another line is logged when it ends. Each wait or hold therefore logs at most
+//! seven lines per key. A lock manager also has one rate limit for waits and one for holds, and
+//! lines that exceed the limit are logged at debug level.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;

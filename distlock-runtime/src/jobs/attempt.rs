@@ -1,15 +1,16 @@
-//! Takes the locks for one run of a job, runs its function, and saves the outcome.
+//! Acquires the locks for one run of a job, calls the job's function, and saves the outcome.
 //!
-//! All replicas make the same idempotent call, with the key `<job>@<due>`. The replica that gets
-//! this outer lock:
+//! Every replica makes the same idempotent call, with the key `<job>@<due>`. The lock on that key
+//! is called the *outer lock*. The replica that acquires it does the following:
 //!
-//! 1. Takes the job's lock, which the previous run may still hold.
-//! 2. Decides by the job's state whether the run starts. If it does, the state says so.
-//! 3. Runs the job's function. An `Err`, a panic and the end of `max_hold` are a failure.
+//! 1. Acquires the job's lock, which the previous run may still hold.
+//! 2. Checks the job's state to decide whether the run should start. If so, it records the start in
+//!    the state.
+//! 3. Calls the job's function. The run fails if it returns an `Err`, panics or reaches `max_hold`.
 //! 4. Saves the outcome as the result of the call, and records it in the state.
 //!
-//! After a crash, a lost lock or a shutdown there is no result. The outer lock then goes to a
-//! waiting replica, which takes over at step 1.
+//! No result is saved after a crash, a lost lock or a shutdown. A waiting replica then acquires the
+//! outer lock and starts again from step 1.
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
@@ -40,15 +41,15 @@ use crate::{Lease, LockError, LockRequest, LostReason, OnLost, Release};
 /// The shortest wait for a lock. With zero, a call wouldn't wait at all.
 const MIN_WAIT: Duration = Duration::from_millis(100);
 
-/// How long the end of a run lets the starts of other jobs go first. A crash in that time repeats
-/// the run.
+/// The maximum time for which a finished run delays saving its outcome so that other jobs can start
+/// first. If the process crashes during this time, the run is repeated.
 pub(super) const MAX_END_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a call waits for the job's lock before it begins to mark triggers as taken.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
-/// The time in which a standby has surely noticed a free lock. A run that can't be this late waits in
-/// the store's queue instead.
+/// The time within which a standby is certain to notice that a lock is free. A run that can't
+/// afford this delay waits in the store's queue instead.
 const STANDBY_DELAY: Duration = Duration::from_secs(2);
 
 /// The outcome of a run, as this replica has learned it.
@@ -62,7 +63,7 @@ pub(super) struct Ended {
 pub(super) enum Source {
     /// It has run the job's function, and has recorded the outcome in the state.
     OwnRun,
-    /// The state has the outcome: this replica has decided, read or inferred it there.
+    /// The outcome is in the state. This replica has decided it, read it or inferred it.
     State,
     /// It has found the result of another replica's call, and hasn't seen the state since.
     Result,
@@ -91,7 +92,7 @@ enum Stage {
     Acquiring,
     /// It waits for the job's lock.
     Waiting,
-    /// It has the job's lock, and asks the state.
+    /// It holds the job's lock, and is checking the job's state.
     Locked,
     /// It has started the job's function as this run, at this time.
     Started(Box<Run>, Time),
@@ -120,8 +121,8 @@ pub(super) struct RunCall<'a> {
 }
 
 impl RunCall<'_> {
-    /// Prepares a call that leaves if another replica has the run. It waits for the job's lock for
-    /// `wait`.
+    /// Prepares a call that gives up if another replica holds the outer lock. The call waits up to
+    /// `wait` for the job's lock.
     pub(super) fn first(job: &Job, id: RunId, wait: Duration, permit: Permit) -> RunCall<'_> {
         RunCall {
             if_held: IfHeld::Leave,
@@ -215,8 +216,8 @@ impl RunCall<'_> {
         Ok(Ended { run, source })
     }
 
-    /// Returns when the job is stopped, unless the call has the outer lock by then. Its wait for
-    /// that lock may last as long as another replica's run.
+    /// Completes when the job is stopped, unless the call has acquired the outer lock by then. The
+    /// wait for that lock can last as long as another replica's run.
     async fn stopped_while_acquiring(&self) {
         self.job.stop.stopped().await;
 
@@ -309,8 +310,8 @@ impl RunCall<'_> {
         boxed(job.look(skip)).await?.ok_or(NoOutcome::JobIsBusy)
     }
 
-    /// Returns when the call under the job's lock has to stop because of the `outer` lock, or
-    /// because the job was stopped before its run.
+    /// Completes when the call for the job's lock has to stop, either because of the `outer` lock
+    /// or because the job was stopped before the run began.
     async fn stopped(&self, outer: &Lease) {
         // A shutdown lets a holder wait for further locks, so end the wait for the job's lock here.
         let (stopping, stopped) = (outer.stopping(), self.job.stop.stopped());
@@ -330,8 +331,9 @@ impl RunCall<'_> {
         outer.lost().await;
     }
 
-    /// Marks each trigger as taken while the call waits for the job's lock, so that its author
-    /// knows of this replica. The gauges show that wait, too. Never returns.
+    /// Marks each trigger as taken while the call is waiting for the job's lock, so that the
+    /// process that sent the trigger knows that a replica has seen it. Also updates the gauges to
+    /// reflect the wait. Never returns.
     async fn take_triggers(&self) {
         let job = self.job;
         let take = |state: &mut State| {
@@ -398,8 +400,8 @@ impl RunCall<'_> {
         ended.ok_or_else(|| interruption(lease).into())
     }
 
-    /// Asks the state whether `run` starts, and records that. This is no part of the generic
-    /// [`start`](Self::start), so that all jobs share its code.
+    /// Decides from the state whether `run` starts, and records the start. This is separate from
+    /// the generic [`start`](Self::start) so that it is compiled once for all jobs.
     async fn record_start(&self, run: &Run, lease: &Lease) -> Result<Decision, LockError> {
         let job = self.job;
         let decide = |state: &mut State| {
@@ -430,7 +432,8 @@ impl RunCall<'_> {
         // Call `work` inside the future, so that `contained` also catches a panic of that call.
         let mut work = pin!(async { work(run).await });
 
-        // A job has no caller who could leave, so a function that borrows finishes in it.
+        // A job has no caller that could cancel it, so a function that borrows its arguments can
+        // finish inside the job.
         let finisher = Started::default();
         let mut poll = |cx: &mut Context<'_>| {
             contained(|| finishers::poll_in(&finisher, || work.as_mut().poll(cx)))
@@ -513,7 +516,8 @@ impl RunCall<'_> {
 }
 
 impl Job {
-    /// Returns whether a replica may learn [`STANDBY_DELAY`] late that it can go on with the run `id`.
+    /// Returns whether it is acceptable for a replica to find out [`STANDBY_DELAY`] late that it
+    /// can proceed with the run `id`.
     fn tolerates_standby(&self, id: RunId) -> bool {
         let RunId::Due { due, attempt } = id else {
             return true;

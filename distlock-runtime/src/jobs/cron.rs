@@ -1,7 +1,7 @@
-//! The due times of a cron expression in a time zone.
+//! Calculates the due times of a cron expression in a time zone.
 //!
-//! `distlock_duration::cron` parses the expression, also for the attribute. The crate `croner`
-//! finds the matches. Times are seconds since 1970.
+//! The expression is parsed by `distlock_duration::cron`, which the attribute also uses. The
+//! `croner` crate finds the matching times. All times are in seconds since 1970.
 
 use croner::JobType;
 use jiff::Timestamp;

@@ -1,4 +1,5 @@
-//! `Job`, one replica's view of a job, with the operations that all steps of a run share.
+//! `Job`, which is one replica's view of a job, and the operations that are shared by all steps of
+//! a run.
 
 mod order;
 
@@ -176,7 +177,8 @@ impl Job {
             self.limiter.observe(begin.age());
         }
 
-        // The replica that has finished a run reports it, also if it can't record it.
+        // A finished run is reported by the replica that ran it, even if that replica can't record
+        // it.
         for run in changed.added.iter().filter(|run| !run.has_finished()) {
             self.report(run);
         }
@@ -203,7 +205,7 @@ impl Job {
             .await
     }
 
-    /// Sets the gauges by which the alerts tell whether the job needs a person.
+    /// Sets the gauges that the alerts use to decide whether the job needs attention.
     pub(super) fn set_gauges(&self, wait: Wait) {
         if !HAS_METRICS || self.stop.is_stopped() {
             return;

@@ -1,24 +1,26 @@
-//! Bounds the steps that the jobs of one lock manager have in progress, and decides their order.
+//! Limits how many steps the jobs of one lock manager perform concurrently, and decides their
+//! order.
 //!
-//! Thousands of jobs may be due in the same second. If all began at once, each request would queue
-//! behind that request of all other jobs, and under overload every run would be too late. So a step
-//! first waits here, where waiting costs nothing, and gives up here if it becomes too late.
+//! A *step* is the start of a run, the end of a run, a registration, or a read of a job's state.
+//! The job's function itself runs without a [`Permit`].
 //!
-//! A *step* is the start of a run, its end, a registration, or a read of the job's state. The job's function runs
-//! without a [`Permit`].
+//! Thousands of jobs may be due in the same second. If they all started at once, each of a job's
+//! requests would queue behind the corresponding request of every other job, and under overload
+//! every run would be too late. To avoid this, each step first waits here, where waiting costs
+//! nothing. If it becomes too late, the step gives up while it is still waiting.
 //!
 //! # The limit
 //!
-//! The limit stays below what admission control lets through, so other locks of the lock manager
-//! never queue behind jobs. On a narrow link, even that many states would delay every request. So
-//! the limit shrinks while writes of a state take much longer than the fastest one has, and grows
-//! again otherwise.
+//! The limit stays below the number of requests that admission control allows, so that the lock
+//! manager's other locks never queue behind jobs. On a low-bandwidth link, sending even that many
+//! states would delay every request. The limit therefore shrinks while state writes take much
+//! longer than the fastest write so far, and grows again otherwise.
 //!
 //! # Invariants
 //!
-//! - While a step waits, all permits are in use, and the task `expire_permits` runs.
-//! - A permit counts only for a limited time. So a step that waits for a held lock, or that nobody
-//!   polls, can't keep the other jobs from starting.
+//! - Whenever a step is waiting, all permits are in use and the `expire_permits` task is running.
+//! - A permit counts against the limit for only a limited time. A step that is waiting for a held
+//!   lock, or that isn't being polled, therefore can't keep other jobs from starting.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
@@ -109,7 +111,8 @@ struct Limit {
     has_been_slow: bool,
 }
 
-/// The permission for one step. The default is none, for a step that doesn't wait for its turn.
+/// Permission to perform one step. The default value is an empty permit, for a step that doesn't
+/// wait for its turn.
 #[derive(Default)]
 pub(super) struct Permit(Option<(Arc<StepLimiter>, u64)>);
 
@@ -277,8 +280,9 @@ impl Limit {
         self.current / FRACTIONS
     }
 
-    /// Adjusts the limit after one write. As many slow writes as the limit has steps halve it, and
-    /// as many fast ones add a quarter. Until the first slow write, they double it.
+    /// Adjusts the limit after one write. With a limit of `n` steps, `n` slow writes halve the
+    /// limit, and `n` fast writes raise it by a quarter. Until the first slow write, `n` fast
+    /// writes double it.
     fn observe(&mut self, write_time: Duration) {
         let min = MIN_STEPS.min(self.max_steps) * FRACTIONS;
         let fastest = self.fastest.map_or(write_time, |time| time.min(write_time));
@@ -291,7 +295,7 @@ impl Limit {
             self.has_been_slow = true;
             self.current = (self.current - FRACTIONS / 2).max(min);
         } else {
-            // So few steps cause no queue. The store itself has become slower.
+            // The limit is too low to cause queueing, so the store itself must have become slower.
             self.fastest = Some(write_time.min(MAX_NORMAL_WRITE));
         }
     }

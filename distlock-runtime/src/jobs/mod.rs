@@ -1,30 +1,32 @@
 //! Scheduled jobs: a distributed cron, built on locks and idempotent calls.
 //!
-//! There is no leader and no scheduler process. Every replica runs the same loop (`replica`), and
-//! the replicas coordinate through these keys:
+//! There is no leader and no scheduler process. Every replica runs the same loop (see `replica`),
+//! and the replicas coordinate through these keys:
 //!
 //! | Key | Use |
 //! |---|---|
-//! | `<job>@<due>`, `<job>@<due>/<n>` | The idempotent call of the first, or the n-th, attempt at a due time. Its saved result is the attempt's outcome. A triggered run has its time in milliseconds in place of `<due>` |
-//! | `<job>` | The job's lock, held around each run |
-//! | `<job>@status` | The job's state (`state`): its schedules, the run in progress, a trigger, a pause and the history |
-//! | `<job>%distlock.job` | The entry in the list of jobs |
-//! | `jobs%distlock.triggers` | The jobs that an operator has changed lately (`triggers`) |
+//! | `<job>@<due>`, `<job>@<due>/<n>` | The idempotent call for the first or the n-th attempt at a due time. Its saved result is the attempt's outcome. For a triggered run, `<due>` is replaced by the run's time in milliseconds |
+//! | `<job>` | The job's lock, which is held during each run |
+//! | `<job>@status` | The job's state (see `state`): its schedules, the run in progress, a trigger, a pause and the history |
+//! | `<job>%distlock.job` | The job's entry in the list of jobs |
+//! | `jobs%distlock.triggers` | The jobs that an operator has recently changed (see `triggers`) |
 //!
-//! A run takes six requests. It acquires and releases two locks, and writes the state at its start
-//! and at its end. If another replica had the last run, it reads the state first.
-//! Each further replica adds two requests, or three after a failure (`outcome`). The jobs of a lock manager take turns
-//! for these requests (`limiter`).
+//! A run takes six requests: the replica acquires and releases two locks, and writes the state when
+//! the run starts and when it ends. If the previous run was on another replica, it reads the state
+//! first. Each additional replica adds two requests, or three after a failure (see `outcome`). The
+//! jobs of a lock manager take turns sending these requests (see `limiter`).
 //!
 //! # Invariants
 //!
-//! - An attempt has one outcome, because only the holder of its lock can save a result. A crash
-//!   saves nothing, so another replica takes over, and the job's function may start again.
-//! - Runs exclude each other by the job's lock. Like any lease, that can't stop a run that blocks
-//!   its thread after it has lost the lock.
-//! - A run that has started ends, or is reported as skipped, before another one starts (`start`).
-//! - No run starts after a run with a later due time, unless a clock was wrong and has been
-//!   corrected (`job::order`).
+//! - An attempt has only one outcome, because only the holder of its lock can save a result.
+//!   Nothing is saved after a crash, so another replica takes over and may call the job's function
+//!   again.
+//! - The job's lock keeps runs from overlapping. As with any lease, a run that blocks its thread
+//!   can't be stopped when it loses the lock.
+//! - Once a run has started, it either finishes or is reported as skipped before another run starts
+//!   (see `start`).
+//! - A run never starts after a run with a later due time, unless a wrong clock has been corrected
+//!   (see `job::order`).
 
 mod request;
 mod schedule;
@@ -59,18 +61,22 @@ pub use self::state::JobProblem;
 pub use self::status::{JobPause, JobRunStatus, JobStatus};
 use crate::Lease;
 
-/// Describes one run of a scheduled job.
+/// Information about the current run of a scheduled job.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct JobRun {
-    /// When the run was due. It is the same on every replica and in every attempt, so take the
-    /// period of the work from it. A triggered run is due at the time of its trigger, unless it
-    /// [redoes a period](crate::LockManager::trigger_job_for).
+    /// The time at which the run was due.
+    ///
+    /// The due time is the same on every replica and in every attempt, so use it to decide which
+    /// period the run should process. For a triggered run, it is the time of the trigger, unless
+    /// the run [redoes a period](crate::LockManager::trigger_job_for).
     pub due: SystemTime,
-    /// The number of the attempt, from 1. A run that is repeated after a crash keeps its number.
+    /// The attempt number, starting at 1.
+    ///
+    /// A run that is repeated after a crash keeps the same number.
     pub attempt: u32,
-    /// Whether an operator has [triggered](crate::LockManager::trigger_job) the run.
+    /// Whether an operator [triggered](crate::LockManager::trigger_job) the run.
     pub is_triggered: bool,
-    /// The lease of the job's lock.
+    /// The lease on the job's lock.
     pub lease: Lease,
 }

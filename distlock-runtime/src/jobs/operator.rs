@@ -1,5 +1,5 @@
-//! An operator's commands for a job: trigger, pause, resume and remove. Each is one change of the
-//! job's state.
+//! The operator commands for a job: trigger, pause, resume and remove. Each command is a single
+//! change to the job's state.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -28,7 +28,7 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shortest interval at which the author of a trigger reads the job's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Tells how long the author of a trigger follows its run.
+/// The point at which the process that sent a trigger stops polling its run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FollowUntil {
     /// The run has started, or waits for another run.
@@ -37,7 +37,9 @@ enum FollowUntil {
     Over,
 }
 
-/// A run that [`LockManager::trigger_job`] has started or queued. Dropping this doesn't stop it.
+/// A handle to a run that [`LockManager::trigger_job`] has started or queued.
+///
+/// Dropping the handle doesn't stop the run.
 #[derive(Clone, Debug)]
 pub struct TriggeredRun {
     locks: LockManager,
@@ -48,31 +50,37 @@ pub struct TriggeredRun {
 
 /// # Trigger, pause and resume jobs
 impl LockManager {
-    /// Runs the [scheduled job](crate::LockRequest::schedule) with this key once now, on one of its
-    /// replicas. Returns when the run has started, which takes about a second.
+    /// Triggers an extra run of the [scheduled job](crate::LockRequest::schedule) with the given
+    /// key.
     ///
-    /// If another run is in progress, this returns at once. The triggered run is then
-    /// [queued](JobOutcome::Queued), and starts after that run. So it does behind any other holder
-    /// of the job's lock, and behind a due time that came before it. Triggers that come before the start share one run, which is skipped an
-    /// hour after the first of them.
+    /// The run takes place on one of the job's replicas. This method returns once the run has
+    /// started, which takes about a second.
     ///
-    /// A triggered run has one attempt, also runs while the job is paused, and moves no due time.
-    /// If it is interrupted, it is repeated within the hour after its trigger, unless it was
-    /// revoked, or the job has been paused since.
+    /// If another run is in progress, this method returns immediately. The triggered run is
+    /// [queued](JobOutcome::Queued), and starts when the other run finishes. It also queues behind
+    /// any other holder of the job's lock, and behind a run that was due before the trigger. If you
+    /// trigger the job again before the run starts, the triggers share that run. The run is skipped
+    /// if it hasn't started an hour after the first trigger.
+    ///
+    /// A triggered run has only one attempt, and doesn't affect the job's due times. It runs even
+    /// if the job is paused. If the run is interrupted, it is repeated for up to an hour after the
+    /// trigger. It isn't repeated if it was revoked, or if the job has been paused since the
+    /// trigger.
     ///
     /// # Errors
     ///
     /// - [`LockError::UnknownJob`] if no process has scheduled the job.
-    /// - [`LockError::NoReplica`] if no replica has started the run within 10 seconds, or
-    ///   longer if they [poll](crate::LockManagerBuilder::trigger_poll) more slowly.
+    /// - [`LockError::NoReplica`] if no replica starts the run within 10 seconds. The timeout is
+    ///   longer if the replicas [poll](crate::LockManagerBuilder::trigger_poll) less often than the
+    ///   default.
     /// - [`LockError::Busy`] if a run that [redoes a period](Self::trigger_job_for) is queued.
-    /// - [`LockError::Store`] if the store can't be reached, or refuses the request. The run may
-    ///   start all the same, as if the future was dropped.
+    /// - [`LockError::Store`] if the store is unreachable or rejects the request. The run may still
+    ///   start, just as if you had dropped the future.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the run may still start: within a minute, or after a run in
-    /// progress.
+    /// If you drop the future, the run may still start, either within a minute or after the run in
+    /// progress has finished.
     ///
     /// # Examples
     ///
@@ -95,20 +103,21 @@ impl LockManager {
         self.trigger(key.into(), RunId::Trigger { at, asked }).await
     }
 
-    /// Redoes a period of a job that has failed or was skipped. This is like
-    /// [`trigger_job`](Self::trigger_job), but the run gets `due` as its due time. It also runs if
-    /// that period has succeeded.
+    /// Runs a job again for a past due time, to redo a period that failed or was skipped.
+    ///
+    /// This method is like [`trigger_job`](Self::trigger_job), except that the run's due time is
+    /// `due`. The job runs even if it has already succeeded for that due time.
     ///
     /// # Errors
     ///
-    /// Those of `trigger_job`, and:
+    /// Returns the same errors as `trigger_job`, and also:
     ///
-    /// - [`LockError::InvalidOption`] if `due` isn't a past due time of the job.
-    /// - [`LockError::Busy`] if another triggered run is queued. A job has room for one.
+    /// - [`LockError::InvalidOption`] if `due` isn't one of the job's past due times.
+    /// - [`LockError::Busy`] if another triggered run is queued. A job can queue only one.
     ///
     /// # Cancel safety
     ///
-    /// As for `trigger_job`.
+    /// The same as for `trigger_job`.
     pub async fn trigger_job_for(
         &self,
         key: impl Into<String>,
@@ -170,23 +179,28 @@ impl LockManager {
         })
     }
 
-    /// Pauses the [scheduled job](crate::LockRequest::schedule) with this key, for `time` or until
-    /// [`resume_job`](Self::resume_job). Range: up to 365 days. A second pause replaces the end of
-    /// the first.
+    /// Pauses the [scheduled job](crate::LockRequest::schedule) with the given key.
     ///
-    /// A run in progress may finish. Due times, further attempts and repeats are skipped, and never
-    /// made up for. A [trigger](Self::trigger_job) still runs. The pause is kept in the store, so
-    /// it outlasts deployments. Replicas with an older version of distlock ignore it.
+    /// The pause lasts for `time`, which can be up to 365 days. If `time` is `None`, it lasts until
+    /// you call [`resume_job`](Self::resume_job). Pausing a job that is already paused replaces the
+    /// end time of the pause.
+    ///
+    /// A run that is in progress can finish. Scheduled runs, retries of failed runs and repeats of
+    /// interrupted runs are skipped, and the job never catches up on them. You can still
+    /// [trigger](Self::trigger_job) the job.
+    ///
+    /// The pause is saved in the store, so it survives deployments. Replicas that run an older
+    /// version of distlock ignore it.
     ///
     /// # Errors
     ///
     /// - [`LockError::UnknownJob`] if no process has scheduled the job.
     /// - [`LockError::InvalidOption`] if `time` is zero or too long.
-    /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
+    /// - [`LockError::Store`] if the store is unreachable or rejects the request.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the job may be paused or not.
+    /// If you drop the future, the job may or may not be paused.
     pub async fn pause_job(
         &self,
         key: impl Into<String>,
@@ -204,17 +218,18 @@ impl LockManager {
         self.change_and_announce(&key.into(), pause).await
     }
 
-    /// Ends the [pause](Self::pause_job) of a job, which then runs at its next due time. Returns
-    /// whether it was paused.
+    /// Resumes a [paused](Self::pause_job) job, which then runs at its next due time.
+    ///
+    /// Returns `true` if the job was paused.
     ///
     /// # Errors
     ///
     /// - [`LockError::UnknownJob`] if no process has scheduled the job.
-    /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
+    /// - [`LockError::Store`] if the store is unreachable or rejects the request.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the job may be resumed or not.
+    /// If you drop the future, the job may or may not be resumed.
     pub async fn resume_job(&self, key: impl Into<String>) -> Result<bool, LockError> {
         let resume = |state: &mut State| state.end_pause(Millis::now());
         self.change_and_announce(&key.into(), resume).await
@@ -395,18 +410,20 @@ fn check_due_time(state: &State, time: Duration) -> Result<Seconds, LockError> {
 }
 
 impl TriggeredRun {
-    /// Returns the state that the run had when `trigger_job` returned.
+    /// Returns the status that the run had when `trigger_job` returned.
     pub fn status(&self) -> &JobRunStatus {
         &self.status
     }
 
-    /// Waits until the run is over, and returns its outcome. That is
-    /// [`Interrupted`](JobOutcome::Interrupted) if no replica has taken the run over within 10
-    /// seconds. A replica that starts later may still repeat it.
+    /// Waits for the run to finish, and returns its outcome.
+    ///
+    /// If the run is interrupted and no replica takes over within 10 seconds, the outcome is
+    /// [`Interrupted`](JobOutcome::Interrupted). A replica that starts later may still repeat the
+    /// run.
     ///
     /// # Errors
     ///
-    /// Those of [`LockManager::trigger_job`].
+    /// Returns the same errors as [`LockManager::trigger_job`].
     ///
     /// # Cancel safety
     ///
@@ -442,7 +459,8 @@ pub(crate) async fn note_revocation(locks: &LockManager, key: &str, holders: &[H
         .into_iter()
         .flatten()
     {
-        // Most keys aren't jobs. After another error, the replica's own check remains.
+        // An error is normal here, because most keys aren't jobs. If the error has another cause,
+        // the replica still checks for the revocation itself.
         if locks.change_job(job, mark).await.is_ok() {
             return;
         }

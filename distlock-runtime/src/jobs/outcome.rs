@@ -1,14 +1,14 @@
-//! How a replica gets the outcome of one run, whichever replica runs it.
+//! Gets the outcome of a run, whether it runs on this replica or on another one.
 //!
-//! 1. Wait for a permit (`limiter`). A run that becomes too late meanwhile costs no request. The
-//!    next run that starts reports it as skipped.
-//! 2. Make the call for the run (`attempt`). If another run has to end first, make the call for
-//!    that one, and then come back.
-//! 3. If another replica has the run, leave, and read its outcome a little later. Most runs have
-//!    ended by then, so a further replica costs two requests. A job with long runs skips this. The
-//!    state is read only if it can't be inferred from the outcome.
-//! 4. If the run hasn't ended, make the call again, and wait for its lock as a standby. After a
-//!    crash, that takes the run over.
+//! 1. Wait for a permit (see `limiter`). If it becomes too late to start in the meantime, no
+//!    request is sent. The next run that starts reports this one as skipped.
+//! 2. Make the idempotent call for the run (see `attempt`). If another run has to finish first,
+//!    make the call for that run, and then return to this one.
+//! 3. If another replica is handling the run, give up the call and read the outcome a little later.
+//!    Most runs have finished by then, so each additional replica costs two requests. The state is
+//!    read only if it can't be inferred from the outcome. Jobs with long runs skip this step.
+//! 4. If the run hasn't finished, make the call again and wait for its lock as a standby. If the
+//!    other replica crashes, this call takes over the run.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -30,8 +30,8 @@ use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::Purpose;
 
-/// The longest time until a replica first looks at the run of another. A run that a shutdown
-/// interrupts within that time waits for this look.
+/// The maximum delay before a replica first checks on another replica's run. If a shutdown
+/// interrupts the run during this delay, the run isn't taken over until that check.
 const MAX_LOOK_DELAY: Duration = Duration::from_secs(5);
 
 /// The time allowed for the store requests of a takeover.
@@ -86,7 +86,8 @@ impl Job {
             }
 
             if time_left().is_zero() {
-                // The next due time has to know if this run goes on, to wait for it as a standby.
+                // The next run needs to know whether this one is still in progress, so that it can
+                // wait for it as a standby.
                 let knows_run = self.state.with_latest(|state| state.find(id).is_some());
                 if is_elsewhere && knows_run != Some(true) {
                     let _ = boxed(self.refresh_state()).await;
@@ -126,13 +127,15 @@ impl Job {
             return Ok(permit);
         }
 
-        // Only a skip is left. If it can't be recorded before the next due time, that one does it.
+        // All that remains is to record a skip. If that isn't possible before the next due time,
+        // the next run records it.
         self.enter_when_idle(self.look_patience(), deadline).await
     }
 
-    /// Lets other jobs go first at the next due time, unless this job's turn has led to nothing. On a
-    /// slow store, the last turns of each period come too late, and the same jobs would get them
-    /// again and again.
+    /// Records that this job has had its turn, so that other jobs go first at the next due time.
+    ///
+    /// A turn that achieved nothing isn't recorded. On a slow store, the last turns in each period
+    /// come too late, and they would otherwise go to the same jobs every time.
     fn count_turn(&self, id: RunId, outcome: &Result<Ended, NoOutcome>) {
         let was_in_time = match outcome {
             Ok(ended) => ended.run.skip_reason() != Some(SkipReason::TooLate),
@@ -187,8 +190,8 @@ impl Job {
         self.ttl.max(MAX_LOOK_DELAY)
     }
 
-    /// Looks once another replica's run has probably ended, and returns its outcome if it
-    /// has one. Gives up after `time`.
+    /// Waits until another replica's run has probably finished, and returns its outcome if there is
+    /// one. Gives up after `time`.
     pub(super) async fn look_later(
         &self,
         id: RunId,
@@ -238,7 +241,8 @@ impl Job {
         Some(Run::parse_outcome(id, &saved.read().await.ok()?.value))
     }
 
-    /// Updates the state and the gauges by another replica's run. Returns `false` if that takes a read.
+    /// Updates the cached state and the gauges from another replica's run. Returns `false` if the
+    /// state has to be read instead.
     pub(super) fn infer_state(&self, run: &Run) -> bool {
         let is_inferred = self.state.infer(&self.schedule, run);
         if is_inferred {
@@ -271,7 +275,8 @@ impl Job {
             delay = delay.min(pause);
         }
 
-        // A takeover must neither come later than after a crash, nor too late.
+        // Check no later than a takeover after a crash would happen, and while there is still time
+        // to start the run.
         let time_to_start = self.last_start(id, StartKind::Repeat).remaining();
         delay
             .min(MAX_LOOK_DELAY)
@@ -336,7 +341,8 @@ impl Job {
             Ok(state.next_in_line().is_some())
         };
 
-        // A skip doesn't wait for the run that is next in line, so this replica looks after that.
+        // A skip doesn't wait for the run that is next in line, so wake this replica's loop to
+        // handle that run.
         if self.change(Purpose::Progress, end).await? {
             self.triggers.wake.notify_one();
         }

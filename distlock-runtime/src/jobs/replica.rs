@@ -1,13 +1,14 @@
-//! The loop of a replica.
+//! The loop that each replica runs for a job.
 //!
-//! 1. Register the schedule in the job's state, and look for a missed due time to catch up. That
-//!    lets the runs of all other jobs go first.
-//! 2. Sleep until the next due time. If several have passed, only the latest one runs.
-//! 3. Get the outcome of its first attempt (`outcome`), unless the next due time comes first.
-//! 4. After a failure with attempts left, back off and repeat step 3. Otherwise go to step 2.
+//! 1. Register the schedule in the job's state, and check for a missed due time to catch up on. The
+//!    runs of all other jobs take priority over this step.
+//! 2. Sleep until the next due time. If several due times have passed, run only the latest one.
+//! 3. Get the outcome of the first attempt (see `outcome`), unless the next due time arrives first.
+//! 4. If the attempt failed and there are attempts left, back off and repeat step 3. Otherwise, go
+//!    to step 2.
 //!
-//! A trigger wakes the replica from both sleeps (`triggers`). It then does step 3 for the run that
-//! is next in line.
+//! A trigger wakes the replica from the sleep in step 2 or step 4 (see `triggers`). The replica
+//! then performs step 3 for the run that is next in line.
 
 use std::convert::Infallible;
 use std::ops::Range;
@@ -40,16 +41,17 @@ const MIN_CLOCK_STEP: Duration = Duration::from_secs(2);
 /// The backoff after a permanent store error. It is long, because each retry is logged.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
-/// How long a registration lets all other steps go first, in seconds. Under constant overload it
-/// would never get a turn. Each job draws its own time, so that they don't all come at once.
+/// How long a registration yields to all other steps, in seconds. Without a limit, it would never
+/// get a turn under constant overload. Each job picks a random time in this range, so that the jobs
+/// don't all register at once.
 const REGISTRATION_PATIENCE: Range<u64> = 60..600;
 
 /// How often a replica that runs a job checks that the job is still on the list of jobs.
 const LISTING_INTERVAL: Duration = Duration::from_secs(3_600);
 
 impl Job {
-    /// Runs the loop. It ends with a shutdown, with `stop_job`, or with an error that each run would
-    /// repeat.
+    /// Runs the loop until a shutdown, a call to `stop_job`, or an error that would recur on every
+    /// run.
     pub(super) async fn run<F: Work>(self, work: impl FnMut(JobRun) -> F) -> Result<(), LockError> {
         let _running = RunningGuard::enter(&self);
         let Err(error) = self.run_due_times(work).await;
@@ -68,7 +70,7 @@ impl Job {
         }
     }
 
-    /// Completes a `forget` that came while replicas still had the job, and so put it back.
+    /// Completes a `forget` that was undone because replicas were still scheduling the job.
     async fn remove_if_forgotten(&self) -> Result<(), LockError> {
         let has_registered = self.state.with_latest(|_| ()).is_some();
         if !has_registered {
@@ -255,8 +257,8 @@ impl Job {
         }
     }
 
-    /// Sleeps for up to `time`. If an announcement ends the sleep, this serves the run that is next
-    /// in line, and waits for another replica's outcome no longer than `time`.
+    /// Sleeps for up to `time`. If an announcement interrupts the sleep, handles the run that is
+    /// next in line, waiting no longer than `time` for another replica's outcome.
     async fn idle<F: Work>(
         &self,
         time: Duration,
@@ -329,7 +331,8 @@ impl Job {
             }
             if run.outcome != JobOutcome::Failed || attempt == self.schedule.attempts {
                 if source == Source::Result && !self.infer_state(&run) {
-                    // Read the state: it sets the gauges, and saves the next start a conflict.
+                    // Reading the state updates the gauges, and avoids a conflict at the next
+                    // start.
                     self.look_later(id, time_left()).await?;
                 }
                 break;

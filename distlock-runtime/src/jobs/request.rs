@@ -1,4 +1,4 @@
-//! `LockRequest::schedule`, with which every job begins.
+//! `LockRequest::schedule`, the entry point for every job.
 
 use std::any::type_name_of_val;
 use std::fmt::Display;
@@ -12,51 +12,64 @@ use crate::{LockError, LockRequest, events};
 
 /// # Scheduled jobs
 impl LockRequest {
-    /// Runs `job` at each due time of `schedule`, until the lock manager [shuts
-    /// down](crate::LockManager::shutdown) or [stops the job](crate::LockManager::stop_job).
-    /// Of all processes that call this with the same key, one
-    /// runs each due time. Each run holds the key's lock, and no run follows a run with a later due
-    /// time, unless a clock is set back. The attribute `scheduled` does the same for a function.
+    /// Runs `job` on a schedule, in one process at a time.
     ///
-    /// A run that a crash, a lost lock or a shutdown has interrupted is repeated before a later one
-    /// starts. It is skipped and reported instead if [`start_within`](Schedule::start_within) is
-    /// over, if the job is paused, or if it was revoked after its next due time.
+    /// The job runs at each due time of `schedule`, until the lock manager
+    /// [shuts down](crate::LockManager::shutdown) or [stops the job](crate::LockManager::stop_job).
+    /// If several processes call this method with the same key, only one of them runs the job for
+    /// each due time. Each run holds the lock on the key. A run never follows a run with a later
+    /// due time, unless a clock is set back. The `scheduled` attribute does the same for a
+    /// function.
     ///
-    /// An `Err`, a panic or the end of [`max_hold`](Self::max_hold) is a failed attempt, and the
-    /// schedule goes on. The error's text is logged and saved. An `Err` during a shutdown counts as
-    /// an interruption.
+    /// An attempt fails if it returns an `Err`, panics or reaches [`max_hold`](Self::max_hold).
+    /// distlock logs and saves the error message, and the schedule continues. An `Err` that is
+    /// returned during a shutdown is treated as an interruption instead.
     ///
-    /// With `lock_all`, the first key names the job, and its runs hold all keys. If two jobs have
-    /// one key, only one runs at a due time of both, and distlock warns if their functions differ, or
-    /// one process has both. Between due times, the jobs of a lock manager share one request a second,
-    /// to learn of triggers. The builder's
-    /// [`trigger_poll`](crate::LockManagerBuilder::trigger_poll) changes that. If more jobs are due
-    /// than a replica can start, they take turns, and the rest is skipped.
+    /// If a run is interrupted by a crash, a lost lock or a shutdown, it is repeated before any
+    /// later run starts. It is skipped and reported instead if it is too late to start (see
+    /// [`start_within`](Schedule::start_within)), if the job is paused, or if the run was revoked
+    /// after the next due time.
     ///
-    /// `max_hold` also ends the lock of a run that blocks its thread. Such a run can't be stopped.
-    /// While its process lives, another replica skips it, and goes on twice the `ttl` after the
-    /// next due time.
+    /// With `lock_all`, the first key identifies the job, and each run locks all of the keys.
     ///
-    /// After a change of schedule, a missed run is made up for only if it was due under the old
-    /// schedule, too. While two schedules or sets of time zone rules run side by side, the due
-    /// times of both count.
+    /// If two jobs have the same key and are due at the same time, only one of them runs. distlock
+    /// logs a warning if the two jobs have different functions, or if they are in the same process.
     ///
-    /// If the replica with the fastest clock leaves, the others go on after a period and 5 s, also
-    /// with earlier due times that have never run. A replica whose clock is set back warns, and
-    /// goes on from the new time within a period or a minute. After a restart, a last run that is
-    /// up to an hour in the future delays the job by a period and 5 s.
+    /// Between due times, the lock manager polls for triggers with one request per second, which
+    /// all of its jobs share. Use the builder's
+    /// [`trigger_poll`](crate::LockManagerBuilder::trigger_poll) to change the interval. If more
+    /// jobs are due than a replica can start, the jobs take turns, and the runs that don't get a
+    /// turn are skipped.
+    ///
+    /// A run that blocks its thread can't be stopped, but it still loses its lock when it reaches
+    /// `max_hold`. If the blocked process is still alive, another replica records the run as
+    /// skipped, and continues with the schedule twice the `ttl` after the next due time.
+    ///
+    /// After you change the schedule, the job catches up on a missed run only if that run was also
+    /// due under the old schedule. While replicas use two different schedules, or two versions of
+    /// the time zone rules, the job runs at the due times of both.
+    ///
+    /// If the replica with the fastest clock stops, the other replicas continue after one period
+    /// plus 5 s. They may then run the job for earlier due times that have never run. If a
+    /// replica's clock is set back, the replica logs a warning and continues from the new time
+    /// within one period or one minute. If a replica restarts and finds that the last run is up to
+    /// an hour in the future, the job is delayed by one period plus 5 s.
     ///
     /// # Errors
     ///
-    /// Only those that each run would repeat: [`LockError::InvalidKey`],
-    /// [`LockError::InvalidOption`] (also for `wait`, `retry`, `min_hold`, `watchdog(false)`,
-    /// shared locks and Redlock), and errors that show that something else uses the job's keys.
-    /// They are logged, too. Failures of the store are only logged.
+    /// Returns an error only if it would recur on every run:
+    ///
+    /// - [`LockError::InvalidKey`] if a key is invalid.
+    /// - [`LockError::InvalidOption`] if an option is invalid. Jobs don't support `wait`, `retry`,
+    ///   `min_hold`, `watchdog(false)`, shared locks or Redlock.
+    /// - Any error that shows that something else is using the job's keys.
+    ///
+    /// These errors are also logged. Store failures are logged but not returned.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, a running job is dropped, too, and another process runs its due
-    /// time. To let the run finish, call [`stop_job`](crate::LockManager::stop_job) instead.
+    /// Dropping the future also drops any run that is in progress, and another process then repeats
+    /// that run. To let the run finish, call [`stop_job`](crate::LockManager::stop_job) instead.
     ///
     /// # Examples
     ///
@@ -94,7 +107,7 @@ impl LockRequest {
             async { future.await.map_err(|error| format!("{error:#}")) }
         };
 
-        // The request may have been made before a test tool began to watch.
+        // The request may have been created before a test utility installed its interceptor.
         let request = LockRequest {
             engine: scope::intercepted(self.engine),
             options: self.options.made_by(Origin::Job),

@@ -1,6 +1,6 @@
-//! A run of a job as it is saved: in the job's state, and as the outcome of an attempt.
+//! The saved form of a run, which is used both in the job's state and as the outcome of an attempt.
 //!
-//! `docs/reference/formats.md` has the members.
+//! The JSON fields are described in `docs/reference/formats.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::value::{number, text};
 /// The length to which a saved error is truncated.
 pub(super) const MAX_ERROR_CHARS: usize = 500;
 
-/// Tells why a run was skipped.
+/// The reason why a run was skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SkipReason {
     Paused,
@@ -62,20 +62,21 @@ impl SkipReason {
     }
 }
 
-/// Tells how far a run of a job has come.
+/// The progress or outcome of a job's run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum JobOutcome {
-    /// The run was triggered, and hasn't started yet.
+    /// The run has been triggered but hasn't started yet.
     Queued,
     /// The run is in progress.
     Running,
-    /// The job's function has returned `Ok`.
+    /// The job's function returned `Ok`.
     Succeeded,
-    /// The job's function has returned an `Err`, has panicked, or has reached `max_hold`.
+    /// The job's function returned an `Err`, panicked or reached `max_hold`.
     Failed,
-    /// A crash, a lost lock or a shutdown has stopped the run. It is then repeated or skipped,
-    /// which makes a further entry in the history.
+    /// The run was stopped by a crash, a lost lock or a shutdown.
+    ///
+    /// The run is later repeated or skipped, which adds another entry to the history.
     Interrupted,
     /// The run didn't start, or wasn't repeated.
     Skipped,
@@ -91,7 +92,7 @@ impl JobOutcome {
         JobOutcome::Skipped,
     ];
 
-    /// Returns the variant's name in lower case, such as `succeeded`.
+    /// Returns the name of the variant in lowercase, such as `succeeded`.
     pub fn as_str(self) -> &'static str {
         match self {
             JobOutcome::Queued => "queued",
@@ -111,13 +112,14 @@ pub(super) enum RunId {
     Due { due: Seconds, attempt: u32 },
     /// The run that an operator has triggered.
     ///
-    /// `at` is the time of the trigger, unless the run redoes a period. It is then a millisecond
-    /// within the second of that due time, and `asked` has the time of the trigger. So an older
-    /// version, which ignores `asked`, never runs another period.
+    /// `at` is normally the time of the trigger. If the run redoes a period, `at` is instead a
+    /// millisecond within the second of that period's due time, and `asked` is the time of the
+    /// trigger. This ensures that an older version, which ignores `asked`, never runs the wrong
+    /// period.
     Trigger { at: Millis, asked: Option<Millis> },
 }
 
-/// An older version drops `asked` when it writes the state, so that doesn't count.
+/// Ignores `asked`, because older versions drop it when they write the state.
 impl PartialEq for RunId {
     fn eq(&self, other: &RunId) -> bool {
         match (*self, *other) {
@@ -307,7 +309,8 @@ impl Run {
         Run { id, outcome, ..run }
     }
 
-    /// Returns the run for saving. If it was triggered, its member `due` is `due`.
+    /// Returns a serializable form of the run. A triggered run is saved with the given `due` in its
+    /// `due` field.
     pub(super) fn with_due_if_triggered(&self, due: Seconds) -> impl Serialize {
         Saved(self, self.id.due_time().unwrap_or(due))
     }

@@ -1,5 +1,8 @@
-//! The registry of the jobs in this process. `stop_job` finds a job here, and a job that starts is
-//! checked against the others. Only a job's state shows that another program has the same key.
+//! The registry of the jobs in this process.
+//!
+//! `stop_job` looks up jobs here, and each job that starts is checked against the others. The
+//! registry can't show that another program uses the same key. That is detected from the job's
+//! state instead.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -31,20 +34,22 @@ struct Instance {
 
 /// # Start and stop jobs
 impl LockManager {
-    /// Spawns the future of a `#[scheduled]` function, or of [`schedule`](crate::LockRequest::schedule),
-    /// as a Tokio task. From then on, [`stop_job`](Self::stop_job) finds the job, even if the task
-    /// hasn't begun yet.
+    /// Spawns a scheduled job as a Tokio task.
     ///
-    /// The job has this lock manager in [scope](Self::scope), and inherits no lock of its caller. The
-    /// task ends after `stop_job` or a shutdown, or with an error if the job can't start. Dropping the
-    /// handle doesn't end it.
+    /// `job` is the future returned by a `#[scheduled]` function or by
+    /// [`schedule`](crate::LockRequest::schedule). As soon as this method returns,
+    /// [`stop_job`](Self::stop_job) can find the job, even if the task hasn't started yet.
     ///
-    /// If you wrap the job in an `async` block, await nothing before it. `stop_job` couldn't know its
-    /// key during that wait.
+    /// The job runs in the [scope](Self::scope) of this lock manager, and doesn't inherit any of
+    /// the caller's locks. The task finishes after `stop_job` or a shutdown, or returns an error if
+    /// the job can't start. Dropping the handle doesn't stop the task.
+    ///
+    /// If you wrap the job in an `async` block, don't await anything before the job. Until the job
+    /// is polled, `stop_job` has no way of knowing its key.
     ///
     /// # Panics
     ///
-    /// Panics outside of a Tokio runtime, as `tokio::spawn` does.
+    /// Panics if called outside a Tokio runtime, like `tokio::spawn`.
     pub fn spawn_job<F>(&self, job: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
@@ -60,21 +65,26 @@ impl LockManager {
         }))
     }
 
-    /// Stops scheduling the [job](crate::LockRequest::schedule) with this key in this process.
-    /// Returns whether this lock manager had the job. Start the job with
-    /// [`spawn_job`](Self::spawn_job), because a task of `tokio::spawn` counts only once it has begun.
+    /// Stops scheduling the [job](crate::LockRequest::schedule) with the given key in this process.
     ///
-    /// A run in progress finishes, and then the job's future returns `Ok(())`. This method doesn't
-    /// wait for that run, so a job can stop itself. The key can be scheduled again once this has returned, also with
-    /// another schedule, and the new job's runs wait for the old one's.
+    /// Returns `true` if this lock manager was scheduling the job. Start the job with
+    /// [`spawn_job`](Self::spawn_job), because a job that you pass to `tokio::spawn` can't be found
+    /// until its task has started.
     ///
-    /// Other replicas go on. To remove the job for good, call this and then [`forget`](Self::forget) on
-    /// each replica. `examples/tenant_jobs.rs` keeps a job for each row of a table.
+    /// If a run is in progress, it is allowed to finish, and the job's future then returns
+    /// `Ok(())`. This method doesn't wait for that run, so a job can stop itself. Once this method
+    /// has returned, you can schedule the key again, even with a different schedule. The new job's
+    /// runs wait for the old job's run to finish.
+    ///
+    /// Other replicas keep running the job. To remove the job permanently, call this method and
+    /// then [`forget`](Self::forget) on each replica. `examples/tenant_jobs.rs` shows how to
+    /// maintain a job for each row of a table.
     ///
     /// # Cancel safety
     ///
-    /// A job that has begun is stopped at the first poll. The future then waits for up to 5 seconds if the job is
-    /// writing its state, so that the write can't undo a `forget` that follows.
+    /// A job whose task has started is stopped as soon as this future is first polled. If the job
+    /// is writing its state, the future then waits up to 5 seconds for the write, so that the write
+    /// can't undo a later `forget`.
     ///
     /// # Examples
     ///
@@ -150,9 +160,10 @@ impl LockManager {
 
 impl Job {
     /// Warns if the job's `state` names a function that this lock manager has never scheduled. Each
-    /// such function gets one warning, however many keys it shares.
+    /// such function causes only one warning, even if it shares several keys.
     ///
-    /// Each start overwrites the function in the state, so a moved one is soon forgotten.
+    /// Every start overwrites the function's name in the state, so the old name of a function that
+    /// was moved soon disappears.
     pub(super) fn warn_of_other_program(&self, state: &State) {
         let Some(other) = &state.function else {
             return;

@@ -1,5 +1,5 @@
-//! The arithmetic of schedules: due times, the retention of outcomes, and the backoff between
-//! attempts. This module reads no clock.
+//! Schedule calculations: due times, how long outcomes are retained, and the backoff between
+//! attempts. This module never reads the clock.
 
 use std::fmt;
 use std::iter::successors;
@@ -14,7 +14,7 @@ use crate::types::options::Options;
 
 const MAX_ATTEMPTS: u32 = 100;
 
-/// The number of due times up to which [`Schedule::count`] steps through all.
+/// The maximum number of due times that [`Schedule::count`] counts one by one.
 const MAX_COUNTED: usize = 10_000;
 
 /// The supported clock skew between replicas, however short the period is.
@@ -23,7 +23,9 @@ pub(super) const MAX_SKEW: Duration = Duration::from_secs(3_600);
 /// The backoff after the first failed attempt.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 
-/// Says when a job is due, for [`LockRequest::schedule`](crate::LockRequest::schedule).
+/// A schedule that determines when a job is due.
+///
+/// Pass it to [`LockRequest::schedule`](crate::LockRequest::schedule) to run a job.
 #[derive(Clone, Debug)]
 #[must_use = "nothing runs until it is given to `LockRequest::schedule`"]
 pub struct Schedule {
@@ -41,8 +43,11 @@ enum Times {
 }
 
 impl Schedule {
-    /// Makes a job due at each multiple of `period` since 1970: with an hour, at each full hour of
-    /// UTC. Range: whole seconds, from 1 s to 365 days.
+    /// Creates a schedule that is due at a fixed interval.
+    ///
+    /// The due times are the multiples of `period` since the start of 1970. For example, an hourly
+    /// job is due on the hour in UTC. `period` must be a whole number of seconds, between 1 s and
+    /// 365 days.
     pub fn every(period: Duration) -> Schedule {
         Schedule {
             times: Times::Every(period),
@@ -51,36 +56,40 @@ impl Schedule {
         }
     }
 
-    /// Makes a job due at the times of a cron expression, in a time zone such as `Europe/Berlin` or
-    /// `UTC`. It needs the Cargo feature `cron`.
+    /// Creates a schedule from a cron expression and a time zone, such as `Europe/Berlin` or `UTC`.
     ///
-    /// Five fields are minute, hour, day, month and weekday, as in a crontab. Six fields begin with
-    /// the second, and may be followed by `*` for the year. `0 0 2 * * *` is the same schedule as
-    /// `0 2 * * *`.
+    /// Requires the `cron` feature.
     ///
-    /// The fields take lists, ranges, steps, names such as `MON` or `Monday`, nicknames such as
-    /// `@daily`, and Quartz's `?`, `L` (the last day), `15W` (the nearest working day), `FRIL` (the
-    /// last Friday) and `MON#1` (the first Monday). A step above its field's range, such as `*/90`,
-    /// gets a warning.
+    /// As in a crontab, the five fields are minute, hour, day of the month, month and weekday. If
+    /// an expression has six fields, the first one specifies the seconds, so `0 0 2 * * *` is the
+    /// same schedule as `0 2 * * *`. The six fields may be followed by `*` for the year.
     ///
-    /// With five fields, Sunday is 0 or 7, and a date has to match the day or the weekday. `+`
-    /// before the weekday requires both. `*/2 * MON` means odd days and each Monday, with a
-    /// warning. `MON/2` includes Sunday, and also gets a warning.
+    /// Fields can contain lists, ranges, steps, and names such as `MON` or `Monday`. You can also
+    /// use nicknames such as `@daily`, and Quartz's `?`, `L` (the last day), `15W` (the nearest
+    /// working day), `FRIL` (the last Friday) and `MON#1` (the first Monday). A step that is larger
+    /// than its field's range, such as `*/90`, causes a warning.
     ///
-    /// With seconds, an expression is refused if the crates `cron` and `croner`, Spring and Quartz
-    /// read its days differently, and the error has an expression for each reading. To avoid that,
-    /// write weekdays by name. If there is a day, too, write `+MON` if both must match, or `|MON`
-    /// if either may.
+    /// In a five-field expression, Sunday is 0 or 7. If you set both the day and the weekday, the
+    /// job is due when either one matches. To require both to match, put `+` before the weekday.
+    /// `*/2 * MON` means odd days and also every Monday, and `MON/2` includes Sunday. Both of these
+    /// cause a warning.
     ///
-    /// A fixed time that daylight saving time skips is due when the gap ends. A fixed time that
-    /// occurs twice is due the first time. An expression whose hour or minute begins with `*`
-    /// follows real time. An expression that versions of cron read differently gets a warning when
-    /// its job starts.
+    /// An expression with seconds is rejected if Spring, Quartz and the `cron` and `croner` crates
+    /// disagree about which days it matches. The error suggests a replacement for each possible
+    /// meaning. To avoid the ambiguity, write weekdays by name. If you also set the day, write
+    /// `+MON` to require both to match, or `|MON` to accept either one.
+    ///
+    /// If daylight saving time skips a fixed time, the job is due at the end of the gap. If a fixed
+    /// time occurs twice, the job is due only the first time. These rules don't apply if the hour
+    /// or minute field starts with `*`, because such an expression follows elapsed time.
+    ///
+    /// If versions of cron interpret an expression differently, distlock logs a warning when the
+    /// job starts.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if the expression can't be read, is ambiguous or never matches,
-    /// or the time zone is unknown.
+    /// Returns [`LockError::InvalidOption`] if the expression can't be parsed, is ambiguous or
+    /// never matches, or if the time zone is unknown.
     #[cfg(feature = "cron")]
     pub fn cron(expression: &str, tz: &str) -> Result<Schedule, LockError> {
         Ok(Schedule {
@@ -90,11 +99,15 @@ impl Schedule {
         })
     }
 
-    /// Skips a run that can't start within this time after it was due, from 1 s on. That also ends
-    /// further attempts, and the repeats of an interrupted run.
+    /// Sets how long after its due time a run may still start. The minimum is 1 s.
     ///
-    /// Whatever this time is, no attempt has its first start after the next due time. By default,
-    /// an interrupted run is repeated until 30 minutes after the next due time.
+    /// A run that can't start in time is skipped. The limit also applies to retries of a failed run
+    /// and to repeats of an interrupted run.
+    ///
+    /// Regardless of this setting, an attempt never starts for the first time after the next due
+    /// time. Only the repeat of an interrupted run can start that late. If you don't set
+    /// `start_within`, an interrupted run can be repeated until 30 minutes after the next due time,
+    /// or until twice the `ttl` after it if that is later.
     pub fn start_within(self, start_within: Duration) -> Schedule {
         Schedule {
             start_within: Some(start_within),
@@ -102,10 +115,14 @@ impl Schedule {
         }
     }
 
-    /// Sets how often a due time is tried, over all processes, if the job fails. Range: 1, the
-    /// default, to 100. The pauses double from 10 s on, and are shorter if the attempts wouldn't
-    /// fit otherwise. Processes other than the one that has failed pause up to 5 s less, so they
-    /// try first.
+    /// Sets the maximum number of attempts for each due time, counted across all processes.
+    ///
+    /// Use this to retry runs that fail. `attempts` must be between 1 and 100, and the default is
+    /// 1.
+    ///
+    /// The delay between attempts starts at 10 s and doubles each time. It is shortened if the
+    /// attempts wouldn't otherwise fit into the available time. Other processes wait up to 5 s less
+    /// than the process where the attempt failed, so that they retry first.
     pub fn attempts(self, attempts: u32) -> Schedule {
         Schedule { attempts, ..self }
     }
@@ -257,8 +274,9 @@ impl Schedule {
     /// Returns the exponential backoff after a failed attempt. All pauses together take at most
     /// half of the time in which an attempt may start.
     ///
-    /// The fault may be local to the replica on which the attempt has failed. So the others pause
-    /// less and go first, even if its clock is a little ahead.
+    /// The fault may be local to the replica on which the attempt failed. The other replicas
+    /// therefore use a shorter backoff, so that they go first even if that replica's clock is
+    /// slightly ahead.
     pub(super) fn pause_after(&self, due: Seconds, attempt: u32, failed_on: FailedOn) -> Duration {
         let period = self.next(due).unwrap_or(Seconds::NEVER).since(due);
         let max_pause = period.min(self.start_within.unwrap_or(period)) / (2 * self.attempts);
@@ -272,7 +290,7 @@ impl Schedule {
     }
 }
 
-/// Tells where a failed attempt has run.
+/// The replica on which an attempt failed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailedOn {
     ThisReplica,

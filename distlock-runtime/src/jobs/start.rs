@@ -1,17 +1,18 @@
-//! The rules that decide whether a run starts. The caller passes the wall clock as `now`, so that
-//! all rules of one decision see the same time.
+//! The rules that decide whether a run starts. The caller passes in the wall-clock time as `now`,
+//! so that every rule in a decision sees the same time.
 //!
 //! 1. A run that has ended doesn't start again.
 //! 2. A run is skipped if it is too late, if it was revoked and is stale, if the job is paused, or
-//!    if a later due time has started (`job::order`). A pause stops only the repeat of a triggered run,
-//!    and only if it came after the trigger.
-//! 3. A run lets an unfinished one go first. So an interrupted run is repeated, or is skipped by
-//!    rule 2, before any other one starts.
-//! 4. Of a due time and a trigger that both wait, the earlier one goes first. So triggers can't
-//!    starve the schedule.
+//!    if a run for a later due time has started (see `job::order`). For a triggered run, a pause
+//!    prevents only a repeat, and only if the job was paused after the trigger.
+//! 3. An unfinished run takes priority. An interrupted run is therefore repeated, or skipped under
+//!    rule 2, before any other run starts.
+//! 4. If a scheduled run and a triggered run are both waiting, the earlier one goes first, so that
+//!    triggers can't starve the schedule.
 //!
-//! The first start of a due time is too late when the next one has come. A repeat gets more time,
-//! because the replicas notice a crash only after the `ttl`.
+//! Once the next due time arrives, it is too late to start a scheduled run for the first time. A
+//! repeat is given longer, because the other replicas don't notice a crash until the `ttl` has
+//! passed.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ use super::run::{JobOutcome, Run, RunId, SkipReason};
 use super::state::{State, TRIGGER_WINDOW};
 use super::time::{Millis, Seconds};
 
-/// The time after the next due time in which an interrupted run is still repeated. It is raised to
-/// twice the `ttl`, and `start_within` replaces it.
+/// How long after the next due time an interrupted run can still be repeated. If twice the `ttl` is
+/// longer, that is used instead. `start_within` overrides both.
 const TAKEOVER_WINDOW: Duration = Duration::from_secs(30 * 60);
 
 /// What the holder of the job's lock does with a run.
@@ -61,7 +62,8 @@ impl Job {
         Decision::Start
     }
 
-    /// Applies the rules 1 and 2. `too_late` is the reason to give if the time is over.
+    /// Applies rules 1 and 2. `too_late` is the reason to report if the deadline for starting has
+    /// passed.
     pub(super) fn outcome_without_start(
         &self,
         state: &State,
@@ -119,7 +121,8 @@ impl Job {
                     return Some(SkipReason::Paused);
                 }
 
-                // A pause doesn't excuse an earlier due time that couldn't have started anyway.
+                // If the run was due before the pause and is too late anyway, report it as too late
+                // rather than as paused.
                 if pause.is_some() && !is_too_late {
                     return Some(SkipReason::Paused);
                 }
@@ -134,7 +137,8 @@ impl Job {
         is_too_late.then_some(too_late)
     }
 
-    /// Returns whether an operator has revoked `run`, the record of `id`, and it isn't repeated.
+    /// Returns whether an operator has revoked `run` and it must not be repeated. `run` is the
+    /// state's record of `id`.
     fn stays_revoked(&self, state: &State, run: &Run, id: RunId, now: Millis) -> bool {
         // The job was paused while the run went on. That pause may be over already.
         let was_paused = state.pause_at(run.start.unwrap_or_default()).is_some();

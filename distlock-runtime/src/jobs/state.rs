@@ -1,12 +1,13 @@
-//! The state of a job, and the rules by which it changes. This module reads no clock and sends no
+//! A job's state, and the rules for changing it. This module never reads the clock or sends a
 //! request.
 //!
 //! # Invariants
 //!
 //! - Only the holder of the job's lock sets `running`. If the next holder finds it still set, that
-//!   run has an outcome that isn't recorded yet, or it was interrupted.
-//! - A run leaves `running` and `trigger` only for the history.
-//! - Recording an outcome twice changes nothing, so any replica may do it.
+//!   run was either interrupted or has an outcome that hasn't been recorded yet.
+//! - A run that is removed from `running` or `trigger` is moved to the history, unless it is a
+//!   triggered run that is starting.
+//! - Recording an outcome is idempotent, so any replica may do it.
 
 mod format;
 mod stored;
@@ -34,8 +35,9 @@ const HISTORY: usize = 20;
 /// The length to which the history truncates an error. `last` has more of it.
 const HISTORY_ERROR_CHARS: usize = 160;
 
-/// How long a trigger waits for a replica while no run is in progress, beyond the replicas' poll
-/// interval. It is the margin for the clock of its author, who withdraws the trigger much earlier.
+/// How long a trigger waits for a replica while no run is in progress, in addition to the replicas'
+/// poll interval. The process that sent the trigger withdraws it much sooner, so this is a margin
+/// for errors in that process's clock.
 const TRIGGER_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The time after a trigger in which its run may start, or be repeated.
@@ -99,7 +101,7 @@ pub(super) struct Pause {
 }
 
 impl State {
-    /// Returns whether a replica has ever registered the job.
+    /// Returns whether the job is registered. This is `false` for a job that has been removed.
     pub(super) fn is_job(&self) -> bool {
         !self.schedule.is_empty()
     }
@@ -158,11 +160,12 @@ impl State {
         was_paused
     }
 
-    /// Applies what time alone changes. Each reader does that before it uses the state.
+    /// Applies the changes that are caused by the passage of time. Every reader calls this before
+    /// it uses the state.
     pub(super) fn apply_time(&mut self, now: Seconds) {
         self.expire_trigger(now);
 
-        // A resumption has happened, even if the operator's clock has dated it in our future.
+        // A resume takes effect immediately, even if the operator's clock is ahead of ours.
         if let Some(pause) = &mut self.pause
             && pause
                 .until
@@ -232,8 +235,9 @@ impl State {
 
     /// Records the outcome of a run, and that `schedule` has come to its due time.
     pub(super) fn end(&mut self, schedule: &Schedule, run: &Run, now: Seconds) {
-        // The cursors may come from a clock that has since been corrected, so they count only up to
-        // this time. If this run has started, `job::order` has found that a future time doesn't count.
+        // The cursors may have been set by a clock that has since been corrected, so they are
+        // trusted only up to this time. If this run was allowed to start, `job::order` has already
+        // decided to ignore any cursor that is in the future.
         let credible_until = if run.has_finished() {
             now
         } else {
@@ -247,8 +251,8 @@ impl State {
         }
     }
 
-    /// Returns whether `run` is a skip of a due time that the history has as a missed one. With one
-    /// schedule, it has each due time up to `reached`.
+    /// Returns whether `run` is a skip for a due time that the history already lists as missed. If
+    /// the job has only one schedule, the history covers every due time up to `reached`.
     fn has_counted_as_missed(&self, run: &Run, credible_until: Seconds) -> bool {
         let RunId::Due { due, attempt: 1 } = run.id else {
             return false;
@@ -332,8 +336,8 @@ impl State {
         }
     }
 
-    /// Records that a replica has come to `due`, and that none has come to the due times since
-    /// `reached`.
+    /// Records that a replica has reached `due`, and that the due times between `reached` and `due`
+    /// were missed.
     fn reach(&mut self, schedule: &Schedule, due: Seconds, now: Seconds, credible_until: Seconds) {
         self.skip_replaced(schedule, due, now);
         if let Some(after) = self.unreached_after(schedule) {

@@ -1,5 +1,5 @@
-//! What operators see of a job: `LockManager::job_status` and `LockManager::jobs`. Reading it takes
-//! no lock, and writes nothing.
+//! `LockManager::job_status` and `LockManager::jobs`, which report the status of jobs to operators.
+//! Neither method acquires a lock or writes to the store.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,100 +19,114 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 /// The number of jobs that `jobs` reads at once.
 const CONCURRENT_READS: usize = 16;
 
-/// Describes a scheduled job: its runs, and when it is due next. Its texts come from the store:
-/// escape them before you show them.
+/// The status of a scheduled job, including its recent runs and its next due time.
+///
+/// The strings in this struct come from the store, so escape them before you display them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobStatus {
     /// The job's key.
     pub key: String,
-    /// Why the job needs a person, if it does: a due time has passed without a success, or a run
-    /// hangs. A pause, an attempt that will be retried and a triggered run that fails are no problem.
+    /// The reason why the job needs attention, if there is one.
+    ///
+    /// A job needs attention if a due time has passed without a successful run, or if a run is
+    /// hanging. A pause, a failed attempt that will be retried and a failed triggered run aren't
+    /// treated as problems.
     pub problem: Option<JobProblem>,
     /// The schedule that is in use, such as `every 3600s` or `0 2 * * * in Europe/Berlin`.
     pub schedule: String,
-    /// The next due time of that schedule, whether or not a replica is up or the job is paused. For
-    /// a cron expression, this needs the Cargo feature `cron`.
+    /// The schedule's next due time, even if the job is paused or no replica is running.
+    ///
+    /// For a cron expression, this requires the `cron` feature.
     pub next_due: Option<SystemTime>,
-    /// The next due time as a date in the schedule's time zone, such as
+    /// The next due time, formatted as a date in the schedule's time zone, such as
     /// `2027-01-04T02:00:00+01:00[Europe/Berlin]`.
     pub next_due_date: Option<String>,
-    /// Whether the [`problem`](Self::problem) is that the job is overdue, or that it hangs and isn't
-    /// paused.
+    /// Whether the job is overdue, according to [`problem`](Self::problem).
+    ///
+    /// This is also `true` if the job is hanging and isn't paused.
     pub is_overdue: bool,
-    /// Whether the run in progress has taken longer than a period.
+    /// Whether the current run has been in progress for longer than one period.
     pub is_hanging: bool,
-    /// The pause that is in force.
+    /// The current pause, if the job is paused.
     pub pause: Option<JobPause>,
-    /// How often the replicas [poll for triggers](crate::LockManagerBuilder::trigger_poll). `None`
-    /// if they don't.
+    /// How often the replicas [poll for triggers](crate::LockManagerBuilder::trigger_poll), or
+    /// `None` if they don't poll.
     pub trigger_poll: Option<Duration>,
-    /// The run in progress.
+    /// The run that is in progress, if there is one.
     pub running: Option<JobRunStatus>,
-    /// The triggered run that hasn't started yet.
+    /// The triggered run that is waiting to start, if there is one.
     pub queued: Option<JobRunStatus>,
-    /// The last 20 runs and skips, the latest first.
+    /// The last 20 runs and skips, most recent first.
     pub history: Vec<JobRunStatus>,
-    /// When the last run that has ended was due. A triggered run that fails, or that redoes an
-    /// older period, is only in the [`history`](Self::history).
+    /// The due time of the last run that finished.
+    ///
+    /// A triggered run that fails, or that redoes an older period, appears only in the
+    /// [`history`](Self::history).
     pub last_due: Option<SystemTime>,
-    /// When the last run ended.
+    /// When the last run finished.
     pub last_end: Option<SystemTime>,
     /// The first 500 characters of the last run's error, if that run failed.
     pub last_error: Option<String>,
-    /// When the last successful run ended.
+    /// When the last successful run finished.
     pub last_success: Option<SystemTime>,
 }
 
-/// Describes one run of a job, or due times that were skipped.
+/// The status of one run of a job, or of a series of skipped due times.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobRunStatus {
-    /// When the run was due or was triggered, or the due time that it redoes.
+    /// The run's due time.
+    ///
+    /// For a triggered run, this is the time of the trigger, or the due time that the run redoes.
     pub due: SystemTime,
-    /// The number of the attempt, from 1.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// Whether an operator has triggered the run.
+    /// Whether an operator triggered the run.
     pub is_triggered: bool,
-    /// How far the run has come.
+    /// The progress or outcome of the run.
     pub outcome: JobOutcome,
-    /// The replica of the run: `host/pid`, or the name that its process has set. For a queued run,
-    /// this is the process that has triggered it.
+    /// The replica that started the run, as `host/pid` or the name that its process has set.
+    ///
+    /// For a queued run, this is the process that triggered it.
     pub owner: Option<String>,
-    /// When the run started, by the clock of its replica. An older version of distlock saves
-    /// neither this, nor `owner` and `duration`.
+    /// When the run started, according to its replica's clock.
+    ///
+    /// Older versions of distlock don't save `start`, `owner` or `duration`.
     pub start: Option<SystemTime>,
-    /// How long the run took, or has taken so far. `None` if it was interrupted.
+    /// How long the run took, or how long it has been running. `None` if the run was interrupted.
     pub duration: Option<Duration>,
-    /// The first 160 characters of a failed run's error, or why the run was skipped.
+    /// The first 160 characters of a failed run's error, or the reason why the run was skipped.
     pub reason: Option<String>,
-    /// The number of due times in a row that were skipped for this reason, up to `due`. It is 1 for
-    /// any other outcome.
+    /// The number of consecutive due times that were skipped for this reason, ending with `due`.
+    ///
+    /// This is 1 if the run wasn't skipped.
     pub count: u64,
 }
 
-/// Describes the [pause](LockManager::pause_job) of a job.
+/// Information about a job's [pause](LockManager::pause_job).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobPause {
-    /// The process that has paused the job.
+    /// The process that paused the job.
     pub owner: String,
     /// When the pause began.
     pub since: SystemTime,
-    /// When the pause ends. `None` if it lasts until somebody resumes the job.
+    /// When the pause ends, or `None` if it lasts until the job is resumed.
     pub until: Option<SystemTime>,
 }
 
 /// # Inspect jobs
 impl LockManager {
-    /// Describes the [scheduled job](crate::LockRequest::schedule) with this key. Returns `None` if
-    /// no process has scheduled it.
+    /// Returns the status of the [scheduled job](crate::LockRequest::schedule) with the given key,
+    /// or `None` if no process has scheduled it.
     ///
-    /// A run whose process has crashed counts as in progress until its lease has ended.
+    /// If a process crashes during a run, the run is reported as in progress until its lease
+    /// expires.
     ///
     /// # Errors
     ///
-    /// Those of [`status`](Self::status).
+    /// Returns the same errors as [`status`](Self::status).
     ///
     /// # Cancel safety
     ///
@@ -167,14 +181,15 @@ impl LockManager {
         Ok(())
     }
 
-    /// Returns the status of each job whose key begins with `prefix`, sorted by key. A job stays in
-    /// this list for up to a year after its last replica has ended, unless you
+    /// Returns the status of every job whose key starts with `prefix`, sorted by key.
+    ///
+    /// A job stays in this list for up to a year after its last replica has stopped, unless you
     /// [`forget`](Self::forget) it. If something else has overwritten a job's state, the job is
     /// listed with [`JobProblem::Unreadable`] and no other details.
     ///
     /// # Errors
     ///
-    /// [`LockError::Store`] if the store can't be reached, or can't list its results.
+    /// Returns [`LockError::Store`] if the store is unreachable or can't list its results.
     ///
     /// # Cancel safety
     ///

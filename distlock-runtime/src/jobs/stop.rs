@@ -1,7 +1,8 @@
-//! The signal by which `LockManager::stop_job` ends the loop of a job.
+//! The signal that `LockManager::stop_job` uses to stop a job's loop.
 //!
-//! The loop isn't cancelled, because it may be in a run or in a write. It ends as it does in a
-//! shutdown: each of its waits returns [`LockError::ShuttingDown`], and so does the start of a run.
+//! The loop isn't cancelled, because it may be in the middle of a run or a write. Instead, it exits
+//! as it does during a shutdown: every wait returns [`LockError::ShuttingDown`], and so does any
+//! attempt to start a run.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -59,8 +60,8 @@ impl StopSignal {
         }
     }
 
-    /// Counts a change before it reads the signal. So either the change sees the stop, or
-    /// [`changes_ended`](Self::changes_ended) waits for it.
+    /// Marks a change as in flight. The change reads the signal only afterwards, so either it sees
+    /// the stop or [`changes_ended`](Self::changes_ended) waits for it.
     pub(super) fn begin_change(&self) -> ChangeGuard<'_> {
         self.changes.fetch_add(1, Ordering::SeqCst);
         ChangeGuard(self)

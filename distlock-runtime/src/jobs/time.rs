@@ -1,5 +1,6 @@
-//! Times of the wall clock. Due times are whole seconds, and the times of operators and starts are
-//! milliseconds. Each has its own type, so that they can't be compared by mistake.
+//! Wall-clock timestamps. Due times are in whole seconds, while operator commands and the starts of
+//! runs are recorded in milliseconds. Each unit has its own type, so that the two can't be compared
+//! by mistake.
 
 use std::ops::Add;
 use std::time::{Duration, SystemTime};

@@ -1,11 +1,13 @@
-//! Wakes the replicas of a job that an operator has triggered, paused or resumed.
+//! Wakes a job's replicas when an operator triggers, pauses or resumes the job.
 //!
-//! Such a change is saved in its job's state. Polling each state would cost a request for each job,
-//! so the operator also *announces* the change in one record that all jobs share (`list`).
+//! The change is saved in the job's state, but polling every state would cost one request per job.
+//! The operator therefore also *announces* the change in a single list that all jobs share (see
+//! `list`).
 //!
-//! Each lock manager with a job polls that list, and wakes the jobs of the entries that are new to
-//! it. A woken job reads its state. So a needless wake-up costs only one request. If the lock manager
-//! may have missed entries, or the store has lost data, it wakes all its jobs, after the listed ones.
+//! Every lock manager that has a job polls this list, and wakes the jobs whose entries it hasn't
+//! seen before. A job that is woken reads its state, so an unnecessary wake-up costs only one
+//! request. If the lock manager may have missed entries, or if the store has lost data, it wakes
+//! the listed jobs first and then all of its other jobs.
 
 mod list;
 
@@ -56,7 +58,7 @@ pub(super) struct Announcements {
     writer: tokio::sync::Mutex<()>,
 }
 
-/// The interest of one job in its announcements.
+/// One job's subscription to its announcements.
 pub(super) struct Subscription {
     announcements: Arc<Announcements>,
     id: (u32, u64),

@@ -1,11 +1,13 @@
-//! A JSON value in the store that all replicas change by compare-and-swap.
+//! A JSON value in the store that all replicas update with compare-and-swap.
 //!
-//! The value is saved in the form of an idempotent call's result, because older versions of
-//! distlock read and write it with such calls. They hold the lock of its key while they replace
-//! it, and a compare-and-swap fails while that lock is held. So neither loses the other's change.
+//! The value is saved in the same format as the result of an idempotent call, because older
+//! versions of distlock use idempotent calls to read and write it. Those versions hold the key's
+//! lock while they replace the value, and a compare-and-swap fails while that lock is held. As a
+//! result, neither version can overwrite the other's change.
 //!
-//! A process keeps the last text that it has seen, with its parsed value. A change begins with that,
-//! so it takes one request and no parsing, unless another process has written since.
+//! Each process caches the last text that it saw, along with the parsed value. A change starts from
+//! the cached value, so it takes one request and no parsing unless another process has written in
+//! the meantime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +31,8 @@ pub(super) const RESULT_NAME: &str = "distlock job";
 /// The maximum pause before a change is repeated after a conflict.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a change is repeated after conflicts. Each conflict is another writer's success, so the
-/// store works, and the writers finish one after the other.
+/// How long a change is retried after conflicts. Each conflict means that another writer has
+/// succeeded, so the store is working and the writers will finish one by one.
 const CONFLICT_PATIENCE: Duration = Duration::from_secs(45);
 
 /// A type that a [`SharedValue`] can have.
@@ -41,7 +43,7 @@ pub(super) trait Format: Clone + PartialEq + Send + Sync {
     /// Appends the value as JSON.
     fn write(&self, json: &mut Vec<u8>);
 
-    /// Is called on a changed value before it is written.
+    /// Called on a changed value before it is written.
     fn count_write(&mut self) {}
 
     /// Returns how long the store keeps this value.
@@ -61,7 +63,7 @@ impl Format for Value {
     }
 }
 
-/// What the store had at one request.
+/// The value as it was in the store at the time of a request.
 pub(super) struct Seen<T> {
     text: Option<String>,
     pub(super) value: T,
@@ -80,7 +82,8 @@ pub(super) struct SharedValue<T> {
     request: Arc<Request>,
     /// The key that is read if this one has no value.
     backup: Option<Arc<Request>>,
-    /// How long a request is repeated after transient errors. Zero also means one try at a change.
+    /// How long a request is retried after transient errors. If this is zero, a change isn't
+    /// retried after a conflict either.
     patience: Duration,
     seen: Mutex<Option<Arc<Seen<T>>>>,
 }
@@ -136,7 +139,8 @@ impl<T: Format> SharedValue<T> {
         text.map_err(|source| self.failed("read", source))
     }
 
-    /// Parses and keeps the text that the store has returned. If there is none, the backup counts.
+    /// Parses and caches the text that the store returned. Falls back to the backup if there is no
+    /// text.
     async fn adopt(&self, mut text: Option<String>) -> Result<Arc<Seen<T>>, LockError> {
         if let Some(seen) = self
             .seen()

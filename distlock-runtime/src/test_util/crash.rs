@@ -1,9 +1,11 @@
-//! `TestStore::crash`: simulates a crash between a function's return and the save of its result.
+//! `TestStore::crash`, which simulates a crash after a function has returned but before its result
+//! is saved.
 //!
-//! The "process" has its own lock managers, on a clone of the store: one for the scope, and one in
-//! place of each that the application brings. The first request that would save a result sets
-//! `has_crashed`. From then on their requests hang, and the call is leaked. In
-//! `crash_at_each_await`, the store's `Round` chooses the moment instead.
+//! The simulated process has its own lock managers, which use a clone of the store. One of them is
+//! put in scope, and the others stand in for the lock managers that the application supplies. The
+//! first request that would save a result sets `has_crashed`. From then on, the requests of these
+//! lock managers hang, and the call is leaked. In `crash_at_each_await`, the store's `Round`
+//! chooses when to crash instead.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -27,22 +29,28 @@ use crate::manager::scope::{INTERCEPTOR, Interceptor};
 use crate::store::{Lock, Store};
 
 impl TestStore {
-    /// Runs an idempotent call in a process of its own, and kills that at the worst moment: the
-    /// function has returned, and its result isn't saved yet. To try all moments, and for a function
-    /// that returns an `Err`, call this inside [`crash_at_each_await`](super::crash_at_each_await).
-    /// Dropping this future kills the process, too.
+    /// Runs an idempotent call in a simulated process, and crashes it just before the result is
+    /// saved.
     ///
-    /// `call` runs in the [scope](LockManager::scope) of the process's lock manager, and also gets
-    /// that as its argument. It may also use a lock manager of your own that was built on a clone
-    /// of this store. That one stays healthy, so the retry can use it.
+    /// This is the worst time for a crash, because the function has already returned. To test every
+    /// crash point, or to test a function that returns an `Err`, call this method inside
+    /// [`crash_at_each_await`](super::crash_at_each_await). Dropping the returned future also
+    /// crashes the process.
     ///
-    /// As in a real crash, nothing of the call is dropped, and `on_drop = finish` doesn't help. Its
-    /// locks are free at once, so the test needn't wait for their `ttl`.
+    /// `call` runs in the [scope](LockManager::scope) of the simulated process's lock manager, and
+    /// receives that lock manager as its argument. It may also use your own lock manager, if you
+    /// built it on a clone of this store. Your lock manager isn't affected by the crash, so you can
+    /// use it for the retry.
+    ///
+    /// As in a real crash, none of the call's destructors run, and `on_drop = finish` has no
+    /// effect. However, the call's locks are released immediately, so that the test doesn't have to
+    /// wait for their `ttl`.
     ///
     /// # Panics
     ///
-    /// If the call ends without trying to save a result in this store, or does so in a task that it
-    /// has spawned. In `crash_at_each_await`, only if the call sends no request to this store.
+    /// Panics if the call finishes without trying to save a result in this store, or if it saves
+    /// the result from a task that it has spawned. Inside `crash_at_each_await`, this method panics
+    /// only if the call sends no requests to this store.
     ///
     /// # Examples
     ///

@@ -1,7 +1,8 @@
-//! Counts the points at which a simulated process can crash, and describes the one that is chosen.
+//! Counts the points at which a simulated process can crash, and describes the chosen point.
 //!
 //! A *point* is a poll of the process's call that returns `Pending`. The memory store never makes a
-//! call wait, so the process's store adds a point before and after each request of the call.
+//! call wait, so the process's store adds a point before and after each request that the call
+//! sends.
 
 use std::future::poll_fn;
 use std::task::Poll;

@@ -1,4 +1,5 @@
-//! `crash_at_each_await`: repeats a scenario with a crash at each point of its call.
+//! `crash_at_each_await`, which repeats a scenario and crashes its call at a different point each
+//! time.
 
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
@@ -16,7 +17,8 @@ use crate::events::panic_text;
 /// A call with more points than this is probably endless.
 const MAX_POINTS: u32 = 2_000;
 
-/// While distlock waits for `settle`, it wakes the call each second. A longer wait is the function's.
+/// While distlock waits for `settle`, it wakes the call every second. Any longer wait must come
+/// from the function under test.
 const MAX_OWN_WAIT: Duration = Duration::from_millis(1_100);
 
 const SOCKET_ADVICE: &str = "\nThe paused clock has jumped while the scenario waited. That is \
@@ -30,25 +32,29 @@ const SOCKET_ADVICE: &str = "\nThe paused clock has jumped while the scenario wa
 /// Runs `scenario` once for each point at which its call can crash, with a new [`TestStore`] each
 /// time.
 ///
-/// The scenario creates its own state, passes the call to [`TestStore::crash`], retries the call,
-/// and asserts what must hold then. Its first `crash` kills the process at this run's point: at an
-/// `.await`, or before or after a request to the store. In the last run, the call ends first.
-/// Whether the function returns `Ok` or `Err` doesn't matter.
+/// The scenario should create its own state, pass the call to [`TestStore::crash`], retry the call,
+/// and then make its assertions. The scenario's first call to `crash` kills the simulated process
+/// at the point chosen for that run. A crash point is either an `.await`, or the moment before or
+/// after a request to the store. In the last run, the call finishes without crashing. It doesn't
+/// matter whether the function returns `Ok` or `Err`.
 ///
-/// **Only an `.await` that has to wait is a point.** So let each fake of a provider or a database
-/// call `tokio::task::yield_now().await` before and after its effect. A task that the call spawns
-/// doesn't crash.
+/// **An `.await` is a crash point only if it has to wait.** If you use a fake provider or database,
+/// make it call `tokio::task::yield_now().await` before and after each side effect. Tasks that the
+/// call spawns don't crash.
 ///
-/// A retry waits for the crashed call's `ttl` and `settle`, so pause the clock, and call
-/// [`follow_tokio_clock`](super::follow_tokio_clock). A paused clock also jumps while a socket waits
-/// for its reply. So with a mock HTTP server, let the clock run, and advance it between the crash
-/// and the retry. `docs/recipes/test-crashes.md` has a sample.
+/// A retry has to wait for the crashed call's `ttl` and `settle`, so pause the clock and call
+/// [`follow_tokio_clock`](super::follow_tokio_clock). However, a paused clock also jumps forward
+/// while a socket is waiting for a reply. If you use a mock HTTP server, leave the clock running,
+/// and advance it between the crash and the retry. See `docs/recipes/test-crashes.md` for an
+/// example.
 ///
 /// # Panics
 ///
-/// If a run panics. The message names the point, as in "at await 2 after the acquisition of
-/// `order:42`". Also if the scenario doesn't call `crash`, if its call sends no request to the
-/// store, and if the call has more than 2,000 points.
+/// Panics if any run of the scenario panics. The message identifies the crash point, as in "at
+/// await 2 after the acquisition of `order:42`".
+///
+/// Also panics if the scenario doesn't call `crash`, if the call sends no requests to the store, or
+/// if the call has more than 2,000 crash points.
 ///
 /// # Examples
 ///

@@ -1,4 +1,4 @@
-//! Runs a scheduled job once.
+//! `TestStore::fire`, which runs a scheduled job once.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,17 +18,20 @@ use crate::{JobStatus, LockManager};
 const MAX_START_TIME: Duration = Duration::from_secs(60);
 
 impl TestStore {
-    /// Runs the scheduled `job` with the key `key` until its next run has ended, and returns its
-    /// status. Paused time jumps to the due time. Returns `None` if the schedule ends before, as it
-    /// does if it can't start.
+    /// Runs a scheduled job until its next run has finished, and returns the job's status.
     ///
-    /// `job` runs in the [scope](LockManager::scope) of a lock manager on this store, and is
-    /// dropped afterwards. It may also name a lock manager that was built on a clone of this store.
+    /// `key` must be the job's key. Tokio's paused clock jumps forward to the due time. Returns
+    /// `None` if the job exits before the run has finished, for example because it can't start.
+    ///
+    /// `job` runs in the [scope](LockManager::scope) of a lock manager that uses this store, and is
+    /// dropped afterwards. The job may also specify its own lock manager, as long as that lock
+    /// manager was built on a clone of this store.
     ///
     /// # Panics
     ///
-    /// Unless the test has called [`follow_tokio_clock`](super::follow_tokio_clock). It would wait
-    /// for the due time in real time. Also if the job has another key, or uses another store.
+    /// Panics if the test hasn't called [`follow_tokio_clock`](super::follow_tokio_clock), because
+    /// this method would otherwise wait for the due time in real time. Also panics if the job has a
+    /// different key or uses a different store.
     ///
     /// # Examples
     ///

@@ -1,9 +1,11 @@
-//! Helps to test applications, with the Cargo feature `test-util`. [`TestStore`] has locks that
-//! fail on demand, and [`assert_locked!`](crate::assert_locked) checks that code runs under a lock.
+//! Utilities for testing applications that use distlock.
+//!
+//! [`TestStore`] is a store that fails on demand, and [`assert_locked!`](crate::assert_locked)
+//! checks that code runs under a lock. This module requires the `test-util` feature.
 //!
 //! # Examples
 //!
-//! This service loses its lock while it works:
+//! In this example, a function loses its lock while it is running:
 //!
 //! ```
 //! use distlock::test_util::TestStore;
@@ -57,30 +59,35 @@ use crate::base::clock;
 pub use crate::compat::test_util::TestBackend;
 use crate::{LockManager, call};
 
-/// Makes distlock follow the clock of this Tokio runtime, whose wall clock now shows `start`. With
-/// `#[tokio::test(start_paused = true)]`, leases, `wait`, `settle`, saved results and schedules
-/// then take no real time.
+/// Makes distlock use the current Tokio runtime's clock, with the wall-clock time set to `start`.
 ///
-/// Call it first in the test. It applies to the lock managers and stores that the test creates
-/// afterwards, and is meant for those in memory. Their watchdogs run on this runtime, so a
-/// `blocking` function can neither wait nor renew its lease.
+/// With `#[tokio::test(start_paused = true)]`, a test then doesn't have to spend any real time
+/// waiting for leases, `wait`, `settle`, saved results or schedules.
+///
+/// Call this function at the start of the test. It applies to the lock managers and stores that the
+/// test creates afterwards, and is intended for in-memory stores. The lock managers' watchdogs run
+/// on this runtime, so a `blocking` function can't wait for a lock or renew its lease.
 ///
 /// # Panics
 ///
-/// Outside of a Tokio runtime.
+/// Panics if called outside a Tokio runtime.
 pub fn follow_tokio_clock(start: SystemTime) {
     clock::paused::follow(start.duration_since(UNIX_EPOCH).unwrap_or_default());
 }
 
-/// Returns the keys of all locks under which the calling code runs: those of annotated functions,
-/// and of [`run`](crate::LockRequest::run). A lost lock doesn't count. Nor does the lock of a
-/// guard, because a guard can be held anywhere.
+/// Returns the keys of all the locks that the calling code is running under.
+///
+/// This includes the locks of annotated functions and of [`run`](crate::LockRequest::run). It
+/// doesn't include locks that have been lost. It also excludes locks that are held by a guard,
+/// because a guard can be held anywhere.
 pub fn held_keys() -> Vec<String> {
     call::held().into_iter().map(|(key, _)| key).collect()
 }
 
-/// Returns the keys of [`held_keys`], but leaves out locks that others may hold at the same time:
-/// read locks, and those with permits.
+/// Returns the keys of the exclusive locks that the calling code is running under.
+///
+/// This is like [`held_keys`], but leaves out read locks and locks with permits, which other
+/// callers may hold at the same time.
 pub fn exclusively_held_keys() -> Vec<String> {
     call::held()
         .into_iter()
@@ -89,31 +96,37 @@ pub fn exclusively_held_keys() -> Vec<String> {
         .collect()
 }
 
-/// Asserts that the annotated functions that `locks` has run so far take their locks in an order
-/// that can't deadlock. No deadlock has to happen for that: it is enough that each path has run
-/// once.
+/// Asserts that annotated functions acquire their locks in an order that can't deadlock.
 ///
-/// The check compares key templates without their placeholders. A key without literal text, such as
-/// an expression, counts as a template of its own. Only calls with `wait` count, including readers,
-/// which queue behind writers. It doesn't see guards, `run`, spawned tasks or other lock managers.
+/// The check covers the functions that `locks` has run so far. A deadlock doesn't have to occur for
+/// the check to detect it, as long as each code path has run once.
+///
+/// The check compares key templates, ignoring their placeholders. A key that has no literal text,
+/// such as an expression, is treated as a separate template. Only calls with `wait` are considered.
+/// These include readers, because readers queue behind writers. The check doesn't cover guards,
+/// `run`, spawned tasks or other lock managers.
 ///
 /// # Panics
 ///
-/// With the warnings about the lock order, if there are any.
+/// Panics if there are any warnings about the lock order. The panic message contains the warnings.
 #[track_caller]
 pub fn assert_lock_order(locks: &LockManager) {
     let warnings = locks.engine.order.warnings();
     assert!(warnings.is_empty(), "{}", warnings.join("\n"));
 }
 
-/// Asserts that the calling code runs under a lock, with the Cargo feature `test-util`. You can
-/// give a key, as for `format!`. Then it must be the lock on that key. After `exclusive:`, a lock
-/// that others may hold at the same time isn't enough.
+/// Asserts that the calling code is running under a lock.
+///
+/// To require the lock on a particular key, pass the key using the same syntax as `format!`. Put
+/// `exclusive:` before the key to also require that no other caller can hold the lock at the same
+/// time.
+///
+/// Requires the `test-util` feature.
 ///
 /// # Panics
 ///
-/// If the code doesn't run under such a lock. The text has the [keys](crate::test_util::held_keys)
-/// of the locks under which it runs.
+/// Panics if the code isn't running under a matching lock. The panic message lists the
+/// [keys](crate::test_util::held_keys) of the locks that the code is running under.
 ///
 /// # Examples
 ///

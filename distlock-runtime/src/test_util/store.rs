@@ -26,10 +26,12 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How the description of a crash point names an acquisition.
 const ACQUISITION: &str = "the acquisition of";
 
-/// Keeps locks in memory, and fails on demand. Clones share everything.
+/// An in-memory store that can be made to fail on demand.
 ///
-/// Faults apply to requests. Each attempt to acquire a lock is one request, and so is each release
-/// and each batch of renewals.
+/// Clones of a `TestStore` share all of their state.
+///
+/// Faults are applied to individual requests. Each attempt to acquire a lock is one request, and so
+/// is each release and each batch of renewals.
 #[derive(Clone, Debug, Default)]
 pub struct TestStore {
     pub(super) memory: Arc<MemoryStore>,
@@ -58,37 +60,46 @@ struct Faults {
 }
 
 impl TestStore {
-    /// Makes a store without locks and without faults.
+    /// Creates an empty store with no faults.
     #[must_use]
     pub fn new() -> TestStore {
         TestStore::default()
     }
 
-    /// Refuses the next attempts to acquire a lock, as if `somebody-else` held it for another
-    /// second. A call with `wait` or `retry` asks again, so give `u32::MAX` to keep the lock busy.
+    /// Rejects the given number of upcoming attempts to acquire a lock.
+    ///
+    /// Each attempt fails as if `somebody-else` held the lock for one more second. A call with
+    /// `wait` or `retry` tries again, so pass `u32::MAX` to keep the lock busy.
     pub fn refuse(&self, attempts: u32) {
         self.faults.lock().refused = attempts;
     }
 
-    /// Fails the next requests, as if the server could not be reached. Nothing is carried out.
+    /// Makes the given number of upcoming requests fail, as if the server were unreachable.
+    ///
+    /// The failed requests have no effect on the store.
     pub fn fail(&self, requests: u32) {
         self.faults.lock().failing = requests;
     }
 
-    /// Carries out the next requests, but doesn't answer them. The caller waits for its command
-    /// timeout.
+    /// Executes the given number of upcoming requests, but doesn't reply to them.
+    ///
+    /// The caller waits until its command timeout expires.
     pub fn drop_replies(&self, requests: u32) {
         self.faults.lock().replies_dropped = requests;
     }
 
-    /// Delays every request from now on. A request that is delayed for the command timeout is
-    /// carried out, but not answered.
+    /// Delays every request from now on.
+    ///
+    /// If the delay is at least as long as the command timeout, the store executes the request but
+    /// doesn't reply.
     pub fn delay(&self, delay: Duration) {
         self.faults.lock().delay = delay;
     }
 
-    /// Takes the lock on `key` from all its holders. Their functions are stopped at their next
-    /// `.await`. Returns whether somebody held the lock.
+    /// Makes every holder of the lock on `key` lose the lock.
+    ///
+    /// The holders' functions are stopped at their next `.await`. Returns `true` if the lock was
+    /// held.
     pub fn lose(&self, key: &str) -> bool {
         let tokens = self.memory.holders(key);
         let locks: Vec<_> = tokens
@@ -128,7 +139,7 @@ impl TestStore {
     /// `action` and `key` describe the request.
     #[cfg_attr(not(feature = "idempotent"), allow(unused_variables))]
     async fn carry_out<F: Future>(&self, action: &str, key: &str, request: F) -> F::Output {
-        // The watchdog's requests are no points of the call.
+        // The watchdog's requests aren't part of the call, so they aren't crash points.
         #[cfg(feature = "idempotent")]
         if let (Some(round), Some(_)) = (&self.round, &self.has_crashed)
             && INTERCEPTOR.try_with(|_| ()).is_ok()

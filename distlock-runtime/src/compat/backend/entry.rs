@@ -1,4 +1,4 @@
-//! `Entry`, the description of a lock in a request to a `Backend`, and the format of its value.
+//! `Entry`, which describes a lock in a request to a `Backend`, and the format of an entry's value.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -8,20 +8,23 @@ use uuid::Uuid;
 use super::Kind;
 use crate::store::Lock;
 
-/// A lock as a backend sees it.
+/// The description of a lock in a request to a backend.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Entry<'a> {
     pub key: &'a str,
-    /// `<uuid>/<owner>`. A slash follows if the lock is exclusive and isn't acquired in the queue.
+    /// The value to store, in the form `<uuid>/<owner>`.
+    ///
+    /// The value has a trailing slash if the lock is exclusive and isn't acquired through the
+    /// queue.
     pub value: &'a str,
     pub ttl: Duration,
     pub timeout: Duration,
     pub kind: Kind,
-    /// How soon the caller tries again if it is refused.
+    /// How soon the caller will retry if the attempt is rejected.
     pub returning: Option<Duration>,
     pub fencing: Option<Fencing>,
-    /// The name of the lock manager in 32 characters, if the entry may be in the queue.
+    /// The lock manager's 32-character name, if the entry may be in the queue.
     pub waiter: Option<&'a str>,
     /// The callback for lost locks. The entry carries it, so that it reaches a `TestBackend`
     /// through any wrapper.
@@ -31,8 +34,9 @@ pub struct Entry<'a> {
 /// Reports the token of a lost lock to a lock manager.
 pub(in crate::compat) type WeakLost = Weak<dyn Fn(&str) + Send + Sync>;
 
-/// Asks for `count` consecutive fencing tokens, all greater than `above`. The backend returns the
-/// first.
+/// A request for `count` consecutive fencing tokens, all greater than `above`.
+///
+/// The backend returns the first of these tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Fencing {

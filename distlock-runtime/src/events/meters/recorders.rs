@@ -1,7 +1,8 @@
-//! Writes to the application's recorders.
+//! Writes metrics to the application's recorders.
 //!
-//! Each major version of the crate `metrics` has a global recorder of its own, and a Cargo feature
-//! here. Each function of this module writes once to each version that is turned on.
+//! Each major version of the `metrics` crate has its own global recorder, and distlock has a Cargo
+//! feature for each version. Every function in this module writes once to each version that is
+//! enabled.
 
 #![cfg_attr(not(any(feature = "metrics", feature = "metrics-0_25")), allow(unused))]
 

@@ -1,21 +1,24 @@
-//! Ordering of runs: a due time doesn't run after a later one, unless that one came from a wrong
-//! clock.
+//! Keeps runs in order. A job doesn't run for a due time once it has run for a later one, unless
+//! the later due time came from a wrong clock.
 //!
-//! Under the job's lock, each run reads the last due time that has started from the job's state. If
-//! that is later, the run is skipped. Otherwise the run saves its own due time there, and starts.
+//! While holding the job's lock, each run reads the most recently started due time from the job's
+//! state. If the saved due time is later than the run's own, the run is skipped. Otherwise, the run
+//! saves its own due time and starts.
 //!
 //! # Due times in the future
 //!
-//! The saved due time may be in the future of this replica's clock, for one of two reasons:
+//! The saved due time may be in the future according to this replica's clock. There are two
+//! possible reasons:
 //!
 //! - Another replica's clock is ahead. That replica keeps running the job, so the saved time
-//!   changes within a period. Earlier due times must not run.
-//! - A clock was ahead and has been corrected. The saved time doesn't change. Earlier due times
-//!   must run, or the job would be stuck until the saved time.
+//!   changes within one period. Earlier due times must not run.
+//! - A clock was ahead and has since been corrected. The saved time doesn't change. Earlier due
+//!   times must run, or the job would be stuck until the saved time.
 //!
-//! To tell the two apart, a due time in the future blocks runs for only one period and `MARGIN`,
-//! from when this process first sees it. A restart begins that period again. So a due time more
-//! than `MAX_SKEW` ahead blocks runs only after this process has seen the saved time change.
+//! To distinguish these cases, a future due time blocks runs for only one period plus `MARGIN`,
+//! measured from when this process first sees it. Because a restart resets this timer, a due time
+//! that is more than `MAX_SKEW` ahead blocks runs only after this process has seen the saved time
+//! change.
 
 use std::time::Duration;
 

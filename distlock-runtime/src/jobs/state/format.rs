@@ -1,7 +1,7 @@
-//! The state of a job as JSON. `docs/reference/formats.md` has the members.
+//! The JSON format of a job's state. The fields are described in `docs/reference/formats.md`.
 //!
 //! The oldest versions of distlock write only the schedules, `reached`, `done`, `last` and
-//! `success`. Every version keeps the members that it doesn't know.
+//! `success`. Every version preserves fields that it doesn't recognize.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::jobs::time::{Millis, Seconds};
 use crate::jobs::value::{Format, number, text};
 use crate::types::options::{Options, TRIGGER_POLL};
 
-/// How long the state of a removed job stays. It tells the replicas that still have the job that
-/// the store hasn't lost it.
+/// How long the state of a removed job is retained. Replicas that are still scheduling the job can
+/// then tell that it was removed, rather than lost by the store.
 const REMOVED_RETENTION: Duration = Duration::from_secs(24 * 3_600);
 
 impl Format for State {

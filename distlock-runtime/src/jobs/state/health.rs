@@ -1,12 +1,13 @@
-//! The one rule that says whether a job needs a person. `JobStatus::problem` and the gauges behind
-//! the alerts both come from here.
+//! Decides whether a job needs attention. `JobStatus::problem` and the gauges that drive the alerts
+//! both use this one rule.
 //!
-//! The rule looks at the first due time that the last success doesn't make up for, and that no pause
-//! excuses. The job's state tells the [`Standing`] of that due time, and [`Health::alarm`] tells
-//! from when it is a problem. So only a success, or a new schedule, ends an alarm.
+//! The rule looks at the first due time that isn't covered by the last success or excused by a
+//! pause. The [`Standing`] of that due time is derived from the job's state, and [`Health::alarm`]
+//! calculates when it becomes a problem. As a result, only a success or a new schedule clears an
+//! alarm.
 //!
-//! During a rolling deployment a job has several schedules, and has a problem only by all that may
-//! be in use.
+//! During a rolling deployment, a job has several schedules. It has a problem only if it has one
+//! under every schedule that may be in use.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::jobs::run::{JobOutcome, Run, RunId, SkipReason};
 use crate::jobs::schedule::max_pause_after;
 use crate::jobs::time::{Millis, Seconds};
 
-/// How long nothing may run although a run could start.
+/// How long a run may be ready to start, with nothing running, before the job is overdue.
 const GRACE: Duration = Duration::from_secs(5 * 60);
 
 /// The number of interruptions in a row from which a repeat no longer counts as progress. A
@@ -26,19 +27,20 @@ const MAX_INTERRUPTIONS: usize = 5;
 /// How long after its due time a schedule without a run counts as replaced by another.
 const LAPSE: Duration = Duration::from_secs(2);
 
-/// Tells why a job [needs a person](crate::JobStatus::problem).
+/// The reason why a job [needs attention](crate::JobStatus::problem).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum JobProblem {
-    /// A run has been in progress for longer than a period.
+    /// A run has been in progress for longer than one period.
     Hanging,
-    /// A due time has passed without a success: it was skipped or interrupted, or no replica has
-    /// started it.
+    /// A due time has passed without a successful run, because the run was skipped or interrupted,
+    /// or because no replica started it.
     Overdue,
-    /// The run of a due time has failed, and gets no further attempt.
+    /// A scheduled run has failed and won't be retried.
     Failed,
-    /// Another value is stored under the key of the job's state, `<job>@status`. The job can't run
-    /// until that value is deleted.
+    /// The key for the job's state, `<job>@status`, contains some other value.
+    ///
+    /// The job can't run until that value is deleted.
     Unreadable,
 }
 
@@ -60,14 +62,14 @@ enum Standing {
     Ready { since: Seconds },
 }
 
-/// A problem that a job has from a time on, unless its state changes before.
+/// A problem that a job will have from a given time, unless its state changes first.
 #[derive(Clone, Copy)]
 struct Alarm {
     problem: JobProblem,
     from: Seconds,
 }
 
-/// A job's state with what else the rule needs.
+/// A job's state, together with the other inputs to the rule.
 pub(in crate::jobs) struct Health<'a> {
     state: &'a State,
     /// The schedules by which the job is judged, each with the time after which its due times count.
@@ -76,7 +78,7 @@ pub(in crate::jobs) struct Health<'a> {
     wait: Wait,
 }
 
-/// Tells whether a replica has come to a due time, and waits. The state doesn't show that.
+/// Whether a replica has reached a due time and is waiting. This isn't recorded in the state.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::jobs) enum Wait {
     None,
@@ -92,8 +94,9 @@ impl State {
         wait: Wait,
         now: Millis,
     ) -> Health<'_> {
-        // A replica of the old deployment may have had the last run. So beside the schedule of that
-        // run, the deployed one counts. If the state doesn't name it, any newer one may be it.
+        // The last run may have been on a replica of the old deployment, so consider the deployed
+        // schedule as well as that run's schedule. If the state doesn't say which schedule is
+        // deployed, it could be any newer one.
         let current_since = self.schedules.get(&self.schedule);
         let may_be_in_use = |(text, since): &(&String, &Seconds)| {
             let may_be_deployed = self.deployed.is_empty() && Some(*since) > current_since;
@@ -117,7 +120,7 @@ impl State {
 }
 
 impl Health<'_> {
-    /// Returns why the job needs a person now, if it does.
+    /// Returns the reason why the job currently needs attention, if there is one.
     pub(in crate::jobs) fn problem(&self) -> Option<JobProblem> {
         // A run that hangs holds up all others, also if it was triggered or the job is paused.
         let now = self.now.seconds();
@@ -126,14 +129,15 @@ impl Health<'_> {
             return Some(JobProblem::Hanging);
         }
 
-        // That no replica has come to a due time since a failure says more than the failure.
+        // If no replica has reached a due time since the failure, that matters more than the
+        // failure itself.
         let Some(failure) = self.failure() else {
             return self.problem_after(self.covered_until());
         };
         self.problem_after(failure).or(Some(JobProblem::Failed))
     }
 
-    /// Returns when the last run has failed, if the job needs a person for that.
+    /// Returns the time at which the last run failed, if that failure needs attention.
     pub(in crate::jobs) fn failure(&self) -> Option<Seconds> {
         match self.standing(self.first_open_due_time()?) {
             Standing::Failed { since } if self.state.pause_at(self.now).is_none() => Some(since),
@@ -269,7 +273,8 @@ impl Health<'_> {
         after.max(pause.until.unwrap_or(self.now).seconds())
     }
 
-    /// The rule: returns from when a due time without a success needs a person.
+    /// Applies the rule, and returns the time from which a due time without a success needs
+    /// attention.
     fn alarm(&self, schedule: &Schedule, due: Seconds) -> Alarm {
         let period = schedule.next(due).unwrap_or(Seconds::NEVER).since(due);
         let too_late = self.last_start(schedule, due);

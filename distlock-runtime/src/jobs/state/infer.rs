@@ -1,10 +1,11 @@
 //! Infers the state from the outcome of another replica's run.
 //!
-//! A replica needs the state for its gauges, and to restore lost writes. With its history, the state is
-//! ten times as large as an outcome, and every replica would read it after every run. But an ordinary
-//! success changes it in a known way, so a replica applies that change to its own copy.
+//! A replica needs the state to update its gauges and to restore lost writes. Including its
+//! history, the state is ten times as large as an outcome, and every replica would have to read it
+//! after every run. However, an ordinary success changes the state in a predictable way, so a
+//! replica can apply that change to its own copy instead.
 //!
-//! No run starts by an inferred state: each decision reads the store.
+//! An inferred state is never used to start a run. That decision always reads from the store.
 
 use super::{HISTORY, State};
 use crate::jobs::Schedule;

@@ -1,10 +1,11 @@
-//! Repairs the state after the store has lost writes, as Redis does when it restarts from a
-//! snapshot, or fails over to a replica that lags.
+//! Repairs the state after the store has lost writes. Redis can lose writes when it restarts from a
+//! snapshot, or fails over to a lagging replica.
 //!
-//! Such a state may show a run as in progress that has ended long ago. It would be repeated after
-//! later runs. But a replica still has the last state that it has seen, and each write counts up
-//! `writes`. So it notices the loss, and writes back what it knows. An [inferred](super::infer) run
-//! has no count, so there the replica notices that the run itself is missing.
+//! An outdated state may show a run as in progress even though it finished long ago, which would
+//! cause that run to be repeated after later ones. To prevent this, every write increments
+//! `writes`, and each of the job's replicas remembers the last state that it saw. The replica can
+//! therefore detect the loss and write back what it knows. An [inferred](super::infer) run doesn't
+//! increment `writes`, so in that case the replica checks whether the run itself is missing.
 
 use super::{HISTORY, State};
 use crate::jobs::run::Run;
@@ -18,7 +19,8 @@ pub(in crate::jobs) enum Repair {
 }
 
 impl State {
-    /// Restores what this state lacks of `known`, the last one that the replica has seen.
+    /// Restores anything that is missing from this state but present in `known`, the last state
+    /// that the replica saw.
     pub(super) fn repair(&mut self, known: &State) -> Option<Repair> {
         // A run's replica saves the outcome before it records it here, so this needn't be a loss.
         let is_running = |run: &&Run| self.running.as_ref().is_some_and(|own| own.id == run.id);
@@ -67,7 +69,7 @@ impl State {
         for run in stored.history.iter().filter(|run| run.ended > known_until) {
             self.record(run);
         }
-        // Those who have written these runs have reported them.
+        // These runs were already reported by the replicas that recorded them.
         self.added.clear();
 
         // An older version resumes a job without setting `changed`.

@@ -1,16 +1,17 @@
-//! The schedules in a job's state, and the rule for catching up a missed run.
+//! The schedules in a job's state, and the rule for catching up on a missed run.
 //!
-//! A job has several schedules during a rolling deployment, or beside a canary. A schedule is added
-//! when a replica starts with it. It is removed when another schedule reaches a due time, if no
-//! replica has reached one of its own due times.
+//! A job can have several schedules during a rolling deployment, or while a canary is running. A
+//! schedule is added when a replica starts with it. It is removed when another schedule reaches a
+//! due time, if one of its own due times has passed without any replica reaching it.
 //!
-//! A replica that starts runs its latest past due time, and only that one, if both hold:
+//! When a replica starts, it runs the job for its latest past due time, and no earlier ones, if
+//! both of these conditions hold:
 //!
 //! 1. The due time is after `done`.
-//! 2. An active schedule has the same due time, after its start.
+//! 2. The same time was due under an active schedule, after that schedule was added.
 //!
-//! So a new schedule runs nothing from before it was deployed, and a new spelling of the same
-//! schedule (`@hourly` for `every 3600s`) misses nothing.
+//! As a result, a new schedule never runs the job for a time before it was deployed, and writing
+//! the same schedule differently (`@hourly` instead of `every 3600s`) doesn't cause a missed run.
 
 use std::time::Duration;
 
@@ -37,8 +38,9 @@ impl State {
         self.trigger_poll = trigger_poll;
     }
 
-    /// Makes `schedule` a new one if it comes back after another has replaced it. For example, a job
-    /// goes from nightly to weekly, and back before a weekly run. It hasn't missed the nights between.
+    /// Treats `schedule` as new if it returns after being replaced by another schedule. For
+    /// example, a job may change from nightly to weekly, and back again before any weekly run. The
+    /// nights in between aren't missed runs.
     ///
     /// This is only for a replica that changes schedules at run time. A canary that has come and
     /// gone leaves the same state, and then a replica that starts has to catch up.
@@ -161,8 +163,8 @@ impl State {
         Some(self.reached.max(*since))
     }
 
-    /// Returns whether one of the active schedules is due at `time`. One that this process can't
-    /// parse may be.
+    /// Returns whether any active schedule is due at `time`. A schedule that this process can't
+    /// parse is assumed to be due.
     pub(in crate::jobs) fn may_be_due_at(&self, time: Seconds) -> bool {
         let mut schedules = self.schedules.keys().map(|text| Schedule::parse(text));
         schedules.any(|schedule| schedule.is_none_or(|it| it.next(time.before()) == Some(time)))

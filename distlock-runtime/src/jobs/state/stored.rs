@@ -1,4 +1,4 @@
-//! The place of a job's state in the store, and the job's entry in the list of jobs.
+//! Reads and writes a job's state in the store, along with the job's entry in the list of jobs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,8 @@ pub(in crate::jobs) struct Changed<T> {
 }
 
 impl StateRecord {
-    /// Sends nothing. Requests are repeated for `patience` after transient errors.
+    /// Creates the record without sending a request. Later requests are retried for `patience`
+    /// after transient errors.
     pub(in crate::jobs) fn new(
         locks: &LockManager,
         job: &str,

@@ -1,11 +1,11 @@
-//! The list of announcements. This module reads no clock.
+//! The list of announcements. This module never reads the clock.
 //!
-//! Writers append to the list, and drop entries from its front. A reader remembers the last entry
-//! that it has seen. If that is gone, the reader may have missed others. So the list keeps all recent
-//! entries, and the one before them.
+//! Writers append entries to the list and remove old ones from the front. Each reader remembers the
+//! last entry that it saw. If that entry is gone, the reader may have missed others, so the list
+//! retains all recent entries plus the one before them.
 //!
-//! The list also has a random *epoch*. If that changes, the store has lost the list, and probably
-//! the states of the jobs.
+//! The list also has a random *epoch*. A change of epoch means that the store has lost the list,
+//! and has probably lost the jobs' states too.
 
 use std::time::Duration;
 
