@@ -1,9 +1,15 @@
-//! The `file://` store, for the processes of one machine: a record backend with one file for each
-//! key.
+//! The `file://` store, which coordinates the processes on one machine.
 //!
-//! `unix` and `windows` each have a backend. They share the names in `layout`, the first line of a
-//! file in `envelope`, the threads in `disk`, and the outcome of a write in `written`. On Unix,
-//! `folder` has the compare-and-swap, and `tree` the directories and their permissions.
+//! This store is a record backend that uses one file per key. `unix` and `windows` each implement
+//! the backend, and share these modules:
+//!
+//! - `layout` names the files and folders.
+//! - `envelope` reads and writes the first line of a file.
+//! - `disk` provides threads for slow operations.
+//! - `written` defines the outcome of a write.
+//!
+//! On Unix, `folder` implements compare-and-swap, and `tree` manages the directories and their
+//! permissions.
 
 mod url;
 mod layout;
@@ -47,7 +53,7 @@ pub(super) const SYNTAX: Syntax = Syntax {
     own_setting: |_| Role::Unknown,
 };
 
-/// Makes a store. Nothing is created before the store is used.
+/// Opens the store. Nothing is created on disk until the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check(
         "`file://`",

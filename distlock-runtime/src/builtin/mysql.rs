@@ -1,8 +1,8 @@
-//! The MySQL and MariaDB store: a record backend with one row for each key.
+//! The MySQL and MariaDB store, a record backend that uses one row per key.
 //!
-//! A request goes from `table` (the backend) through a `batcher`, which merges it with concurrent
-//! requests, to a connection of the `pool`. `sql` builds the statements, `servers` chooses the
-//! primary, and `cache` saves the read before a write.
+//! A request starts in `table`, which implements the backend. A `batcher` merges it with concurrent
+//! requests, and sends the batch over a connection from the `pool`. `sql` builds the statements,
+//! `servers` chooses the primary, and `cache` avoids the need to read before a write.
 
 mod table;
 mod sweep;
@@ -30,7 +30,7 @@ use super::record::store::RecordStore;
 use crate::LockError;
 use crate::store::Store;
 
-/// Makes a store. Nothing is sent before the store is used.
+/// Opens the store. No requests are sent until the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check(
         "MySQL",
@@ -39,7 +39,8 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     )?;
 
     let table = Table::new(Pool::new(url::read(config)?), config.short_prefix()?);
-    // This timeout covers the whole login. A silent server fails after a single `connect_timeout`.
+    // This timeout covers the whole login. If the server doesn't respond at all, the attempt fails
+    // after a single `connect_timeout`.
     Ok(Arc::new(RecordStore::new(
         table,
         config.connect_timeout() * MAX_ROUND_TRIPS,

@@ -1,9 +1,10 @@
-//! The PostgreSQL store. `postgres/schema.sql` has the tables, and the functions that decide who
-//! gets a lock.
+//! The PostgreSQL store.
 //!
-//! A request goes from `store` through `group_commit`, which merges it with concurrent requests, to
-//! a `connection` from the `pools`. `queries` has its SQL, and `limits` its server-side timeouts.
-//! `notifications`, `transaction_watch` and `cleaning` run in the background.
+//! `postgres/schema.sql` defines the tables, and the SQL functions that decide who acquires a lock.
+//!
+//! A request starts in `store`. `group_commit` merges it with concurrent requests, and sends the
+//! batch over a `connection` from the `pools`. `queries` defines the SQL, and `limits` sets the
+//! server-side timeouts. `notifications`, `transaction_watch` and `cleaning` run in the background.
 
 mod store;
 mod background;
@@ -46,15 +47,16 @@ struct PostgresStore {
     checks: Checks,
     cleaning: Cleaning,
     leases: Leases,
-    /// How many of the next acquisitions expect a key that has a row.
+    /// How many upcoming acquisitions should skip the plain `INSERT`, on the assumption that their
+    /// key already has a row.
     inserts_to_skip: AtomicU8,
-    /// The locks with an acquisition that got no reply, and may still reach the server. Their
-    /// release leaves a tombstone, which refuses the late request.
+    /// The locks whose acquisition received no reply and may still reach the server. Releasing such
+    /// a lock leaves a tombstone, which makes the server reject the late request.
     unanswered: ExpiringMap<()>,
 }
 
-/// Makes a store. Nothing is sent before the store is used. The builder's settings take precedence
-/// over the URL's.
+/// Opens the store. No requests are sent until the store is used. The builder's settings take
+/// precedence over the URL's.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check(
         "PostgreSQL",

@@ -1,9 +1,9 @@
-//! A store with every feature but transactions, on any database that has compare-and-swap and a
-//! clock.
+//! Builds a store on top of any database that provides compare-and-swap and a clock.
 //!
-//! The state of a key is one record. Your [`Backend`] keeps records, and knows nothing of locks.
-//! [`RecordStore`] adds FIFO waiting, several keys, readers, permits, fencing tokens, saved
-//! results, jobs, `status`, `list` and `revoke`. The stores for files and MySQL work this way.
+//! The state of each key is a single record. You implement [`Backend`], which stores records and
+//! doesn't need to know anything about locks. [`RecordStore`] then provides every feature except
+//! transactions: FIFO waiting, locks on several keys, readers, permits, fencing tokens, saved
+//! results, jobs, `status`, `list` and `revoke`. The built-in file and MySQL stores work this way.
 //!
 //! ```
 //! use std::collections::HashMap;
@@ -77,10 +77,10 @@
 // - `rules` defines the record and the lock algorithm, as pure functions. The memory store applies
 //   the same rules under a mutex.
 // - `format` converts a record to and from text.
-// - `backend` has the trait of the key-value store, which knows nothing of locks.
-// - `order` runs the steps of a key one after the other.
+// - `backend` defines the trait for the underlying key-value store, which is unaware of locks.
+// - `order` runs the steps for each key one at a time.
 // - `step` is the read-modify-write loop.
-// - `store` implements `Store` with steps, and deletes expired records.
+// - `store` implements `Store` in terms of steps, and deletes expired records.
 
 pub(super) mod rules;
 pub(super) mod format;

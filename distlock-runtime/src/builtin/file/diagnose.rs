@@ -1,4 +1,5 @@
-//! The checks of `doctor` for the file store: the folder's file system, location and permissions.
+//! The file store's `doctor` checks, which cover the folder's file system, location and
+//! permissions.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -34,15 +35,16 @@ pub(super) fn unchecked(cause: &io::Error) -> Finding {
     Finding::unknown(CHECK, found, FIX)
 }
 
-/// Returns the finding for a file system that isn't known to be local, for the log. Only Linux
-/// tells the type, and a warning at each start wouldn't help elsewhere.
+/// Returns a finding to log if the file system isn't known to be local. The type is only available
+/// on Linux, and on other systems a warning at every startup wouldn't help.
 pub(super) fn risk(folder: &Path) -> Option<Finding> {
     let is_risk =
         |finding: &Finding| matches!(finding.severity, Severity::Error | Severity::Unknown);
     Some(file_system(folder)).filter(|finding| cfg!(target_os = "linux") && is_risk(finding))
 }
 
-/// Finds a subfolder or a file that this user can't use, or else one that the root's group can't.
+/// Looks for a subfolder or file that this user can't use. If there is none, looks for one that the
+/// root's group can't use.
 fn rights(tree: &Tree) -> Option<Finding> {
     let is_shared = tree.root.metadata().ok()?.mode() & 0o020 != 0;
 

@@ -1,7 +1,7 @@
-//! A pool of threads for `fsync` and other slow file operations, so that the store's threads can go
-//! on with other keys.
+//! A thread pool for `fsync` and other slow file operations, which leaves the store's threads free
+//! to work on other keys.
 //!
-//! Tokio's `spawn_blocking` isn't used, because it panics if no thread can be started.
+//! We don't use Tokio's `spawn_blocking`, because it panics if it can't start a thread.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, PoisonError};
@@ -15,7 +15,7 @@ use crate::base::sync::Mutex;
 /// The limit on concurrent operations. Each has a thread, and up to three file descriptors.
 const MAX_OPERATIONS: usize = 32;
 
-/// The time after which a thread without work ends.
+/// How long an idle thread waits for work before it exits.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Job = Box<dyn FnOnce() + Send>;

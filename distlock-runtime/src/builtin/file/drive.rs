@@ -1,4 +1,4 @@
-//! Checks on Windows that the store's folder is on a local drive with NTFS.
+//! Checks that the store's folder is on a local NTFS drive. Used only on Windows.
 
 use std::fmt::Display;
 use std::fs;
@@ -21,8 +21,8 @@ pub(super) fn refuse_network(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns a finding if the folder's drive can't be checked. That is so for drives that are mounted
-/// through WinFsp or Dokan, such as those of rclone.
+/// Returns a finding if the folder's drive can't be checked. This happens with drives that are
+/// mounted through WinFsp or Dokan, such as rclone's.
 pub(super) fn risk(folder: &Path) -> Option<Finding> {
     is_on_network(folder).err().map(|error| unchecked(&error))
 }
@@ -57,7 +57,8 @@ pub(super) fn unchecked(cause: &impl Display) -> Finding {
 
 fn is_on_network(folder: &Path) -> io::Result<bool> {
     let mut unchecked = None;
-    // Our user may lack the right to open the folder, and yet have it for a parent on that drive.
+    // This user may be unable to open the folder, but still able to open a parent on the same
+    // drive.
     for path in folder.ancestors().filter(|path| path.exists()) {
         // This resolves a mapped drive or a link to the share behind it.
         match path.canonicalize() {
@@ -76,13 +77,13 @@ fn is_share(path: &Path) -> bool {
     matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..))
 }
 
-/// Makes a hard link to a file, and deletes both. NTFS has hard links, and FAT lacks them. The
-/// standard library can't name a file system.
+/// Creates a hard link to a file, and then deletes both. The standard library can't report the type
+/// of a file system, so we rely on the fact that NTFS supports hard links and FAT doesn't.
 fn try_to_link(path: &Path) -> io::Result<()> {
     let link = path.with_extension("link");
     let linked = fs::hard_link(path, &link);
 
-    // A sweep deletes what stays.
+    // If this fails, a sweep deletes the leftover files.
     let _ = (fs::remove_file(path), fs::remove_file(link));
     linked
 }

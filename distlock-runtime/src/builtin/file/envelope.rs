@@ -1,7 +1,7 @@
-//! The first line of a record's file: `distlock file 1 <checksum> <held_until> <expires> <key>`.
+//! The first line of a record file: `distlock file 1 <checksum> <held_until> <expires> <key>`.
 //!
-//! A search reads only this line. The CRC-32C checksum covers everything after it, including the
-//! record.
+//! Searches read only this line. The checksum is a CRC-32C of everything that follows it, including
+//! the record.
 
 use crc::{CRC_32_ISCSI, Crc};
 
@@ -13,8 +13,8 @@ const VERSION: &str = "distlock file 1 ";
 /// An upper bound for the first line. A key has up to 1,024 bytes, and each may be percent-encoded.
 pub(super) const MAX_HEAD_BYTES: u64 = 4_096;
 
-/// The limit on reading a file. A record with the longest result and 10,000 holders has less than a
-/// quarter of this.
+/// The maximum number of bytes to read from a file. A record with the largest possible result and
+/// 10,000 holders takes up less than a quarter of this.
 pub(super) const MAX_FILE_BYTES: u64 = 64 << 20;
 
 static CHECKSUM: Crc<u32> = Crc::<u32>::new(&CRC_32_ISCSI);

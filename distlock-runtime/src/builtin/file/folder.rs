@@ -1,27 +1,28 @@
 //! Compare-and-swap on files.
 //!
-//! The record of a key is the file `<subfolder>/<SHA-256 of the key>`, and its version is the
-//! file's content. A write takes these steps:
+//! Each key's record is stored in the file `<subfolder>/<SHA-256 of the key>`. The file's contents
+//! serve as the record's version. A write proceeds as follows:
 //!
 //! 1. Write the new record to a temporary file in the same subfolder.
 //! 2. Sync that file, unless the record is expendable (see below).
-//! 3. To create a record, hard-link the file to the record's name. That fails if the name exists.
+//! 3. To create a record, hard-link the file to the record's name. This fails if the name exists.
 //! 4. To replace or delete a record, open its file, compare the bytes, take `flock` without
 //!    waiting, and check that the name still refers to the locked file. Then rename the temporary
-//!    file over it, or unlink it.
+//!    file over the record, or unlink the record.
 //! 5. Sync the subfolder if a result or a fencing token has changed.
 //!
 //! # Invariants
 //!
-//! - A file is never modified once it has a record's name, and names change atomically. So a reader
-//!   needs no lock, and a killed process leaves either the old record or the new one.
-//! - Only the process that has `flock` on the current file replaces or deletes it. So of two
-//!   writers that have read the same version, at most one succeeds.
-//! - No writer waits for `flock`. A process that is paused while it has the lock blocks only that
-//!   key.
-//! - A file with a result or a fencing token is synced before it gets the record's name. Any other
-//!   file is *expendable*, because a power failure ends its holders, too. An expendable file has
-//!   the sticky bit and isn't synced. If it turns out to be damaged, it counts as an empty record.
+//! - A file is never modified once it has a record's name, and names change atomically. Readers
+//!   therefore don't need a lock, and a killed process leaves either the old record or the new one.
+//! - A process must hold `flock` on the current file to replace or delete it. If two writers have
+//!   read the same version, at most one of them succeeds.
+//! - Writers never wait for `flock`. If a process is paused while it holds `flock`, only that key
+//!   is blocked.
+//! - A file that contains a result or a fencing token is synced before it receives the record's
+//!   name. All other files are *expendable*, because a power failure also kills their holders. An
+//!   expendable file is flagged with the sticky bit and isn't synced. If it turns out to be
+//!   damaged, it is treated as an empty record.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -55,10 +56,10 @@ const STICKY_BIT: u32 = 0o1000;
 pub(super) struct Folder {
     pub(super) tree: Tree,
     disk: Disk,
-    /// For each subfolder, the name of the file whose last swap has failed, or an empty string.
+    /// For each subfolder, the name of the file whose last swap failed, or an empty string.
     contended: [Mutex<String>; 256],
-    /// Whether this system drops a file's sticky bit. No file is recognized as expendable then, so
-    /// each needs a sync.
+    /// Whether this system drops the sticky bit from files. If it does, expendable files can't be
+    /// recognized, so every file must be synced.
     drops_sticky_bit: AtomicBool,
     /// Whether the disk had no room for the test file of [`connect`](Self::connect).
     owes_test: AtomicBool,
@@ -105,8 +106,8 @@ impl Folder {
         self.tree.subfolder_path(number).join(name)
     }
 
-    /// Tests the folder with a file. A full disk can still be read and cleaned, so there the test
-    /// waits until the first write of a record.
+    /// Checks that the folder works, using a test file. A full disk can still be read and cleaned
+    /// up, so in that case the test is postponed until a record is first written.
     pub(super) fn connect(&self, syncs: bool) -> io::Result<()> {
         let tested = self.try_all_steps(syncs);
         let is_full = tested.as_ref().is_err_and(is_full);
@@ -114,8 +115,9 @@ impl Folder {
         if is_full { Ok(()) } else { tested }
     }
 
-    /// Takes a test file through the steps of a record: create, lock, replace and delete. A key's
-    /// first write needs only the first of them. With `syncs`, also tries to sync.
+    /// Runs a test file through each operation that a record needs: create, lock, replace and
+    /// delete. The first write to a key would only exercise the first of these. If `syncs` is set,
+    /// also tests syncing.
     fn try_all_steps(&self, syncs: bool) -> io::Result<()> {
         let root = self.tree.root()?;
         let (first, file) = match self.temporary(&root, "", FileKind::Expendable) {
@@ -232,8 +234,7 @@ impl Folder {
             is_guess: change.guessed_now.is_some(),
         };
 
-        // An expendable write only touches the page cache, which takes less time than a switch of
-        // threads.
+        // An expendable write only touches the page cache, which is faster than switching threads.
         if swap.kind == FileKind::Expendable
             && let Some(folder) = self.tree.subfolder(number, IfMissing::ReturnNone)?
         {
@@ -241,7 +242,8 @@ impl Folder {
             return self.write(&folder, swap, has_timed_out);
         }
 
-        // A sync follows, if only that of a new subfolder. `waiting` ends with this future.
+        // This write needs a sync, even if only for a new subfolder. `waiting` is dropped along
+        // with this future.
         let waiting = Arc::new(());
         let caller = Arc::downgrade(&waiting);
         self.off_thread(move |this| {
@@ -254,8 +256,8 @@ impl Folder {
         .await
     }
 
-    /// Takes the steps of a write. Blocks the thread unless the file is expendable. Leaves the
-    /// record alone if the request `has_timed_out`.
+    /// Performs a write. Blocks the thread unless the file is expendable. Leaves the record
+    /// unchanged if `has_timed_out` returns `true`.
     fn write(
         &self,
         folder: &File,
@@ -264,7 +266,7 @@ impl Folder {
     ) -> io::Result<Written> {
         let (name, old) = (&swap.name, swap.old.as_deref());
 
-        // A wrong guess should cost no new file.
+        // Verify a guess first, so that a wrong guess doesn't create a file for nothing.
         if swap.is_guess && swap.new.is_some() {
             let found = self.read(folder, name, MAX_HEAD_BYTES)?;
             if found.as_ref().map(|(bytes, _)| &bytes[..]) != old {
@@ -302,8 +304,8 @@ impl Folder {
             new = Some(temporary);
         }
 
-        // The sync may have outlasted the request. Its caller has had an error by then, and a late
-        // write could grant a lock that nobody releases.
+        // The request may have timed out during the sync. In that case, the caller has already
+        // received an error, and a late write could grant a lock that nobody releases.
         let is_swapped = !has_timed_out() && self.swap(folder, name, old, locked, new)?;
 
         if let Some(last) = contended

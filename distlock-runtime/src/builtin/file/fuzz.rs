@@ -1,4 +1,4 @@
-//! The check of envelopes for `fuzz/`.
+//! The checks that the fuzzers in `fuzz/` run on envelopes.
 
 #![allow(
     clippy::missing_panics_doc,
@@ -9,8 +9,8 @@
 use super::envelope::{MAX_HEAD_BYTES, head, unwrap, wrap};
 use crate::builtin::record::backend::Change;
 
-/// Reads `data` as a file. Then checks the round trip of a file that has `data` as its key and its
-/// record.
+/// Parses `data` as a file, and then checks that a file with `data` as both its key and its record
+/// survives a round trip.
 pub fn envelope(data: &[u8]) {
     let stored = head(data);
     if let Some(stored) = &stored {

@@ -1,5 +1,6 @@
-//! The names of the store's folders and files: `<root>[/prefix=<prefix>]/<00..ff>/<SHA-256 of the
-//! key>`.
+//! The names of the store's folders and files.
+//!
+//! A record is stored at `<root>[/prefix=<prefix>]/<00..ff>/<SHA-256 of the key>`.
 
 use std::fmt::Write;
 
@@ -9,11 +10,11 @@ use super::envelope::Head;
 use crate::builtin::record::backend::Search;
 use crate::builtin::record::format::push_hex;
 
-/// The age at which a temporary file counts as left behind by a killed process.
+/// The age at which a temporary file is assumed to have been left behind by a killed process.
 pub(super) const ABANDONED_SECS: u64 = 3_600;
 
-/// The number of keys at which the first page of a sweep ends. A short-lived process might
-/// otherwise exit before it has read a large subfolder, and delete nothing.
+/// The maximum number of keys in the first page of a sweep. Without this limit, a short-lived
+/// process might exit before it had finished reading a large subfolder, and delete nothing.
 const MAX_FIRST_KEYS: usize = 64;
 
 /// The part of the store that one page of a search reads.
@@ -22,7 +23,7 @@ pub(super) struct Scan {
     pub(super) search: Search,
     /// The number of the subfolder.
     pub(super) number: u8,
-    /// The number of found keys at which the rest of the subfolder is skipped.
+    /// The rest of the subfolder is skipped once this many keys have been found.
     pub(super) max_keys: usize,
 }
 
@@ -84,8 +85,8 @@ pub(super) fn page(search: Search, from: Option<u8>) -> (Scan, Option<u8>) {
     )
 }
 
-/// Returns whether `search` finds the file `name` of the subfolder `number`, whose first line is
-/// `head`.
+/// Returns whether `search` matches the file `name` in subfolder `number`, given the file's first
+/// line, `head`.
 pub(super) fn is_found(search: Search, head: &Head, now: u64, number: u8, name: &str) -> bool {
     let is_match = match search {
         Search::Held => head.held_until > now,

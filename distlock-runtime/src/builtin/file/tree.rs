@@ -1,7 +1,8 @@
-//! The directories of the file store, and the owners and permissions of what it creates.
+//! Manages the file store's directories, and sets the owner and permissions of what it creates.
 //!
-//! The superuser may work in a root that another user can change. So everything below the root is
-//! opened relative to its parent, and no symbolic link is followed.
+//! The superuser may be using a root folder that another user can modify. To make this safe,
+//! everything below the root is opened relative to its parent, and symbolic links there are never
+//! followed.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};
@@ -70,8 +71,8 @@ impl Tree {
         self.records().join(layout::subfolder(number))
     }
 
-    /// Opens the root. The first call creates it, and refuses a world-writable root. If the root
-    /// vanishes later, this fails.
+    /// Opens the root. The first call creates the root, and rejects it if it is world-writable.
+    /// Later calls fail if the root has disappeared.
     pub(super) fn root(&self) -> io::Result<File> {
         if !self.has_seen_root.load(Ordering::Relaxed) {
             create_all(&self.root, 0o700)?;
@@ -106,8 +107,8 @@ impl Tree {
         Ok(Some(folder))
     }
 
-    /// Opens a subfolder without opening the root, which saves two system calls. Only the last name
-    /// of the first path is below the root, so this follows no symbolic link there, either.
+    /// Opens a subfolder without opening the root, which saves two system calls. This still doesn't
+    /// follow symbolic links below the root, because only the last component of `path` is below it.
     fn existing_subfolder(&self, number: u8) -> io::Result<File> {
         let name = layout::subfolder(number);
         let path = self.root.join(self.prefix.as_ref().unwrap_or(&name));
@@ -119,8 +120,9 @@ impl Tree {
         }
     }
 
-    /// Creates and opens a folder. The folder gets its name only after its owner and mode, so a
-    /// process that is killed in between leaves nothing that other users can't write to.
+    /// Creates and opens a folder. The folder is renamed into place only after its owner and mode
+    /// are set, so a process that is killed partway through can't leave a folder that other users
+    /// can't write to.
     fn create_in(&self, parent: &File, name: &str) -> io::Result<File> {
         let temporary = temporary_name();
         mkdirat(parent, &temporary, Mode::RWXU)?;
@@ -220,7 +222,7 @@ impl Tree {
         }
     }
 
-    /// Reopens the spare descriptors, as far as possible.
+    /// Reopens as many of the spare descriptors as possible.
     pub(super) fn refill_spares(&self) {
         let mut spares = self.spares.lock();
         while spares.len() < SPARE_DESCRIPTORS

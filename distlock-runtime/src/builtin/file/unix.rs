@@ -26,7 +26,7 @@ const MAX_CACHED_BYTES: usize = 1_024;
 /// The [`Backend`]. It calls [`Folder`], and converts its I/O errors.
 pub(super) struct Files {
     folder: Arc<Folder>,
-    /// Limits the warning about the file system to one.
+    /// Ensures that the file system warning is logged only once.
     warning: Once,
     /// The files that this process has last read or written, so that a write needs no read before
     /// it. A stale entry is harmless, because the write compares the bytes.
@@ -64,14 +64,14 @@ impl Files {
 }
 
 impl Backend for Files {
-    /// The bytes of the file. Files with the same bytes are the same state, so a step needs no open
-    /// descriptor between its read and its write.
+    /// The bytes of the file. Identical bytes mean identical state, so a step doesn't need to keep
+    /// the file open between its read and its write.
     type Version = Vec<u8>;
     /// The number of a subfolder.
     type Cursor = u8;
 
-    /// File operations that usually hit the page cache run on the store's threads, since a switch of
-    /// threads would take longer.
+    /// File operations that usually hit the page cache run directly on the store's threads, because
+    /// switching threads would take longer.
     const MAY_BLOCK: bool = true;
 
     /// The files are on this machine, so a second write costs no round trip.
@@ -82,7 +82,8 @@ impl Backend for Files {
         self.finish(self.folder.tree.root().map(drop), root)?;
 
         let risk = diagnose::risk(&self.folder.tree.root);
-        // A local disk can sync, and trying it would make each start wait for the disk.
+        // Skip the sync test on a local disk. Syncing is known to work there, and the test would
+        // make every startup wait for the disk.
         self.finish(self.folder.connect(risk.is_some()), root)?;
 
         if let Some(Finding { found, fix, .. }) = risk {
@@ -117,11 +118,12 @@ impl Backend for Files {
         let path = |folder: &Folder| folder.path(key);
         let new = envelope::wrap(key, &change);
 
-        // After a conflict, the step reads the file, which corrects this.
+        // If the write conflicts, the step rereads the file, which corrects the cache.
         self.remember(key, new.as_deref().map(str::as_bytes));
 
-        // On a full disk, a record that only keeps a fencing token is deleted, so that `forget` and
-        // releases free space. Tokens are times, so they keep rising unless the clock is set back.
+        // If the disk is full, delete a record that only stores a fencing token, so that `forget`
+        // and releases free up space. Tokens are based on the time, so they keep increasing unless
+        // the clock is set back.
         let to_delete = change.is_only_token.then(|| old.clone());
         let mut written = self.folder.put_if(key, old, new, &change).await;
         if let Some(old) = to_delete
@@ -134,8 +136,8 @@ impl Backend for Files {
         match self.finish(written, path)? {
             Written::Conflict => Ok(false),
             Written::Done => Ok(true),
-            // Other processes already see the record. So the error must say that the write may have
-            // happened, or nobody would release a lock that it has granted.
+            // Other processes can already see the record, so the error must say that the write may
+            // have happened. Otherwise, nobody would release a lock that the write granted.
             Written::Unsynced(error) => self
                 .finish(Err(error), path)
                 .map_err(StoreError::after_unanswered),

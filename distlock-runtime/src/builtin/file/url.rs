@@ -5,12 +5,12 @@ use crate::builtin::net::url::decoded;
 use crate::builtin::paste;
 use crate::types::error::invalid;
 
-/// Why Windows refuses a share or a mapped drive.
+/// The error message for a network share or a mapped drive on Windows.
 pub(super) const ON_NETWORK: &str = "the folder is on a network drive, where caches and clocks can \
     give a lock two holders; use a local disk, or another store";
 
-/// Returns the absolute path that a URL names. With a relative one, processes in different working
-/// directories wouldn't exclude each other.
+/// Returns the absolute path in a URL. Relative paths are rejected, because processes in different
+/// working directories wouldn't exclude each other.
 pub(super) fn path(url: &str, is_windows: bool) -> Result<String, LockError> {
     let location = url.split_once("://").map_or("", |(_, location)| location);
     let location = location.strip_prefix("localhost").unwrap_or(location);
@@ -68,7 +68,7 @@ fn windows_path(location: &str) -> Result<String, LockError> {
     match path.as_bytes() {
         [drive, b':', b'/', ..] if drive.is_ascii_alphabetic() => Ok(path),
         _ if location.starts_with("//") => Err(invalid("url", ON_NETWORK)),
-        // A quote or a variable may stand before the drive, or in its place.
+        // There may be a quote or a variable before the drive letter, or in its place.
         _ => paste::check_path(&path).and(Err(invalid(
             "url",
             r"`file://` needs an absolute path on a local drive, as in `file://C:\shop\locks`",

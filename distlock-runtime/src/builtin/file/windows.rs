@@ -1,26 +1,27 @@
 //! The file store's [`Backend`] on Windows.
 //!
-//! The version of a record is its file's content. A write takes these steps:
+//! A file's contents serve as the record's version. A write proceeds as follows:
 //!
-//! 1. Open `<record>.lock` without sharing it. That fails while another writer has it open. Windows
-//!    deletes the file when it is closed, also if the process is killed.
-//! 2. Read the record, and compare its bytes.
-//! 3. Write `<record>.new`, flush it, and rename it over the record. Or delete the record.
+//! 1. Open `<record>.lock` with sharing disabled. This fails if another writer has the file open.
+//!    Windows deletes the file when it is closed, even if the process is killed.
+//! 2. Read the record and compare its bytes.
+//! 3. Write `<record>.new`, flush it, and rename it over the record. For a deletion, delete the
+//!    record instead.
 //! 4. Flush again if a result or a fencing token has changed. Windows can't flush a folder, but
-//!    NTFS writes its log with the file, and that log has the rename.
+//!    flushing the file also makes NTFS write its log, which includes the rename.
 //!
 //! # Invariants
 //!
-//! - A file is complete and flushed before it gets a record's name, and is never modified. So a
-//!   reader that finds the file needs no lock, and a killed process leaves either the old record or
-//!   the new one.
-//! - Windows may report a file as missing while it is being replaced. So a record counts as missing
-//!   only if it is so under its lock file. A reader that can't create that file reads twice, with a
-//!   pause that outlasts a rename.
-//! - Only the writer that has the lock file open changes a record or its `.new` file. So of two
-//!   writers that have read the same version, at most one succeeds.
-//! - A file that another program has open, such as a virus scanner, makes a write count as a
-//!   conflict, which the store repeats. A read waits for up to [`MAX_WAIT`].
+//! - A file is complete and flushed before it receives a record's name, and is never modified
+//!   afterwards. A reader that finds the file therefore doesn't need a lock, and a killed process
+//!   leaves either the old record or the new one.
+//! - Windows may report a file as missing while it is being replaced, so a reader holds the lock
+//!   file to confirm that a record is really missing. A reader that can't create the lock file
+//!   reads twice instead, and pauses in between for longer than a rename takes.
+//! - A writer must have the lock file open to change a record or its `.new` file. If two writers
+//!   have read the same version, at most one of them succeeds.
+//! - If another program, such as a virus scanner, has a file open, a write is treated as a conflict
+//!   and the store retries it. A read waits for up to [`MAX_WAIT`].
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -54,7 +55,8 @@ const ERROR_DELETE_PENDING: i32 = 303;
 /// How long a read waits for a file that is in use.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a rename or a deletion waits. The readers of other processes need far less.
+/// How long a rename or a deletion waits for a file that is in use. Readers in other processes keep
+/// a file open for much less time than this.
 const MAX_WRITE_WAIT: Duration = Duration::from_millis(20);
 
 /// The [`Backend`]. All file operations run on the threads of [`Disk`], since a virus scanner can
@@ -62,7 +64,7 @@ const MAX_WRITE_WAIT: Duration = Duration::from_millis(20);
 pub(super) struct Files {
     folder: Arc<Folder>,
     disk: Disk,
-    /// Limits the warning about the drive to one.
+    /// Ensures that the drive warning is logged only once.
     warning: Once,
 }
 
@@ -123,7 +125,7 @@ impl Files {
 }
 
 impl Folder {
-    /// The first call refuses a network drive, and creates the root.
+    /// Checks that the root exists. The first call rejects a network drive and creates the root.
     fn check_root(&self) -> io::Result<()> {
         if self.has_seen_root.load(Ordering::Relaxed) {
             return existing(self.root.metadata())?
@@ -199,7 +201,8 @@ impl Backend for Files {
         let write = move |path: &Path| {
             let swap_to = |new| swap(path, old.as_deref(), new, change.is_durable);
             match swap_to(new.as_deref()) {
-                // Free space. Fencing tokens are times, so they keep rising without the record.
+                // Delete the record to free up space. Fencing tokens are based on the time, so they
+                // keep increasing without it.
                 Err(error) if is_full(&error) && change.is_only_token => swap_to(None),
                 written => written,
             }
@@ -208,8 +211,8 @@ impl Backend for Files {
         match self.run(self.path(key), write).await? {
             Written::Conflict => Ok(false),
             Written::Done => Ok(true),
-            // Other processes already see the record. So the error must say that the write may have
-            // happened, or nobody would release a lock that it has granted.
+            // Other processes can already see the record, so the error must say that the write may
+            // have happened. Otherwise, nobody would release a lock that the write granted.
             Written::Unsynced(error) => {
                 let error = explain(&self.path(key), &error);
                 Err(StoreError::after_unanswered(error))
@@ -310,7 +313,8 @@ fn lock(record: &Path) -> io::Result<Option<File>> {
             fs::create_dir_all(record.parent().unwrap_or(record))?;
             unless_in_use(open(&path))
         }
-        // This also is the error for a file that is being deleted. A new name tells the two apart.
+        // Windows also returns this error for a file that is being deleted. Try a new name to tell
+        // the two cases apart.
         Err(error) if error.raw_os_error() == Some(ERROR_ACCESS_DENIED) => {
             open(&record.with_file_name(format!("{}.lock", task::uuid()))).map(|_| None)
         }
@@ -391,7 +395,7 @@ fn keys(subfolder: &Path, scan: layout::Scan) -> io::Result<Vec<String>> {
     Ok(keys)
 }
 
-/// Returns whether a process that was killed in [`try_all_steps`] has left this file.
+/// Returns whether this file was left behind by a process that was killed in [`try_all_steps`].
 fn is_abandoned_test_file(path: &Path) -> bool {
     let stem = path.file_stem().and_then(|stem| stem.to_str());
     let age = || path.metadata().ok()?.modified().ok()?.elapsed().ok();
@@ -404,7 +408,7 @@ fn read_record(path: &Path, limit: u64) -> io::Result<Option<Vec<u8>>> {
     let begin = Instant::now();
     loop {
         let found = read(path, limit)?;
-        // No subfolder is ever renamed, so a missing one is believed.
+        // Subfolders are never renamed, so one that appears to be missing really is missing.
         if found.is_some() || !path.parent().unwrap_or(path).try_exists()? {
             return Ok(found);
         }
@@ -413,7 +417,8 @@ fn read_record(path: &Path, limit: u64) -> io::Result<Option<Vec<u8>>> {
             Ok(Some(_lock)) => return read(path, limit),
             Ok(None) if begin.elapsed() < MAX_WAIT => thread::sleep(Duration::from_millis(1)),
             Ok(None) => return Err(io::Error::from_raw_os_error(ERROR_SHARING_VIOLATION)),
-            // Without the right or the space to create the lock file, wait out a rename instead.
+            // We don't have the permission or the space to create the lock file, so wait long
+            // enough for a rename to finish instead.
             Err(error) if error.kind() == ErrorKind::PermissionDenied || is_full(&error) => {
                 thread::sleep(MAX_WRITE_WAIT);
                 return read(path, limit);
@@ -457,8 +462,8 @@ fn unless_in_use<T>(done: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Returns whether an error may mean that another handle has the file open. Windows denies access
-/// to a file that is being deleted, and a rename over one that is open.
+/// Returns whether an error may mean that the file is open elsewhere. Windows reports "access
+/// denied" both for a file that is being deleted and for a rename over an open file.
 fn is_in_use(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),

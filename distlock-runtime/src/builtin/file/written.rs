@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 
-/// How a write has ended. An error before the record has changed isn't one of these.
+/// The outcome of a write. A failure before the record changes is returned as an error instead.
 pub(super) enum Written {
     /// The record is unchanged, and the store should try again. Usually, another writer has changed
     /// or locked it.

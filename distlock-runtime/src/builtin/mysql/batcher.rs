@@ -1,36 +1,40 @@
-//! Merges concurrent requests of one kind into batches. A batch takes one round trip and one
-//! commit.
+//! Merges concurrent requests of the same kind into batches.
 //!
-//! Callers put their requests into an unbounded FIFO channel. One worker task loops:
+//! Each batch takes one round trip and one commit. Callers put their requests into an unbounded
+//! FIFO channel, and a single worker task runs this loop:
 //!
 //! 1. Wait until fewer than [`MAX_IN_FLIGHT`] batches are in flight.
-//! 2. Wait for a request, and then for a connection: one that is reserved for this batcher, or one
-//!    of the pool's spare ones. Take all requests that have queued by then, up to the maximum length
-//!    of a batch.
-//! 3. Sort the batch by key, and spawn a task that sends it.
-//! 4. Unless the batch was full, wait for that task, but only for [`STALL_TIMEOUT`], or a quarter
-//!    of the last round trip if that is longer.
+//! 2. Wait for a request, and then for a connection, which is either reserved for this batcher or
+//!    one of the pool's spares. Take all the requests that have been queued by then, up to the
+//!    maximum batch size.
+//! 3. Sort the batch by key, and spawn a task to send it.
+//! 4. If the batch wasn't full, wait for that task to finish. Limit the wait to [`STALL_TIMEOUT`]
+//!    or a quarter of the last round trip, whichever is longer.
 //!
-//! So usually one batch is in flight while the next one fills, and a lone request waits for no
-//! timer. Further batches overlap only if there is a backlog, or if a connection is slow or dead.
+//! As a result, one batch is usually in flight while the next one fills up, and a lone request
+//! never waits for a timer. Several batches are in flight only if there is a backlog, or if a
+//! connection is slow or dead.
 //!
 //! # Silent connections
 //!
-//! A batch on a silent connection keeps its slot, so a few of them would stall the batcher. Closing
-//! connections after a short timeout would flood a slow server with logins instead. So an overdue
-//! batch has the pool try a new connection. If that one logs in and reads before the batch has its
-//! reply, the batch is given up, and the connections that have been idle meanwhile are closed, too.
+//! A batch on a connection that has stopped responding keeps its slot, so a few such batches would
+//! stall the batcher. We could close connections after a short timeout, but that would flood a slow
+//! server with logins.
+//!
+//! Instead, when a batch is overdue, the pool tries a new connection. If the new connection logs in
+//! and completes a read before the batch receives its reply, the batch is abandoned. Any
+//! connections that have been idle since the batch was sent are closed as well.
 //!
 //! # Invariants
 //!
-//! - All members of a batch get the same reply or error. Each caller picks its own part from the
-//!   result sets.
-//! - A request that was cancelled before its batch is sent is left out. Cancelling it later doesn't
-//!   affect the other members.
+//! - All requests in a batch receive the same reply or error. Each caller extracts its own part
+//!   from the result sets.
+//! - A request that is cancelled before its batch is sent is left out. Cancelling it later doesn't
+//!   affect the other requests.
 //! - All batches lock rows in key order, so two batches can't deadlock.
-//! - A connection returns to the pool only after a successful reply. Otherwise it is closed, which
-//!   rolls back an open transaction.
-//! - Only a repeatable batch is ever resent, and only if a reused connection turns out to be
+//! - A connection returns to the pool only after a successful reply. Otherwise, it is closed, which
+//!   rolls back any open transaction.
+//! - A batch is resent only if it is repeatable, and only if a reused connection turns out to be
 //!   closed or silent.
 
 use std::pin::pin;
@@ -51,8 +55,8 @@ use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::store::StoreError;
 
-/// How long the next batch waits for the one in flight. It then takes another connection, so a dead
-/// connection or a slow link delays it no further.
+/// How long the next batch waits for the one in flight. After that, it uses another connection, so
+/// that a dead connection or a slow link can't delay it any further.
 const STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The shortest time without a reply after which a batch is overdue.
@@ -105,8 +109,8 @@ struct Worker {
     prefix: String,
     /// The maximum number of requests in a batch.
     max_len: usize,
-    /// One permit for each connection that only this batcher may use. So slow requests of another
-    /// kind can't stall it.
+    /// One permit for each connection that is reserved for this batcher, so that slow requests of
+    /// another kind can't stall it.
     reserved: Arc<Semaphore>,
     kind: Kind,
     compose: Compose,
@@ -173,8 +177,8 @@ impl Worker {
                 continue;
             }
 
-            // Requests join the batch until it has a connection. Otherwise, many small batches
-            // would queue where connections are scarce.
+            // Let requests join the batch until it has a connection. Otherwise, many small batches
+            // would pile up when connections are scarce.
             let reserved = self.reserved.clone().acquire_owned();
             let spare = self.pool.spare.clone().acquire_owned();
             let permit = match select(pin!(reserved), pin!(spare)).await {
@@ -220,7 +224,7 @@ impl Worker {
         batch: &mut Vec<Queued>,
         is_busy: bool,
     ) -> Result<BatchReply> {
-        // A read is resent for its silence only once, since a large reply may simply take long.
+        // Resend an overdue read only once, because a large reply may simply take a long time.
         let mut may_resend_overdue = self.kind == Kind::Read;
 
         loop {
@@ -293,8 +297,8 @@ impl Worker {
         }
     }
 
-    /// Returns when a batch should no longer wait for its reply. A batch has no timeout of its own,
-    /// so unless it `may_resend`, it waits at least until its callers are `all_gone`.
+    /// Completes when a batch should stop waiting for its reply. A batch has no timeout of its own,
+    /// so unless `may_resend` is set, it waits at least until `all_gone` completes.
     async fn until_given_up(
         &self,
         sent: Time,
@@ -325,7 +329,7 @@ impl Worker {
         let unusual = MIN_OVERDUE.max(2 * *self.round_trip.lock());
         match self.kind {
             Kind::Read | Kind::Renewal => unusual,
-            // The callers may only have been impatient with a slow commit.
+            // The callers may have given up only because a commit is slow.
             Kind::Repeatable | Kind::Write | Kind::PreparedWrite => {
                 unusual.max(self.pool.address().target.command_timeout)
             }

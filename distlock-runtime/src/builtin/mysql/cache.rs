@@ -1,8 +1,8 @@
-//! Caches the server's clock and the rows that this process has last read or written, so that a
-//! write needs no read before it.
+//! Caches the server's clock and recently used rows, so that a write doesn't need a read first.
 //!
-//! A stale entry is harmless: the write compares the row's stamp and checks the time on the server,
-//! and the step reads the row after a conflict.
+//! The cache holds each row as this process last read or wrote it. Stale entries are harmless,
+//! because the server checks both the row's stamp and the time as part of the write. If that check
+//! fails, the step reads the row.
 
 use std::collections::HashMap;
 
@@ -20,8 +20,8 @@ const MAX_RECORD_BYTES: usize = 1_024;
 /// clock. A lease's allowance for drift covers it.
 const JITTER_MICROS: u64 = 1_000;
 
-/// The age from which a reading of the clock is useless, because the estimate has gained more than
-/// [`JITTER_MICROS`].
+/// The age at which a clock reading becomes useless, because the estimate has run ahead by more
+/// than [`JITTER_MICROS`].
 const MAX_READING_AGE_MICROS: u64 = 2_100_000;
 
 #[derive(Default)]
@@ -36,8 +36,8 @@ pub(super) struct Cache {
 impl Cache {
     /// Predicts a read. Returns `None` without a recent reading of the clock, or for a long record.
     ///
-    /// The estimate of the clock errs on the late side, so that no lease ends early: it counts from
-    /// before the reading, and runs 0.05 % fast.
+    /// The estimated time errs on the late side, so that no lease expires early. Elapsed time is
+    /// measured from before the reading was taken, and the estimate runs 0.05% fast.
     pub(super) fn guess(&self, key: &str) -> Option<Found<u64>> {
         let (reading, sent) = self.clock?;
         let elapsed = u64::try_from(sent.age().as_micros()).ok()?;

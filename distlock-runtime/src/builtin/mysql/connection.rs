@@ -1,4 +1,4 @@
-//! One MySQL connection: its login, its session settings, its queries and its orderly close.
+//! A single MySQL connection: login, session setup, queries and graceful shutdown.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -79,8 +79,8 @@ pub(super) struct Connection {
     pub(super) is_relayed: bool,
     /// Whether it has waited in the pool. If so, the server may have closed it meanwhile.
     pub(super) was_idle: bool,
-    /// How many more writes are sent as text before statements are prepared. `None` if the server
-    /// or a proxy has refused that.
+    /// How many more writes to send as text before switching to prepared statements. `None` if the
+    /// server or a proxy has rejected prepared statements.
     writes_until_prepared: Option<u32>,
     /// Counts against the limit of the pool. A probe of another server has none.
     pub(super) permit: Option<OwnedSemaphorePermit>,
@@ -119,7 +119,7 @@ impl Dialer {
             .db_name(Some(database))
             .prefer_socket(false)
             .tcp_keepalive(Some(Duration::from_secs(15)))
-            // With these two, the driver needn't ask the server.
+            // Setting these two values saves the driver from querying the server for them.
             .max_allowed_packet(Some(1 << 30))
             .wait_timeout(Some(30))
             .connect_attribute("program_name", "distlock");
@@ -280,10 +280,11 @@ impl Connection {
             .then(|| id.clone())
     }
 
-    /// Commits a write that leaves no row. This hangs on a replication group's primary that has
-    /// lost the majority. Returns whether the server has answered, if only that a right is missing.
+    /// Commits a write that leaves no row behind. This hangs on the primary of a replication group
+    /// that has lost its majority. Returns whether the server replied, even if the reply was a
+    /// permission error.
     pub(super) async fn try_commit(&mut self) -> bool {
-        // No prefix is this byte, which isn't UTF-8.
+        // This byte isn't valid UTF-8, so it can't be a real prefix.
         let name = literal(crate::base::task::uuid());
         let sql = format!(
             "START TRANSACTION; INSERT INTO distlock_records VALUES (x'ff', {name}, 0, 0, 0, ''); \

@@ -1,5 +1,6 @@
-//! The checks of `doctor` for MySQL. There is none for `read_only`, since connecting to a read-only
-//! server already fails.
+//! The MySQL store's `doctor` checks.
+//!
+//! There is no check for `read_only`, because connecting to a read-only server already fails.
 
 use std::collections::HashMap;
 
@@ -250,8 +251,9 @@ fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Findin
     }
 }
 
-/// Checks whether each replica that may be promoted has confirmed each write. The server waits for
-/// `awaited` replicas, of the `all` that it lists and the `semi_sync` ones among them.
+/// Checks whether every replica that could be promoted confirms every write. `awaited` is the
+/// number of replicas that the server waits for, `all` is the number that it lists, and `semi_sync`
+/// is how many of those are semi-synchronous.
 fn semi_sync(awaited: usize, all: Option<usize>, semi_sync: Option<usize>) -> Finding {
     match all.max(semi_sync) {
         Some(replicas) if replicas > awaited => Finding::warning(

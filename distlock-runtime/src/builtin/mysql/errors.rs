@@ -1,4 +1,4 @@
-//! Classifies MySQL errors: may the request have been carried out, and may a retry succeed?
+//! Classifies MySQL errors by whether the request may have run and whether a retry could succeed.
 
 use mysql_async::{DriverError, Error, IoError, ServerError};
 
@@ -75,8 +75,8 @@ pub(super) fn explain_syntax_error(
     })
 }
 
-/// Returns whether a connection has failed although the server is up: permanently, or at the
-/// connection limit.
+/// Returns whether a connection attempt failed even though the server is up, either with a
+/// permanent error or because of the connection limit.
 pub(super) fn is_refusal(error: &StoreError) -> bool {
     !error.is_transient() || error.is(Cause::ConnectionLimit)
 }
@@ -133,7 +133,7 @@ fn classify(
         &NOT_READY => StoreError::transient(format!("{text}; this node may have lost its quorum")),
         // A full disk.
         1114 => StoreError::transient(text),
-        // A host, an account or a password that is refused, a server that needs TLS, and
+        // The server rejects the host, account or password, requires TLS, or has
         // `binlog_format = STATEMENT`.
         1129 | 1130 | 1820 | 1862 | 3118 | 3955 | 4151 | 3159 | 1665 => StoreError::permanent(text),
         // Wrong data, wrong logins, missing databases and rights, and exceptions of triggers.

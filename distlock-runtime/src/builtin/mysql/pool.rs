@@ -1,7 +1,8 @@
 //! The connection pool: a LIFO stack of idle connections, and the rules for opening new ones.
 //!
-//! A caller takes a connection, and puts it back only after a successful request. The batchers have
-//! at most [`MAX_CONNECTIONS`] batches in flight together, so none waits for another's connection.
+//! A caller takes a connection and returns it only if the request succeeds. Together, the batchers
+//! have at most [`MAX_CONNECTIONS`] batches in flight, so no batcher has to wait for another
+//! batcher's connection.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +28,7 @@ use crate::store::StoreError;
 /// `wait_timeout`.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
 
-/// The interval at which idle connections are closed, and a probe may be due.
+/// How often to close idle connections and check whether a probe is due.
 const MAINTENANCE: Duration = Duration::from_secs(2);
 
 /// How often the other hosts are checked for being writable.
@@ -53,11 +54,11 @@ pub(super) struct Pool {
     returned: Notify,
     /// One permit for each connection that is open, or is being opened.
     capacity: Arc<Semaphore>,
-    /// One permit for each batch in flight beyond its batcher's reserved connections. Each batcher
-    /// takes those out of here when it is made.
+    /// One permit for each batch that may be in flight on an unreserved connection. When a batcher
+    /// is created, it removes the permits for its reserved connections from this semaphore.
     pub(super) spare: Arc<Semaphore>,
-    /// Limits concurrent logins. It has one permit until the first login has succeeded, so a
-    /// process that is refused leaves no second handshake unfinished.
+    /// Limits concurrent logins. There is only one permit until the first login succeeds, so that a
+    /// process whose login is rejected doesn't leave a second handshake unfinished.
     connecting: Semaphore,
     has_logged_in: Once,
     /// Set from a shutdown until the next request. Pauses the probes, which would reconnect.
@@ -184,7 +185,7 @@ impl Pool {
                 }
             });
 
-            // The driver has panicked, so the task has made no pause.
+            // The driver panicked, so the task didn't pause.
             if trial.await.is_err() {
                 sleep(LOGIN_PAUSE).await;
             }

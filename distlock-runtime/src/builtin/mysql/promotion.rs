@@ -1,8 +1,9 @@
-//! Recognizes a MariaDB replica that has been promoted, from its global transaction IDs (GTIDs).
+//! Uses global transaction IDs (GTIDs) to detect that a MariaDB replica has been promoted.
 //!
-//! A writable second host may be a promoted replica, or just a replica without `read_only`. It was
-//! promoted if it has stopped replicating from the first host, and has since committed transactions
-//! of its own. Any user may read the variables that show this. MySQL doesn't have them.
+//! If a second host is writable, it may be a promoted replica, or just a replica that doesn't have
+//! `read_only` set. We treat it as promoted if it has stopped replicating from the first host and
+//! has since committed its own transactions. Any user can read the variables that show this. MySQL
+//! doesn't have these variables.
 
 use super::connection::Connection;
 

@@ -1,9 +1,9 @@
 //! Detects whether a server offers TLS, without wasting a connection.
 //!
-//! The driver has to be told before it connects, and drops the connection if it was told wrong. The
-//! server counts that as an error of this host, and blocks the host after a hundred. So this module
-//! opens the first connection itself, peeks at the server's greeting, and relays the connection to
-//! the driver through a loopback port.
+//! The driver needs to know whether to use TLS before it connects, and drops the connection if we
+//! guess wrong. The server counts each dropped connection as an error from the client's host, and
+//! blocks the host after a hundred errors. To avoid this, we open the first connection ourselves,
+//! peek at the server's greeting, and relay the connection to the driver through a loopback port.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -40,7 +40,8 @@ pub(super) async fn start(address: SocketAddr, open: Counted) -> io::Result<(boo
         let (mut replies, mut to_server) = server.split();
         let sending = pin!(copy(&mut requests, &mut to_server));
         let receiving = pin!(copy(&mut replies, &mut to_driver));
-        // The relay ends with either direction. The driver sees a failure as a closed connection.
+        // The relay stops as soon as either direction closes. The driver sees a failure as a closed
+        // connection.
         let _ = select(sending, receiving).await;
 
         drop(open);

@@ -1,24 +1,27 @@
-//! Chooses the one server that gets all connections, and guards against split brain.
+//! Chooses the one server that receives all connections, and guards against split brain.
 //!
-//! A replica accepts writes unless `read_only` is set, and two writable servers can both grant a
-//! lock. So a connect tries one host at a time:
+//! A replica accepts writes unless `read_only` is set, and two writable servers could both grant
+//! the same lock. For this reason, we try one host at a time when connecting:
 //!
-//! 1. A new connection tries the chosen server first, and then the others in the order of the URL.
-//! 2. It moves on only if a server is down, silent, read-only or without a quorum. A refused login
-//!    ends the search, since that server may be the primary.
-//! 3. The first writable server becomes the chosen one, unless it is a known rival.
+//! 1. Try the chosen server first, and then the others in the order they appear in the URL.
+//! 2. Move on only if a server is down, silent, read-only or without a quorum. If a server rejects
+//!    the login, stop searching, because that server may be the primary.
+//! 3. The first writable server becomes the chosen server, unless it is a known rival.
 //!
-//! A *rival* is a server that was writable while the chosen server committed a write. A periodic
-//! probe of the other hosts finds rivals. A rival is never chosen until a probe has seen it
-//! read-only. If a rival comes earlier in the URL, new processes would choose it, so this process
-//! fails all requests until a probe finds the rival down or read-only. It does the same if another
-//! server was promoted to replace the chosen server, which only MariaDB reveals (see `promotion`).
+//! A *rival* is a server that was writable while the chosen server committed a write. We find
+//! rivals by periodically probing the other hosts. A rival can't be chosen until a probe has found
+//! it to be read-only.
 //!
-//! In two cases this process follows the new processes instead:
+//! If a rival comes before the chosen server in the URL, newly started processes would choose the
+//! rival. This process therefore fails all requests until a probe finds that the rival is down or
+//! read-only. It does the same if another server has been promoted to replace the chosen server,
+//! which we can detect only on MariaDB (see `promotion`).
 //!
-//! - The chosen address has left the answer for its host name. The name's new addresses are then no
-//!   rivals, and the old address stays in use only while there is no other server.
-//! - Both servers are members of one Galera cluster, and so have the same data.
+//! In two cases, this process switches to the server that new processes would choose instead:
+//!
+//! - The host name no longer resolves to the chosen address. The name's new addresses aren't
+//!   treated as rivals, and the old address is used only as long as no other server is available.
+//! - Both servers belong to the same Galera cluster, and therefore have the same data.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -132,7 +135,7 @@ impl Servers {
                 self.dialer.connect(&endpoint).await
             };
 
-            // The address of a dead server may belong to an unrelated one by now.
+            // A dead server's address may since have been reassigned to an unrelated server.
             if let Ok(found) = &found
                 && unlisted.as_ref() == Some(&endpoint)
                 && before.as_ref() != Some(&found.identity)
@@ -221,8 +224,8 @@ impl Servers {
         Ok(connection)
     }
 
-    /// Checks the other endpoints for rivals, unless that was done within `period`. Looks for a
-    /// name that has moved more often.
+    /// Checks the other endpoints for rivals, unless they were checked within `period`. Whether the
+    /// host name has moved to another address is checked more often.
     pub(super) async fn probe(&self, period: Duration) {
         let mut probed = self.probed.lock().await;
         let is_recent =
@@ -240,12 +243,13 @@ impl Servers {
         let (endpoints, _) = self.endpoints().await;
         if self.has_left(&chosen, &endpoints).await {
             *self.conflict.lock() = None;
-            // The connection only makes the choice. The pool then drops those to the old server.
+            // We connect only to choose the new server. The pool then drops its connections to the
+            // old one.
             let _ = self.connect().await;
             return;
         }
 
-        // During a conflict, all calls fail, so its end has to be noticed soon.
+        // All calls fail during a conflict, so we need to notice quickly when it is resolved.
         if is_recent(probed.rivals, period) && self.conflict.lock().is_none() {
             return;
         }
@@ -304,7 +308,7 @@ impl Servers {
         }
 
         // Check the chosen server last. If it is no longer writable, the other server was promoted
-        // in a failover, and is no rival.
+        // in a failover and isn't a rival.
         let mut ours = self
             .connect_with_quorum(chosen)
             .await
@@ -368,8 +372,9 @@ impl Servers {
         Some(text)
     }
 
-    /// Returns whether the host of `chosen` has only other addresses, in `endpoints` and in further
-    /// lookups. A single answer proves nothing, because answers may rotate.
+    /// Returns whether the host name of `chosen` now resolves only to other addresses, both in
+    /// `endpoints` and in repeated lookups. One lookup isn't enough, because DNS answers may
+    /// rotate.
     async fn has_left(&self, chosen: &Endpoint, endpoints: &[Endpoint]) -> bool {
         let lacks_it = |endpoints: &[Endpoint]| {
             !endpoints.contains(chosen) && endpoints.iter().any(|other| is_same_host(chosen, other))

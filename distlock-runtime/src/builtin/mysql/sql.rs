@@ -1,12 +1,14 @@
-//! Builds the SQL of a batch. Keys and records are hexadecimal literals, so no character set and no
-//! `sql_mode` can change them.
+//! Builds the SQL for a batch.
 //!
-//! A batch is one multi-statement request that includes its `COMMIT`, so a client that is paused or
-//! partitioned holds no row lock. A transaction returns a list of stamps, from which each caller
-//! learns whether its write was made. A lone write runs in autocommit mode, and its count of
-//! affected rows tells the same.
+//! Keys and records are sent as hexadecimal literals, so they aren't affected by the character set
+//! or by `sql_mode`.
 //!
-//! A lone write also has a [`Prepared`] form, which spares the server from parsing it.
+//! A batch is a single multi-statement request that includes its own `COMMIT`, so a client that is
+//! paused or partitioned never holds a row lock. The transaction returns a list of stamps, which
+//! tells each caller whether its write was applied. A lone write runs in autocommit mode instead,
+//! and its caller checks the number of affected rows.
+//!
+//! A lone write also has a [`Prepared`] form, which saves the server from parsing it.
 
 use std::fmt::{self, Display, Write};
 use std::sync::LazyLock;
@@ -60,15 +62,17 @@ pub(super) struct Columns {
 pub(super) struct Guess {
     /// The estimate, in microseconds since 1970.
     pub(super) now: u64,
-    /// A local time that is no earlier than the estimate was made.
+    /// A local time at or after the moment when the estimate was made.
     pub(super) made: Time,
 }
 
 impl Guess {
-    /// Returns the first and last time that the server's clock may show if the write is sent now.
+    /// Returns the earliest and latest times that the server's clock may show if the write is sent
+    /// now.
     ///
-    /// The last time moves on while the write waits for a connection. That wait doesn't make the
-    /// estimate wrong, and failing for it would cost a slow link two more round trips.
+    /// The upper bound advances while the write waits for a connection. Waiting doesn't make the
+    /// estimate wrong, and failing the write for that reason would cost two more round trips on a
+    /// slow link.
     fn window(self) -> (u64, u64) {
         let waited = u64::try_from(self.made.age().as_micros()).unwrap_or_default();
         let last = self.now.saturating_add(waited + MAX_GUESS_LAG_MICROS);
@@ -260,9 +264,9 @@ pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
     }
 }
 
-/// Builds the condition for the writes that are based on a guess, and so had no read to check the
-/// server: the server must be writable, and its clock must confirm all guesses. The other writes
-/// always pass, by their key in `column`.
+/// Builds the condition that guards writes based on a guess. No read has checked the server for
+/// these writes, so the condition requires that the server is writable and that its clock confirms
+/// every guess. Other writes are matched by their key in `column`, and always pass.
 fn guard(batch: &[&Request], column: &str) -> String {
     let windows = batch.iter().filter_map(|request| request.guess);
     let common = windows

@@ -1,11 +1,12 @@
-//! The position of the sweep among the keys of a prefix.
+//! Tracks the sweep's position among the keys of a prefix.
 //!
-//! A process begins at a random key, because it may live for only one page. A *pass* ends at the
-//! key that was the last when the pass began, and the next pass begins at the first key. Without
-//! that bound, a pass could follow ascending keys for ever.
+//! Each process starts at a random key, because it may exit after sweeping only one page. A *pass*
+//! stops at whichever key was last when the pass began, and the next pass starts at the first key.
+//! Without this bound, a pass might never finish while new keys are being added in ascending order.
 //!
-//! SQL can't pick a random row without a scan. So [`Position::random`] bisects the keys, and keeps
-//! a random half until that fits into a page. Each step is one query along the primary key.
+//! SQL can't pick a random row without a scan. Instead, [`Position::random`] repeatedly splits the
+//! key range and keeps a random half, until the range fits in one page. Each split takes one query
+//! on the primary key.
 
 use super::connection::Rows;
 use super::sql::literal;
@@ -21,7 +22,7 @@ const MAX_STEPS: usize = 32;
 /// A byte that UTF-8 doesn't have. It sorts after every key.
 const END: u8 = 0xff;
 
-/// The default is the beginning of a pass.
+/// A position in the sweep. The default is the start of a pass.
 #[derive(Clone, Default)]
 pub(super) struct Position {
     /// The next page has the keys after this.

@@ -1,8 +1,9 @@
-//! The table `distlock_records` as a record [`Backend`].
+//! Implements the record [`Backend`] on the `distlock_records` table.
 //!
-//! Each row has a random `stamp`, which every write replaces. A compare-and-swap is an `UPDATE` or
-//! `DELETE` that requires the old stamp, or an `INSERT` that requires the row to be missing. Each
-//! kind of request has its own [`Batcher`], so a slow kind doesn't delay the others.
+//! Each row has a random `stamp`, which is replaced on every write. A compare-and-swap is either an
+//! `UPDATE` or `DELETE` that must match the old stamp, or an `INSERT` that succeeds only if the row
+//! doesn't exist. Each kind of request has its own [`Batcher`], so slow requests of one kind don't
+//! delay the others.
 
 use std::fmt;
 use std::str::FromStr;
@@ -101,8 +102,8 @@ impl Table {
             .unwrap_or_default())
     }
 
-    /// Checks the user's privileges until that has succeeded once, so that it never acquires a lock
-    /// that it can't renew or release.
+    /// Checks the user's privileges, so that we never acquire a lock that we can't renew or
+    /// release. Does nothing once the check has succeeded.
     async fn check_rights(&self) -> Result<()> {
         if !self.has_rights.load(Ordering::Relaxed) {
             self.query(RIGHTS).await.map_err(StoreError::nothing_done)?;
@@ -254,8 +255,8 @@ impl Backend for Table {
             .is_some_and(|record| record.len() > MAX_SHORT_BYTES)
         {
             // The write is sent alone, so an insert may wait for a row lock. Updates never do.
-            // This fixes the times that confirm a guess before the wait for a connection. A long
-            // wait then costs a retry.
+            // Building the SQL here fixes the time window for a guess before we wait for a
+            // connection, so a long wait causes a retry.
             self.long
                 .submit(raw(compose(
                     &self.prefix,
@@ -307,7 +308,8 @@ impl Backend for Table {
         };
 
         let (mut keys, mut end) = self.scan("expires <=", &position.after).await?;
-        // An empty page ends the sweep, and the last few rows say little about the table.
+        // An empty page stops the sweep, but the last few rows say little about the table as a
+        // whole, so scan again from the start.
         if keys.is_empty() && end.is_none() && !position.after.is_empty() {
             position = Position::default();
             (keys, end) = self.scan("expires <=", &position.after).await?;

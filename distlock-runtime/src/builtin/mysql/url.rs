@@ -1,4 +1,4 @@
-//! Parses MySQL URLs, in the dialects of sqlx, `mysql_async`, Diesel and Connector/J.
+//! Parses MySQL URLs in the formats used by sqlx, `mysql_async`, Diesel and Connector/J.
 
 use std::collections::HashMap;
 
@@ -30,8 +30,8 @@ const IGNORED: &str = "charset collation encoding timezone loc localinfile state
     enablecleartextplugin reconnect characterencoding useunicode servertimezone connectiontimezone \
     parsetime autoreconnect allowpublickeyretrieval";
 
-/// The parts of a name that mark a parameter as too important to ignore. Connector/J has about 200
-/// further parameters, all in camel case. They are ignored unless their name contains one of these.
+/// Substrings that make a parameter too important to ignore. Connector/J has about 200 other
+/// parameters, all in camel case, which are ignored unless their name contains one of these.
 const NEVER_IGNORED: &str = "ssl tls cert verify trust keystore cipher password prefix dbname";
 
 /// A parsed URL.
@@ -217,7 +217,7 @@ fn tls(
     Ok((Some(Tls::new(trust, &certificates, &[])?), is_optional))
 }
 
-/// Returns the builder's certificates, with those that the URL names in their place.
+/// Returns the builder's certificates, overridden by any that the URL specifies.
 fn certificates(
     parameters: &HashMap<String, String>,
     config: &StoreConfig,

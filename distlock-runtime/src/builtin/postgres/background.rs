@@ -1,4 +1,4 @@
-//! The tasks that wake waiters, and that delete expired rows.
+//! Background tasks that wake waiters and delete expired rows.
 
 pub(super) mod notifications;
 pub(super) mod transaction_watch;

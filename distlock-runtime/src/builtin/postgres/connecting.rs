@@ -1,4 +1,4 @@
-//! From a URL to one connection with its timeouts.
+//! Everything needed to turn a URL into a single connection with its timeouts.
 
 pub(super) mod target;
 pub(super) mod hosts;

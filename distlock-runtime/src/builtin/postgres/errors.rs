@@ -1,4 +1,5 @@
-//! Classifies PostgreSQL errors: may the request have been carried out, and may a retry succeed?
+//! Classifies PostgreSQL errors by whether the request may have run and whether a retry could
+//! succeed.
 
 use std::error::Error as _;
 
@@ -42,7 +43,8 @@ pub(super) fn explain_connect(
     }
 
     let cause = error.source().map(ToString::to_string);
-    // Without a user, the driver asks the system for this process's, and passes on its error.
+    // If no user is given, the driver looks up the process's user name, and passes on any error
+    // from that lookup.
     let is_unknown_user = |cause: &String| {
         ["Null record", "No such file"]
             .iter()

@@ -1,4 +1,4 @@
-//! Shares the connections among requests and Tokio runtimes, and merges concurrent requests.
+//! Shares connections between requests and Tokio runtimes, and merges concurrent requests.
 
 pub(super) mod watchdog;
 pub(super) mod group_commit;

@@ -1,8 +1,10 @@
-//! The SQL statements of the store. `schema.sql` has the functions that they call. `sql/revoke.sql`
-//! explains the token suffix `.revoked`.
+//! The store's SQL statements.
 //!
-//! The SQL has `placeholders`, which are expanded when the store is made. `queries/snapshot.sql`
-//! has each statement as it is sent.
+//! The functions that they call are defined in `schema.sql`. For an explanation of the `.revoked`
+//! token suffix, see `sql/revoke.sql`.
+//!
+//! The SQL contains `placeholders`, which are expanded when the store is created.
+//! `queries/snapshot.sql` shows each statement exactly as it is sent.
 
 mod placeholders;
 pub(super) mod rows;
@@ -129,7 +131,7 @@ pub(crate) struct Queries {
     pub(crate) ask: Query,
     /// Like `ask`, with a fast path for one reader or permit. The two share their batches.
     pub(crate) ask_share: Query,
-    /// The read by which a standby polls.
+    /// The read that a standby uses to poll a lock.
     pub(crate) busy_for: Query,
     pub(crate) renew: Query,
     /// Renews one lock, and saves its result.
@@ -152,7 +154,7 @@ pub(crate) struct Queries {
     pub(crate) result: Query,
     /// Returns a result of any length.
     pub(crate) download: Query,
-    /// Finds the keys that a transaction no longer keeps.
+    /// Finds the keys that are no longer held by a transaction.
     pub(crate) transactions_ended: Query,
     /// Deletes a result.
     pub(crate) forget: Query,
@@ -318,8 +320,9 @@ impl Builder<'_> {
     }
 
     fn release_several(&mut self) -> Query {
-        // The inner order is that in which all statements lock rows, which prevents deadlocks. The
-        // outer one restores the order of the parameters, by which the caller reads the rows.
+        // The inner `ORDER BY` locks rows in the same order as all other statements, which prevents
+        // deadlocks. The outer one restores the order of the parameters, which the caller relies on
+        // when it reads the rows.
         let template = "SELECT held FROM (SELECT l.index, <release> held \
                         FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, unanswered, index) \
                         ORDER BY l.key) released ORDER BY index";

@@ -1,4 +1,4 @@
-//! Creates the tables and functions, and checks them and the server.
+//! Creates the tables and functions, and checks both the schema and the server.
 
 pub(super) mod checks;
 pub(super) mod diagnose;

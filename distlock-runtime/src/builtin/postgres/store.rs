@@ -1,6 +1,8 @@
-//! Implements [`Store`] for PostgreSQL. The submodules hold the longer operations: `acquire` and
-//! `queue` obtain locks, `held` renews and releases them, `results` handles saved results, and
-//! `operator` has status and revocation. They send their queries through `requests`.
+//! Implements [`Store`] for PostgreSQL.
+//!
+//! The longer operations are in submodules. `acquire` and `queue` acquire locks, `held` renews and
+//! releases them, `results` handles saved results, and `operator` handles status and revocation.
+//! They send their queries through `requests`.
 
 mod acquire;
 mod queue;
@@ -126,8 +128,8 @@ impl Store for PostgresStore {
             let waiter = self.transaction_watch.waiter(&lock);
             let ask = || {
                 boxed(self.ask(from_ref(&lock), /* waits */ true)).inspect_ok(|reply| {
-                    // A holder whose lease is over is still in the way only if a transaction keeps
-                    // its lock.
+                    // If the holder's lease has expired, it can only still be blocking us because a
+                    // transaction holds its lock.
                     if let waiters::AcquireReply::Refused { refusal, .. } = reply
                         && refusal.remaining.is_zero()
                     {

@@ -1,4 +1,4 @@
-//! The key-value store below a [`RecordStore`](super::store::RecordStore).
+//! The interface to the key-value store that a [`RecordStore`](super::store::RecordStore) uses.
 
 use std::fmt;
 use std::future::ready;
@@ -8,57 +8,67 @@ use crate::store::{Finding, StoreError};
 /// A page of keys, and the cursor of the next page if there is one.
 pub(crate) type Page<C> = (Vec<String>, Option<C>);
 
-/// A map from keys to texts, with compare-and-swap and a clock that all processes share. Times are
-/// microseconds since 1970 by that clock.
+/// A key-value store for strings, with compare-and-swap and a clock that all processes share.
 ///
-/// The methods run on the store's own Tokio runtime, which they must not block. Their futures are
-/// dropped at the timeout, or earlier if nobody needs their reply any more.
-/// Don't reuse a connection that still owes such a reply, because it may be dead.
+/// All times are in microseconds since the Unix epoch, as measured by that clock.
 ///
-/// In one process, the requests for one key come one after the other. The backend's `Debug` text
-/// appears in errors, so it must show no secret.
+/// The methods run on the store's own Tokio runtime and must not block it. Within a process, the
+/// requests for any one key are made one at a time.
+///
+/// The store drops a method's future when the request times out, or earlier if the reply is no
+/// longer needed. Don't reuse a connection that is still waiting for such a reply, because the
+/// connection may be dead.
+///
+/// The backend's `Debug` output appears in error messages, so it must not contain secrets.
 pub trait Backend: fmt::Debug + Send + Sync + 'static {
-    /// Identifies one write of a key. A version must not repeat, even if the key was deleted in
-    /// between.
+    /// A value that identifies one write to a key.
+    ///
+    /// A version must never repeat, even if the key is deleted and then created again.
     type Version: Send;
-    /// The position at which a page of keys begins.
+    /// The position at which a page of keys starts.
     type Cursor: Send + 'static;
 
-    /// Whether the methods may block their thread. The store then has two for them, and a third
-    /// that counts the timeouts. Only for the built-in backends.
+    /// Whether the methods may block their thread. For built-in backends only.
+    ///
+    /// If this is `true`, the store runs the methods on two threads, and uses a third thread to
+    /// enforce timeouts.
     #[doc(hidden)]
     const MAY_BLOCK: bool = false;
 
-    /// Whether a release that saves a result also deletes the call's mark, with a second write.
-    /// That pays if a write costs no round trip. Only for the built-in backends.
+    /// Whether a release that saves a result also deletes the call's mark. For built-in backends
+    /// only.
     ///
-    /// By default, a backend that may block counts as being on this machine.
+    /// Deleting the mark takes a second write, which is worthwhile if writes don't need a round
+    /// trip. The default assumes that a backend that may block is on the local machine.
     #[doc(hidden)]
     const DELETES_MARKS: bool = Self::MAY_BLOCK;
 
-    /// Predicts the result of `get` without a request, for example from a cache. Only for the
-    /// built-in backends.
+    /// Predicts the result of `get` without sending a request, for example from a cache. For
+    /// built-in backends only.
     ///
-    /// A step uses a guess only for a write, whose compare-and-swap verifies the guessed record.
-    /// If the time is only an estimate, that write must also fail if it is in the future, or long
-    /// past.
+    /// A step uses a guess only as the basis for a write, so the compare-and-swap verifies the
+    /// guessed record. If the guessed time is only an estimate, the write must also fail when that
+    /// time is in the future or far in the past.
     #[doc(hidden)]
     fn guess(&self, _key: &str) -> Option<Found<Self::Version>> {
         None
     }
 
-    /// Reads the latest record of a key, and the clock. A key has up to 1,024 bytes, and is
-    /// compared byte by byte.
+    /// Returns the latest record for a key, along with the current time.
+    ///
+    /// Keys are up to 1,024 bytes long and must be compared byte by byte.
     fn get(
         &self,
         key: &str,
     ) -> impl Future<Output = Result<Found<Self::Version>, StoreError>> + Send;
 
-    /// Writes or deletes a record, if the key still has the `old` version, or still has none.
-    /// Returns whether it did.
+    /// Writes or deletes a record if its version is still `old`, and returns whether it did so.
     ///
-    /// Don't wait for another writer: return `false`, and the store tries again. If the write may
-    /// have been made, or may still be, return [`StoreError::unanswered`].
+    /// If `old` is `None`, the key must still have no record.
+    ///
+    /// Don't wait for another writer. Return `false` instead, and the store will retry. If the
+    /// write may have been applied, or could still be applied later, return
+    /// [`StoreError::unanswered`].
     fn put_if(
         &self,
         key: &str,
@@ -66,8 +76,9 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         change: Change,
     ) -> impl Future<Output = Result<bool, StoreError>> + Send;
 
-    /// Returns a page of keys, and the cursor of the next page. Without a cursor, a search for
-    /// expired keys may begin anywhere.
+    /// Returns a page of the keys that match `search`, and the cursor for the next page.
+    ///
+    /// If `from` is `None`, a search for expired keys may start anywhere.
     #[allow(
         clippy::type_complexity,
         reason = "an alias would hide the types from implementors"
@@ -78,75 +89,96 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         from: Option<Self::Cursor>,
     ) -> impl Future<Output = Result<(Vec<String>, Option<Self::Cursor>), StoreError>> + Send;
 
-    /// Checks that the backend can be reached. It must succeed before [`migrate`](Self::migrate)
-    /// has run. By default, this does nothing.
+    /// Checks that the backend is reachable.
+    ///
+    /// This method must succeed even if [`migrate`](Self::migrate) hasn't run yet. The default
+    /// implementation does nothing.
     fn connect(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
         ready(Ok(()))
     }
 
-    /// Closes the connections in an orderly way, as
-    /// [`Store::disconnect`](crate::store::Store::disconnect) does. By default, this does nothing.
+    /// Closes the backend's connections gracefully, like
+    /// [`Store::disconnect`](crate::store::Store::disconnect).
+    ///
+    /// The default implementation does nothing.
     fn disconnect(&self) -> impl Future<Output = ()> + Send {
         ready(())
     }
 
-    /// Checks that the backend takes writes, to find the end of an outage. Unless the backend
-    /// [may block](Self::MAY_BLOCK), this also runs every 2 s while a lock is held, to keep a connection
-    /// for the renewals. By default, this reads a key.
+    /// Checks that the backend accepts writes.
+    ///
+    /// The store uses this method to detect the end of an outage.
+    /// Unless the backend [may block](Self::MAY_BLOCK), the store also calls it every 2 s while a
+    /// lock is held, to keep a connection open for renewals.
+    ///
+    /// The default implementation reads a key.
     fn ping(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
         async { self.get("ping").await.map(drop) }
     }
 
-    /// Creates what the backend needs, such as a table. It may be called again. By default, this
-    /// does nothing.
+    /// Creates whatever the backend needs, such as a table.
+    ///
+    /// This method may be called more than once. The default implementation does nothing.
     fn migrate(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
         ready(Ok(()))
     }
 
-    /// Checks the backend's settings. By default, there are no findings.
+    /// Checks the backend's settings and returns the findings.
+    ///
+    /// The default implementation returns an empty list.
     fn diagnose(&self) -> impl Future<Output = Vec<Finding>> + Send {
         ready(Vec::new())
     }
 
-    /// Describes where a key's record is, for errors that an operator has to act on.
+    /// Describes where a key's record is stored, for use in errors that an operator must act on.
     fn locate(&self, key: &str) -> String {
         let _ = key;
         format!("the key's record in {self:?}")
     }
 }
 
-/// The result of [`Backend::get`].
+/// A record and the current time, as returned by [`Backend::get`].
 #[derive(Debug)]
 pub struct Found<V> {
-    /// The text and its version, or `None` if the key has no record.
+    /// The record's text and version, or `None` if the key has no record.
     pub record: Option<(String, V)>,
-    /// The backend's clock. It may be earlier than the read, but not earlier than the request.
+    /// The current time according to the backend's clock.
+    ///
+    /// The backend may read its clock before it reads the record, but not before the request is
+    /// made.
     pub now: u64,
 }
 
-/// The write that [`Backend::put_if`] has to make.
+/// A write for [`Backend::put_if`] to apply.
 #[derive(Debug)]
 #[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Change {
-    /// The new text, which may have a saved result of 1 MiB. `None` deletes the record.
+    /// The new text of the record, or `None` to delete the record.
+    ///
+    /// The text may include a saved result of up to 1 MiB.
     pub record: Option<String>,
-    /// The time at which the last lease ends, or the mark of a call with `at_most_once` expires.
-    /// Keep it for [`Search::Held`].
+    /// The time at which the last lease expires, or at which the mark of an `at_most_once` call
+    /// expires.
+    ///
+    /// Store this value so that you can answer [`Search::Held`].
     pub held_until: u64,
-    /// The time from which the record may be deleted. Keep it for [`Search::Expired`].
+    /// The time from which the record may be deleted.
+    ///
+    /// Store this value so that you can answer [`Search::Expired`].
     pub expires: u64,
-    /// Whether a result or a fencing token has changed. Such a change has to survive a power
-    /// failure.
+    /// Whether the change must survive a power failure.
+    ///
+    /// This is `true` if a result or a fencing token has changed.
     pub is_durable: bool,
-    /// Whether the record has no result and no fencing token, and had none before. Such a record
-    /// may be lost entirely in a power failure.
+    /// Whether the record has no result and no fencing token, both before and after the change. It
+    /// is safe to lose such a record entirely in a power failure.
     #[cfg_attr(not(all(unix, feature = "file")), allow(dead_code))]
     pub(crate) is_expendable: bool,
     /// Whether the record has nothing left but its last fencing token.
     #[cfg_attr(not(feature = "file"), allow(dead_code))]
     pub(crate) is_only_token: bool,
-    /// Whether the change extends a lease, so that a delay can cost a held lock.
+    /// Whether the change extends a lease. Delaying such a change can cause a lock to be lost.
     #[cfg_attr(not(feature = "mysql"), allow(dead_code))]
     pub(crate) is_renewal: bool,
     /// The time that the rule assumed, if the change is based on [`Backend::guess`].
@@ -157,12 +189,12 @@ pub struct Change {
     pub(crate) guessed_now: Option<u64>,
 }
 
-/// The filter of [`Backend::keys`].
+/// Selects the keys that [`Backend::keys`] returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Search {
-    /// The keys whose [`Change::held_until`] is in the future.
+    /// Matches keys whose [`Change::held_until`] is in the future.
     Held,
-    /// The keys whose [`Change::expires`] has passed.
+    /// Matches keys whose [`Change::expires`] has passed.
     Expired,
 }
 

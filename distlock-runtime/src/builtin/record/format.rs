@@ -1,7 +1,7 @@
-//! The text format of a record. `docs/reference/formats.md` describes it.
+//! The text format of a record, which is described in `docs/reference/formats.md`.
 //!
-//! A version line is followed by the last fencing token, one line for each holder and queue entry,
-//! and the saved result. The result comes last, so it needs no escaping.
+//! A record consists of a version line, the last fencing token, one line for each holder and queue
+//! entry, and the saved result. The result comes last so that it doesn't need escaping.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -64,7 +64,7 @@ pub(super) fn write(record: &Record) -> String {
     text
 }
 
-/// Parses a record. Returns `None` if it is damaged, or has a later format.
+/// Parses a record. Returns `None` if it is damaged or uses a newer format.
 pub(super) fn read(text: &str) -> Option<Record> {
     let mut rest = text.strip_prefix(VERSION)?.strip_prefix('\n')?;
     let mut record = Record::default();
@@ -108,7 +108,7 @@ pub(super) fn read(text: &str) -> Option<Record> {
     Some(record)
 }
 
-/// Percent-encodes a text, so that it has no space or line break.
+/// Percent-encodes a string so that it contains no spaces or line breaks.
 pub(crate) fn escape(text: &str) -> PercentEncode<'_> {
     const SEPARATORS: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
     utf8_percent_encode(text, SEPARATORS)
@@ -125,8 +125,8 @@ pub(crate) fn unescape(text: &str) -> Option<String> {
 /// Appends two hexadecimal digits for each byte.
 #[cfg(any(feature = "file", feature = "mysql"))]
 pub(crate) fn push_hex(text: &mut String, bytes: &[u8]) {
-    // Long results pass through here on the thread that also sends renewals. So the loop makes few
-    // calls, which a debug build wouldn't inline.
+    // Large results are encoded here on the thread that also sends renewals. The loop therefore
+    // avoids function calls where it can, because a debug build wouldn't inline them.
     let digit = |value: u8| if value < 10 { b'0' + value } else { b'a' + value - 10 } as char;
 
     for &byte in bytes {

@@ -1,4 +1,4 @@
-//! The check of records for `fuzz/`.
+//! The checks that the fuzzers in `fuzz/` run on the record format.
 
 #![allow(clippy::missing_panics_doc, reason = "a panic reports a finding")]
 
@@ -6,7 +6,8 @@ use super::format::{read, time, write};
 use super::rules::{Caller, CallerRole, Now, Record, Saved};
 use crate::store::LockMode;
 
-/// Checks the round trips of `text` as a record, and as the token, owner and result in a record.
+/// Checks that `text` survives a round trip, both as a whole record and as the token, owner and
+/// result inside a record.
 pub fn record(text: &str) {
     let until = time(1);
     let caller = Caller {
@@ -28,7 +29,7 @@ pub fn record(text: &str) {
     };
     for record in read(text).into_iter().chain([around]) {
         assert_eq!(read(&write(&record)).as_ref(), Some(&record));
-        // `status` calculates with the stored times.
+        // `status` does arithmetic on the stored times.
         record.status(
             "key",
             Now {

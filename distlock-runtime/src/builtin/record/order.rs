@@ -1,19 +1,20 @@
-//! Orders the steps of this process, with a FIFO mutex for each key.
+//! Orders the steps within this process, using a FIFO mutex for each key.
 //!
-//! A step usually runs to its end even if its caller is gone. For example, the release of a
-//! cancelled acquisition has to wait for that acquisition's write, or it would find nothing to undo.
+//! A step usually runs to completion even if its caller is gone. For example, when an acquisition
+//! is cancelled, the release must wait for the acquisition's write. Otherwise, the release would
+//! find nothing to undo.
 //!
-//! But on a silent connection, a step would keep the mutex for its whole timeout. So these steps are
-//! cancelled:
+//! However, if a connection stops responding, a step would hold the mutex until it timed out. To
+//! avoid this, steps are cancelled in the following cases:
 //!
-//! | The step | Is cancelled when |
+//! | Step | Cancelled when |
 //! |---|---|
 //! | a read | its caller is gone |
-//! | a renewal | its caller is gone, or a save or release of its lock has waited for half of its timeout |
-//! | any step whose caller is gone | a renewal has waited for a quarter of its timeout |
+//! | a renewal | its caller is gone, or a save or release of the same lock has waited for half of its own timeout |
+//! | any step whose caller is gone | a renewal has waited for a quarter of its own timeout |
 //!
-//! The write of a cancelled step may still arrive, as after a timeout. It fails its compare-and-swap
-//! if a later step has written the record.
+//! A cancelled step's write may still reach the backend, just as it can after a timeout. If a later
+//! step has written the record by then, the delayed write fails its compare-and-swap.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -75,7 +76,7 @@ impl StepRequest {
     /// Returns how long this step waits before it cancels another, or `None` if it never does.
     fn patience(&self) -> Option<Duration> {
         let patience = match self.kind {
-            // The watchdog may give a renewal up after half of its timeout.
+            // The watchdog may abandon a renewal after half of its timeout.
             StepKind::Renewal => self.timeout / 4,
             StepKind::Finish => self.timeout / 2,
             StepKind::Read | StepKind::Other => return None,
@@ -98,7 +99,7 @@ impl StepRequest {
     }
 }
 
-/// Tells a step that its caller is gone, when dropped.
+/// A guard that, when dropped, tells a step that its caller is gone.
 pub(super) struct CallerGuard(pub(super) Arc<StepRequest>);
 
 impl Drop for CallerGuard {
@@ -120,7 +121,7 @@ impl KeyMutexes {
     /// Runs `step` while it holds the mutexes of the request's keys, unless it is cancelled.
     pub(super) async fn run<T>(&self, request: &Arc<StepRequest>, step: Reply<'_, T>) -> Result<T> {
         let mut keys: Vec<_> = request.locks().map(|lock| lock.key).collect();
-        // One order for all steps, so that two of them never deadlock.
+        // All steps lock their keys in the same order, so they can't deadlock.
         sort_by(&mut keys, Ord::cmp);
         let handles: Vec<_> = keys.iter().map(|key| self.handle(key)).collect();
 
@@ -153,13 +154,13 @@ impl KeyMutexes {
 #[derive(Default)]
 struct KeyMutex {
     fifo: tokio::sync::Mutex<()>,
-    /// The step that has locked `fifo` last. Cancelling it after its end does nothing.
+    /// The step that most recently locked `fifo`. Cancelling a finished step has no effect.
     running: Mutex<Option<Arc<StepRequest>>>,
 }
 
 impl KeyMutex {
     async fn lock(&self, request: &Arc<StepRequest>) -> MutexGuard<'_, ()> {
-        // The future outlives each timeout, so that the step keeps its position.
+        // Reuse the same future after each timeout, so that the step keeps its place in the queue.
         let mut locking = pin!(self.fifo.lock());
         let guard = loop {
             let Some(patience) = request.patience() else {

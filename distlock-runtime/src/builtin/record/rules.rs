@@ -1,30 +1,38 @@
-//! The lock algorithm, as pure functions on the [`Record`] of a key. The caller passes in the time,
-//! and makes each call atomic, with a mutex or with compare-and-swap.
+//! The lock algorithm, implemented as pure functions on a key's [`Record`].
 //!
-//! A record has the holders, a FIFO queue, the saved result and the last fencing token. Holders,
-//! queue entries and the result each have an expiry, and [`Record::prune`] runs before every rule.
-//! So a crashed process needs no cleanup.
+//! The caller passes in the current time, and uses a mutex or compare-and-swap to make each call
+//! atomic.
 //!
-//! An acquisition is decided in this order:
+//! A record contains the holders, a FIFO queue, the saved result and the last fencing token.
+//! Holders, queue entries and the result each have an expiry time. [`Record::prune`] runs before
+//! every rule, so nothing needs to be cleaned up after a process crashes.
 //!
-//! 1. An idempotent call gets the saved result, if there is one.
-//! 2. A token that already holds the lock is granted again, so a request can be retried.
-//! 3. The caller is refused if the holders leave no room for its mode.
-//! 4. The caller is refused if it would share the lock, and the key is reserved for another mode.
-//! 5. The caller is refused if another waiter is next in the queue.
+//! An acquisition goes through these checks in order:
+//!
+//! 1. If the call is idempotent and there is a saved result, the call receives that result.
+//! 2. If the token already holds the lock, the lock is granted again. This makes retries safe.
+//! 3. If the current holders leave no room for the caller's mode, the caller is refused.
+//! 4. If the caller would share the lock but the key is reserved for another mode, it is refused.
+//! 5. If another waiter is next in the queue, the caller is refused.
 //! 6. Otherwise, the lock is granted.
 //!
-//! A *reservation* keeps a caller that retries without queueing from starving, such as a writer
-//! behind overlapping readers. It refuses new sharers of other modes until the caller's next try. A
-//! *cooldown* follows, in which the key can't be reserved, so those don't starve either.
+//! A caller that retries instead of queueing could starve, for example a writer behind overlapping
+//! readers. To prevent this, the caller leaves a *reservation*. Until its next attempt, the
+//! reservation blocks new callers that would share the lock in a different mode. A *cooldown*
+//! follows, during which the key can't be reserved, so that the blocked callers don't starve
+//! either.
 //!
 //! # Invariants
 //!
-//! - All holders have compatible modes, and don't outnumber the permits of any of them.
-//! - A revoked holder keeps its place until it releases or expires, but its renewals fail.
-//! - Only a holder saves a result. The exceptions need a key without a holder: a late result if
-//!   the key has none, and a compare-and-swap of the result.
-//! - Each fencing token is at least [`FencingToken::STEP`] above the last, and at least the time.
+//! - All holders have compatible modes, and the number of holders never exceeds any holder's permit
+//!   limit.
+//! - A revoked holder keeps its place until it releases the lock or its lease expires, but its
+//!   renewals fail.
+//! - Only a holder can save a result. There are two exceptions, both of which require that the key
+//!   has no holder: saving a late result when the key has no result yet, and replacing the result
+//!   by compare-and-swap.
+//! - Each fencing token exceeds the previous one by at least [`FencingToken::STEP`], and is never
+//!   less than the current time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,15 +48,16 @@ use crate::store::{
 /// How much later than announced a retry may arrive and still find its reservation.
 const RETRY_SLACK: Duration = Duration::from_millis(250);
 
-/// The token of the queue entry that outlasts a reservation. While it exists, nobody can reserve
-/// the key, so the callers that the reservation refused get the lock.
+/// The token of the cooldown entry, which stays in the queue longer than its reservation. Nobody
+/// can reserve the key while this entry exists, so the callers that the reservation blocked can
+/// acquire the lock.
 const COOLDOWN: &str = "cooldown";
 
 /// The token of the queue entry whose `since` is the time of the last write.
 const WRITTEN: &str = "written";
 
-/// The backward step of the clock above which records are corrected. A smaller difference may come
-/// from an estimate of the clock.
+/// Records are corrected only if the clock has moved back by more than this. A smaller difference
+/// may just mean that the time was estimated.
 const MIN_CLOCK_STEP_MILLIS: u64 = 1_000;
 
 /// The current time, by the store's two clocks.
@@ -56,8 +65,8 @@ const MIN_CLOCK_STEP_MILLIS: u64 = 1_000;
 pub(crate) struct Now {
     /// The clock by which leases and results expire.
     pub(crate) time: Time,
-    /// The wall clock. Fencing tokens are at least this, so they keep rising after a record was
-    /// deleted.
+    /// The wall clock. A fencing token is never less than this value, so tokens keep increasing
+    /// even after a record is deleted.
     pub(crate) unix_micros: u64,
 }
 
@@ -121,8 +130,8 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
         return grant(records, locks, now);
     };
 
-    // A reservation or cooldown of one key prevents a new reservation of any. Otherwise, the keys
-    // could be reserved in turns, and never be free together.
+    // If any of the keys has a reservation or a cooldown, don't reserve any of them. Otherwise, the
+    // keys could take turns being reserved and never all be free at the same time.
     if records
         .iter()
         .flat_map(|record| &record.queue)
@@ -190,7 +199,7 @@ impl Record {
         }
     }
 
-    /// Stores the time of this write for [`rewind`](Self::rewind). It takes the form of an expired
+    /// Stores the time of this write for [`rewind`](Self::rewind). The time is stored as an expired
     /// reservation, which every version of distlock ignores.
     pub(crate) fn stamp_write(&mut self, now: Now) {
         if !self.holders.is_empty() || !self.queue.is_empty() {
@@ -216,11 +225,11 @@ impl Record {
     /// Corrects the record if the clock was set back since the last write. Returns whether the
     /// record has changed.
     ///
-    /// Each caller keeps the time that it had left at that write. Results keep their expiry, since
-    /// the clock may be set forward again.
+    /// Each caller keeps the remaining time that it had at that write. Results keep their expiry
+    /// time, because the clock may be set forward again.
     ///
-    /// A record that an older version of distlock wrote lacks the time of the write. With
-    /// `trusts_since`, each caller's arrival time stands in for it.
+    /// Records written by older versions of distlock don't include the time of the write. If
+    /// `trusts_since` is set, each caller's arrival time is used instead.
     pub(crate) fn rewind(&mut self, trusts_since: bool, now: Now) -> bool {
         let written = self
             .queue
@@ -362,7 +371,7 @@ impl Record {
         Ok(found)
     }
 
-    /// Deletes the result if it is the one that `lock` means, and returns whether it was.
+    /// Deletes the result if it is the one that `lock` refers to. Returns whether it was deleted.
     pub(crate) fn forget(&mut self, lock: &Lock<'_>) -> bool {
         let is_meant = |saved: &mut Saved| lock.may_forget(&saved.text);
         self.result.take_if(is_meant).is_some()
@@ -402,8 +411,9 @@ impl Record {
         }
     }
 
-    /// Returns the tokens of the waiters to wake: all after a new result, and otherwise the next
-    /// waiter if there is room for it. So a reader that gets the lock wakes the next reader.
+    /// Returns the tokens of the waiters to wake. After a new result, that is every waiter.
+    /// Otherwise, it is the next waiter if there is room for it, which is how a reader that
+    /// acquires the lock wakes the next reader.
     pub(crate) fn due_waiters(&self, has_new_result: bool) -> impl Iterator<Item = &str> {
         let first = self
             .next_waiter()
@@ -434,8 +444,9 @@ impl Record {
             .find(|entry| entry.reserves() && mode.is_shared() && !entry.mode.is_like(mode))
     }
 
-    /// Reserves the key until a refused caller's next try, if others share the lock in another
-    /// mode. Their leases may overlap without end, so the lock might never be free.
+    /// Reserves the key until a refused caller's next attempt, if the lock is currently shared in a
+    /// different mode. The holders' leases could overlap indefinitely, so without a reservation the
+    /// lock might never become free.
     fn reserve(&mut self, lock: &Lock<'_>, now: Now) {
         let pause = lock.reserved_pause();
         let is_shared = self
@@ -476,8 +487,8 @@ impl Record {
         self.queue.retain(|entry| entry.token != lock.token);
     }
 
-    /// Saves the lock's result, if it has one and may save it. Returns whether the lock is held or,
-    /// with a result, whether that result is saved.
+    /// Saves the result that `lock` carries, if it is allowed to. Returns whether that result is
+    /// now saved or, if `lock` carries no result, whether the lock is held.
     fn save(&mut self, lock: &Lock<'_>, now: Now) -> bool {
         let held = self.holder(lock).is_some();
         let Some(Save { result, keep, late }) = lock.save else {
@@ -541,7 +552,7 @@ impl Record {
     }
 }
 
-/// Appends a caller that expires after `time`, or updates a known caller in its position. A revoked
+/// Appends a caller that expires after `time`, or updates an existing caller in place. A revoked
 /// caller stays revoked.
 fn upsert(callers: &mut Vec<Caller>, role: CallerRole, lock: &Lock<'_>, time: Duration, now: Now) {
     let until = now.time.saturating_add(time);

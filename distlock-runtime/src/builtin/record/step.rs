@@ -1,25 +1,27 @@
-//! The read-modify-write loop (a *step*) that applies a rule to the records of one or more keys.
+//! The read-modify-write loop, called a *step*, that applies a rule to one or more records.
 //!
-//! 1. Lock the in-process mutex of each key, in key order (see `order`).
-//! 2. If there is one key and the backend can guess its record from a cache, apply the rule to the
-//!    guess and try the compare-and-swap (CAS) at once. A free key then takes one round trip.
-//! 3. Read the records, and remove their expired entries.
-//! 4. Apply the rule to a copy.
-//! 5. Write each changed record by CAS, in key order. After a conflict, back off and go to 3.
-//! 6. Wake the waiters of this process that may now get the lock.
+//! 1. Lock each key's in-process mutex, in key order (see `order`).
+//! 2. If there is only one key and the backend can guess its record from a cache, apply the rule to
+//!    the guess and attempt the compare-and-swap (CAS) immediately. This way, acquiring a free key
+//!    takes one round trip.
+//! 3. Read the records and remove their expired entries.
+//! 4. Apply the rule to a copy of the records.
+//! 5. Write each changed record by CAS, in key order. On a conflict, back off and go back to 3.
+//! 6. Wake any waiters in this process that may now be able to acquire the lock.
 //!
 //! # Invariants
 //!
-//! - The CAS alone provides mutual exclusion between processes. The mutexes are FIFO, and only
-//!   order the steps of this process: a release follows the acquisition that it undoes. Only a
-//!   cancelled acquisition of several keys can begin later, on another thread. It then finds its
-//!   caller gone, and writes nothing.
-//! - Steps run on the store's own threads, so a caller that isn't polled blocks no other caller.
-//! - A step over several keys isn't atomic. A rule may run again on records that an earlier try has
-//!   already changed, so it must be idempotent.
-//! - The output of a rule that ran on a guess is returned only if its CAS has succeeded.
-//! - A write without a reply may still be applied later. Its token then counts as *unanswered* for
-//!   [`MAX_WRITE_DELAY`], and refusals and releases for that token are reported as unsettled.
+//! - Mutual exclusion between processes depends only on the CAS. The FIFO mutexes merely order the
+//!   steps within this process, so that a release runs after the acquisition that it undoes. The
+//!   one exception is a cancelled acquisition of several keys, which can start later on another
+//!   thread. That step sees that its caller is gone and writes nothing.
+//! - Steps run on the store's own threads, so a caller that isn't being polled can't block others.
+//! - A step on several keys isn't atomic. A rule may run again on records that an earlier attempt
+//!   has already changed, so rules must be idempotent.
+//! - If a rule ran on a guess, its output is returned only if the CAS succeeded.
+//! - A write that receives no reply may still be applied later. Its token is treated as
+//!   *unanswered* for [`MAX_WRITE_DELAY`]. During that time, refusals and releases for the token
+//!   are reported as unsettled.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -55,15 +57,15 @@ const MAX_WRITE_DELAY: Duration = Duration::from_secs(60);
 /// The upper bound of the backoff after a conflict.
 const MAX_PAUSE_MILLIS: u64 = 20;
 
-/// The token of a step that deletes an expired record. Other steps that change nothing write
-/// nothing.
+/// The token of a step that deletes an expired record. With any other token, a step writes nothing
+/// if its rule changes nothing.
 pub(super) const SWEEPER: &str = "sweeper";
 
 /// The token of a step that revokes a lock.
 pub(super) const REVOKER: &str = "revoker";
 
-/// The number of keys up to which a step writes one at a time. With more keys, it writes them in
-/// about this many rounds, each with several concurrent writes.
+/// A step writes up to this many keys one at a time. If it has more keys, it writes several
+/// concurrently, in about this many rounds.
 const MAX_SERIAL_WRITES: usize = 16;
 
 /// Changes the records of some locks. Its types are erased, so that all rules share one copy of a step.
@@ -79,10 +81,11 @@ pub(super) struct Steps<B> {
     pub(super) sweeping: Sweeping,
     /// Stays empty if the backend is on this machine, and so has no connections.
     pub(super) leases: Leases,
-    /// When the last step or connect has ended.
+    /// When the most recent step or `connect` finished.
     last_use: Mutex<Option<Time>>,
     mutexes: KeyMutexes,
-    /// The tokens with a write that may still arrive, each with the time until which it may.
+    /// The tokens that have a write that may still arrive, each with the latest possible arrival
+    /// time.
     unanswered: Mutex<HashMap<String, Time>>,
 }
 
@@ -113,7 +116,7 @@ impl<B: Backend> Steps<B> {
     /// Runs one step, and returns the output of `rule`. `rule` gets the records in the order of
     /// the request's locks, and is called again after each conflict until `deadline`.
     ///
-    /// If the caller is gone, the step makes no further try, unless it has already written.
+    /// If the caller is gone, the step stops retrying unless it has already written something.
     pub(super) async fn run(
         &self,
         request: &Arc<StepRequest>,
@@ -151,9 +154,9 @@ impl<B: Backend> Steps<B> {
                 .await
             {
                 Ok(Applied::Done(output)) if has_written => return Ok(output),
-                // Usually, the server had closed an idle connection, so go on with a read. The
-                // creation of a record can simply be repeated (next arm). For a change of an
-                // existing record, keep the error in case the read finds nothing left to write.
+                // This usually means that the server closed an idle connection, so fall back to a
+                // read. Creating a record can simply be repeated (see the next arm). When changing
+                // an existing record, keep the error in case the read finds nothing left to write.
                 Err(error) if error.is_unanswered() && has_record => {
                     lost_reply = Some(error);
                     has_written = false;
@@ -194,8 +197,8 @@ impl<B: Backend> Steps<B> {
                 ));
             }
 
-            // Random backoff with a bound that grows linearly. The first retries follow at once,
-            // since a timer takes at least a millisecond.
+            // Back off for a random time, with a bound that grows linearly. The first few retries
+            // are immediate, because a timer takes at least a millisecond.
             if max_pause > 2 {
                 sleep(Duration::from_millis(fastrand::u64(..=max_pause - 2))).await;
             }
@@ -327,9 +330,9 @@ impl<B: Backend> Steps<B> {
             return Ok(first);
         }
 
-        // The backend may read its clock before the record, and another process may write in
-        // between. That looks like a clock that was set back. The second reading of the clock is
-        // later than the write, if the record is still the same.
+        // The backend may read its clock before it reads the record. If another process writes in
+        // between, it looks as if the clock was set back. Read again to rule this out: if the
+        // record is unchanged, the second time is known to be later than the write.
         let second = self.backend.get(lock.key).await?;
         let now = clocks(second.now);
         if let (Some(mut record), Some((text, old))) = (corrected(lock, &second), second.record)
@@ -359,7 +362,7 @@ impl<B: Backend> Steps<B> {
         Ok(record)
     }
 
-    /// Sends one CAS, and returns whether it has succeeded. Without a reply, the token is
+    /// Sends one CAS and returns whether it succeeded. If no reply arrives, marks the token as
     /// unanswered.
     async fn write(
         &self,
@@ -367,7 +370,7 @@ impl<B: Backend> Steps<B> {
         old: Option<B::Version>,
         change: Change,
     ) -> Result<bool> {
-        // A write that fails counts, too, because expired records may have filled the backend.
+        // Count failed writes too, because expired records may have filled up the backend.
         if change.record.is_some() && !change.is_renewal {
             self.sweeping.count_writes(1);
         }
@@ -425,8 +428,8 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
         .max()
         .unwrap_or_default();
 
-    // A backend lists only held keys, so the record of a mark or a job, which `list_results` must
-    // find, counts as held.
+    // A backend lists only held keys. `list_results` must find the records of marks and jobs, so
+    // those records are treated as held.
     let held_until = if is_listed(lock.key) {
         expires
     } else {
@@ -458,7 +461,7 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
 
 /// Returns the time from which a record may be deleted, in microseconds since 1970.
 fn expires(record: &Record) -> u64 {
-    // A fencing token is at least the time of its issue, so it serves as a timestamp.
+    // A fencing token is never less than the time it was issued, so it doubles as a timestamp.
     format::micros(record.end()).max(record.last_token.saturating_add(TOKEN_LIFE_MICROS))
 }
 

@@ -1,9 +1,11 @@
 //! Implements [`Store`] for any [`Backend`].
 //!
-//! Each request is spawned as a task on a thread of the store, where it runs one step (see
-//! `step`). The task has its own timeout, and usually outlives a cancelled caller (see `order`). In
-//! the background, a sweep deletes expired records, heartbeats keep the waiters in their queues, and
-//! pings keep a connection for the renewals.
+//! Each request is spawned as a task on one of the store's threads, where it runs one step (see
+//! `step`). The task has its own timeout, and usually keeps running if its caller is cancelled (see
+//! `order`).
+//!
+//! In the background, the store deletes expired records, sends heartbeats to keep waiters in their
+//! queues, and pings the backend to keep a connection open for renewals.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hasher};
@@ -59,26 +61,29 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a shutdown waits for requests in flight, so that it can close their connections.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A [`Store`] on a [`Backend`]. It runs the backend on a thread of its own, and deletes expired
-/// records in the background.
+/// A [`Store`] built on top of a [`Backend`].
+///
+/// The store runs the backend on a dedicated thread, and deletes expired records in the background.
 pub struct RecordStore<B> {
     steps: Arc<Steps<B>>,
     connect_timeout: Duration,
     /// The threads that run the calls of the backend. Only a backend that may block has more than
     /// one.
     threads: Vec<IoThread>,
-    /// A further thread for the timeouts, if the backend may block `threads`.
+    /// An extra thread that enforces timeouts, used if the backend may block `threads`.
     timers: Option<IoThread>,
     /// Set from a shutdown until the next acquisition. Pauses the sweep, which would reconnect.
     is_disconnected: AtomicBool,
 }
 
 impl<B: Backend> RecordStore<B> {
-    /// Makes a store. `connect_timeout` limits [`Backend::connect`]. Nothing is sent yet.
+    /// Creates a store that uses `backend`, without sending any requests.
+    ///
+    /// `connect_timeout` is the time limit for [`Backend::connect`].
     ///
     /// # Errors
     ///
-    /// If its thread can't be started.
+    /// Returns an error if the store's thread can't be started.
     pub fn new(backend: B, connect_timeout: Duration) -> Result<RecordStore<B>, LockError> {
         let start =
             |name| IoThread::start(name).map_err(|error| LockError::no_thread("the store", &error));
@@ -95,7 +100,7 @@ impl<B: Backend> RecordStore<B> {
         })
     }
 
-    /// Runs `work` that concerns no key, as [`on_thread_of`](Self::on_thread_of) does.
+    /// Like [`on_thread_of`](Self::on_thread_of), for `work` that doesn't involve a key.
     async fn on_thread<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
         &self,
         time: Duration,
@@ -178,8 +183,8 @@ impl<B: Backend> RecordStore<B> {
         output
     }
 
-    /// Returns the timeout of a step. After an idle time, that includes the time to connect, unless
-    /// the caller can go on connecting while it waits.
+    /// Returns the timeout for a step. If the store has been idle, the timeout includes time to
+    /// reconnect, unless the caller can keep connecting while it waits for the lock.
     fn timeout_of(&self, lock: &Lock<'_>) -> Duration {
         if B::MAY_BLOCK || lock.next_try == WILL_QUEUE || !self.steps.is_idle() {
             return lock.timeout;
@@ -250,14 +255,14 @@ impl<B: Backend> RecordStore<B> {
                     timeout: LONG_TIMEOUT,
                     ..Lock::new("", "", Duration::ZERO)
                 };
-                // The renewals report an outage.
+                // Ignore errors, because the renewals will report an outage.
                 let _ = self.ping(lock).await;
             }
         }
     }
 
-    /// Sweeps for as long as the pages have expired records, and again when writes have earned it.
-    /// Never returns.
+    /// Keeps sweeping while the pages contain expired records, and resumes once there have been
+    /// enough new writes. Never returns.
     async fn keep_sweeping(&self) {
         let sweeping = &self.steps.sweeping;
         let mut from = None;
@@ -339,7 +344,7 @@ impl<B: Backend> Store for RecordStore<B> {
             self.steps.sweeping.wait().await;
             let close =
                 |steps: Arc<Steps<B>>| async move { steps.backend.disconnect().map(Ok).await };
-            // A shutdown goes on after the timeout, even if some connections are still open.
+            // Shutdown continues after the timeout, even if some connections are still open.
             let _ = self.on_thread(CLOSE_TIMEOUT, close).await;
         })
     }
@@ -429,8 +434,9 @@ impl<B: Backend> Store for RecordStore<B> {
                 .step_one_for(StepKind::Finish, lock, Record::release)
                 .await?;
 
-            // A lock carries a mark only if the backend has `DELETES_MARKS`. A deletion within the
-            // release ends the mark even if the process exits right after the call.
+            // A lock carries a mark only if the backend sets `DELETES_MARKS`. Deleting the mark as
+            // part of the release means that it is gone even if the process exits right after the
+            // call.
             if let Some(mark) = lock.mark
                 && held
                 && lock.save.is_some()
@@ -528,8 +534,8 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        // The step recognizes this token, and then also corrects an older version's record after
-        // the clock was set back.
+        // This token tells the step to also correct records written by older versions of distlock,
+        // if the clock has been set back.
         let lock = Lock {
             token: REVOKER,
             ..lock
@@ -574,7 +580,7 @@ impl<B: Backend> SendHeartbeats for RecordStore<B> {
                 }));
             }
 
-            // An error becomes `None`, which makes that waiter poll by itself.
+            // An error becomes `None`, which makes that waiter send its own poll.
             refusals.extend(
                 join_all(steps)
                     .await

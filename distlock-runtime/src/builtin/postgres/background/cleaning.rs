@@ -1,12 +1,16 @@
-//! Deletes expired rows in the background. The statements are in `sql/clean_*.sql` rather than in
-//! the schema, so changing them needs no migration.
+//! Deletes expired rows in the background.
 //!
-//! A *sweep* passes through one table, in batches along an index, and skips locked rows. Batches
-//! shrink on a slow server, and pauses between them leave the connection to other requests.
+//! The statements are in `sql/clean_*.sql` rather than in the schema, so they can be changed
+//! without a migration.
 //!
-//! All processes share one cursor for each table, which a batch compares and swaps in its own
-//! transaction (`sql/sweep.sql`). So no batch runs twice, and any process can continue the sweep of
-//! one that has ended. In a *round*, a process works on the sweeps that are due.
+//! A *sweep* walks through one table in batches, following an index and skipping locked rows.
+//! Batches shrink if the server is slow, and the sweep pauses between batches so that other
+//! requests can use the connection.
+//!
+//! Each table has one cursor that all processes share. A batch advances the cursor by
+//! compare-and-swap, within the batch's own transaction (`sql/sweep.sql`). As a result, no batch
+//! runs twice, and if a process exits during a sweep, any other process can continue it. In each
+//! *round*, a process works on the sweeps that are due.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -53,13 +57,14 @@ pub(crate) struct Cleaning {
 }
 
 impl Cleaning {
-    /// Starts a round at once, because a process may not live for a whole period.
+    /// Starts a round immediately, because the process may exit before a whole period has passed.
     pub(crate) fn start(&self) {
         self.is_stopped.store(false, Ordering::Relaxed);
         self.started.notify_one();
     }
 
-    /// Starts a round if the last one is a period ago. A timer alone would wake a sleeping server.
+    /// Starts a round if a period has passed since the last one. Rounds are triggered by use,
+    /// because a timer alone would wake a sleeping server.
     pub(crate) fn note_use(&self) {
         self.used.notify_waiters();
     }
@@ -114,7 +119,8 @@ impl Cleaning {
             }
             sweeps.result?;
 
-            // The process that has taken a sweep may exit before the end, so look again.
+            // The process that took over a sweep may exit before finishing it, so check again
+            // later.
             if !sweeps.is_any_taken || backoff > PERIOD || !self.continues_after(backoff).await {
                 return Ok(());
             }
@@ -138,7 +144,7 @@ struct Sweeps {
 }
 
 impl Sweeps {
-    /// Reads the sweeps that are unfinished, or have ended a period ago.
+    /// Reads the sweeps that are unfinished, or that finished at least one period ago.
     async fn due(pools: &Arc<Pools>, schema: &str) -> Result<Sweeps> {
         // A time far in the future means that the server's clock was set back.
         let period = format!("interval '{} s'", PERIOD.as_secs());

@@ -1,4 +1,4 @@
-//! The `LISTEN` connection, over which the server wakes waiters after a release.
+//! The `LISTEN` connection, which the server uses to wake waiters when a lock is released.
 
 use std::convert::Infallible;
 use std::future::pending;

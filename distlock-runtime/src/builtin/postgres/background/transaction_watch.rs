@@ -1,14 +1,16 @@
-//! Wakes a waiter when the transaction that keeps its lock has ended.
+//! Wakes a waiter when the transaction that is blocking it ends.
 //!
-//! After `hold`, a lock stays with the application's transaction, which may outlast the release. No
-//! notification tells of its end. A rollback can't send one, and a `NOTIFY` in each such transaction
-//! would serialize all commits of the server, also without any waiter. So the waiting side looks:
+//! After `hold`, a lock is tied to the application's transaction, which may still be open after the
+//! release. There is no notification when that transaction ends. A rollback can't send one, and
+//! adding a `NOTIFY` to every such transaction would serialize all commits on the server, even when
+//! nobody is waiting. The waiting process therefore polls:
 //!
-//! 1. A waiter that finds its lock kept by a transaction adds its token and key.
-//! 2. While there are entries, a background task checks all their keys with one statement.
-//! 3. It removes and wakes the waiters whose transactions have ended.
+//! 1. A waiter that finds the lock held by a transaction registers its token and key.
+//! 2. While any waiters are registered, a background task checks all their keys in one statement.
+//! 3. The task removes and wakes the waiters whose blocking transactions have ended.
 //!
-//! Like a notification, a wake-up is only a hint. A waiter also asks at each heartbeat.
+//! Like a notification, a wake-up is only a hint. Each waiter also checks the lock on every
+//! heartbeat.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -68,8 +70,8 @@ impl TransactionWatch {
                 .query(Purpose::Other, query, &[&keys], COMMAND_TIMEOUT)
                 .await;
             let Ok(ended) = rows.and_then(|rows| column::<String>(&rows)) else {
-                // The waiters come back after their next heartbeat. That one passes admission
-                // control, so an outage gets no load from here.
+                // The waiters register again after their next heartbeat. Heartbeats go through
+                // admission control, so this task adds no load during an outage.
                 self.keys.lock().clear();
                 continue;
             };
@@ -81,7 +83,7 @@ impl TransactionWatch {
                 wakeups.wake(&token);
             }
 
-            // Leave the connection to other work for half of the time, also with many keys.
+            // Leave the connection free for other work half of the time, even with many keys.
             if sent.age() > MIN_PAUSE {
                 sleep(sent.age()).await;
             }
@@ -96,7 +98,7 @@ pub(crate) struct Waiter<'a> {
 }
 
 impl Waiter<'_> {
-    /// Has this waiter woken when the transaction that keeps its lock has ended.
+    /// Arranges for this waiter to be woken when the transaction that holds the lock ends.
     pub(crate) fn wake_after_transaction(&self) {
         let Lock { key, token, .. } = *self.lock;
         let earlier = self.watch.keys.lock().insert(token.into(), key.into());

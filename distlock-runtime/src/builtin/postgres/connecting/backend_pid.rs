@@ -1,8 +1,10 @@
-//! Reads the process id that the server reported at login. A pooler reports a made-up id, so a
-//! comparison with `pg_backend_pid()` detects poolers.
+//! Reads the process ID that the server reported at login.
 //!
-//! tokio-postgres exposes the id only in a cancel request. So this module has the driver write one
-//! to an in-memory stream. Nothing is sent.
+//! A pooler reports a made-up ID, so we can detect one by comparing this ID with
+//! `pg_backend_pid()`.
+//!
+//! tokio-postgres exposes the ID only in a cancel request. To read it, we have the driver write a
+//! cancel request to an in-memory stream. Nothing is sent to the server.
 
 use std::future::{Ready, ready};
 use std::io;

@@ -1,18 +1,19 @@
-//! One connection to a PostgreSQL server, or to a pooler in front of it.
+//! A single connection to a PostgreSQL server, or to a pooler in front of it.
 //!
-//! A *direct* connection has a session: it prepares statements, and changes its timeouts only when
-//! a request needs other ones. Behind a pooler, each transaction may run on another backend
-//! process. So each query is unprepared, and pipelined with `BEGIN`, `SET LOCAL` and `COMMIT`.
+//! A *direct* connection has its own session, so it prepares statements and changes its timeouts
+//! only when a request needs different ones. Behind a pooler, each transaction may run on a
+//! different backend process. In that case, each query is sent unprepared, and is pipelined with
+//! `BEGIN`, `SET LOCAL` and `COMMIT`.
 //!
-//! A request may be cancelled or time out while the server still works on it. Three things clean up
-//! after that:
+//! A request may be cancelled or time out while the server is still working on it. Three mechanisms
+//! clean up afterwards:
 //!
-//! - The connection stays *busy*, and is reused only after a round trip has shown that the request
-//!   is over.
-//! - After a timeout on any connection, the idle ones are pinged before their next use. A timeout
-//!   that is too short for the server's usual latency doesn't count.
-//! - If a busy connection is closed, the next direct connection to that host terminates its backend
-//!   process, unless that process was saving a result.
+//! - The connection stays *busy*. It is reused only after a round trip has confirmed that the
+//!   request has finished.
+//! - After a timeout on any connection, each idle connection is pinged before its next use. This
+//!   doesn't apply if the timeout was too short for the server's usual latency.
+//! - If a busy connection is closed, the next direct connection to the same host terminates the
+//!   abandoned backend process, unless that process was saving a result.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -51,7 +52,7 @@ pub(crate) struct Connection {
     client: Arc<Client>,
     /// The host and port, for messages and for [`Health::abandon`].
     address: String,
-    /// Whether the host name has left this server.
+    /// Whether the host name has moved to another server.
     has_moved: Arc<AtomicBool>,
     /// The [`Health::term`] in which this connection may be used.
     term: u64,
@@ -63,7 +64,7 @@ pub(crate) struct Connection {
     session: Option<Session>,
     /// The `statement_timeout` that our user has on the server.
     statement_timeout: Option<Duration>,
-    /// Whether a request has had no reply yet, or an error has closed the connection.
+    /// Whether a request is still waiting for its reply, or an error has closed the connection.
     is_busy: AtomicBool,
     /// Whether the last query saves a result. Terminating its backend process would make that
     /// result visible before a synchronous standby has it.
@@ -335,8 +336,8 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // Without a client, an idle driver sends `Terminate` and ends. Otherwise the server would
-        // log an error. A busy driver would first wait for its reply.
+        // When the client is dropped, an idle driver sends `Terminate` and exits, which keeps the
+        // server from logging an error. A busy driver would wait for its reply first.
         if *self.is_busy.get_mut() || *self.is_suspect.get_mut() {
             self.driver.abort();
         }

@@ -1,4 +1,4 @@
-//! The TLS handshake, which the driver starts only if `sslmode` and the server agree on TLS.
+//! The TLS handshake, which the driver starts only if both `sslmode` and the server allow TLS.
 
 use std::error::Error;
 
@@ -10,8 +10,8 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use crate::base::erased::boxed;
 use crate::builtin::net::tls::Tls;
 
-/// Sets up rustls when the handshake begins. So a connection without TLS needs no crypto provider,
-/// and installs none.
+/// Defers setting up rustls until the handshake begins, so that a connection without TLS doesn't
+/// need or install a crypto provider.
 pub(crate) struct Handshake<'a> {
     pub(crate) tls: &'a Tls,
     /// The name that the server's certificate must have.

@@ -1,5 +1,7 @@
-//! What the connections of a store know together: how fast the server replies, which connections
-//! are outdated, and which backend processes were left behind.
+//! State that is shared by all of a store's connections.
+//!
+//! It tracks how quickly the server replies, which connections are outdated, and which backend
+//! processes have been abandoned.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -60,8 +62,8 @@ impl Health {
         *self.last_reply.lock() = now;
     }
 
-    /// Makes all connections suspect, unless the request had too little `time` for this server, and
-    /// other requests still get replies.
+    /// Records a timeout, which makes all connections suspect. The timeout is ignored if `time` was
+    /// too short for this server and other requests are still receiving replies.
     pub(super) fn timed_out(&self, time: Duration) {
         let expected = (2 * *self.latency.lock()).min(COMMAND_TIMEOUT);
         if time.max(self.last_reply.lock().age()) >= expected {
@@ -80,8 +82,9 @@ impl Health {
         self.abandoned.lock().push((address.to_owned(), backend));
     }
 
-    /// Terminates the abandoned backend processes at `address`, through a new connection to it. That
-    /// is needed because no timeout ends a commit that waits for a standby.
+    /// Terminates the abandoned backend processes at `address`, using a new connection to that
+    /// address. This is necessary because no timeout can interrupt a commit that is waiting for a
+    /// standby.
     pub(super) async fn terminate_abandoned(&self, client: &Client, address: &str) {
         let backends: Vec<_> = self
             .abandoned
@@ -109,7 +112,8 @@ impl Health {
         }
     }
 
-    /// Names the real cause of requests that otherwise only seem to be slow.
+    /// Logs that the server is waiting for a standby. Without this warning, requests would just
+    /// seem slow.
     fn warn_of_standby(&self, address: &str) {
         let mut next_warning = self.next_warning.lock();
         if Time::now() < *next_warning {

@@ -1,4 +1,4 @@
-//! The hosts of a URL.
+//! Parses the list of hosts in a URL.
 
 use std::io;
 use std::net::IpAddr;

@@ -1,8 +1,8 @@
-//! Server-side timeouts, which keep a statement from outliving its request.
+//! Server-side timeouts, which prevent a statement from outliving its request.
 //!
-//! A backend process doesn't notice that its client has gone while it waits for a row lock, a
-//! standby or the network. Without these timeouts, each retry would leave one more such backend,
-//! with the row locks that it holds.
+//! While a backend process is waiting for a row lock, a standby or the network, it doesn't notice
+//! that its client has gone. Without these timeouts, every retry would leave another such process
+//! behind, still holding its row locks.
 
 use std::time::Duration;
 
@@ -10,8 +10,9 @@ use std::time::Duration;
 /// soon, and is retried.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The `lock_timeout` for the parts of a batch that was rolled back. Each part may be blocked, and
-/// other callers wait for all of them. It is still longer than a flush.
+/// The `lock_timeout` for the smaller batches that a rolled-back batch is split into. It is short
+/// because each of them may be blocked and other callers wait for them all, but it is still longer
+/// than a flush takes.
 pub(crate) const SPLIT_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The `lock_timeout` of a renewal. It is longer than that of the other statements, which may hold
@@ -50,9 +51,9 @@ impl Limits {
 
 /// Returns the `SET` commands that apply to every statement.
 ///
-/// The timeouts end the transaction of a paused or partitioned client. With `enable_seqscan = off`,
-/// a plan that was made for a small table stays fast when the table grows. An unavoidable scan then
-/// seems so costly that `jit` would compile it, so that is off, too.
+/// The timeouts abort the transaction of a paused or partitioned client. `enable_seqscan = off`
+/// ensures that a plan made for a small table stays fast as the table grows. That setting makes an
+/// unavoidable scan look so expensive that `jit` would compile it, so `jit` is turned off too.
 pub(crate) fn settings(scope: &str) -> String {
     format!(
         "SET {scope} tcp_user_timeout = {MAX_STALL_MILLIS}; \

@@ -31,8 +31,8 @@ pub(crate) fn tls(
     }
 
     let has_roots = root.is_some() || certificates.roots.is_some();
-    // A public authority signs for anybody, so its signature proves nothing without a check of the
-    // host name.
+    // A public authority issues certificates to anyone, so its signature proves nothing unless we
+    // also check the host name.
     let trust = if is_system
         || requested == RequestedMode::VerifyFull
         || requested == RequestedMode::VerifyCa && !has_roots
@@ -67,7 +67,7 @@ pub(crate) fn tls(
         .get("host")
         .is_some_and(|host| host.starts_with('/'));
     if mode == SslMode::Require && !is_socket {
-        // TLS is certain, so the provider is installed now, also for a lazy connection.
+        // TLS will definitely be used, so install the provider now, even for a lazy connection.
         tls.config()?;
     } else {
         tls.check()?;
@@ -154,8 +154,8 @@ impl RequestedMode {
     }
 }
 
-/// Returns the effective `sslmode`. `ssl=true` raises it to `require`, and so do certificates
-/// unless the URL has an `sslmode`. `PGSSLMODE` can't lower that.
+/// Returns the effective `sslmode`. `ssl=true` raises it to `require`. Configuring certificates
+/// does the same, unless the URL sets `sslmode`. `PGSSLMODE` can't lower it again.
 fn requested_mode(
     parameters: &Parameters,
     certificates: &Certificates,

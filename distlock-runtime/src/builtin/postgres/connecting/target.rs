@@ -1,4 +1,4 @@
-//! The validated connection settings, and the code that connects with them.
+//! Validates the connection settings, and opens connections with them.
 
 mod primary;
 mod survey;
@@ -75,7 +75,8 @@ impl Target {
             .get("connect_timeout")
             .map_or(Ok(0), |text| text.trim().parse::<i64>());
         let seconds = seconds.map_err(|_| bad("connect_timeout", "a number of seconds"))?;
-        // For libpq, zero means no limit. A connection that hangs would then block its pool.
+        // In libpq, zero means no limit. We treat it as unset, because a connection that hung would
+        // block its pool.
         let from_url = (seconds > 0).then(|| Duration::from_secs(seconds.unsigned_abs()));
         let connect_timeout = settings
             .connect_timeout

@@ -1,5 +1,6 @@
-//! Parses a URL and the `PG*` environment variables into libpq's parameters. No error quotes a
-//! value, since it might be a password.
+//! Parses a URL and the `PG*` environment variables into libpq's connection parameters.
+//!
+//! Errors never quote a value, because it might be a password.
 
 #[cfg(test)]
 mod tests;

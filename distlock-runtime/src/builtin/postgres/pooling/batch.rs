@@ -1,19 +1,21 @@
-//! The batches of `group_commit`: lists of requests that wait for a connection together.
+//! The batches used by `group_commit`: lists of requests that wait for a connection together.
 //!
-//! Each pool has one list of open batches, oldest first. A batch has one query and a maximum size.
+//! Each pool has one list of open batches, oldest first. Each batch is for a single query and has a
+//! maximum size. The requests in a batch are called its *members*.
 //!
-//! 1. [`Batches::join`] adds a request to the newest batch with that query and size. If there is
-//!    none with room, it opens a batch and starts a task.
-//! 2. When the task has a connection, [`Batches::close`] removes the oldest batch of the query.
+//! 1. [`Batches::join`] adds a request to the newest batch with the same query and maximum size. If
+//!    that batch is full or doesn't exist, it opens a new batch and starts a task.
+//! 2. Once the task has a connection, [`Batches::close`] removes the query's oldest batch.
 //! 3. [`Batch::send`] passes the members to the server as one JSON array.
 //! 4. [`Batch::reply`] gives each member its row.
 //!
 //! # Invariants
 //!
-//! - Each query has as many tasks that have yet to call `close` as it has open batches. A task may
-//!   send a batch that another task was started for, but none is left behind.
-//! - A closed batch is no longer in the list, so no request can join a batch in flight.
-//! - The n-th row, by `ordinality`, belongs to the n-th member.
+//! - For each query, the number of open batches equals the number of tasks that haven't called
+//!   `close` yet. A task may send a batch that another task was started for, but every batch is
+//!   handled by some task.
+//! - A closed batch is no longer in the list, so a request can't join a batch that is in flight.
+//! - The n-th row, ordered by `ordinality`, belongs to the n-th member.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! Runs a request on the runtime of the shared pool.
+//! Runs a request on the shared pool's runtime.
 //!
-//! A caller that awaited the reply itself would keep its connection for as long as its runtime is
-//! blocked. A few such callers would stall all runtimes that share the pool.
+//! If a caller awaited the reply on its own runtime, it would hold on to its connection for as long
+//! as that runtime was blocked. A few such callers would stall every runtime that shares the pool.
 
 use std::error::Error;
 use std::sync::Arc;

@@ -1,26 +1,29 @@
-//! Group commit: concurrent requests for the same query share one statement, and so one round trip
-//! and one flush of the write-ahead log.
+//! Group commit, which merges concurrent requests for the same query into one statement.
 //!
-//! 1. A request is sent alone if no other is in flight, if its query has no batched form, or if it
-//!    is large.
-//! 2. Otherwise, it joins the newest open batch of its query, or opens one (see `batch`). Opening a
-//!    batch spawns a task.
-//! 3. The task waits for a connection, closes the batch and sends it. So a batch grows exactly
-//!    while the pool is busy, and nobody waits for a timer.
-//! 4. A batch is one transaction. If the server rolls it back, for example because one row stays
-//!    locked, the members join smaller batches (the square root of [`MAX_BATCH_LEN`]).
-//! 5. If the smaller batch is rolled back, too, each member is sent alone. So only the request that
-//!    caused the failure gets the error.
+//! The merged requests share one round trip and one flush of the write-ahead log.
+//!
+//! 1. A request is sent alone if no other request is in flight, if its query has no batched form,
+//!    or if it is large.
+//! 2. Otherwise, it joins the newest open batch for its query, or opens a new one (see `batch`).
+//!    Opening a batch spawns a task.
+//! 3. The task waits for a connection, closes the batch and sends it. A batch therefore grows only
+//!    while the pool is busy, and no request waits for a timer.
+//! 4. A batch runs as one transaction. If the server rolls it back, for example because one row
+//!    stays locked, its members join smaller batches. Their maximum size is the square root of
+//!    [`MAX_BATCH_LEN`].
+//! 5. If a smaller batch is also rolled back, each of its members is sent alone. This way, only the
+//!    request that caused the failure receives the error.
 //!
 //! # Invariants
 //!
-//! - This module resends a request only after the server has reported an error, which proves the
-//!   rollback. If a batch gets no reply, all members get that error, since it may have committed.
-//! - A task of the pool's runtime sends the batch, so a member that is cancelled or isn't polled
-//!   delays no other member.
+//! - This module resends a request only after the server has returned an error, which proves that
+//!   the batch was rolled back. If a batch receives no reply, it may have committed, so all of its
+//!   members receive that error.
+//! - Batches are sent by a task on the pool's runtime, so a member that is cancelled or isn't being
+//!   polled can't delay the others.
 //! - A batched query returns exactly one row for each member.
 //!
-//! A batch of renewals that is blocked for 250 ms is repeated without the locked rows.
+//! If a batch of renewals is blocked for 250 ms, it is retried without the locked rows.
 
 use std::pin::pin;
 use std::sync::Arc;

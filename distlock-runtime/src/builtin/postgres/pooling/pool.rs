@@ -1,8 +1,10 @@
-//! The connection pool of one Tokio runtime. `pools` has the logic that opens connections.
+//! The connection pool for one Tokio runtime.
 //!
-//! A semaphore limits the connections in use, and the idle ones are on a LIFO stack. A [`Pooled`]
-//! connection returns to the stack even if its request was cancelled or has failed, so
-//! [`Pool::reuse`] checks each connection before it is used again.
+//! A semaphore limits the number of connections in use, and idle connections are kept on a LIFO
+//! stack. The logic for opening new connections is in `pools`.
+//!
+//! A [`Pooled`] connection returns to the stack even if its request failed or was cancelled, so
+//! [`Pool::reuse`] checks each connection before handing it out again.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -37,15 +39,15 @@ pub(crate) struct Pool {
     pub(crate) runtime: Handle,
     /// One permit for each connection that is in use or being opened.
     pub(crate) slots: Arc<Semaphore>,
-    /// Only in the watchdog's pool: permits that all requests but renewals need, too. There is one
-    /// fewer than `slots`, which reserves a connection for renewals.
+    /// Extra permits that every request except a renewal must also acquire. There is one fewer than
+    /// in `slots`, which reserves a connection for renewals. Only the watchdog's pool has these.
     pub(crate) unreserved: Option<Arc<Semaphore>>,
     /// Counts the connections that are open or being opened.
     pub(crate) connections: Gauge,
     /// Counts the connections that are open.
     pub(crate) established: Gauge,
-    /// Keeps callers in FIFO order while the pool may not grow, and so has more slots than
-    /// connections.
+    /// Keeps callers in FIFO order while the pool isn't allowed to grow, and therefore has more
+    /// slots than connections.
     pub(crate) turn: tokio::sync::Mutex<()>,
     /// Notified when a connection becomes idle.
     pub(crate) returned: Notify,
@@ -146,7 +148,8 @@ impl Pool {
     pub(crate) async fn next_idle(self: &Arc<Self>) -> Pooled {
         let _waiting = self.waiting.count();
         loop {
-            // Register first, so that a return during the check of another connection counts.
+            // Register first, so that we don't miss a connection that returns while we check
+            // another.
             let returned = self.returned.notified();
             if let Ok(slot) = self.slots.clone().acquire_owned().await
                 && let Some(open) = self.reuse().await

@@ -1,17 +1,17 @@
-//! The connections of a store. `runtimes` decides which pool serves a Tokio runtime.
+//! Manages all of a store's connections.
 //!
-//! [`Pools::get`] takes these steps:
+//! `runtimes` decides which pool serves each Tokio runtime. [`Pools::get`] works as follows:
 //!
-//! 1. Take a slot of the current runtime's pool.
-//! 2. Reuse an idle connection if there is one, or else open a new one. A request takes a
-//!    connection that returns meanwhile, because opening one takes several round trips, and a full
-//!    pooler makes it wait indefinitely.
-//! 3. If the server refuses the connection, the pool stops growing for a while, and requests queue
-//!    in FIFO order for its open connections. Renewals skip that queue.
-//! 4. At the server's connection limit, a request is *urgent* if its pool has no connection, or if
-//!    it is a renewal that has waited too long. Another pool or the notification listener then
-//!    closes a connection, and the request connects again. If none can spare one, all runtimes of
-//!    the application move to the shared pool.
+//! 1. Take a slot in the current runtime's pool.
+//! 2. Reuse an idle connection, or open a new one if there is none. If another connection is
+//!    returned in the meantime, use that one instead, because opening a connection takes several
+//!    round trips and can block indefinitely if a pooler is full.
+//! 3. If the server rejects the connection, the pool stops growing for a while, and requests queue
+//!    in FIFO order for the connections that are already open. Renewals skip this queue.
+//! 4. If the server has reached its connection limit, a request is *urgent* if its pool has no
+//!    connection, or if it is a renewal that has waited too long. Another pool or the notification
+//!    listener then closes a connection, and the request tries to connect again. If none of them
+//!    can spare a connection, all of the application's runtimes move to the shared pool.
 //!
 //! The watchdog's pool reserves one slot for renewals, so that other requests can't starve them.
 
@@ -57,7 +57,7 @@ pub(crate) struct Pools {
     pub(super) runtimes: Runtimes,
     /// Tells the notification listener to close its connection. Waiters then poll.
     pub(crate) evict_listener: watch::Sender<()>,
-    /// Logs that there is a pooler, only for the first subscription.
+    /// Ensures that the notice about a pooler is logged only for the first subscription.
     pub(crate) pooler_notice: Once,
     /// Whether the latest call has failed at the server's connection limit.
     pub(super) is_yielding: AtomicBool,
@@ -191,9 +191,9 @@ impl Pools {
     async fn get_from(&self, pool: &Arc<Pool>, purpose: Purpose) -> Result<Pooled> {
         let deadline = Instant::now() + self.target.connect_timeout;
 
-        // A task that sends one request after another, such as the cleaning, would take its
-        // connection back before a waiting renewal or call could run. The return has already woken
-        // that request, so one yield lets it go first.
+        // A task that sends requests back to back, such as the cleaning task, would take its
+        // connection again before a waiting renewal or call could run. Returning the connection has
+        // already woken the waiting request, so yielding once lets it go first.
         if purpose != Purpose::Renewal && (pool.waiting.get() > 0 || pool.has_waiting_renewals()) {
             yield_now().await;
         }
@@ -273,8 +273,8 @@ impl Pools {
                     Err(failed) => failed,
                 };
 
-                // At the limit, a connect in progress may be the one that succeeds, so it counts.
-                // Any other error will fail that connect, too.
+                // At the connection limit, another attempt that is in progress may still succeed,
+                // so count it as usable. With any other error, that attempt will fail too.
                 let is_full = is_connection_limit(&error);
                 let usable = if is_full {
                     &pool.connections
@@ -344,8 +344,9 @@ impl Pools {
 
     /// Does the same as [`open`](Self::open), but takes a connection that becomes idle sooner.
     async fn open_or_take_idle(&self, pool: &Arc<Pool>, slot: OwnedSemaphorePermit) -> Opened {
-        // The new connection keeps its slot meanwhile, so in the watchdog's pool, the request would
-        // take the second slot, which is reserved for renewals.
+        // Don't wait for an idle connection in the watchdog's pool. The new connection keeps its
+        // slot while it is being opened, so the request would take the second slot, which is
+        // reserved for renewals.
         if pool.unreserved.is_some() {
             return self.open(pool, slot).await;
         }
@@ -388,9 +389,9 @@ impl Pools {
             .map_err(|_| StoreError::transient("the runtime ended while it was connecting"))
     }
 
-    /// Frees a connection on the server for the pool `needy`. The largest other pool closes one if
-    /// it has several, or else the notification listener does, or else the retired pools. Returns
-    /// `false` if none can.
+    /// Frees up a server connection for the pool `needy`. If the largest other pool has several
+    /// connections, it closes one. Failing that, the notification listener closes its connection,
+    /// and as a last resort the retired pools close theirs. Returns `false` if none of them can.
     async fn make_room(&self, needy: &Arc<Pool>) -> bool {
         let pools = self.runtimes.all();
         let others = pools.into_iter().filter(|pool| !Arc::ptr_eq(pool, needy));

@@ -1,16 +1,20 @@
 //! Assigns a connection pool to each Tokio runtime that sends requests.
 //!
-//! A runtime with a pool of its own sends its requests without a change of thread. But a server has
-//! few connections, and a framework such as actix-web has a runtime for each core. So only the
-//! watchdog and the first [`MAX_OWN_POOLS`] other runtimes get a pool. All further ones share one
-//! pool on a thread of the store. If the server can't even give each pool one connection, the
-//! application's runtimes give up their own pools, and all use the shared one.
+//! A runtime that has its own pool can send requests without switching threads. However, a server
+//! allows only a limited number of connections, and frameworks such as actix-web create a runtime
+//! for each core. For this reason, only the watchdog and the first [`MAX_OWN_POOLS`] other runtimes
+//! have their own pools. Any additional runtimes share one pool, which runs on a thread owned by
+//! the store.
+//!
+//! If the server can't provide even one connection per pool, the application's runtimes give up
+//! their own pools and all use the shared pool.
 //!
 //! # Invariants
 //!
-//! - A pool's connections, and the requests of calls that use them, are tasks of the pool's runtime.
-//!   So a runtime that is blocked or has ended doesn't affect the others.
-//! - A runtime that ends frees its place for the next one that sends a request.
+//! - A pool's connections run as tasks on the pool's runtime, and so do the requests that calls
+//!   send over them. A runtime that is blocked or has shut down therefore doesn't affect the
+//!   others.
+//! - When a runtime shuts down, its place goes to the next runtime that sends a request.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};

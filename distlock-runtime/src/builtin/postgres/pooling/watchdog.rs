@@ -1,5 +1,7 @@
-//! Keeps the watchdog connected while locks are held, because a renewal that had to connect might
-//! find the server full. Without locks, a closed connection stays closed, so the server can sleep.
+//! Keeps the watchdog connected while locks are held.
+//!
+//! If a renewal had to open a connection, it might find that the server is full. While no locks are
+//! held, closed connections aren't reopened, so that the server can go to sleep.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,8 +16,8 @@ use crate::builtin::leases::Leases;
 use crate::builtin::net::link::Task;
 
 impl Pools {
-    /// Connects the watchdog if it has no connection. Each acquisition does this first, so that no
-    /// work starts whose lock can't be renewed.
+    /// Connects the watchdog if it has no connection. Every acquisition does this first, so that
+    /// work never starts under a lock that can't be renewed.
     pub(crate) async fn connect_watchdog(self: &Arc<Self>) -> Result<()> {
         for pool in self.runtimes.disconnected_watchdogs() {
             // In a task, because a caller whose runtime is blocked would keep the watchdog's slot.
@@ -30,8 +32,9 @@ impl Pools {
         Ok(())
     }
 
-    /// Closes the idle connections after the server has refused one that a call needs. Processes that
-    /// wake together could otherwise each keep one of the two that they need, and block each other.
+    /// Closes the idle connections after the server has rejected a connection that a call needs.
+    /// Otherwise, processes that wake up together could each hold one of the two connections they
+    /// need, and block each other.
     pub(crate) fn yield_connections(&self, leases: &Leases) {
         if leases.any() {
             return;
@@ -58,7 +61,8 @@ impl Pools {
         loop {
             sleep(2 * IDLE_CHECK).await;
 
-            // The circuit breaker's ping reopens the connection that a failed call has given up.
+            // The circuit breaker's ping reopens the connection that a failed call gave up, so
+            // close it again.
             let holds_locks = leases.any();
             if !holds_locks && self.is_yielding.load(Ordering::Relaxed) {
                 self.close_idle();

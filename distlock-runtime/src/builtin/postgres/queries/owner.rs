@@ -1,5 +1,7 @@
-//! Encodes the `owner` column of a reader or permit. Its row has no column for the time of the
-//! acquisition, so the time follows the name after a tab. No name contains a tab.
+//! Encodes the `owner` column for a reader or permit holder.
+//!
+//! These rows have no column for the time of acquisition, so the time is appended to the owner's
+//! name, separated by a tab. Names never contain tabs.
 
 use std::borrow::Cow;
 
@@ -14,8 +16,8 @@ pub(crate) fn stored<'a>(lock: &Lock<'a>) -> Cow<'a, str> {
     }
 }
 
-/// Splits a text that begins with a stored owner into the text without the time, and the time in
-/// milliseconds since 1970. The time is 0 if there is none.
+/// Removes the time from a string that starts with a stored owner. Returns the remaining string and
+/// the time in milliseconds since 1970, or 0 if there is no time.
 pub(crate) fn split(text: String) -> (String, u64) {
     let Some((name, rest)) = text.split_once('\t') else {
         return (text, 0);

@@ -1,4 +1,4 @@
-//! Expands the placeholders in the store's SQL. `snapshot.sql` has the outcome.
+//! Expands the placeholders in the store's SQL. `snapshot.sql` shows the expanded statements.
 //!
 //! | Placeholder | Stands for | Expanded by |
 //! |---|---|---|
@@ -8,8 +8,8 @@
 //! | `<alias>` | the name of that table, and maybe of its columns | [`fill`] |
 //! | `<answer>`, `<result>` | lists of columns | [`with_answer`] |
 //!
-//! The text for one placeholder may contain a later one of this table, so the expansion goes from
-//! top to bottom.
+//! A placeholder's replacement may contain placeholders from further down the table, so they are
+//! expanded from top to bottom.
 
 use std::fmt::Display;
 
@@ -53,8 +53,8 @@ pub(super) fn with_release(sql: &str, arguments: &ReleaseArguments) -> String {
         keep,
         unanswered,
     } = arguments;
-    // No acquisition has a token with the suffix, so the second call needs no tombstone against a
-    // late one.
+    // Acquisitions never use a token with this suffix, so the second call doesn't need a tombstone
+    // to block a late acquisition.
     let release = format!(
         "CASE WHEN public.distlock_release({key}, {token}, {result}, {keep}, {unanswered}) \
          THEN true \
@@ -99,7 +99,8 @@ pub(super) fn with_answer(sql: &str, keys: &str, longest: impl Display) -> Strin
 pub(crate) fn fill(sql: &str, placeholder: &str, text: &str) -> String {
     let mut filled = String::new();
     for line in sql.split_inclusive('\n') {
-        // A comment may explain the placeholder. A text of several lines would break out of it.
+        // A comment may mention the placeholder, and a multi-line replacement would break out of
+        // the comment.
         if is_comment(line) {
             filled.push_str(line);
         } else {

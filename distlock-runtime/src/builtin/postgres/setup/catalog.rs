@@ -1,8 +1,10 @@
-//! Compares the objects in a database with `schema.sql`, and derives the statements that repair the
-//! differences. A version number alone would miss a dropped table or a partial restore.
+//! Compares a database's objects with `schema.sql`, and generates SQL to repair any differences.
 //!
-//! The parsing relies on the layout of `schema.sql`: each statement starts a line with `CREATE`, a
-//! function's body is between `$$`, and a table has one column or constraint in each indented line.
+//! Checking only a version number would miss a dropped table or a partial restore.
+//!
+//! The parser relies on the layout of `schema.sql`. Each statement starts with `CREATE` at the
+//! beginning of a line, function bodies are enclosed in `$$`, and tables have one column or
+//! constraint per indented line.
 
 use std::time::Duration;
 

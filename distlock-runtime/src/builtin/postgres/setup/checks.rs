@@ -1,9 +1,11 @@
-//! The checks after a connect or a migration. They refuse a user that lacks a privilege. They warn
-//! if the tables are in an unexpected schema, open to public roles, or unlogged. distlock never
-//! moves the tables, because old and new processes must use the same ones.
+//! The checks that run after connecting or migrating.
 //!
-//! Administrators may hide system catalogs. So each check has its own query, and one that the
-//! server refuses is a warning.
+//! The checks fail if the database user is missing a privilege. They log a warning if the tables
+//! are in an unexpected schema, are accessible to public roles, or are unlogged. distlock never
+//! moves the tables, because old and new processes must keep using the same ones.
+//!
+//! Administrators may hide the system catalogs, so each check has its own query. If the server
+//! rejects a query, we only log a warning.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

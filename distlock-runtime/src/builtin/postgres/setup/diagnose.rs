@@ -1,4 +1,4 @@
-//! The checks of `doctor` for PostgreSQL.
+//! The PostgreSQL store's `doctor` checks.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,11 @@
-//! The partial index by which `doubts` and `jobs` find their keys among the results.
+//! The partial index that `doubts` and `jobs` use to find their keys among the saved results.
 //!
-//! Everything works without the index, so it is not in `schema.sql`, and its build never fails a
-//! migration. A plain `CREATE INDEX` blocks writes, so only a small table gets one. Any other table
-//! is indexed `CONCURRENTLY`. That waits for all older snapshots, such as a backup's, so it runs in
-//! the background, on a connection of its own.
+//! Everything works without this index, so it isn't part of `schema.sql`, and a failure to build it
+//! never fails a migration.
+//!
+//! A plain `CREATE INDEX` blocks writes, so we use it only on small tables, and index larger ones
+//! `CONCURRENTLY`. A concurrent build waits for all older snapshots, such as that of a running
+//! backup, so it runs in the background on a dedicated connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +40,8 @@ const BUILD_TIMEOUT: Duration = Duration::from_secs(86_400);
 /// How long `migrate` waits for the build.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
-/// The same for the builder's `migrate`, which runs on the watchdog, and holds all calls back.
+/// How long the builder's `migrate` waits for the build. This is shorter because that migration
+/// runs on the watchdog and delays all calls.
 const MAX_WAIT_AT_START: Duration = Duration::from_millis(100);
 
 /// Returns whether a valid index has all keys that end with `suffix`.
@@ -141,8 +144,9 @@ async fn prepare(pools: &Arc<Pools>, schema: &str) -> Result<Option<Connection>>
         ));
     }
 
-    // A statement that waited for this lock would have a snapshot, and so deadlock with the build.
-    // The lock ends with the session. Its last holder may have finished the index.
+    // Don't wait for this lock. A waiting statement would hold a snapshot, and deadlock with the
+    // build. The lock is released when the session ends, and its previous holder may have finished
+    // the index.
     let lock = "SELECT pg_try_advisory_lock(hashtext('distlock index'), hashtext($1))";
     let lock = Query::new(lock, schema, &[TEXT]);
     let locked = connection

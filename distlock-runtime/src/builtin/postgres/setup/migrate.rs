@@ -1,4 +1,4 @@
-//! Creates and repairs the tables and functions. `catalog` finds out what is needed.
+//! Creates and repairs the tables and functions. `catalog` works out which changes are needed.
 
 use std::time::Duration;
 
@@ -27,12 +27,14 @@ const BEGIN: &str = "BEGIN; SET LOCAL statement_timeout = '55s'; SET LOCAL lock_
 const LOCK: &str =
     "SELECT pg_advisory_xact_lock(hashtext('distlock')); SET LOCAL lock_timeout = '1500ms'";
 
-/// Returns the SQL that creates the tables and functions of distlock in a schema, for those who
-/// keep migrations of their own.
+/// Returns the SQL that creates distlock's tables and functions in `schema`.
 ///
-/// The SQL may run again, also while locks are held.
-/// [`LockManager::migrate`](crate::LockManager::migrate) does the same. It also adds the index for
-/// `doubts` and `jobs` to a table that has results already, which would block writes in a transaction.
+/// Use this function if you manage your own migrations. The SQL is safe to run more than once, even
+/// while locks are held.
+///
+/// [`LockManager::migrate`](crate::LockManager::migrate) creates the same tables and functions. It
+/// also adds the index for `doubts` and `jobs` to a table that already contains results. This SQL
+/// skips the index in that case, because building it inside a transaction would block writes.
 #[must_use]
 pub fn migration(schema: &str) -> String {
     let name = quoted(schema, '"');

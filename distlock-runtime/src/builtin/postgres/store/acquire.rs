@@ -1,11 +1,16 @@
-//! Acquires locks without waiting. That takes up to three requests:
+//! Acquires locks without waiting.
 //!
-//! 1. A single exclusive lock first tries `distlock_acquire_free`, the fast path for a free key
-//!    without waiters.
-//! 2. Any other acquisition, or one that the fast path didn't grant, calls
+//! An acquisition normally takes up to three requests:
+//!
+//! 1. For a single exclusive lock, we first try `distlock_acquire_free`, which is the fast path for
+//!    a free key with no waiters.
+//! 2. For any other acquisition, or if the fast path didn't grant the lock, we call
 //!    `distlock_acquire_or_queue` (see `queue`).
-//! 3. If the key has a long saved result, the reply has only its length, and another request
-//!    downloads the result.
+//! 3. If the key has a large saved result, the reply contains only its length, and a separate
+//!    request downloads it.
+//!
+//! A caller that expects to be refused first reads whether the lock is still held, which takes one
+//! more request.
 
 use std::slice::from_ref;
 use std::sync::atomic::Ordering;
@@ -21,7 +26,8 @@ use crate::builtin::postgres::queries::rows::MaybeRow;
 use crate::builtin::postgres::queries::{Query, Rows, Values};
 use crate::store::{Acquired, Grant, Lock, Refusal, WILL_QUEUE};
 
-/// How many acquisitions call the function at once, after a plain `INSERT` has found a row.
+/// How many acquisitions go straight to the SQL function after a plain `INSERT` finds an existing
+/// row.
 const SKIPPED_INSERTS: u8 = 16;
 
 impl PostgresStore {
@@ -58,9 +64,9 @@ impl PostgresStore {
                 }));
             }
 
-            // A caller that will queue needn't know the holder, so skip the second request. But
-            // not if the lock is unanswered: a late request of this same call may have had the
-            // row locked just now.
+            // A caller that is about to queue doesn't need to know the holder, so skip the second
+            // request. Don't skip it if the lock is unanswered, because the row may just have been
+            // locked by a late request from this same call.
             if lock.next_try == WILL_QUEUE && !self.has_unanswered(locks) {
                 return Ok(Acquired::Refused(Refusal::by_another_caller(
                     Duration::ZERO,
@@ -71,7 +77,8 @@ impl PostgresStore {
         self.ask(locks, /* waits */ false).await.map(Acquired::from)
     }
 
-    /// Calls `distlock_acquire_free` for an exclusive lock, and creates its mark with a grant.
+    /// Calls `distlock_acquire_free` for an exclusive lock. If the lock is granted and carries a
+    /// mark, also creates the mark.
     async fn acquire_free(&self, lock: &Lock<'_>) -> Rows {
         let Lock {
             key,
@@ -129,7 +136,8 @@ impl PostgresStore {
         .await
     }
 
-    /// Returns the rest of the lease that keeps the caller from a lock, or `None` if the lock may be free.
+    /// Returns the time left on the lease that blocks the caller, or `None` if the lock may be
+    /// free.
     async fn busy_for(&self, lock: &Lock<'_>) -> Result<Option<Duration>> {
         let max_holders = i64::try_from(lock.mode.max_holders()).unwrap_or(i64::MAX);
         let values: Values<'_> = &[&lock.key, &max_holders];

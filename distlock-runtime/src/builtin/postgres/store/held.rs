@@ -1,18 +1,18 @@
-//! Renewals and releases.
+//! Renews and releases locks.
 //!
-//! Renewals that wait for a connection are merged into one statement. Otherwise, on a slow server,
-//! more renewals would come due than the connections can serve.
+//! Renewals that are waiting for a connection are merged into one statement. Otherwise, on a slow
+//! server, renewals would fall due faster than the connections could serve them.
 //!
-//! 1. Each caller adds its locks to the pool's list of pending renewals, and waits for a reply or a
-//!    connection.
-//! 2. The first caller that gets a connection takes the whole list, sends it, and distributes the
+//! 1. Each caller adds its locks to the pool's list of pending renewals, and waits for either a
+//!    reply or a connection.
+//! 2. The first caller to obtain a connection takes the whole list, sends it, and distributes the
 //!    results.
-//! 3. If that caller is cancelled or its connection is closed, each caller retries with its own
-//!    locks.
-//! 4. After a `lock_timeout`, each caller asks which of its rows are locked, fails those renewals,
-//!    and retries the others. So a locked row fails only its own renewal.
+//! 3. If that caller is cancelled or its connection is closed, each caller retries with only its
+//!    own locks.
+//! 4. After a `lock_timeout`, each caller queries which of its rows are locked, fails those
+//!    renewals, and retries the rest. This way, a locked row causes only its own renewal to fail.
 //!
-//! A renewal that saves a result is sent alone. The release of one lock uses group commit.
+//! A renewal that saves a result is sent alone. Releases of a single lock use group commit.
 
 use std::collections::HashSet;
 use std::slice::from_ref;
@@ -323,7 +323,8 @@ impl PostgresStore {
         )
     }
 
-    /// Releases one lock by group commit. Saves its result, and deletes its mark with that.
+    /// Releases one lock using group commit. If the lock carries a result, also saves the result
+    /// and deletes the mark.
     async fn release_one(
         &self,
         lock: &Lock<'_>,

@@ -1,4 +1,4 @@
-//! The requests of operators: the status of locks, and their revocation.
+//! The requests that operators make: reading a lock's status, and revoking a lock.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -36,8 +36,8 @@ impl PostgresStore {
         Ok(by_key.into_values().collect())
     }
 
-    /// Revokes the current holders of a lock, but no caller that acquires it meanwhile. Returns the
-    /// revoked holders, and those that an open transaction keeps.
+    /// Revokes the current holders of a lock, without affecting callers that acquire it in the
+    /// meantime. Returns the revoked holders, and any whose lock is held by an open transaction.
     pub(super) async fn revoke_holders(&self, lock: Lock<'_>) -> Result<Vec<Holder>> {
         let mut holders = self.status(lock).await?.holders;
         let deadline = Instant::now() + lock.timeout;

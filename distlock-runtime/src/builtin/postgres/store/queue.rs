@@ -1,5 +1,7 @@
-//! Calls `distlock_acquire_or_queue`, which grants any kind of lock, names the holder of a busy one,
-//! and maintains the queue of waiters. Heartbeats keep the waiters' places in that queue.
+//! Acquires locks through `distlock_acquire_or_queue`, and sends the waiters' heartbeats.
+//!
+//! This SQL function grants any kind of lock, reports the holder of a busy lock, and maintains the
+//! queue of waiters. Heartbeats preserve each waiter's place in that queue.
 
 use std::collections::HashMap;
 use std::time::Duration;

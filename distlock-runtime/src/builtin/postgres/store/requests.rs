@@ -1,8 +1,9 @@
-//! Sends the store's queries, and remembers the acquisitions that got no reply.
+//! Sends the store's queries, and tracks acquisitions that received no reply.
 //!
-//! Requests use several connections, so an acquisition without a reply may reach the server after
-//! its own release. Its locks are therefore recorded as *unanswered*. Their release leaves a
-//! tombstone row (the state `left`), for which the server refuses the late acquisition.
+//! Because requests use several connections, an acquisition that received no reply may reach the
+//! server after its own release. To handle this, we record its locks as *unanswered*. Releasing an
+//! unanswered lock leaves a tombstone row, with the state `left`, which makes the server reject the
+//! late acquisition.
 
 use std::time::Duration;
 

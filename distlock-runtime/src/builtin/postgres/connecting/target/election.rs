@@ -1,25 +1,26 @@
-//! Decides which of several servers is the primary. This module reads no clock and does no I/O.
+//! Decides which of several servers is the primary, without reading a clock or doing any I/O.
 //!
-//! A former primary that nobody has demoted still accepts writes, so being writable isn't enough.
+//! Being writable isn't enough, because a former primary keeps accepting writes until someone
+//! demotes it.
 //!
 //! # Data
 //!
-//! The input is a [`Sighting`] for each address that has answered. Between elections, a [`History`]
-//! remembers the last winner, the primaries that it has replaced, and which standbys were seen with
+//! The input is a [`Sighting`] for each address that answered. Between elections, a [`History`]
+//! remembers the last winner, the primaries that it replaced, and which standbys were seen with
 //! which primary.
 //!
 //! # Rules
 //!
-//! 1. One server *supersedes* another if it is on a later timeline of the same cluster. If the
-//!    timelines don't decide, it does so if this process has seen it as the other's standby.
-//! 2. The winner is the writable server that supersedes all other writable servers. Without such a
-//!    server, nobody wins, because another process might guess differently.
-//! 3. A server can't win if a standby is on a later timeline, because that standby follows a newer
-//!    primary.
-//! 4. A server that the last winner supersedes can't win, even while the last winner is down.
-//! 5. Rule 4 is lifted once every address has answered, because the cluster has then been restored
-//!    from a backup. A restore restarts the server, so a replaced primary that is still running also
-//!    has to wait until the last winner is seen to be read-only.
+//! 1. Server A *supersedes* server B if A is on a later timeline of the same cluster. If the
+//!    timelines are inconclusive, A supersedes B if this process has seen A as a standby of B.
+//! 2. The winner is the writable server that supersedes all other writable servers. If there is no
+//!    such server, nobody wins. We don't guess, because another process might guess differently.
+//! 3. A server can't win if any standby is on a later timeline, because that standby must be
+//!    following a newer primary.
+//! 4. A server that is superseded by the last winner can't win, even while the last winner is down.
+//! 5. Rule 4 no longer applies once every address has answered, because the cluster must then have
+//!    been restored from a backup. However, a restore restarts the server. A replaced primary that
+//!    has kept running therefore can't win until the last winner is also seen to be read-only.
 
 use std::cmp::Ordering;
 
@@ -113,7 +114,7 @@ impl History {
         }
 
         for standby in sightings.iter().filter(|sighting| !sighting.is_writable) {
-            // A server that is read-only now may be promoted again, so its earlier roles are void.
+            // A server that is now read-only may be promoted again, so forget its earlier roles.
             let standby = standby.server;
             self.replaced.retain(|old| !old.is(standby));
             self.standbys

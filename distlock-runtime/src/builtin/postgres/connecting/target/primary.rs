@@ -1,20 +1,24 @@
-//! Keeps all connections on one primary when a URL has several hosts, or a host has several
-//! addresses. A URL with a single address never uses this module.
+//! Keeps all connections on one primary when a URL leads to several addresses.
 //!
-//! A `survey` logs in everywhere, and an `election` picks the *chosen* server from the answers. That
-//! happens in three situations:
+//! This applies when the URL has several hosts, or a host has several addresses. A URL with a
+//! single address never uses this module.
 //!
-//! 1. For the first connection.
+//! A `survey` logs in to every address, and an `election` uses the answers to pick the *chosen*
+//! server. This happens in three situations:
+//!
+//! 1. When the first connection is opened.
 //! 2. When the chosen server doesn't accept a new connection promptly, or is no longer writable.
-//! 3. When a *check* finds another writable server, or a later timeline. A standby can be promoted without breaking any
-//!    of our connections, so a request starts a check of the other addresses every [`CHECK_PERIOD`].
-//!    An idle store checks nothing, and its next request waits for the check instead.
+//! 3. When a *check* finds another writable server or a later timeline.
+//!
+//! Checks are needed because a standby can be promoted without breaking any of our connections.
+//! Every [`CHECK_PERIOD`], a request starts a check of the other addresses. An idle store doesn't
+//! run checks, so its next request waits for one to finish.
 //!
 //! # Invariants
 //!
 //! - Only connections to the chosen server are handed out. When the choice changes, all earlier
 //!   connections are treated as closed.
-//! - While two writable servers can't be ranked, no server is chosen.
+//! - No server is chosen while there are two writable servers that can't be ranked.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -295,7 +299,7 @@ impl Target {
     }
 
     /// Looks for a writable server at the addresses that aren't in use. Drops `done` once the
-    /// servers that respond promptly have been dealt with.
+    /// servers that respond promptly have been handled.
     async fn check(self: Arc<Self>, done: watch::Sender<()>) {
         // New connections fail with the same error, and report it.
         let Ok(config) = self.with_credentials().await else {

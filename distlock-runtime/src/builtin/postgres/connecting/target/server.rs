@@ -1,4 +1,4 @@
-//! Asks a server who it is, so that two servers can be told apart and ranked.
+//! Queries a server's identity, so that servers can be told apart and ranked.
 
 use std::cmp::Ordering;
 

@@ -1,9 +1,11 @@
-//! Logs in at all addresses of a URL concurrently, and collects what the servers say.
+//! Logs in to all of a URL's addresses concurrently, and collects each server's answer.
 //!
-//! Each address goes through three stages: the lookup of its host, the TCP handshake and the login.
-//! A survey doesn't wait for a host that is down, but a promoted server must not be overlooked just
-//! because it is slower than a former primary. The stage tells the two apart: the kernel of a live
-//! host completes the handshake promptly, however busy the server is.
+//! Each address goes through three stages: the DNS lookup, the TCP handshake and the login.
+//!
+//! A survey shouldn't wait for a host that is down, but it also must not miss a promoted server
+//! just because that server is slower than the former primary. We tell these cases apart by the
+//! stage that the attempt has reached. If a host is up, its kernel completes the handshake promptly
+//! no matter how busy the server is.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
