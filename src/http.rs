@@ -1,10 +1,12 @@
-//! Tower layers for axum, tonic and other servers. They need the Cargo feature `tower`.
+//! Tower layers for axum, tonic and other servers.
 //!
-//! [`FinishLayer`] lets a request finish after its client has hung up, once a `#[once]` function has
-//! begun in it.
+//! This module requires the `tower` Cargo feature.
 //!
-//! [`IdempotencyLayer`] runs each request with an `Idempotency-Key` header once, and replays its
-//! response:
+//! [`FinishLayer`] lets a request that has started a `#[once]` function run to completion, even if
+//! the client disconnects.
+//!
+//! [`IdempotencyLayer`] runs each request that has an `Idempotency-Key` header once, and replays
+//! the response to retries:
 //!
 //! ```
 //! use axum::Router;
@@ -25,8 +27,9 @@
 //! }
 //! ```
 //!
-//! `docs/reference/http.md` has all statuses and headers. Put authentication, rate limits, CORS,
-//! compression and timeouts outside of this layer: a replay skips all that is inside.
+//! Put authentication, rate limits, CORS, compression and timeouts outside `IdempotencyLayer`,
+//! because a replayed response skips everything inside the layer. See `docs/reference/http.md` for
+//! all status codes and headers.
 
 mod finish;
 mod service;
@@ -48,13 +51,17 @@ pub use self::saved::SavedResponse;
 pub use self::service::{Idempotency, ResponseFuture};
 use crate::{LockError, LockManager, OnLost};
 
-/// Runs each `POST` or `PATCH` with an `Idempotency-Key` once over all processes. Further requests
-/// with that key get the first response.
+/// A layer that deduplicates requests by their `Idempotency-Key` header.
 ///
-/// The handler goes on if its client disconnects, so end your program with
-/// [`LockManager::shutdown`]. It finds its [`Lease`](crate::Lease) among the request's extensions.
-/// After a disconnect it runs in a task of its own, without your task-locals. Both bodies must
-/// implement `From<Bytes>`, as axum's does.
+/// The layer runs each `POST` or `PATCH` request that has this header once, across all your
+/// processes. Later requests with the same key receive the first response. The handler can find its
+/// [`Lease`](crate::Lease) in the request's extensions.
+///
+/// If the client disconnects, the handler keeps running in its own task, where it can't access your
+/// task-local values. Call [`LockManager::shutdown`] before your program exits, so that these
+/// handlers can finish.
+///
+/// The request and response body types must both implement `From<Bytes>`, as axum's body does.
 #[derive(Clone)]
 #[must_use = "nothing is protected until the layer is added to a service"]
 pub struct IdempotencyLayer {
@@ -86,9 +93,10 @@ type Fingerprint = dyn Fn(&Parts, &[u8]) -> [u8; 32] + Send + Sync;
 impl IdempotencyLayer {
     /// Creates a layer. Layers with the same `name` share their keys.
     ///
-    /// `scope` tells whose request it is, such as the id of the authenticated customer. Clients
-    /// choose the keys, so without a scope one could get another's response. If it returns `None`
-    /// or a blank text, the request gets 403.
+    /// `scope` identifies the client that sent a request, for example by returning the ID of the
+    /// authenticated customer. Clients choose their own keys, so without a scope, one client could
+    /// receive another client's response. If `scope` returns `None` or a blank string, the layer
+    /// responds with 403.
     pub fn new(
         locks: LockManager,
         name: impl Into<String>,
@@ -115,8 +123,9 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Sets the methods that are protected. Requests with any other pass. Default: `POST` and
-    /// `PATCH`.
+    /// Sets the HTTP methods that the layer protects.
+    ///
+    /// Requests with any other method pass through. The default is `POST` and `PATCH`.
     pub fn methods(self, methods: impl IntoIterator<Item = Method>) -> Self {
         Self {
             methods: methods.into_iter().collect(),
@@ -124,8 +133,10 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Sets whether a request with a protected method and without the header gets 400. By default
-    /// it passes, unprotected.
+    /// Sets whether the `Idempotency-Key` header is required for the protected methods.
+    ///
+    /// If the header is required, the layer responds with 400 to a request without it. By default,
+    /// such a request passes through unprotected.
     pub fn required(self, required: bool) -> Self {
         Self {
             is_required: required,
@@ -133,13 +144,16 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Sets for how long a response is replayed. Default: 24 hours. Range: 1 s to 365 days.
+    /// Sets how long a saved response is replayed to retries.
+    ///
+    /// The duration must be between 1 s and 365 days. The default is 24 hours.
     pub fn keep(self, keep: Duration) -> Self {
         Self { keep, ..self }
     }
 
-    /// Lets a duplicate wait this long for the first request's response, up to 24 hours. By default
-    /// it gets 409 at once.
+    /// Sets how long a duplicate request waits for the response to the first request.
+    ///
+    /// The maximum is 24 hours. By default, a duplicate doesn't wait, and immediately receives 409.
     pub fn wait(self, wait: Duration) -> Self {
         Self {
             wait: Some(wait).filter(|wait| !wait.is_zero()),
@@ -147,8 +161,10 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Ends the lock after this time, so that a handler that hangs doesn't block its key for ever.
-    /// Default: no limit.
+    /// Sets the maximum time for which a handler can hold its lock.
+    ///
+    /// This prevents a handler that hangs from blocking its key forever. By default, there is no
+    /// limit.
     pub fn max_hold(self, max_hold: Duration) -> Self {
         Self {
             max_hold: Some(max_hold),
@@ -156,18 +172,21 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Sets what happens to the handler when its lock is lost. By default it is dropped, and the
-    /// client gets 500. A handler that goes on runs beside its retry, so use [`OnLost::Finish`]
-    /// only if it works in a transaction with `postgres::hold` and `save`.
+    /// Sets what happens to the handler if its lock is lost.
+    ///
+    /// By default, the handler is dropped and the client receives 500. A handler that keeps running
+    /// can overlap with a retry, so use [`OnLost::Finish`] only if the handler does its work in a
+    /// transaction with `postgres::hold` and `save`.
     pub fn on_lost(self, on_lost: OnLost) -> Self {
         Self { on_lost, ..self }
     }
 
-    /// Sets whether the handler begins at most once for a key. Default: `false`.
+    /// Sets whether the handler starts at most once for each key. The default is `false`.
     ///
-    /// With `true`, a crash, a panic, a lost lock or a response that is neither saved nor
-    /// [definite](Self::definite) leaves the key in doubt. A retry then gets the problem
-    /// `in-doubt`, and the handler doesn't run, until the [doubt expires](Self::keep_doubt).
+    /// When this is enabled, a crash, a panic, a lost lock, or a response that is neither saved nor
+    /// [definite](Self::definite) leaves the key *in doubt*, meaning that the work may or may not
+    /// have been done. Until the [in-doubt state expires](Self::keep_doubt), retries receive the
+    /// `in-doubt` error response, and the handler doesn't run.
     ///
     /// A response that leaves the key in doubt never has a `Retry-After` header. If the handler returns
     /// a retryable [`LockError`], such as `Busy`, the client receives `in-doubt` instead.
@@ -178,9 +197,10 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Turns on [`at_most_once`](Self::at_most_once), and sets how long a doubt lasts if nobody
-    /// decides it. After that time, a retry runs the handler again. Default: the time of
-    /// [`keep`](Self::keep). Range: 1 s to 365 days.
+    /// Sets how long a key stays in doubt, and enables [`at_most_once`](Self::at_most_once).
+    ///
+    /// If nobody resolves the key within this time, a retry runs the handler again. The duration
+    /// must be between 1 s and 365 days. The default is the duration of [`keep`](Self::keep).
     pub fn keep_doubt(self, keep: Duration) -> Self {
         Self {
             at_most_once: true,
@@ -189,8 +209,11 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Turns on [`at_most_once`](Self::at_most_once), and sets which unsaved responses prove that
-    /// the handler has had no effect. After these, a retry runs it again.
+    /// Sets which unsaved responses prove that the handler had no effect, and enables
+    /// [`at_most_once`](Self::at_most_once).
+    ///
+    /// These responses are called *definite*. After a definite response, a retry runs the handler
+    /// again.
     ///
     /// By default, every 4xx response is definite, with two exceptions: the timeouts 408 and 499, and
     /// any response made from a [`LockError`], because the handler may have done some work before it
@@ -206,7 +229,9 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Sets the size of the largest request body in bytes. A larger one gets 413. Default: 2 MiB.
+    /// Sets the maximum size of a request body, in bytes.
+    ///
+    /// The layer responds with 413 if the body is larger. The default is 2 MiB.
     pub fn max_request(self, bytes: usize) -> Self {
         Self {
             max_request: bytes,
@@ -214,8 +239,10 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Links the layer's error responses to your API's documentation of `Idempotency-Key`, with the
-    /// header `Link`, as the IETF draft recommends. Default: no link.
+    /// Sets the URL at which your API documents its use of `Idempotency-Key`.
+    ///
+    /// The layer adds this URL to its error responses in a `Link` header, as the IETF draft
+    /// recommends. By default, there is no link.
     pub fn documentation(self, url: Uri) -> Self {
         Self {
             documentation: Some(url),
@@ -223,12 +250,14 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Sets the size of the largest response body that is saved, in bytes. Default: 256 KiB, which
-    /// fits every store but Kubernetes.
+    /// Sets the maximum size of a response body that the layer saves, in bytes.
     ///
-    /// A larger body, or a stream of server-sent events, is passed on. The layer then saves only
-    /// that the handler has answered, and a retry gets 500. [`SavedResponse::of`] always has the
-    /// default.
+    /// The default is 256 KiB, which fits in every store except Kubernetes.
+    ///
+    /// A larger body, or a stream of server-sent events, still reaches the client. In that case,
+    /// the layer only records that the handler responded, and a retry receives 500.
+    ///
+    /// This setting doesn't affect [`SavedResponse::of`], which always uses the default limit.
     pub fn max_response(self, bytes: usize) -> Self {
         Self {
             max_response: bytes,
@@ -236,9 +265,13 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Sets which responses are saved. After any other, a retry runs the handler again.
+    /// Sets which responses are saved.
     ///
-    /// By default these are 2xx, 3xx, 402, 404 and 410, and 409 unless it has a `Retry-After`.
+    /// By default, the layer saves 2xx, 3xx, 402, 404 and 410 responses, as well as 409 responses
+    /// that have no `Retry-After` header.
+    ///
+    /// If a response isn't saved, a retry runs the handler again, unless `at_most_once` has left
+    /// the key in doubt.
     pub fn save_if(
         self,
         save_if: impl Fn(&response::Parts) -> bool + Send + Sync + 'static,
@@ -249,14 +282,18 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Sets what must be equal in a retry, beside its method and path. The closure gets the
-    /// request's head and body. By default, these are the query, the `Content-Type` and the body. A
-    /// request with a used key and another fingerprint gets 422.
+    /// Sets which parts of a retry must match the first request, in addition to the method and
+    /// path.
+    ///
+    /// The closure receives the request's head and body, and returns the *fingerprint* to compare.
+    /// By default, the fingerprint consists of the query, the `Content-Type` and the body. If a
+    /// request reuses a key with a different fingerprint, the layer responds with 422.
     ///
     /// # Examples
     ///
-    /// A client that builds a multipart body again chooses a new boundary. This fingerprint takes
-    /// the query and the body without its boundaries, and leaves out the `Content-Type`:
+    /// A client that rebuilds a multipart body for a retry chooses a new boundary. To accept such
+    /// retries, this fingerprint covers the query and the body without its boundaries, and ignores
+    /// the `Content-Type`:
     ///
     /// ```rust
     /// use axum::http::request::Parts;
@@ -292,20 +329,24 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Returns the layer if its options are in range, and its store saves results. Call it last, so
-    /// that a mistake stops your program when it starts. Otherwise the mistake is logged when the
-    /// layer is added to a service, and each protected request gets 500.
+    /// Checks that the options are valid and that the store can save results, and returns the
+    /// layer.
+    ///
+    /// Call this method last, so that a misconfiguration stops your program at startup. If you
+    /// don't call it, the error is logged when you add the layer to a service, and every protected
+    /// request receives 500.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`], or [`LockError::InvalidKey`] if the name is too long.
+    /// Returns [`LockError::InvalidOption`] if either check fails, or [`LockError::InvalidKey`] if
+    /// the layer's name is too long.
     pub fn check(self) -> Result<Self, LockError> {
         self.validate().map(|()| self)
     }
 }
 
-/// The default of `save_if`. A 409 with `Retry-After` isn't saved, because it asks for a retry, as
-/// after a busy lock inside the handler.
+/// The default for `save_if`. A 409 with `Retry-After` isn't saved, because it tells the client to
+/// retry, for example after the handler found one of its own locks busy.
 fn is_final(response: &response::Parts) -> bool {
     match response.status.as_u16() {
         200..400 | 402 | 404 | 410 => true,
@@ -314,9 +355,9 @@ fn is_final(response: &response::Parts) -> bool {
     }
 }
 
-/// The default of `definite`: any 4xx but the timeouts 408 and 499.
+/// The default for `definite`: any 4xx response except the timeouts 408 and 499.
 fn is_refusal(response: &response::Parts) -> bool {
-    // A handler may pass on an inner lock's error with `?` after it has done a part of its work.
+    // A handler may propagate an inner lock's error with `?` after doing part of its work.
     if response.extensions.get::<Arc<LockError>>().is_some() {
         return false;
     }

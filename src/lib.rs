@@ -1,9 +1,12 @@
-//! distlock is a distributed lock for async functions, across all your processes and machines. You
-//! add an attribute, and a store such as Redis, PostgreSQL or etcd keeps locks and results.
+//! Distributed locks for async functions, across all your processes and machines.
+//!
+//! You add an attribute to a function, and distlock manages the function's locks and results in a
+//! store such as Redis, PostgreSQL or etcd.
 //!
 //! - [`#[distributed_lock]`](macro@distributed_lock) runs one call at a time for each key.
-//! - [`#[once]`](macro@once) also returns the first result to retries. After a crash, it asks
-//!   your `recover` function whether the work was done, instead of just repeating it.
+//! - [`#[once]`](macro@once) also saves the first result and returns it to retries. After a crash,
+//!   it calls your `recover` function to check whether the work was done, instead of repeating the
+//!   work blindly.
 //! - [`#[scheduled]`](macro@scheduled) runs a job on a schedule, on one of your replicas at a time.
 //!
 //! Most programs need only these attributes, a [`LockManager`] and [`LockError`].
@@ -13,11 +16,11 @@
 //!
 //! #[distributed_lock(key = "parcel:<id>", ttl = "5s", wait = "10s")]
 //! async fn ship(id: u64) -> Result<(), LockError> {
-//!     Ok(()) // at most one call for each `id` is here at a time
+//!     Ok(()) // only one call for each `id` runs this at a time
 //! }
 //!
-//! // For 24 hours, retries get the first receipt. `wait` is longer than `ttl`, so a retry
-//! // outlasts a crashed replica.
+//! // For 24 hours, retries receive the first receipt. `wait` is longer than `ttl`, so a retry can
+//! // wait for the lock of a crashed replica to expire.
 //! #[once(
 //!     key = "order:<id>",
 //!     recover = find_charge(id),
@@ -44,9 +47,10 @@
 //! }
 //! ```
 //!
-//! A lock is a lease, so a paused process or a failover can break mutual exclusion for a moment. A
-//! [`FencingToken`] lets your database refuse the stale holder. `#[once]` needs a store that keeps
-//! its data. `docs/guarantees.md` says what holds in each case.
+//! Every lock is a lease, so a paused process or a failover can briefly break mutual exclusion. A
+//! [`FencingToken`] lets your database reject writes from a stale holder. `#[once]` also requires a
+//! store that doesn't lose its data. See `docs/guarantees.md` for what distlock guarantees in each
+//! case.
 //!
 //! # Which item to use
 //!
@@ -57,7 +61,7 @@
 //! | connect to a store | [`LockManager::connect`]. [`LockManagerBuilder::url`] lists the URLs |
 //! | make the attributes use that connection | [`LockManager::install`] |
 //! | set timeouts, defaults or [`Credentials`] | [`LockManagerBuilder`] |
-//! | take the settings from the environment or a file | [`LockManagerBuilder::env`], [`Config`] |
+//! | load the settings from the environment or a file | [`LockManagerBuilder::env`], [`Config`] |
 //! | create the tables on PostgreSQL or MySQL | [`LockManagerBuilder::migrate`] |
 //! | share a lock with existing Redis code | [`LockManagerBuilder::keys`], [`KeyLayout`] |
 //! | let running calls finish before the process exits | [`LockManager::shutdown`] |
@@ -66,95 +70,97 @@
 //!
 //! | Task | Use |
 //! |---|---|
-//! | look up an argument of the attributes | [`distributed_lock`](macro@distributed_lock#arguments) |
+//! | look up an attribute argument | [`distributed_lock`](macro@distributed_lock#arguments) |
 //! | find out why a call failed | [`LockError`], [`LostReason`] |
-//! | answer an HTTP request with that error | return it from an axum handler, with the feature `tower`. Or use [`LockError::http_status`] and [`LockError::retry_after`] |
-//! | see whether the lock is still held | [`Lease`] |
+//! | turn that error into an HTTP response | return it from an axum handler (requires the `tower` feature), or use [`LockError::http_status`] and [`LockError::retry_after`] |
+//! | check whether the lock is still held | [`Lease`] |
 //! | do blocking work under the lock | [`Lease::spawn_blocking`] |
-//! | keep a late writer from overwriting newer data | [`FencingToken`] |
-//! | finish the work when its caller leaves, or its lock is lost | [`OnDrop`], [`OnLost`] |
-//! | finish a `#[once]` function that borrows | `http::FinishLayer` with the feature `tower`, or [`finish_on_drop`] |
+//! | prevent a stale holder from overwriting newer data | [`FencingToken`] |
+//! | finish the work even if the caller is cancelled or the lock is lost | [`OnDrop`], [`OnLost`] |
+//! | finish a `#[once]` function that borrows its arguments | `http::FinishLayer` (requires the `tower` feature), or [`finish_on_drop`] |
 //! | use a read-write lock or a semaphore | [`Mode`], [`LockRequest::permits`] |
 //! | elect a leader | [`LockRequest::lead`] |
 //! | start a job in the background | [`LockManager::spawn_job`] |
 //! | run a job whose schedule comes from your configuration | [`LockRequest::schedule`], [`Schedule`] |
 //! | return the first result to retries, for work that is safe to repeat | [idempotent calls](macro@distributed_lock#idempotent-calls) |
-//! | keep a crash from repeating the work | [`once`](macro@once), [interrupted calls](macro@distributed_lock#interrupted-calls) |
-//! | tell a saved result from a first run | [`track_replay`] |
-//! | handle the HTTP header `Idempotency-Key` | the module `http`, with the feature `tower` |
-//! | commit work and result in one transaction | the module `postgres`, with the feature `postgres` |
-//! | test your functions | [`LockManager::in_memory`], and the module `test_util` with the feature `test-util` |
+//! | avoid repeating the work after a crash | [`once`](macro@once), [interrupted calls](macro@distributed_lock#interrupted-calls) |
+//! | detect whether a call replayed a saved result | [`track_replay`] |
+//! | handle the `Idempotency-Key` HTTP header | the `http` module (requires the `tower` feature) |
+//! | commit the work and its result in one transaction | the `postgres` module (requires the `postgres` feature) |
+//! | test your functions | [`LockManager::in_memory`], and the `test_util` module (requires the `test-util` feature) |
 //!
-//! **To ask for a read or write lock, use [`Mode`].** [`LockMode`] is how a store describes a lock.
-//! You meet it only in a [`Holder`] or a [`Waiter`], and when you write a store.
+//! **To request a read or write lock, use [`Mode`].** The similarly named [`LockMode`] is how a
+//! store describes a lock. You only need it to inspect a [`Holder`] or a [`Waiter`], or to
+//! implement a store.
 //!
 //! ## Lock without an attribute
 //!
-//! **Always start with [`LockManager::lock`].** The other three request types are what further
-//! options return, so you rarely have to name them. Set the options in the order of this table, and
-//! end with `run`.
+//! **Always start with [`LockManager::lock`].** The other three request types are returned by the
+//! methods that set additional options, so you rarely need to name them. Set the options in the
+//! order shown in this table, and then call `run`.
 //!
-//! | Call | You get | Use it for |
+//! | Call | Returns | Use it for |
 //! |---|---|---|
-//! | [`LockManager::lock`] | [`LockRequest`] | a plain lock. Set `ttl`, `wait` and the like here |
+//! | [`LockManager::lock`] | [`LockRequest`] | a plain lock. Set options such as `ttl` and `wait` here |
 //! | then [`idempotent`](LockRequest::idempotent) | [`IdempotentRequest`] | saving the result for retries |
-//! | then [`at_most_once`](IdempotentRequest::at_most_once) | [`AtMostOnceRequest`] | work that a crash must not repeat |
-//! | last, [`on_drop`](LockRequest::on_drop) on any of the three | [`DetachableRequest`] | work that finishes when its caller leaves |
+//! | then [`at_most_once`](IdempotentRequest::at_most_once) | [`AtMostOnceRequest`] | work that must not be repeated after a crash |
+//! | last, [`on_drop`](LockRequest::on_drop) on any of the three | [`DetachableRequest`] | work that finishes even if the caller is cancelled |
 //!
-//! For a guard instead of `run`, [`LockRequest::acquire`] returns a [`LockGuard`], and
-//! [`LockRequest::acquire_blocking`] a [`BlockingGuard`]. [`key!`] makes the same [`Key`] as an
-//! attribute's template.
+//! If you prefer a guard to `run`, [`LockRequest::acquire`] returns a [`LockGuard`], and
+//! [`LockRequest::acquire_blocking`] returns a [`BlockingGuard`]. Use [`key!`] to build the same
+//! [`Key`] that an attribute builds from its template.
 //!
 //! ## Operate
 //!
 //! | Task | Use |
 //! |---|---|
 //! | see who holds a lock | [`LockManager::status`], [`LockManager::list`], [`LockStatus`] |
-//! | take a lock from its holder | [`LockManager::revoke`] |
-//! | find interrupted work, and decide what has happened | [`LockManager::doubts`], [`Doubt`], [`LockManager::recover`], [`LockManager::resolve`] |
-//! | read an id from the key of interrupted work | [`Doubt::key_part`] |
+//! | revoke a lock from its holder | [`LockManager::revoke`] |
+//! | find interrupted work, and record whether it was done | [`LockManager::doubts`], [`Doubt`], [`LockManager::recover`], [`LockManager::resolve`] |
+//! | extract an ID from the key of interrupted work | [`Doubt::key_part`] |
 //! | let finished work run again | [`LockManager::forget`] |
 //! | inspect a job | [`LockManager::job_status`], [`JobStatus`] |
 //! | trigger, pause or stop a job | [`LockManager::trigger_job`], [`LockManager::pause_job`], [`LockManager::stop_job`] |
 //! | check the store's settings | [`LockManager::diagnose`], [`Finding`] |
-//! | receive an event for all that happens to locks | [`LockManagerBuilder::listener`], [`LockEvent`] |
+//! | listen for lock events | [`LockManagerBuilder::listener`], [`LockEvent`] |
 //!
 //! ## Add a store
 //!
 //! **If your database has compare-and-swap and a clock, implement [`record::Backend`].**
-//! [`record::RecordStore`] turns it into a store with every feature except transactions. Implement
-//! [`store::Store`] directly only if that isn't possible, if you want to use the database's own
-//! locking commands, or to wrap another store.
+//! [`record::RecordStore`] turns your backend into a store that supports every feature except
+//! transactions. Implement [`store::Store`] directly only if that isn't possible, if you want to
+//! use the database's own locking commands, or if you are wrapping another store.
 //!
-//! Either way, pass the store to [`LockManagerBuilder::store`]. You need
-//! [`LockManager::register_store`] only to select the store by a URL.
+//! In both cases, pass the store to [`LockManagerBuilder::store`]. You only need
+//! [`LockManager::register_store`] if you want to select the store by URL.
 //!
 //! # Cargo features
 //!
-//! Redis needs no feature, and its client is always compiled.
+//! Redis doesn't require a feature, because the Redis client is always compiled in.
 //!
 //! | Feature | Adds |
 //! |---|---|
-//! | `idempotent` (default) | saved results, `#[once]`, `#[scheduled]`, and reading a [`Config`] with serde |
-//! | `file` (default) | `file://` URLs, for the processes of one machine |
-//! | `postgres`, `mysql`, `etcd`, `kubernetes` | that store. Each turns on `tls`. `mysql` is also for MariaDB |
+//! | `idempotent` (default) | saved results, `#[once]`, `#[scheduled]`, and deserializing a [`Config`] with serde |
+//! | `file` (default) | `file://` URLs, for processes on the same machine |
+//! | `postgres`, `mysql`, `etcd`, `kubernetes` | the store of that name. Each enables `tls`. `mysql` also supports MariaDB |
 //! | `zookeeper`, `zookeeper-tls` | ZooKeeper, without and with TLS |
-//! | `tls` | `rediss://` URLs, with rustls and ring |
-//! | `tls-no-provider`, `postgres-no-provider`, `mysql-no-provider`, `etcd-no-provider`, `kubernetes-no-provider`, `zookeeper-tls-no-provider` | the same without ring. TLS then uses the rustls provider that your application has installed |
+//! | `tls` | `rediss://` URLs, using rustls and ring |
+//! | `tls-no-provider`, `postgres-no-provider`, `mysql-no-provider`, `etcd-no-provider`, `kubernetes-no-provider`, `zookeeper-tls-no-provider` | the same features without ring. TLS then uses the rustls provider that your application installs |
 //! | `cron` | cron expressions and time zones for scheduled jobs |
-//! | `tower` | the module `http`, and axum's `IntoResponse` for [`LockError`] |
-//! | `metrics-0_25`, `metrics` | counters and histograms through version 0.25 or 0.24 of the crate `metrics`. Choose the version that your exporter uses |
-//! | `test-util` | locks in memory that fail on demand, crashes, virtual time, and `assert_locked!` |
+//! | `tower` | the `http` module, and an implementation of axum's `IntoResponse` for [`LockError`] |
+//! | `metrics-0_25`, `metrics` | counters and histograms for version 0.25 or 0.24 of the `metrics` crate, respectively. Choose the version that your exporter uses |
+//! | `test-util` | in-memory locks that fail on demand, simulated crashes, virtual time, and `assert_locked!` |
 //! | `conformance` | the tests that every store must pass |
 //!
-//! ring needs a C compiler, and so do `tls` and each feature that turns it on. Both of ZooKeeper's
-//! TLS features also build `aws-lc-sys`, which needs one, too.
+//! Building ring requires a C compiler, so you need one for `tls` and for every feature that
+//! enables `tls`. Both ZooKeeper TLS features also build `aws-lc-sys`, which requires a C compiler
+//! as well.
 //!
 //! # The manual
 //!
-//! `docs/README.md` leads to the first steps, the concepts, and recipes such as
-//! `docs/recipes/deduplicate.md` and `docs/recipes/charge-once.md`. `docs/start/service.md` has a
-//! complete service to start from.
+//! The manual starts at `docs/README.md`. It includes a getting-started guide, explanations of the
+//! concepts, and recipes such as `docs/recipes/deduplicate.md` and `docs/recipes/charge-once.md`.
+//! For a complete service that you can use as a starting point, see `docs/start/service.md`.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -185,15 +191,15 @@ pub use distlock_runtime::{
 #[cfg(feature = "test-util")]
 pub use distlock_runtime::{assert_locked, test_util};
 
-/// Makes the [`Key`] that the attribute makes of the same template, for [`LockManager::forget`] and
-/// [`LockManager::lock`].
+/// Builds a [`Key`] from a template, in the same way as the attributes.
 ///
-/// Placeholders name variables in scope. Unlike `format!`, this percent-encodes their values as the
-/// attribute does.
+/// Use this macro to pass an annotated function's key to [`LockManager::forget`] or
+/// [`LockManager::lock`]. Each placeholder refers to a variable in scope. Unlike `format!`, this
+/// macro percent-encodes the values, just as the attributes do.
 ///
 /// # Errors
 ///
-/// [`LockError::InvalidKey`] if a value is empty, or the key is too long.
+/// Returns [`LockError::InvalidKey`] if a value is empty or the key is too long.
 ///
 /// # Examples
 ///
@@ -230,8 +236,8 @@ pub mod topologies {}
 #[deprecated(note = "read docs/reference/monitoring.md")]
 pub mod observability {}
 
-/// Compiles the examples in the documents as doc tests, and runs those that need no server.
-/// `tests/recipes` runs the recipes.
+/// Compiles the examples in the Markdown files as doc tests, and runs those that don't need a
+/// server. The recipes are run by `tests/recipes`.
 #[cfg(doctest)]
 mod documents {
     macro_rules! documents {

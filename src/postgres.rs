@@ -1,9 +1,11 @@
-//! Locks and your own data in one PostgreSQL. Needs the Cargo feature `postgres`.
+//! Ties a lock and its result to your own PostgreSQL transaction.
 //!
-//! A lock with a `ttl` has one gap: a process may be paused until its lock has expired, and then go
-//! on, while another process has the lock. If the work is in the database that also keeps the
-//! locks, one statement closes this gap. [`hold`] holds on to the lock until your transaction ends.
-//! Nobody else gets the lock before then.
+//! This module requires the `postgres` Cargo feature.
+//!
+//! A lock with a `ttl` has one weakness: a process can be paused until its lock expires, and then
+//! resume while another process holds the lock. If you do the work in the same database that stores
+//! the locks, a single statement solves this problem. [`hold`] keeps the lock held until your
+//! transaction ends, so no other caller can acquire it before then.
 //!
 //! ```no_run
 //! use distlock::{LockError, distributed_lock, postgres};
@@ -35,29 +37,37 @@
 //! }
 //! ```
 //!
-//! [`save`] makes the result of an idempotent call a part of the transaction. So a crash leaves
-//! both the work and its result, or neither. With `at_most_once`, distlock looks for the commit for
-//! up to 10 minutes, and deletes the mark once it sees the result. Otherwise the mark stays, and
-//! the key is in doubt whenever it has no result.
+//! [`save`] writes the result of an idempotent call as part of the transaction. After a crash, the
+//! database therefore contains both the work and its result, or neither.
 //!
-//! For sqlx, use [`sqlx_hold!`] and [`sqlx_save!`]. They are macros, so that they use your own
-//! version of sqlx. For other libraries, send a [`Statement`].
+//! With `at_most_once`, distlock also writes a *mark*, which records that the attempt has started.
+//! It watches for your commit for up to 10 minutes, and deletes the mark once it sees the result.
+//! Otherwise the mark remains, and the key is in doubt whenever it has no result.
+//!
+//! If you use sqlx, call [`sqlx_hold!`] and [`sqlx_save!`] instead. They are macros so that they
+//! can use your own version of sqlx. With any other library, execute a [`Statement`].
 //!
 //! # What distlock does on the server
 //!
-//! `connect` refuses a user who may insert a lock and lacks another right on the tables.
+//! `connect` fails if the database user can insert a lock but is missing another privilege on the
+//! tables.
 //!
-//! distlock's statements run with `enable_seqscan` and `jit` off, so that their plans stay quick
-//! when a table grows. Each has a `statement_timeout` and a `lock_timeout`, so it ends on the
-//! server before distlock gives up on it. Calls that wait for row locks share one connection, and
-//! one connection is reserved for renewals. The server ends a transaction of distlock whose client
-//! is silent between statements or doesn't read for 5 s. If a client vanishes in the middle of a
-//! request, TCP keepalives end its session after about 20 s. Waiters poll behind a pooler, but not
-//! behind NAT or a TCP proxy.
+//! distlock runs its statements with `enable_seqscan` and `jit` turned off, so that they stay fast
+//! as the tables grow. Each statement has a `statement_timeout` and a `lock_timeout`, so the server
+//! cancels it before distlock gives up on it.
 //!
-//! No timeout ends a commit that waits for a synchronous standby. So distlock terminates its own
-//! stuck backend when it reconnects, except behind a pooler. It never terminates one that saves a
-//! result, because others would see the result before the standby has it.
+//! Calls that wait for row locks share one connection, and one connection is reserved for renewals.
+//! Behind a connection pooler, waiters poll for the lock. They don't need to poll behind NAT or a
+//! TCP proxy.
+//!
+//! The server aborts one of distlock's transactions if the client is idle between statements, or
+//! stops reading, for 5 s. If a client disappears in the middle of a request, TCP keepalives close
+//! its session after about 20 s.
+//!
+//! No timeout applies to a commit that is waiting for a synchronous standby. When distlock
+//! reconnects, it therefore terminates its own stuck backend, unless it is behind a pooler. It
+//! never terminates a backend that is saving a result, because other clients would then see the
+//! result before it has reached the standby.
 //!
 //! [`hold`] and [`save`] call the SQL functions `distlock_hold` and `distlock_save`.
 
@@ -69,24 +79,28 @@ pub use crate::__sqlx_hold as sqlx_hold;
 #[doc(inline)]
 pub use crate::__sqlx_save as sqlx_save;
 
-/// Does what [`hold`](crate::postgres::hold) does, in a transaction of sqlx 0.8 or 0.9:
+/// Keeps a lock held until an sqlx transaction ends.
+///
+/// This is the equivalent of [`hold`](crate::postgres::hold) for sqlx 0.8 and 0.9. Call it as
 /// `sqlx_hold!(&mut transaction, &lease).await?`.
 ///
-/// It takes a `&mut sqlx::Transaction<'_, Postgres>` and a `&Lease`. A pool or a bare connection
-/// would protect nothing, and doesn't compile.
+/// The arguments are a `&mut sqlx::Transaction<'_, Postgres>` and a `&Lease`. Passing a pool or a
+/// plain connection is a compile error, because it wouldn't protect anything.
 ///
 /// # Errors
 ///
-/// The same as for [`hold`](crate::postgres::hold).
+/// Returns the same errors as [`hold`](crate::postgres::hold).
 ///
 /// # Cancel safety
 ///
-/// If the future is dropped, the transaction may hold on to the locks or not. Roll it back.
+/// If the future is dropped, the transaction may or may not be holding the locks. Roll the
+/// transaction back.
 ///
 /// # Examples
 ///
-/// sqlx 0.8.4 to 0.9.0 leave a transaction open if `begin()` is dropped. So this function goes on
-/// after a lost lock, which `hold` makes safe.
+/// sqlx 0.8.4 to 0.9.0 leave a transaction open if the `begin()` future is dropped. To avoid this,
+/// the following function keeps running even if its lock is lost. That is safe because it calls
+/// `hold`.
 ///
 /// ```
 /// use distlock::{distributed_lock, postgres};
@@ -106,7 +120,7 @@ pub use crate::__sqlx_save as sqlx_save;
 /// }
 /// ```
 ///
-/// A pool doesn't compile:
+/// Passing a pool doesn't compile:
 ///
 /// ```rust,compile_fail,E0308
 /// async fn pay(mut database: sqlx::PgPool, lease: distlock::Lease) {
@@ -121,20 +135,22 @@ macro_rules! __sqlx_hold {
     };
 }
 
-/// Does what [`save`](crate::postgres::save) does, in a transaction of sqlx 0.8 or 0.9:
+/// Saves the result of an idempotent call as part of an sqlx transaction.
+///
+/// This is the equivalent of [`save`](crate::postgres::save) for sqlx 0.8 and 0.9. Call it as
 /// `sqlx_save!(&mut transaction, &lease, &receipt).await?`.
 ///
 /// # Errors
 ///
-/// The same as for [`save`](crate::postgres::save).
+/// Returns the same errors as [`save`](crate::postgres::save).
 ///
 /// # Cancel safety
 ///
-/// As for [`sqlx_hold!`](crate::postgres::sqlx_hold).
+/// See [`sqlx_hold!`](crate::postgres::sqlx_hold), which behaves the same way.
 ///
 /// # Examples
 ///
-/// A connection outside of a transaction doesn't compile:
+/// Passing a connection instead of a transaction doesn't compile:
 ///
 /// ```rust,compile_fail,E0308
 /// async fn pay(connection: &mut sqlx::PgConnection, lease: distlock::Lease) {
@@ -153,7 +169,7 @@ macro_rules! __sqlx_save {
     };
 }
 
-/// Executes a `Statement` in a transaction of sqlx. `sqlx_hold!` and `sqlx_save!` expand to this.
+/// Executes a `Statement` in an sqlx transaction. `sqlx_hold!` and `sqlx_save!` expand to this.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __sqlx_execute {

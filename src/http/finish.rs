@@ -1,4 +1,4 @@
-//! The layer that lets a request finish after its client has hung up.
+//! The layer that lets a request finish after its client disconnects.
 
 use std::task::{Context, Poll};
 
@@ -7,23 +7,31 @@ use tower_service::Service;
 
 use crate::{FinishOnDrop, finish_on_drop};
 
-/// Lets each request run to its end once a `#[once]` function has begun in it, even if its client
-/// hangs up. Add it to the whole server, with `Router::layer` in axum or `Server::layer` in tonic.
+/// A layer that lets a request finish after its client disconnects, provided that the request has
+/// started a `#[once]` function.
 ///
-/// A `#[once]` function that borrows, such as a method with `&self`, needs this layer. Otherwise the
-/// server drops it midway, and its key is in doubt. All other requests are cancelled as before.
-/// [`finish_on_drop`] has the details.
+/// Add the layer to the whole server, using `Router::layer` in axum or `Server::layer` in tonic.
+/// Requests that haven't started a `#[once]` function are still cancelled as usual.
 ///
-/// - **Put timeouts outside of this layer.** A timeout inside still drops the handler, so use one
-///   there only as the last limit for a request that hangs, longer than `max_hold`. A later call
-///   of `Router::layer` is further outside. In a `ServiceBuilder`, a tuple and tonic, a later layer
-///   is further inside. tonic's `Server::timeout` and the client's deadline are always outside.
-/// - **Put concurrency limits, and middleware that sets task-local values, inside.** Whatever is
-///   outside ends at the hang-up, and the request goes on in a new task.
-/// - **End your program with [`LockManager::shutdown`](crate::LockManager::shutdown).** The
-///   server's graceful shutdown doesn't wait for requests whose clients have left.
-/// - The layer covers a request until its handler returns. It doesn't cover a streamed response
-///   body, a WebSocket, or a task that the handler spawns. Use [`finish_on_drop`] there.
+/// You need this layer for a `#[once]` function that borrows its arguments, such as a method that
+/// takes `&self`. Without the layer, the server drops the function partway through, which leaves
+/// its key in doubt. See [`finish_on_drop`] for details.
+///
+/// - **Put timeouts outside this layer.** A timeout inside the layer still drops the handler. Use
+///   one there only as a last resort for requests that hang, and make it longer than `wait` and
+///   `max_hold` combined.
+/// - **Put concurrency limits inside this layer**, along with any middleware that sets task-local
+///   values. When the client disconnects, everything outside the layer is dropped, and the request
+///   continues in a new task.
+/// - **Call [`LockManager::shutdown`](crate::LockManager::shutdown) before your program exits.**
+///   The server's graceful shutdown doesn't wait for requests whose clients have disconnected.
+/// - The layer protects a request only until its handler returns. It doesn't cover a streamed
+///   response body, a WebSocket, or a task that the handler spawns. Use [`finish_on_drop`] for
+///   those.
+///
+/// With `Router::layer`, the layer that you add last is the outermost. In a `ServiceBuilder`, in a
+/// tuple and in tonic, the last layer is the innermost. tonic's `Server::timeout` and the client's
+/// deadline are always outside this layer.
 ///
 /// # Examples
 ///
@@ -34,7 +42,7 @@ use crate::{FinishOnDrop, finish_on_drop};
 ///
 /// let app: Router = Router::new()
 ///     .route("/orders/{id}/pay", post(async || "receipt"))
-///     .layer(FinishLayer::new()); // It covers only the routes above it.
+///     .layer(FinishLayer::new()); // Applies only to the routes added above.
 /// ```
 #[derive(Clone, Copy, Debug, Default)]
 #[must_use = "no request finishes until the layer is added to a service"]
@@ -55,7 +63,7 @@ impl<S> Layer<S> for FinishLayer {
     }
 }
 
-/// The service that a [`FinishLayer`] makes.
+/// The service created by [`FinishLayer`].
 #[derive(Clone, Debug)]
 pub struct Finish<S> {
     inner: S,

@@ -1,5 +1,6 @@
-//! The layer's own error responses, as problem details of RFC 9457. They are constant, so they leak
-//! no host, key or customer.
+//! The layer's own error responses, in the problem details format of RFC 9457.
+//!
+//! The responses are constant, so they can't leak information about hosts, keys or customers.
 
 use axum_core::response::IntoResponse;
 use bytes::Bytes;
@@ -87,9 +88,9 @@ impl Problem {
     }
 }
 
-/// Returns the response to a lock error, with the inner service's type of body.
+/// Converts a lock error into a response with the inner service's body type.
 pub(super) async fn of_lock_error<B: From<Bytes>>(error: LockError) -> Response<B> {
-    // The layer hashes the client's key, so only its own name can make a key invalid.
+    // The client's key is hashed, so only the layer's name can make a lock key invalid.
     if let LockError::InvalidKey { .. }
     | LockError::InvalidOption { .. }
     | LockError::WouldDeadlock { .. } = error

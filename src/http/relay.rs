@@ -1,20 +1,22 @@
-//! Streams a response of unknown length to its client, and records it meanwhile.
+//! Streams a response of unknown length to the client while recording it.
 //!
 //! Such a response uses two keys:
 //!
-//! 1. A [`Recorder`] task acquires a second key, which is derived from the request's key and token.
-//! 2. The request's own call saves a record without a body, which names the second key. Only then
-//!    does the client get the head. So however the stream ends, a retry doesn't run the handler
-//!    again.
-//! 3. The task reads the body, sends each frame to the client, and saves the whole response under
-//!    the second key. It goes on if the client disconnects or doesn't read.
-//! 4. Above the size limit, or after a lost lock, the task saves no body. It hands the unread rest
-//!    of the stream to the client.
+//! 1. A [`Recorder`] task locks a second key, which is derived from the request's key and lock
+//!    token.
+//! 2. The request's own call saves a record that has no body and points to the second key. The
+//!    client receives the response head only after that, so a retry doesn't run the handler again,
+//!    no matter how the stream ends.
+//! 3. The task reads the body, sends each frame to the client, and saves the complete response
+//!    under the second key. It continues even if the client disconnects or stops reading.
+//! 4. If the body exceeds the size limit or the lock is lost, the task doesn't save the body. It
+//!    passes the unread part of the stream to the client.
 //!
-//! The channel to the client is unbounded, but the task stops reading above the size limit.
+//! The channel to the client is unbounded, but the task stops reading once the body exceeds the
+//! size limit.
 //!
-//! Only axum's body can be built from a stream. With any other body type, a response of unknown
-//! length is passed on and isn't saved.
+//! Only axum's body type can be built from a stream. With any other body type, a response of
+//! unknown length is forwarded without being saved.
 
 use std::any::Any;
 use std::future::ready;
@@ -83,8 +85,8 @@ where
         };
         runtime.spawn(recorder.run(call(key.clone()), head.clone(), has_lock));
 
-        // From here on, a retry finds the stream's key held or saved. If the task gets no lock, the
-        // stream is only passed on.
+        // From now on, a retry finds that the stream's key is either locked or has a result. If the
+        // task fails to acquire the lock, the stream is forwarded without being saved.
         let _ = locked.await;
         return head.continued_in(key);
     }
@@ -110,8 +112,8 @@ struct Recorder {
 }
 
 impl Recorder {
-    /// Records the stream under the lock of `call`, and then hands its rest to the client.
-    /// `has_lock` fires when the lock is acquired, and is dropped if that fails.
+    /// Records the stream while holding the lock of `call`, and then passes any unread part to the
+    /// client. `has_lock` fires when the lock is acquired, and is dropped if the acquisition fails.
     async fn run(
         mut self,
         call: IdempotentRequest,

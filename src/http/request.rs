@@ -1,5 +1,6 @@
-//! Reads a request: its key, its body and its fingerprint. The hashes are a stored format, which
-//! `docs/reference/formats.md` describes.
+//! Extracts the idempotency key, the body and the fingerprint from a request.
+//!
+//! The hashes are part of the storage format, which is described in `docs/reference/formats.md`.
 
 use std::error::Error;
 
@@ -30,8 +31,8 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Vec<u8>, Problem> {
     }
 }
 
-/// Parses the header's value. Stripe's clients send the key bare, and those of the IETF draft as a
-/// quoted string of RFC 8941.
+/// Parses the header's value. Stripe's clients send the key without quotes, while clients that
+/// follow the IETF draft send it as an RFC 8941 quoted string.
 fn parse(value: &[u8]) -> Option<Vec<u8>> {
     let key = match value.trim_ascii() {
         // The draft defines no parameters, so they are ignored.
@@ -50,8 +51,8 @@ fn parse(value: &[u8]) -> Option<Vec<u8>> {
     Some(key).filter(|key| key.len() <= MAX_KEY_BYTES && !key.trim_ascii().is_empty())
 }
 
-/// Returns whether a value is the same header several times, joined by commas without a space. It
-/// would count as a new key, and the handler would run again.
+/// Returns whether a value consists of several copies of the same header, joined by commas without
+/// spaces. Such a value would be treated as a new key, and the handler would run again.
 fn is_repeated(value: &[u8]) -> bool {
     // The key itself may have commas, so compare groups of parts.
     let parts: Vec<_> = value

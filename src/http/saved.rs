@@ -1,4 +1,4 @@
-//! A response as the store keeps it. `docs/reference/formats.md` has the format.
+//! The representation of a response in the store. See `docs/reference/formats.md` for the format.
 
 use std::fmt;
 
@@ -40,8 +40,10 @@ const NOT_SAVED: &[&str] = &[
     "upgrade",
 ];
 
-/// A response as the layer saves it. A handler passes it to `postgres::save` or `sqlx_save!`, to
-/// commit it together with its work.
+/// An HTTP response in the form in which the idempotency layer saves it.
+///
+/// A handler can pass this value to `postgres::save` or `sqlx_save!` to commit the response in the
+/// same transaction as its work.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(
     expecting = "a `SavedResponse`, which is all that a handler inside an `IdempotencyLayer` may \
@@ -60,12 +62,14 @@ pub struct SavedResponse {
 }
 
 impl SavedResponse {
-    /// Copies a response, without its cookies. For a body above 256 KiB or of unknown length, it
-    /// saves only that the work is done. A body that it copies loses its trailers.
+    /// Creates a copy of a response for saving, without its cookies.
+    ///
+    /// Copying the body removes its trailers. If the body is larger than 256 KiB or its length is
+    /// unknown, the body isn't copied, and the returned value only records that the work was done.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the response may have lost its body.
+    /// If the future is dropped, `response` may be left without its body.
     pub async fn of<B: Body<Error: Into<BoxError>> + From<Bytes>>(
         response: &mut Response<B>,
     ) -> SavedResponse {
@@ -175,7 +179,8 @@ impl SavedResponse {
     }
 }
 
-/// Returns the length of the body, if its size hint, the status or `Content-Length` tells it.
+/// Returns the length of the body, if it is known from the size hint, the status or
+/// `Content-Length`.
 pub(super) fn length<B: Body>(response: &Response<B>) -> Option<u64> {
     let declared = || {
         response
@@ -199,7 +204,8 @@ fn has_no_body<B>(response: &Response<B>) -> bool {
     matches!(response.status().as_u16(), 204 | 304)
 }
 
-/// Returns the headers to save: all but [`NOT_SAVED`], and those that `Connection` names.
+/// Returns the headers to save, omitting those listed in [`NOT_SAVED`] or in the `Connection`
+/// header.
 fn headers(headers: &HeaderMap) -> Vec<(String, String)> {
     let listed = || {
         headers

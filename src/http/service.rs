@@ -1,14 +1,14 @@
-//! The tower service, which runs the inner service as an idempotent call.
+//! The tower service that runs the inner service as an idempotent call.
 //!
 //! A protected request goes through these steps:
 //!
-//! 1. The `Idempotency-Key` and the scope are checked, and hashed into the lock's key.
-//! 2. The body is buffered, and hashed into the fingerprint.
+//! 1. The `Idempotency-Key` and the scope are validated and hashed into the lock's key.
+//! 2. The body is buffered and hashed into the fingerprint.
 //! 3. The handler runs as an idempotent call with `OnDrop::Finish`, so a disconnect doesn't cancel
-//!    it. A response that `save_if` accepts is the call's `Ok`, and is saved. Anything else is a
-//!    [`NotSaved`].
-//! 4. The request that ran the handler gets the original response. A retry gets the saved one,
-//!    which for a streamed body takes a second call: see `relay.rs`.
+//!    it. If `save_if` accepts the response, the call returns `Ok` and the response is saved. Every
+//!    other outcome is a [`NotSaved`] error.
+//! 4. The request that ran the handler receives the original response, and a retry receives the
+//!    saved copy. Fetching a saved stream takes a second call (see `relay.rs`).
 
 use std::fmt;
 use std::pin::Pin;
@@ -31,10 +31,10 @@ use super::saved::SavedResponse;
 use super::{IdempotencyLayer, relay};
 use crate::{IdempotentRequest, Lease, LockError, OnDrop};
 
-/// The name of all results that the layer saves.
+/// The name under which the layer saves all of its results.
 const NAME: &str = "distlock http";
 
-/// The service that an [`IdempotencyLayer`] makes.
+/// The service created by [`IdempotencyLayer`].
 #[derive(Clone)]
 pub struct Idempotency<S> {
     inner: S,
@@ -209,7 +209,8 @@ where
 }
 
 impl IdempotencyLayer {
-    /// Checks the options against the store. Logs a warning for those that are valid but doubtful.
+    /// Checks the options against the store, and logs a warning for any that are valid but
+    /// suspicious.
     pub(super) fn validate(&self) -> Result<(), LockError> {
         if self.methods.is_empty() {
             tracing::warn!(
@@ -218,7 +219,7 @@ impl IdempotencyLayer {
             );
         }
 
-        // Base64 adds a third.
+        // Base64 makes the body a third larger.
         let fits = self.locks.store().longest_result() / 4 * 3;
         if self.max_response > fits {
             let text = "`max_response` is above what the store can save, so a retry of a larger \
@@ -273,7 +274,8 @@ enum NotSaved<R, E> {
     Returned(Result<Response<R>, E>),
 }
 
-/// The text that the key's mark keeps. The inner service's error may have no `Display`.
+/// Formats the error for storage in the key's mark. The inner service's error may not implement
+/// `Display`.
 impl<R, E> fmt::Display for NotSaved<R, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -298,8 +300,10 @@ impl<R, E> From<LockError> for NotSaved<R, E> {
 }
 
 pin_project! {
-    /// The future of [`Idempotency`]. If it is dropped after the handler has begun, the handler
-    /// goes on in a task.
+    /// The response future returned by [`Idempotency`].
+    ///
+    /// If this future is dropped after the handler has started, the handler keeps running in its
+    /// own task.
     pub struct ResponseFuture<F: Future> {
         #[pin]
         dispatch: Dispatch<F, F::Output>,

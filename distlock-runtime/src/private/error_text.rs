@@ -1,16 +1,16 @@
-//! Finds the text of a function's error, for its mark, without a bound on the error's type.
+//! Formats a function's error for its mark, without requiring a trait bound on the error type.
 //!
 //! The generated code calls `(&&&Output(&returned)).error_text()`. Method resolution removes one
-//! reference after the other, so it takes the first of the three traits whose bounds hold.
+//! reference at a time, so it selects the first of the three traits whose bounds are satisfied.
 
 use std::fmt::{Debug, Display};
 
-/// The value that a function has returned.
+/// A reference to a function's return value.
 pub struct Output<'a, R>(pub &'a R);
 
-/// Describes an error that implements `Display`.
+/// Formats an error that implements `Display`.
 pub trait ByDisplay {
-    /// Returns the error's text, or `None` after a success.
+    /// Returns the error message, or `None` if the function succeeded.
     fn error_text(&self) -> Option<String>;
 }
 
@@ -20,9 +20,9 @@ impl<T, E: Display> ByDisplay for &&Output<'_, Result<T, E>> {
     }
 }
 
-/// Describes an error that implements only `Debug`.
+/// Formats an error that implements only `Debug`.
 pub trait ByDebug {
-    /// Returns the error's text, or `None` after a success.
+    /// Returns the error message, or `None` if the function succeeded.
     fn error_text(&self) -> Option<String>;
 }
 
@@ -32,7 +32,7 @@ impl<T, E: Debug> ByDebug for &Output<'_, Result<T, E>> {
     }
 }
 
-/// Applies to any other value.
+/// The fallback for any other return value.
 pub trait ByNothing {
     /// Returns `None`.
     fn error_text(&self) -> Option<String> {

@@ -1,4 +1,4 @@
-//! The functions and types that the attributes' generated code uses. They aren't a stable API.
+//! Functions and types used by the code that the attributes generate. They aren't a stable API.
 
 #[cfg(feature = "idempotent")]
 mod error_text;
@@ -53,7 +53,7 @@ pub use crate::request::Role;
 pub use crate::request::Site;
 use crate::request::{Acquisition, Identity, ResultType};
 
-/// The [`Site`] of a function, from its name and the classes of its keys.
+/// Creates a function's [`Site`] from its name and the classes of its keys.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __site {
@@ -71,7 +71,7 @@ pub use __site as site;
 ///
 /// # Errors
 ///
-/// [`LockError::InvalidKey`] if it is empty or too long, or fails to render.
+/// Returns [`LockError::InvalidKey`] if the key is empty, is too long or fails to render.
 pub fn key_of<T: KeyPart + ?Sized>(key: &T) -> Result<RenderedKey, LockError> {
     Key::render(&key)
 }
@@ -80,7 +80,7 @@ pub fn key_of<T: KeyPart + ?Sized>(key: &T) -> Result<RenderedKey, LockError> {
 ///
 /// # Errors
 ///
-/// The error of the first invalid key, and [`LockError::InvalidKey`] if there is none.
+/// Returns the error for the first invalid key, or [`LockError::InvalidKey`] if there are no keys.
 pub fn keys<const N: usize>(keys: [Result<RenderedKey, LockError>; N]) -> Result<Keys, LockError> {
     Keys::of_rendered(keys.into_iter().collect::<Result<_, _>>()?)
 }
@@ -89,7 +89,7 @@ pub fn keys<const N: usize>(keys: [Result<RenderedKey, LockError>; N]) -> Result
 ///
 /// # Errors
 ///
-/// As for [`keys`].
+/// Returns the same errors as [`keys`].
 pub fn keys_of<T: KeyPart>(keys: impl IntoIterator<Item = T>) -> Result<Keys, LockError> {
     Keys::of_rendered(
         keys.into_iter()
@@ -103,8 +103,10 @@ pub fn use_manager(manager: &LockManager) -> Option<LockManager> {
     Some(manager.clone())
 }
 
-/// A call of an annotated function. It's prepared when the function's future is first polled, since
-/// only then is it known which lock manager is in scope.
+/// A call to an annotated function.
+///
+/// The call is prepared when the function's future is first polled, because the lock manager in
+/// scope isn't known until then.
 pub struct Call {
     manager: Option<LockManager>,
     keys: Result<Keys, LockError>,
@@ -115,8 +117,10 @@ pub struct Call {
 }
 
 impl Call {
-    /// Collects the attribute's arguments. Errors are reported when the call runs. Without a
-    /// `manager`, the call uses the lock manager in scope, the installed one, or its caller's.
+    /// Creates a call from the attribute's arguments. Any errors are reported when the call runs.
+    ///
+    /// If `manager` is `None`, the call uses the lock manager in scope, the installed lock manager,
+    /// or the one that its caller uses.
     #[inline(never)]
     pub fn new(
         manager: Option<LockManager>,
@@ -134,7 +138,7 @@ impl Call {
         }
     }
 
-    /// Sets the name that identifies the function's results, in place of its path.
+    /// Sets the name that identifies the function's results, instead of the function's path.
     #[must_use]
     pub fn name(self, name: &'static str) -> Call {
         Call {
@@ -145,7 +149,7 @@ impl Call {
         }
     }
 
-    /// Says that the function has further attributes.
+    /// Records that the function has other lock attributes in addition to this one.
     #[must_use]
     pub fn stacked(self) -> Call {
         Call {
@@ -154,7 +158,7 @@ impl Call {
         }
     }
 
-    /// Says that the function borrows `transaction` from its caller.
+    /// Records that the function borrows `transaction` from its caller.
     #[must_use]
     pub fn in_transaction<T: ?Sized>(self, transaction: &T) -> Call {
         let address = std::ptr::from_ref(transaction).cast::<()>().addr();
@@ -164,7 +168,7 @@ impl Call {
         }
     }
 
-    /// Returns the handle from which the body gets its lease once it runs.
+    /// Returns a handle from which the body can obtain its lease once it is running.
     pub fn lease(&mut self) -> LeaseSource {
         LeaseSource(self.lease.get_or_insert_default().clone())
     }
@@ -183,7 +187,7 @@ impl Call {
         .prepare(result_type)
     }
 
-    /// Finds the lock manager, and validates the keys and options. Logs an error, too.
+    /// Finds the lock manager, and validates the keys and options. Any error is also logged.
     fn prepare(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
         let prepare = || {
             let engine = scope::engine_for(self.manager)?;
@@ -213,15 +217,16 @@ impl Call {
 
 #[cfg(feature = "idempotent")]
 impl Call {
-    /// Takes the name of an idempotent function from the type of a closure inside it. Unlike
-    /// `module_path!`, that name includes the function's generic arguments.
+    /// Derives the name of an idempotent function from the type of a closure defined inside it.
+    ///
+    /// Unlike `module_path!`, this name includes the function's generic arguments.
     #[must_use]
     pub fn in_function<T>(self, _: T) -> Call {
         self.in_closure(std::any::type_name::<T>())
     }
 
     fn in_closure(self, closure: &'static str) -> Call {
-        // `trim_end_matches` would build a searcher in every call.
+        // Avoid `trim_end_matches`, which would build a string searcher on every call.
         let function =
             std::iter::successors(Some(closure), |path| path.strip_suffix("::{{closure}}")).last();
         Call {
@@ -233,7 +238,8 @@ impl Call {
         }
     }
 
-    /// Sets the value that makes two calls with the same key the same request.
+    /// Sets the value that must match for two calls with the same key to be treated as the same
+    /// request.
     #[must_use]
     #[inline(never)]
     pub fn fingerprint<T: serde::Serialize + ?Sized>(self, of: &T) -> Call {
@@ -245,8 +251,10 @@ impl Call {
         }
     }
 
-    /// Sets the default fingerprint of `#[once]`. Without `is_tuple`, a lone compared parameter
-    /// equals `fingerprint = parameter`.
+    /// Sets the default fingerprint for `#[once]`.
+    ///
+    /// If `is_tuple` is false and only one parameter is compared, the fingerprint is the same as
+    /// with `fingerprint = parameter`.
     #[must_use]
     #[inline(never)]
     pub fn parameters(self, arguments: &mut [Argument], is_tuple: bool) -> Call {
@@ -263,22 +271,26 @@ impl Call {
 pub struct LeaseSource(LeaseCell);
 
 impl LeaseSource {
-    /// Clones the handle for another future.
+    /// Clones the handle for use in another future.
     #[must_use]
     pub fn again(&self) -> LeaseSource {
         LeaseSource(self.0.clone())
     }
 
-    /// Returns the lease. Only a running body may call this. It takes `self`, so that a block
-    /// without `move` owns the handle, too.
+    /// Returns the lease. This may only be called while the body is running.
+    ///
+    /// The method takes `self` by value, so that a block captures the handle by value even without
+    /// `move`.
     pub fn get(self) -> Lease {
         self.0
             .get()
             .map_or_else(Lease::none, |held| held.lease.clone())
     }
 
-    /// Makes the call save what `body` returns. A lower attribute may still turn that into the loss
-    /// of its own lock.
+    /// Makes the call save the value that `body` returns.
+    ///
+    /// An attribute further down may still replace that value with an error if it loses its own
+    /// lock.
     #[cfg(feature = "idempotent")]
     pub fn saving<F: Future>(
         self,
@@ -288,7 +300,7 @@ impl LeaseSource {
         // A panic leaves the lease in a valid state.
         let source = AssertUnwindSafe(self);
         body.inspect(move |returned| {
-            // The closure must capture the whole `AssertUnwindSafe`, and not only its field.
+            // Make the closure capture the whole `AssertUnwindSafe`, rather than just its field.
             let source = source;
             if let Some(held) = source.0.0.get() {
                 held.set_verdict(call::Verdict::Returned(
@@ -298,14 +310,15 @@ impl LeaseSource {
         })
     }
 
-    /// Keeps the call from saving a result, because the gate of another attribute has refused the
-    /// function.
+    /// Prevents the call from saving a result, because another attribute's gate has stopped the
+    /// function from running.
     #[cfg(feature = "idempotent")]
     pub fn set_refused(&self) {
         Gate::new(self.0.clone()).refuse_function();
     }
 
-    /// Returns the gate of a call with `at_most_once`. Only a running body may call this.
+    /// Returns the gate for an `at_most_once` call. This may only be called while the body is
+    /// running.
     #[cfg(feature = "idempotent")]
     pub fn gate(self, is_blocking: bool) -> Gate {
         let gate = Gate::new(self.0);
@@ -313,23 +326,25 @@ impl LeaseSource {
     }
 }
 
-/// Returns the fencing token of a running body's lease, for `fencing_token = token`.
-#[allow(clippy::needless_pass_by_value)] // What it is bound from is not used again.
+/// Returns the fencing token from a running body's lease, for `fencing_token = token`.
+#[allow(clippy::needless_pass_by_value)] // The caller doesn't use the lease again.
 pub fn fencing_token(lease: Lease) -> FencingToken {
-    // The fallback is below every real token, so a fenced write with it is refused.
+    // The fallback is lower than any real token, so a fenced write that uses it is rejected.
     lease.fencing_token().unwrap_or(FencingToken::MIN)
 }
 
-/// Creates the body's future. The body is in a closure, so that a `return` in the user's code can't
-/// bypass the lock.
+/// Creates the body's future.
+///
+/// The body is wrapped in a closure, so that a `return` in the user's code can't bypass the lock.
 pub fn begin<F: Future>(body: impl FnOnce() -> F) -> F {
     body()
 }
 
-/// Runs the body under the call's lock.
+/// Runs the body while holding the call's lock.
 ///
-/// The bounds on the return type and on `or_else` are only on [`by_outcome`] and [`or_else`]. A
-/// bound here would also apply to the future's type, and the compiler would report it twice.
+/// The bounds on the return type and on `or_else` appear only on [`by_outcome`] and [`or_else`]. A
+/// bound here would also apply to the future's type, so the compiler would report each violation
+/// twice.
 pub fn run<F: Future, G>(
     call: Call,
     body: F,
@@ -338,7 +353,7 @@ pub fn run<F: Future, G>(
     call::run(call.lifecycle(settling.result_type()), body, settling)
 }
 
-/// Does the same as [`run`] for a body that [`or_else`] has paired with its fallback.
+/// Like [`run`], but for a body that [`or_else`] has paired with its fallback.
 pub fn run_or_else<F: Future, G>(
     call: Call,
     BodyOrElse(body, settling): BodyOrElse<F, G>,
@@ -346,13 +361,13 @@ pub fn run_or_else<F: Future, G>(
     run(call, body, settling)
 }
 
-/// Makes a future of a synchronous body. It ends in its first poll.
+/// Wraps a synchronous body in a future, which completes on its first poll.
 #[allow(clippy::unused_async, reason = "the purpose is to make a future")]
 pub async fn synchronous<R>(body: impl FnOnce() -> R) -> R {
     body()
 }
 
-/// Runs a [`synchronous`] body under the call's lock, on this thread.
+/// Runs a [`synchronous`] body on the current thread while holding the call's lock.
 pub fn run_blocking<F: Future, G>(
     call: Call,
     body: F,
@@ -365,7 +380,7 @@ pub fn run_blocking<F: Future, G>(
     )
 }
 
-/// Does the same as [`run_blocking`] for a body that [`or_else`] has paired with its fallback.
+/// Like [`run_blocking`], but for a body that [`or_else`] has paired with its fallback.
 pub fn run_blocking_or_else<F: Future, G>(
     call: Call,
     BodyOrElse(body, settling): BodyOrElse<F, G>,

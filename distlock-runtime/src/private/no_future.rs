@@ -1,17 +1,18 @@
-//! A compile-time check that a `blocking` function doesn't return a future, also behind an alias.
+//! A compile-time check that a `blocking` function doesn't return a future, even through a type
+//! alias.
 //!
-//! The expansion calls `no_future(Probe::<T>::NEW.kind())`. Rust prefers the inherent method
-//! `kind`, which exists only if `T` is a future, to the trait's method. Only the trait's method
-//! returns a type that `no_future` accepts.
+//! The generated code calls `no_future(Probe::<T>::NEW.kind())`. The inherent `kind` method exists
+//! only if `T` is a future, and Rust prefers it to the trait method of the same name. Only the
+//! trait method returns a type that `no_future` accepts.
 
 use std::marker::PhantomData;
 
-/// Stands for the return type.
+/// A placeholder for the function's return type.
 #[derive(Debug)]
 pub struct Probe<T>(PhantomData<T>);
 
 impl<T> Probe<T> {
-    /// The only value.
+    /// The only value of this type.
     pub const NEW: Probe<T> = Probe(PhantomData);
 }
 
@@ -34,7 +35,7 @@ impl<T> AnyValue for Probe<T> {}
 #[derive(Debug)]
 pub struct ReturnedFuture;
 
-/// The bound of [`no_future`], which carries the error message.
+/// The trait bound on [`no_future`], which provides the compiler's error message.
 #[diagnostic::on_unimplemented(
     message = "this `blocking` function returns a future, which would run without the lock",
     note = "remove `blocking`, and write an `async fn`, or return `impl Future<Output = ..>` or \
@@ -45,5 +46,5 @@ pub trait NoFuture {}
 #[diagnostic::do_not_recommend]
 impl NoFuture for () {}
 
-/// Compiles only for the marker `()`.
+/// Compiles only if the argument is the `()` marker.
 pub fn no_future(_: impl NoFuture) {}

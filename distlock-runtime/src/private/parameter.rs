@@ -1,7 +1,9 @@
-//! Serializes a parameter for the fingerprint of `#[once]`, or has the compiler report that it can't.
+//! Serializes a parameter for the `#[once]` fingerprint, or makes the compiler report that the
+//! parameter can't be serialized.
 //!
-//! This is specialization by auto-deref. [`Parameter`] has its methods only for a type that can be
-//! serialized. For any other, the compiler finds those of [`Unserializable`].
+//! This module uses auto-deref specialization. The methods of [`Parameter`] exist only for
+//! serializable types. For any other type, the compiler falls back to the methods of
+//! [`Unserializable`].
 
 use std::marker::PhantomData;
 use std::ops::Deref;
@@ -10,7 +12,7 @@ use serde::Serialize;
 
 use crate::call::Argument;
 
-/// A type that `#[once]` can put into its fingerprint.
+/// A type that `#[once]` can include in its fingerprint.
 #[diagnostic::on_unimplemented(
     message = "`#[once]` compares this parameter with that of a retry, and `{Self}` can't be \
                serialized",
@@ -31,7 +33,7 @@ impl<T: Serialize + ?Sized> InFingerprint for T {}
 /// A borrowed parameter.
 pub struct Parameter<'a, T>(&'a T, Unserializable<T>);
 
-/// The fallback of [`Parameter`].
+/// The fallback for a [`Parameter`] whose type can't be serialized.
 pub struct Unserializable<T>(PhantomData<fn() -> T>);
 
 impl<'a, T> Parameter<'a, T> {
@@ -42,17 +44,17 @@ impl<'a, T> Parameter<'a, T> {
 }
 
 impl<T: Serialize> Parameter<'_, T> {
-    /// Adds the value to `argument`. Any other type is a compile error.
+    /// Adds the value to `argument`. A type that can't be serialized causes a compile error.
     pub fn required(&self, argument: Argument) -> Argument {
         argument.with_value(self.0)
     }
 
-    /// Adds the value to `argument`. Any other type is a compiler warning.
+    /// Adds the value to `argument`. A type that can't be serialized causes a compiler warning.
     pub fn in_key(&self, argument: Argument) -> Argument {
         argument.with_value(self.0)
     }
 
-    /// Adds the value to `argument`. Any other type is left out.
+    /// Adds the value to `argument`. A type that can't be serialized is skipped.
     pub fn optional(&self, argument: Argument) -> Argument {
         argument.with_value(self.0)
     }
@@ -87,7 +89,7 @@ impl<T> Unserializable<T> {
         argument
     }
 
-    /// Leaves the value out.
+    /// Returns `argument` without adding the value.
     pub fn optional(&self, argument: Argument) -> Argument {
         argument
     }

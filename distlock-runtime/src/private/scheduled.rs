@@ -1,4 +1,4 @@
-//! The functions and types that the generated code of `#[scheduled]` uses.
+//! Functions and types used by the code that `#[scheduled]` generates.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use super::{Call, OrElse};
 use crate::manager::scope;
 use crate::{JobRun, LockError, LockRequest, Schedule, events};
 
-/// A return type that a scheduled function may have.
+/// A valid return type for a scheduled function.
 #[diagnostic::on_unimplemented(
     message = "a scheduled function can't return `{Self}`",
     label = "return `()` or `Result<(), E>`",
@@ -18,10 +18,10 @@ pub trait JobOutput {
     ///
     /// # Errors
     ///
-    /// The text of the function's error.
+    /// Returns the function's error message if the run failed.
     fn of_run(self) -> Result<(), String>;
 
-    /// Returns the function's value after a shutdown or `stop_job`.
+    /// Returns the value that the function returns after a shutdown or `stop_job`.
     fn at_shutdown() -> Self;
 }
 
@@ -43,15 +43,15 @@ impl<E: Display> JobOutput for Result<(), E> {
     }
 }
 
-/// A return type that a scheduled function may have without `or_else`.
+/// A valid return type for a scheduled function that has no `or_else`.
 #[diagnostic::on_unimplemented(
     message = "a scheduled function can't return `{Self}`",
     label = "return `()` or `Result<(), E>`",
     note = "to use a value, store or send it in the function"
 )]
 pub trait JobResult: Sized {
-    /// The conversions of this type. With [`JobOutput`] as a supertrait, the compiler would report
-    /// a wrong type twice.
+    /// The conversion functions for this type. If [`JobOutput`] were a supertrait instead, the
+    /// compiler would report an invalid type twice.
     const FUNCTIONS: JobFunctions<Self, fn(LockError) -> Self>;
 }
 
@@ -64,7 +64,7 @@ impl<E: JobError> JobResult for Result<(), E> {
         job_or_else(|error| Err(E::not_started(error)));
 }
 
-/// The error that a scheduled function may return without `or_else`.
+/// A valid error type for a scheduled function that has no `or_else`.
 #[diagnostic::on_unimplemented(
     message = "a scheduled function returns a `LockError` if its schedule can't start, and \
                `{Self}` can't be made of one",
@@ -75,7 +75,7 @@ impl<E: JobError> JobResult for Result<(), E> {
             thiserror)"
 )]
 pub trait JobError: Display {
-    /// Converts the reason why the schedule can't start.
+    /// Converts the error that prevented the schedule from starting.
     fn not_started(error: LockError) -> Self;
 }
 
@@ -86,8 +86,9 @@ impl<E: Display + From<LockError>> JobError for E {
     }
 }
 
-/// The conversions of a job's return type. With their bounds on `schedule` itself, the compiler
-/// would report a wrong type twice.
+/// The conversion functions for a job's return type.
+///
+/// If their bounds were on `schedule` itself, the compiler would report an invalid type twice.
 #[derive(Debug)]
 pub struct JobFunctions<T, G> {
     of_run: fn(T) -> Result<(), String>,
@@ -97,13 +98,13 @@ pub struct JobFunctions<T, G> {
     not_started: fn(G, LockError) -> T,
 }
 
-/// Checks the return type of a job without `or_else`.
+/// Checks the return type of a job that has no `or_else`.
 #[must_use]
 pub fn job_functions<T: JobResult>() -> JobFunctions<T, fn(LockError) -> T> {
     T::FUNCTIONS
 }
 
-/// Checks the return type of a job, and its `or_else` closure.
+/// Checks a job's return type and its `or_else` closure.
 pub const fn job_or_else<T: JobOutput, G: OrElse<T>>(or_else: G) -> JobFunctions<T, G> {
     JobFunctions {
         of_run: T::of_run,
@@ -113,12 +114,14 @@ pub const fn job_or_else<T: JobOutput, G: OrElse<T>>(or_else: G) -> JobFunctions
     }
 }
 
-/// An argument of one run. It isn't `Copy`, so a block without `move` owns it, and can still borrow
+/// An argument for one run of a job.
+///
+/// This wrapper isn't `Copy`, so a block without `move` takes ownership of it and can still borrow
 /// `self`.
 #[derive(Debug)]
 pub struct Owned<T>(pub T);
 
-/// An argument that a scheduled function may have.
+/// A valid argument type for a scheduled function.
 #[diagnostic::on_unimplemented(
     message = "each run of a scheduled function gets a clone of its arguments, and `{Self}` isn't \
                `Clone`",
@@ -156,7 +159,7 @@ impl<T> Owned<T> {
 ///
 /// # Errors
 ///
-/// None.
+/// This function never returns an error.
 #[allow(
     clippy::unnecessary_wraps,
     reason = "generated code treats `every` and `cron` alike"
@@ -165,8 +168,10 @@ pub fn every(period: Duration) -> Result<Schedule, LockError> {
     Ok(Schedule::every(period))
 }
 
-/// Names the function of a job. The command `distlock` passes its program, because all its jobs
-/// have the same closure.
+/// Sets the function name for a job.
+///
+/// The `distlock` command passes the name of the program that it runs, because all of its jobs use
+/// the same closure.
 pub fn name_job(request: LockRequest, function: &'static str) -> LockRequest {
     request.with(|options| options.in_job(function))
 }

@@ -1,4 +1,4 @@
-//! The replies of a store.
+//! The responses that a store returns.
 
 use std::time::Duration;
 
@@ -9,47 +9,51 @@ use crate::FencingToken;
 /// The result of an attempt to acquire locks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Acquired {
-    /// All locks are ours.
+    /// All the locks were acquired.
     Granted(Grant),
-    /// Somebody else holds one of them, and none is ours.
+    /// Another caller holds one of the locks, so none of them were acquired.
     Refused(Refusal),
-    /// The work was done before, and this is its saved result. No lock is ours.
+    /// The work has already been done, and this is its saved result. No locks were acquired.
     Done(String),
 }
 
-/// A lock that was acquired.
+/// The details of a successful acquisition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Grant {
-    /// The fencing token, if the lock is [`fenced`](super::Lock::fenced). Make it with
-    /// [`FencingToken::new`] from a counter that you keep after the lock has ended. Each grant adds
-    /// at least [`FencingToken::STEP`], also if a caller repeats its `acquire` with the same token.
+    /// The fencing token, if the lock is [`fenced`](super::Lock::fenced).
+    ///
+    /// Create the token with [`FencingToken::new`], from a counter that persists after the lock is
+    /// released or expires. Each grant must increase the counter by at least
+    /// [`FencingToken::STEP`], even if a caller repeats its `acquire` with the same lock token.
     pub fencing_token: Option<FencingToken>,
-    /// Whether callers of other processes may wait in the store's queue. Then this process soon
-    /// returns the lock to the store. Otherwise, it passes the lock on to more of its own callers
-    /// first. Only [`Store::wait`](super::Store::wait) needs this: a store without a queue answers
-    /// `false`.
+    /// Whether callers from other processes may be waiting in the store's queue.
+    ///
+    /// If this is `true`, the process returns the lock to the store soon. Otherwise, it first hands
+    /// the lock over to more of its own callers. This field only matters for
+    /// [`Store::wait`](super::Store::wait), so a store without a queue sets it to `false`.
     pub contended: bool,
 }
 
-/// The holder in a refusal for which the store hasn't looked up the name.
+/// The placeholder for a holder whose name the store hasn't looked up.
 const ANOTHER_CALLER: &str = "another caller";
 
-/// The reply for a lock that somebody else holds.
+/// A store's response when another caller holds a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     /// The index of the lock in the request.
     pub index: usize,
     /// The name of the holder.
     pub holder: String,
-    /// How long the holder's lease lasts without a renewal.
+    /// The time until the holder's lease expires, unless it is renewed.
     pub remaining: Duration,
-    /// Whether a part of the attempt may still be stored or in flight, so that it has to be
-    /// released.
+    /// Whether part of the attempt may still be stored or in flight, in which case distlock has to
+    /// release the locks.
     pub unsettled: bool,
 }
 
 impl Refusal {
-    /// Creates a refusal that names the holder, for an attempt that has left nothing behind.
+    /// Creates a refusal with the holder's name, for an attempt that left nothing behind in the
+    /// store.
     pub fn by(holder: impl Into<String>, remaining: Duration) -> Refusal {
         Refusal {
             index: 0,
@@ -69,7 +73,7 @@ impl Refusal {
         self.holder != ANOTHER_CALLER
     }
 
-    /// Returns `holder` without the note of a revocation, for programs that compare it with a name.
+    /// Returns `holder` without the revocation suffix, for programs that compare it with a name.
     pub(crate) fn plain_holder(&self) -> String {
         let name = self.holder.strip_suffix(HolderKind::Revoked.suffix());
         name.unwrap_or(&self.holder).to_owned()
@@ -93,33 +97,35 @@ impl Refusal {
     }
 }
 
-/// An event while a caller waits for a lock.
+/// An event that a store reports while a caller is waiting for a lock.
 #[derive(Clone, Copy, Debug)]
 pub enum WaitEvent<'a> {
-    /// The store asks for the lock now. If the answer is a grant, the lease counts from here.
+    /// The store is about to request the lock. If the request is granted, the lease is measured
+    /// from this moment.
     Asking,
-    /// Somebody else holds the lock.
+    /// Another caller holds the lock.
     Refused(&'a Refusal),
-    /// The store couldn't ask, and will try again.
+    /// The request failed, and the store will retry.
     Failed(&'a StoreError),
 }
 
 /// The result of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewed {
-    /// The lease started again.
+    /// The lease was restarted.
     Extended,
-    /// The lock isn't ours any more.
+    /// The caller no longer holds the lock.
     Lost,
 }
 
 /// The result of a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Released {
-    /// Whether the lock was ours until now.
+    /// Whether the caller still held the lock when it was released.
     pub held: bool,
-    /// Whether no earlier request can set the lock again. Otherwise, a request may still be in
-    /// flight, and distlock releases the lock again after a while. A store that can't tell says the
-    /// same as for [`held`](Self::held).
+    /// Whether it is certain that no earlier request can set the lock again.
+    ///
+    /// If this is `false`, a request may still be in flight, so distlock repeats the release after
+    /// a delay. If your store can't tell, use the same value as for [`held`](Self::held).
     pub settled: bool,
 }

@@ -1,5 +1,5 @@
-//! `StoreError`, which classifies a failure: may the request have been executed, and may a retry
-//! succeed?
+//! `StoreError`, which classifies a failure by whether the request may have been executed and
+//! whether a retry may succeed.
 
 use std::error::Error;
 use std::fmt;
@@ -7,15 +7,15 @@ use std::sync::Arc;
 
 use crate::base::text::OneLine;
 
-/// Describes why a request to a store failed.
+/// The error returned when a request to a store fails.
 ///
-/// The function that makes the error decides what distlock does next:
+/// The constructor that you use determines what distlock does next:
 ///
-/// | Function | The request was carried out | distlock tries again |
+/// | Constructor | Was the request executed? | Does distlock retry? |
 /// |---|---|---|
-/// | [`unanswered`](Self::unanswered) | perhaps, so distlock undoes it | yes |
-/// | [`interrupted`](Self::interrupted) | perhaps, so distlock undoes it | yes, the first time at once |
-/// | [`unsettled`](Self::unsettled) | perhaps, so distlock undoes it | yes, with a new token |
+/// | [`unanswered`](Self::unanswered) | possibly, so distlock undoes it | yes |
+/// | [`interrupted`](Self::interrupted) | possibly, so distlock undoes it | yes, and the first retry is immediate |
+/// | [`unsettled`](Self::unsettled) | possibly, so distlock undoes it | yes, with a new token |
 /// | [`transient`](Self::transient) | no | yes |
 /// | [`permanent`](Self::permanent) | no | no |
 /// | [`foreign`](Self::foreign) | no | no |
@@ -46,7 +46,7 @@ enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(dead_code, reason = "most belong to one store")]
 pub(crate) enum Cause {
-    /// The database accepts no further connection.
+    /// The database has reached its connection limit.
     ConnectionLimit,
     /// The statement timed out or deadlocked on a lock within the database.
     LockTimeout,
@@ -58,72 +58,80 @@ pub(crate) enum Cause {
     NotImplemented,
     /// The store's user may acquire a lock, but lacks a permission to renew or release it.
     IncompleteRights,
-    /// The server doesn't allow our user this request.
+    /// The server doesn't permit our user to make this request.
     Forbidden,
-    /// The server has reached a quota, and creates nothing further.
+    /// The server has reached a quota, and can't create anything new.
     Full,
 }
 
 impl StoreError {
-    /// Reports that the request was sent, or may have been sent, and got no answer. Examples: a
-    /// timeout, a broken connection.
+    /// Creates an error for a request that may have been sent, but received no response.
+    ///
+    /// Examples include a timeout and a broken connection.
     pub fn unanswered(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Unanswered, text)
     }
 
-    /// Reports that the connection was closed, perhaps before the request was sent. Example: the
-    /// server had closed an idle connection.
+    /// Creates an error for a connection that was closed, possibly before the request was sent.
     ///
-    /// The stores of distlock then repeat a request once, at once. Otherwise, distlock treats this
-    /// like [`unanswered`](Self::unanswered).
+    /// This happens, for example, when the server has closed an idle connection. The built-in
+    /// stores immediately retry such a request once. In every other respect, distlock treats this
+    /// error like [`unanswered`](Self::unanswered).
     pub fn interrupted(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Interrupted, text)
     }
 
-    /// Reports that the store has sent a release to undo an attempt, and got no answer. That
-    /// release may still be in flight, and must not hit a later attempt. Example: the servers of a
-    /// cluster had granted some of several locks.
+    /// Creates an error for when the store sent a release to undo an attempt, but received no
+    /// response.
+    ///
+    /// The release may still be in flight, and must not affect a later attempt. This can happen,
+    /// for example, when the servers of a cluster granted only some of the requested locks.
     pub fn unsettled(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Unsettled, text)
     }
 
-    /// Reports that the request wasn't carried out, for a temporary reason. Examples: a refused
-    /// connection, a server that is busy or loading.
+    /// Creates an error for a request that wasn't executed because of a temporary problem.
+    ///
+    /// Examples include a refused connection and a server that is busy or still loading.
     pub fn transient(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Transient, text)
     }
 
-    /// Reports that the request wasn't carried out, for a reason that somebody has to fix.
-    /// Examples: a wrong password, a missing right.
+    /// Creates an error for a request that wasn't executed because of a problem that someone has to
+    /// fix.
+    ///
+    /// Examples include a wrong password and a missing permission.
     pub fn permanent(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Permanent, text)
     }
 
-    /// Reports that the key contains something that isn't a lock. `found` describes it.
+    /// Creates an error for a key that contains something other than a lock.
+    ///
+    /// `found` describes what the key contains.
     pub fn foreign(found: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Foreign, found)
     }
 
-    /// Answers the renewal of a lock that was [revoked](super::Store::revoke).
+    /// Creates the error for an attempt to renew a [revoked](super::Store::revoke) lock.
     pub fn revoked() -> StoreError {
         StoreError::new(Kind::Revoked, "the lock was revoked")
     }
 
-    /// Adds the error of another library as the [`source`](Error::source).
+    /// Attaches an error from another library as this error's [`source`](Error::source).
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> StoreError {
         self.source = Some(source.into().into());
         self
     }
 
-    /// Sets the index, in the request, of the lock that the error is about. Default: 0.
+    /// Sets the index of the lock in the request that this error refers to. The default is 0.
     #[must_use]
     pub fn at(mut self, index: usize) -> StoreError {
         self.index = index;
         self
     }
 
-    /// Returns the index, in the request, of the lock that the error is about.
+    /// Returns the index of the lock in the request that this error refers to.
     pub fn index(&self) -> usize {
         self.index
     }
@@ -176,7 +184,7 @@ impl StoreError {
         StoreError::new(kind, texts.join("; ")).because(errors.iter().find_map(|error| error.cause))
     }
 
-    /// Returns `true` if the request may have been carried out.
+    /// Returns `true` if the request may have been executed.
     pub fn is_unanswered(&self) -> bool {
         matches!(
             self.kind,
@@ -194,12 +202,12 @@ impl StoreError {
         self.kind == Kind::Unsettled
     }
 
-    /// Returns `true` if the same request may succeed later, although nobody fixes anything.
+    /// Returns `true` if the same request may succeed later without any intervention.
     pub fn is_transient(&self) -> bool {
         self.is_unanswered() || self.kind == Kind::Transient
     }
 
-    /// Returns `true` if the key contains something that isn't a lock.
+    /// Returns `true` if the key contains something other than a lock.
     pub fn is_foreign(&self) -> bool {
         self.kind == Kind::Foreign
     }

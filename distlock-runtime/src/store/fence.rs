@@ -2,35 +2,40 @@
 
 use std::fmt;
 
-/// Lets your database refuse a write that comes too late. Each new lock on a key brings a higher
-/// token.
+/// A number that lets your database reject writes from a previous lock holder.
 ///
-/// Why you need it: a process may be paused (SIGSTOP, VM suspend) until its lock has expired, and
-/// then resume. By then, another process may hold the lock and may have written newer data. So save
-/// the token with each write, and refuse lower ones ([details][article]). In SQL, with a column
-/// `fence` that starts at 0:
+/// Each acquisition of a key's lock returns a higher token than the one before.
+///
+/// A process can be paused, for example by SIGSTOP or a VM suspend, until after its lock has
+/// expired. By the time it resumes, another process may have acquired the lock and written newer
+/// data. To protect that data, store the token with each write, and reject any write with a lower
+/// token. [This article][article] explains the technique in detail. In SQL, you can use a `fence`
+/// column that starts at 0:
 ///
 /// ```sql
 /// UPDATE orders SET status = 'paid', fence = $token WHERE id = $id AND fence <= $token
 /// ```
 ///
-/// If no row was updated although the row exists, a later holder has already written. Stop, and
-/// don't retry. Write `<=` and not `<`, so that one holder can write several times.
+/// If the row exists but wasn't updated, a later holder has already written to it. In that case,
+/// stop and don't retry. Use `<=` rather than `<`, so that the same holder can write more than
+/// once.
 ///
-/// Ask for a token with `fencing_token = token` in the attribute, or with
-/// [`LockRequest::fencing_token`](crate::LockRequest::fencing_token).
-/// [`Lease::fencing_token`](crate::Lease::fencing_token) returns it.
+/// To request a token, add `fencing_token = token` to the attribute, or call
+/// [`LockRequest::fencing_token`](crate::LockRequest::fencing_token). You can then read the token
+/// with [`Lease::fencing_token`](crate::Lease::fencing_token).
 ///
 /// # Guarantees
 ///
-/// The tokens of one key always rise. This holds after a release, an expiry or `FLUSHALL`. It also
-/// holds after a restart without saved data, and after a failover that lost the last writes.
+/// The tokens for a key always increase, even after a release, an expiry or `FLUSHALL`. They also
+/// keep increasing after the store restarts without its data, and after a failover that loses the
+/// latest writes.
 ///
-/// The reason is that a token is at least the time of the store, in microseconds. So a server that
-/// takes over must have the right time: its clock may be behind by no more than the failover took.
+/// This works because a token is never lower than the store's current time in microseconds. A
+/// server that takes over must therefore have an accurate clock. Its clock must not be behind by
+/// more than the duration of the failover.
 ///
-/// Tokens of different keys can't be compared. A token is at most 2⁵³, so it fits into an `i64` and
-/// into a JSON number.
+/// Tokens for different keys can't be compared. A token is at most 2⁵³, so it fits in an `i64` and
+/// in a JSON number.
 ///
 /// [article]: https://martin.kleppmann.com/2016/02/08/how-to-do-distributed-locking.html
 ///
@@ -52,31 +57,37 @@ use std::fmt;
 pub struct FencingToken(u64);
 
 impl FencingToken {
-    /// The number 0, which is lower than every token that a lock brings.
+    /// The token 0, which is lower than any token issued for a lock.
     pub const MIN: FencingToken = FencingToken(0);
     /// The highest possible token: 2⁵³.
     pub const MAX: FencingToken = FencingToken(1 << 53);
-    /// The minimum distance between two tokens that a store issues for one key. Callers of one
-    /// process use the numbers in between when they pass a lock on.
+    /// The minimum difference between two tokens that a store issues for the same key.
+    ///
+    /// The numbers in between are used when callers within one process hand the lock over to each
+    /// other.
     pub const STEP: u64 = 16;
 
-    /// Sets a value in Redis, unless a later holder has already set it. This is a Lua script for
-    /// `EVAL`, for any Redis client.
+    /// A Lua script that sets a value in Redis, unless a later holder has already set it.
+    ///
+    /// You can run the script with `EVAL` from any Redis client.
     ///
     /// | Argument | Meaning |
     /// |---|---|
     /// | `KEYS[1]` | the key of the value |
-    /// | `KEYS[2]` | a key for the last token; in a cluster, with the same `{..}` as the first key |
+    /// | `KEYS[2]` | the key that stores the last token. In a cluster, it must have the same `{..}` hash tag as the first key |
     /// | `ARGV[1]` | the value |
     /// | `ARGV[2]` | the fencing token |
     ///
-    /// The script returns 1 if it has set the value. It returns 0 if a later holder was first. Then
-    /// stop, and don't retry. One holder may set the value several times. The example
-    /// `fenced_writes` in the repository shows the call with the crate `redis`.
+    /// The script returns 1 if it set the value, and 0 if a later holder has already set it. If it
+    /// returns 0, stop and don't retry. The same holder can set the value more than once.
+    ///
+    /// The `fenced_writes` example in the repository shows how to call the script with the `redis`
+    /// crate.
     pub const REDIS_SET: &str = include_str!("fence/set.lua");
 
-    /// Makes a token from a number, for example from one that your database has saved. Returns
-    /// `None` if the number is above [`MAX`](Self::MAX).
+    /// Creates a token from a number, such as one that you stored in your database.
+    ///
+    /// Returns `None` if the number is greater than [`MAX`](Self::MAX).
     pub const fn new(number: u64) -> Option<FencingToken> {
         if number <= FencingToken::MAX.0 {
             Some(FencingToken(number))

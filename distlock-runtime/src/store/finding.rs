@@ -1,10 +1,11 @@
-//! The findings of `LockManager::diagnose`, and the checks that several stores share.
+//! The findings returned by `LockManager::diagnose`, and the checks that several stores share.
 
 use super::StoreError;
 use crate::base::text::OneLine;
 
-/// Describes the outcome of one check of [`LockManager::diagnose`](crate::LockManager::diagnose).
-/// It contains no secret.
+/// The outcome of one check performed by [`LockManager::diagnose`](crate::LockManager::diagnose).
+///
+/// A finding doesn't contain any secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Finding {
@@ -13,31 +14,31 @@ pub struct Finding {
     pub check: &'static str,
     /// The severity of the finding.
     pub severity: Severity,
-    /// The server that the finding is about, if the store has several.
+    /// The server that the finding applies to, if the store has more than one.
     pub server: Option<String>,
-    /// A description of what the check has found.
+    /// A description of what the check found.
     pub found: String,
-    /// The recommended change. `None` if all is well.
+    /// The recommended change, or `None` if the check found no problem.
     pub fix: Option<String>,
 }
 
-/// Tells how bad a [`Finding`] is, in rising order.
+/// The severity of a [`Finding`], ordered from least to most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Severity {
-    /// All is well.
+    /// The check found no problem.
     Ok,
-    /// The server doesn't tell.
+    /// The server doesn't provide the information that the check needs.
     Unknown,
-    /// Locks work, but a feature doesn't, or there is a risk that you may want to accept.
+    /// Locks work, but a feature doesn't, or there is a risk that you may choose to accept.
     Warning,
-    /// Locks or fencing tokens don't work, or a restart or a full memory can give a lock two
-    /// holders.
+    /// Locks or fencing tokens don't work, or a lock can end up with two holders if the server
+    /// restarts or runs out of memory.
     Error,
 }
 
 impl Finding {
-    /// Reports that all is well.
+    /// Creates a finding for a check that passed.
     pub fn ok(check: &'static str, found: impl Into<String>) -> Finding {
         let found = OneLine(&found.into()).to_string();
         Finding {
@@ -49,7 +50,7 @@ impl Finding {
         }
     }
 
-    /// Reports a problem, and what to change.
+    /// Creates a finding that describes a problem and how to fix it.
     pub fn problem(
         severity: Severity,
         check: &'static str,

@@ -1,14 +1,16 @@
-//! The format of `Refusal::holder`: a name, and a suffix that says why it is in the way.
+//! The format of `Refusal::holder`: a name, followed by a suffix that explains why the lock is
+//! busy.
 //!
-//! The kind can't be a field of its own. Other crates build a `Refusal` with all its fields, and
-//! PostgreSQL's stored functions, which several versions share, return the text.
+//! The kind of holder can't be a separate field, for two reasons. Other crates construct a
+//! `Refusal` by listing all of its fields. The string is also returned by PostgreSQL's stored
+//! functions, which several versions of distlock share.
 
-/// The kind of party that a refusal names as the reason why a lock is busy.
+/// The reason why a lock is busy, as given by a refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HolderKind {
     /// An ordinary holder, whose lease has a remaining time.
     Lease,
-    /// The lock is free, and reserved for this caller.
+    /// The lock is free, but reserved for the named waiter.
     Waiter,
     /// A PostgreSQL transaction keeps the lock.
     Transaction,

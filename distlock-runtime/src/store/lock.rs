@@ -1,4 +1,4 @@
-//! `Lock`, the description of a lock in a request to a store.
+//! `Lock`, which describes a lock in a request to a store.
 
 use std::mem::discriminant;
 use std::sync::Arc;
@@ -6,42 +6,51 @@ use std::time::Duration;
 
 use super::MarkChange;
 
-/// One lock, as a store sees it. A simple store needs only `key`, `token`, `owner`, `ttl` and
-/// `timeout`.
+/// The description of a lock in a request to a store.
+///
+/// A simple store only needs the `key`, `token`, `owner`, `ttl` and `timeout` fields.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 // The flags are independent, and most stores read none of them.
 #[allow(clippy::struct_excessive_bools)]
 pub struct Lock<'a> {
-    /// The key of the lock: 1 to 1,024 bytes.
+    /// The key of the lock, which is 1 to 1,024 bytes long.
     pub key: &'a str,
-    /// The mode, which says who may hold the lock at the same time.
+    /// The lock's mode, which determines who can hold it at the same time.
     pub mode: LockMode,
-    /// A UUID in 36 characters, for this acquisition alone. distlock never acquires a lock with a
-    /// token that it has released.
+    /// A 36-character UUID that identifies this acquisition.
+    ///
+    /// distlock never acquires a lock with a token that it has already released.
     pub token: &'a str,
-    /// The name of the holder, for people: 1 to 256 bytes without control characters, so without
-    /// line breaks.
+    /// A human-readable name for the holder.
+    ///
+    /// The name is 1 to 256 bytes long, and contains no line breaks or other control characters.
     pub owner: &'a str,
-    /// How long the lease lasts without a renewal.
+    /// How long the lease lasts unless it is renewed.
     pub ttl: Duration,
-    /// How long the store may wait for an answer. To acquire a lock, a store may also connect
-    /// first, which takes its own time.
+    /// How long the store may wait for a response.
+    ///
+    /// To acquire a lock, the store may need to connect first. That time isn't included in this
+    /// timeout.
     pub timeout: Duration,
     /// Whether the lock needs a fencing token.
     pub fenced: bool,
-    /// Whether [`Store::wait`](super::Store::wait) acquires this lock, or has acquired it.
+    /// Whether this lock is being acquired, or was acquired, through
+    /// [`Store::wait`](super::Store::wait).
     pub waits: bool,
-    /// Whether this call has asked for the lock before. The answer may have been lost.
+    /// Whether this call has requested the lock before. The response to that request may have been
+    /// lost.
     pub asked_before: bool,
-    /// The time until the caller retries if it is refused, or `None` for its last attempt. If
-    /// several others hold the lock, a store refuses newcomers of their mode until then. Otherwise
-    /// the caller might starve.
+    /// The time until the caller retries if it is refused, or `None` if this is its last attempt.
     ///
-    /// Zero means that a refused caller joins the store's queue. Then the store needn't name the
-    /// holder, and needn't wait for a connection.
+    /// If other callers share the lock, the store refuses new callers in their mode until that
+    /// retry. Otherwise, this caller could starve.
+    ///
+    /// Zero means that the caller will join the store's queue if it is refused. In that case, the
+    /// store doesn't need to name the holder or wait for a connection.
     pub next_try: Option<Duration>,
-    /// Whether the call wants the saved result of this key, if there is one, and not the lock.
+    /// Whether the store should return the key's saved result, if there is one, instead of
+    /// acquiring the lock.
     pub idempotent: bool,
     /// The result to save when the lock is released or renewed.
     pub save: Option<Save<'a>>,
@@ -50,9 +59,9 @@ pub struct Lock<'a> {
     pub(crate) asked_at: u64,
     /// The change of a mark that the store may make with this acquisition or release.
     pub(crate) mark: Option<&'a Arc<MarkChange>>,
-    /// The [tail](result_tail) of the result that [`Store::forget`](super::Store::forget) means. A
-    /// built-in store deletes no other result. `None` means any. For a replacement, see
-    /// [`tail_of`](Self::tail_of).
+    /// The [tail](result_tail) of the result that [`Store::forget`](super::Store::forget) should
+    /// delete. Built-in stores don't delete any other result. `None` matches any result. For
+    /// replacements, see [`tail_of`](Self::tail_of).
     pub(crate) result_tail: Option<&'a str>,
     /// Whether the lock is held only to replace its key's result.
     #[cfg_attr(
@@ -63,8 +72,8 @@ pub struct Lock<'a> {
     /// Whether this ping, read or replacement is made for a renewal, a release or a deletion. Like
     /// those, it doesn't wait for replicas.
     pub(crate) is_of_holder: bool,
-    /// Whether [`Store::wait`](super::Store::wait) may do without a queue, and grant the lock in
-    /// any order.
+    /// Whether [`Store::wait`](super::Store::wait) may skip queueing, and grant the lock in any
+    /// order.
     #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
     pub(crate) allows_any_order: bool,
     /// Whether this process has just released the lock. A store without a queue then lets other
@@ -85,28 +94,31 @@ pub(crate) const WILL_QUEUE: Option<Duration> = Some(Duration::ZERO);
 /// The length of a result's tail. The Lua script and the SQL statement have this number, too.
 const TAIL_BYTES: usize = 40;
 
-/// Returns the end of a result, by which a deletion names it. Each record but the plain tombstone
-/// ends with a random token, so the tail tells it from all others, however long it is. Returns
-/// `None` if the tail would begin inside a character.
+/// Returns the last bytes of a result, which a deletion uses to identify it. Every record except
+/// the plain tombstone ends with a random token, so the tail identifies a record of any length.
+/// Returns `None` if the tail would start in the middle of a character.
 pub(crate) fn result_tail(result: &str) -> Option<&str> {
     result.get(result.len().saturating_sub(TAIL_BYTES)..)
 }
 
-/// The result of a call, to be saved under the key of its lock.
+/// The result of a call, which the store saves under the lock's key.
 #[derive(Clone, Copy, Debug)]
 pub struct Save<'a> {
-    /// The result, as a text of up to about a megabyte.
+    /// The result, as a string of up to about one megabyte.
     pub result: &'a str,
-    /// The time for which the result is kept: 1 s to 365 days.
+    /// How long to store the result, from 1 s to 365 days.
     pub keep: Duration,
-    /// Whether the work ended within the lease, but the store couldn't be reached then. Such a
-    /// result is saved also if the lock has ended, unless somebody has the lock, or the key has a
-    /// result. Only a renewal asks for this.
+    /// Whether the work finished within its lease, but the store was unreachable at the time.
+    ///
+    /// The store saves a late result even if the lock has expired, unless someone holds the lock or
+    /// the key already has a result. This flag is only set in renewals.
     pub late: bool,
 }
 
 impl<'a> Lock<'a> {
-    /// Describes an exclusive lock, for tests of a store. The other fields can be set afterwards.
+    /// Creates an exclusive lock for use in a store's tests.
+    ///
+    /// You can set the other fields afterwards.
     pub const fn new(key: &'a str, token: &'a str, ttl: Duration) -> Lock<'a> {
         Lock {
             key,
@@ -138,8 +150,8 @@ impl<'a> Lock<'a> {
         self.result_tail.is_none() || self.result_tail == result_tail(result)
     }
 
-    /// Returns the tail of `old`, the result that a replacement expects, if a store may compare only
-    /// that. A wrapper may have changed the result, and then its tail proves nothing.
+    /// Returns the tail of `old`, the result that a replacement expects, if the store may compare
+    /// just the tail. A wrapper may have changed the result, in which case the tail proves nothing.
     pub(crate) fn tail_of(&self, old: Option<&str>) -> Option<&'a str> {
         self.result_tail
             .filter(|tail| old.and_then(result_tail) == Some(tail))
@@ -154,24 +166,26 @@ impl<'a> Lock<'a> {
     }
 }
 
-/// Describes a lock as a store sees it: exclusive, shared by readers, or one of several permits.
+/// The mode of a lock as a store sees it: exclusive, shared by readers, or limited by permits.
 ///
-/// Locks of different modes exclude each other. To ask for a lock, use [`Mode`](crate::Mode).
+/// Locks with different modes exclude each other. To request a lock, use [`Mode`](crate::Mode)
+/// instead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LockMode {
-    /// One holder, also for writing.
+    /// A single holder. Write locks also use this mode.
     #[default]
     Exclusive,
     /// Any number of readers.
     Read,
-    /// This many holders, from 1 to 10,000. While holders ask for different numbers, the smallest
-    /// one counts.
+    /// Up to the given number of holders, from 1 to 10,000.
+    ///
+    /// If holders request different limits, the smallest limit applies.
     Permits(u32),
 }
 
 impl LockMode {
-    /// Returns whether several callers may hold the lock.
+    /// Returns `true` if several callers can hold the lock at the same time.
     pub fn is_shared(self) -> bool {
         self != LockMode::Exclusive
     }

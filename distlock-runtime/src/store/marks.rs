@@ -1,7 +1,7 @@
-//! What a store knows of the marks of at-most-once calls, and of distlock's other records.
+//! Store support for the marks of at-most-once calls, and for distlock's other records.
 //!
-//! The key of such a record ends with `%distlock.` and a word, and every built-in store can list
-//! those keys.
+//! The key of such a record ends with `%distlock.` followed by a word. Every built-in store can
+//! list these keys.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 /// The suffix of the key under which a call with `at_most_once` saves its mark.
 pub(crate) const MARK_SUFFIX: &str = "%distlock.mark";
 
-/// The text of a mark whose attempt has had no effect. It counts as no mark.
+/// The contents of a mark whose attempt had no effect. It is treated as if there were no mark.
 pub(crate) const CLEARED_MARK: &str = r#"{"mark":1,"state":"cleared"}"#;
 
 /// Returns whether [`Store::list_results`](super::Store::list_results) has to find this key.
@@ -31,7 +31,7 @@ pub(crate) fn is_listed(key: &str) -> bool {
 #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 pub(crate) struct MarkChange {
     pub(crate) key: String,
-    /// The text to save, or the one that the mark to delete is believed to have.
+    /// The contents of the mark to save, or the expected contents of the mark to delete.
     pub(crate) text: String,
     /// How long to keep a new mark.
     pub(crate) keep: Duration,

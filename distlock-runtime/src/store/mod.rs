@@ -1,8 +1,11 @@
-//! The [`Store`] trait, which separates distlock from the database that keeps its locks.
+//! The [`Store`] trait, which is the interface between distlock and the database that stores its
+//! locks.
 //!
-//! To add a store, implement [`Store`], and give it to a lock manager. Here is one that keeps locks
-//! in a map. The feature `conformance` has the tests that it must pass. If your database has
-//! compare-and-swap, [`record`](crate::record) gives you every feature for less code.
+//! To add a store, implement [`Store`] and pass your implementation to a lock manager. The
+//! `conformance` feature provides the tests that every store must pass. If your database supports
+//! compare-and-swap, the [`record`](crate::record) module gives you every feature with less code.
+//!
+//! This example stores locks in a map:
 //!
 //! ```
 //! use std::collections::HashMap;
@@ -123,127 +126,145 @@ pub(crate) use self::status::{paged, pages};
 use crate::FencingToken;
 use crate::base::erased::boxed;
 
-/// Keeps locks: on a server, in a folder, or in the memory of this process.
+/// A storage backend for locks, such as a server, a directory or the memory of this process.
 ///
-/// A store compares and sets atomically, and expires the locks that nobody renews. It knows keys,
-/// tokens and times, and nothing of functions, callers and lock managers. A simple store implements
-/// [`acquire`](Self::acquire), [`renew`](Self::renew) and [`release`](Self::release), each with a
-/// helper: [`one_by_one`] and [`each`].
+/// A store provides atomic compare-and-set operations, and expires locks that aren't renewed. It
+/// deals only with keys, tokens and times, and knows nothing about functions, callers or lock
+/// managers. A simple store only needs to implement [`acquire`](Self::acquire),
+/// [`renew`](Self::renew) and [`release`](Self::release). The [`one_by_one`] helper is useful for
+/// the first method, and [`each`] for the other two.
 ///
-/// Locks are acquired and released on the caller's Tokio runtime. Renewals, and the releases for
-/// dropped calls, run on the lock manager's own runtime. So give each runtime its own connections:
-/// then a blocked runtime doesn't stall the others.
+/// Locks are acquired and released on the caller's Tokio runtime. Renewals run on the lock
+/// manager's own runtime, as do the releases for calls that were dropped. Give each runtime its own
+/// connections, so that a blocked runtime doesn't stall the others.
 ///
 /// # Methods by purpose
 ///
 /// | Purpose | Methods |
 /// |---|---|
 /// | Locks (required) | [`acquire`](Self::acquire), [`renew`](Self::renew), [`release`](Self::release) |
-/// | Set-up and shutdown | [`connect`](Self::connect), [`disconnect`](Self::disconnect), [`migrate`](Self::migrate), [`run_in_background`](Self::run_in_background) |
+/// | Setup and shutdown | [`connect`](Self::connect), [`disconnect`](Self::disconnect), [`migrate`](Self::migrate), [`run_in_background`](Self::run_in_background) |
 /// | Shared locks, a FIFO queue and fencing tokens | [`check`](Self::check), [`wait`](Self::wait), [`fencing_token`](Self::fencing_token) |
 /// | Saved results | [`result`](Self::result), [`forget`](Self::forget), [`replace_result`](Self::replace_result), [`longest_result`](Self::longest_result) |
-/// | The operator's commands | [`status`](Self::status), [`list`](Self::list), [`list_results`](Self::list_results), [`list_marks`](Self::list_marks), [`revoke`](Self::revoke), [`diagnose`](Self::diagnose) |
+/// | Operator commands | [`status`](Self::status), [`list`](Self::list), [`list_results`](Self::list_results), [`list_marks`](Self::list_marks), [`revoke`](Self::revoke), [`diagnose`](Self::diagnose) |
 /// | Outages and reordered requests | [`shard`](Self::shard), [`ping`](Self::ping), [`may_overtake`](Self::may_overtake) |
 /// | PostgreSQL transactions | [`schema`](Self::schema) |
 ///
 /// # Time
 ///
-/// - Give up after [`Lock::timeout`], and return [`StoreError::unanswered`]. distlock sets no
-///   timeout of its own.
-/// - A lease must never end before its [`ttl`](Lock::ttl). If your store counts in seconds, round
-///   up.
-/// - All processes need one clock for the leases. Use the clock of your database server, not those
-///   of the processes.
+/// - Give up on a request after [`Lock::timeout`], and return [`StoreError::unanswered`]. distlock
+///   doesn't enforce a timeout itself.
+/// - A lease must never expire before its [`ttl`](Lock::ttl) has elapsed. If your store counts in
+///   seconds, round up.
+/// - All processes must measure leases with the same clock. Use your database server's clock rather
+///   than each process's own.
 ///
 /// # Cancel safety
 ///
-/// Any future of a store may be dropped at any time. The outcome is then unknown. After a dropped
-/// [`acquire`](Self::acquire) or [`wait`](Self::wait), distlock calls [`release`](Self::release).
+/// distlock may drop any future that a store returns, at any time. The outcome of the request is
+/// then unknown. After dropping an [`acquire`](Self::acquire) or [`wait`](Self::wait) future,
+/// distlock calls [`release`](Self::release).
 ///
-/// Don't block the thread in a future. Work in `spawn_blocking` or in a spawned task goes on after
-/// the future was dropped, and may set the lock later. So `release` must wait for that work, or
-/// answer [`settled: false`](Released::settled).
-// Through an `Arc`, several lock managers can share a store.
+/// Don't block the thread inside a future. If you move work to `spawn_blocking` or a spawned task,
+/// that work continues after the future is dropped, and may set the lock later. `release` must
+/// therefore either wait for the work to finish, or report [`settled: false`](Released::settled).
+// Implementing the trait for `Arc` lets several lock managers share a store.
 #[auto_impl::auto_impl(Arc)]
-// The default methods name their parameters for the documentation.
+// The default methods keep their unused parameter names, which appear in the documentation.
 #[allow(
     unused_variables,
     reason = "the default methods document their parameters by name"
 )]
 pub trait Store: fmt::Debug + Send + Sync + 'static {
-    /// Acquires all locks, or none. It answers at once, and doesn't wait for a lock that somebody
-    /// else holds.
+    /// Acquires either all of the given locks or none of them.
     ///
-    /// A lock that is already stored with the same token is ours: its lease starts again. All locks
-    /// have the same mode, ttl and options. If they need a fencing token, they get one for all, and
-    /// it is above the last one of each key.
+    /// This method doesn't wait for a lock that another caller holds, but responds immediately. If
+    /// a lock is already stored with the same token, it belongs to this caller, and its lease
+    /// restarts.
     ///
-    /// If a lock is [`idempotent`](Lock::idempotent) and its key has a saved result, the answer is
-    /// [`Acquired::Done`], whoever holds the lock.
+    /// All the locks have the same mode, ttl and options. If they need a fencing token, they share
+    /// a single token, which must be higher than the last token of each key.
+    ///
+    /// If a lock is [`idempotent`](Lock::idempotent) and its key has a saved result, this method
+    /// returns [`Acquired::Done`], regardless of who holds the lock.
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>>;
 
-    /// Restarts the lease of each lock that is stored with its token. This never sets a lock.
-    /// If there is a result to [`save`](Lock::save), it's saved in the same step. See also
-    /// [`Save::late`].
+    /// Restarts the lease of each lock that is still stored with its token.
     ///
-    /// `answer` is called with each lock's index and result, as soon as that is known. A lock
-    /// without an answer is renewed again.
+    /// A renewal never creates a lock. If a lock has a result to [`save`](Lock::save), the store
+    /// saves it in the same step. See also [`Save::late`].
     ///
-    /// The timeout is half of what the leases have left. For a store with [shards](Self::shard) it
-    /// is all of that: distlock then [pings](Self::ping) beside a late renewal, and repeats the
-    /// renewal if a ping overtakes it.
+    /// Call `answer` with each lock's index and outcome as soon as the outcome is known. If you
+    /// don't call `answer` for a lock, distlock retries its renewal.
+    ///
+    /// The timeout is normally half of the time left on the leases. For a store with
+    /// [shards](Self::shard), it is all of the remaining time. In that case, distlock sends
+    /// [pings](Self::ping) while a slow renewal is pending, and retries the renewal if a ping
+    /// overtakes it.
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()>;
 
-    /// Frees each lock that is stored with its token, gives up its place in the queue, and undoes
-    /// what an [`acquire`](Self::acquire) without an answer has left. If there is a result to
-    /// [`save`](Lock::save), it's saved in the same step, and only if the lock is ours. If saving
-    /// fails, the lock stays. The default of [`replace_result`](Self::replace_result) needs the
-    /// result to replace an earlier one, and fails if it doesn't.
+    /// Releases each lock that is still stored with its token.
     ///
-    /// `answer` is called with each lock's index and result, as soon as that is known. The future
-    /// may be dropped after the last answer.
+    /// This method also gives up the lock's place in the queue, and undoes anything that an
+    /// unanswered [`acquire`](Self::acquire) left behind.
+    ///
+    /// If a lock has a result to [`save`](Lock::save), the store saves it in the same step, but
+    /// only if this caller still holds the lock. If saving fails, the lock stays held. The default
+    /// implementation of [`replace_result`](Self::replace_result) relies on the new result
+    /// overwriting any earlier result, and fails if it doesn't.
+    ///
+    /// Call `answer` with each lock's index and outcome as soon as the outcome is known. distlock
+    /// may drop the future after the last call to `answer`.
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()>;
 
-    /// Connects the running Tokio runtime. A new lock manager calls it twice: on the caller's
-    /// runtime and on its own. It must end within the [connect
-    /// timeout](crate::StoreConfig::connect_timeout) of a silent server, because distlock sets no
-    /// limit of its own.
+    /// Connects to the store from the current Tokio runtime.
     ///
-    /// **No work may start that can't be renewed, saved and released.** So fail here if the store
-    /// would grant a lock, and then refuse one of those steps. No lock is acquired until this has
-    /// succeeded on the lock manager's runtime. A step that only some calls need may be checked in
-    /// their [`acquire`](Self::acquire) instead.
+    /// A new lock manager calls this method twice: once on the caller's runtime, and once on its
+    /// own. If the server doesn't respond, the method must return within the
+    /// [connect timeout](crate::StoreConfig::connect_timeout), because distlock doesn't enforce a
+    /// timeout itself.
+    ///
+    /// **Work must not start unless distlock can renew its lock, save its result and release the
+    /// lock.** Return an error here if the store would grant a lock but then reject one of those
+    /// steps. distlock doesn't acquire any locks until this method has succeeded on the lock
+    /// manager's runtime. If only some calls need a step, you can check it in
+    /// [`acquire`](Self::acquire) for those calls instead.
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
         boxed(ready(Ok(())))
     }
 
-    /// Closes the connections in an orderly way, at the end of a shutdown. Another lock manager may
-    /// share the store, so it must connect again if it is used afterwards. By default, this does
-    /// nothing.
+    /// Closes the store's connections gracefully at the end of a shutdown.
+    ///
+    /// Another lock manager may share the store, so the store must reconnect if it is used again.
+    /// The default implementation does nothing.
     fn disconnect(&self) -> Boxed<'_, ()> {
         boxed(ready(()))
     }
 
-    /// Creates what the store needs, such as tables. It may be called again. By default, this does
-    /// nothing.
+    /// Creates the resources that the store needs, such as tables.
+    ///
+    /// This method may be called more than once. The default implementation does nothing.
     fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
         boxed(ready(Ok(())))
     }
 
-    /// Runs on the lock manager's runtime for as long as the lock manager exists, for the store's
-    /// background work. If the store learns that a lock was lost, it calls `lost` with the token.
-    /// Otherwise the next renewal notices.
+    /// Runs the store's background work.
+    ///
+    /// The future runs on the lock manager's runtime for as long as the lock manager exists. If the
+    /// store learns that a lock was lost, it should call `lost` with the lock's token. Otherwise,
+    /// distlock detects the loss at the next renewal.
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
         boxed(pending())
     }
 
-    /// Refuses a lock that this store can't keep, before anything is sent. By default, that is
-    /// every lock that several may hold, that needs a fencing token, or that is
-    /// [`idempotent`](Lock::idempotent).
+    /// Checks that the store supports a lock, before any request is sent.
+    ///
+    /// The default implementation rejects shared locks, locks that need a fencing token, and
+    /// [`idempotent`](Lock::idempotent) locks.
     ///
     /// # Errors
     ///
-    /// The option that the store doesn't support, and why.
+    /// Returns the option that the store doesn't support, along with the reason.
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let (option, reason) = match lock.mode {
             LockMode::Exclusive if lock.idempotent => ("idempotent", "this store saves no results"),
@@ -260,17 +281,22 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         })
     }
 
-    /// Waits until the lock is acquired. Callers of all processes get it in FIFO order. Returns
-    /// `None` if the store has no such queue: then distlock polls with [`acquire`](Self::acquire).
+    /// Waits in the store's queue until the lock is acquired.
     ///
-    /// The store retries after transient errors, and passes them to `report`. After an
-    /// [unsettled](StoreError::unsettled) error the future ends, and distlock waits again with a
-    /// new token. distlock polls the future at least twice a second. If the polling stops, the
-    /// store skips the caller after a while.
+    /// Callers from all processes acquire the lock in FIFO order. If the store has no such queue,
+    /// return `None`, and distlock polls with [`acquire`](Self::acquire) instead.
     ///
-    /// The answer is [`Acquired::Granted`]. If the lock is [`idempotent`](Lock::idempotent), it is
-    /// [`Acquired::Done`] as soon as its key has a saved result. The caller has neither the lock
-    /// nor a place in the queue then.
+    /// The future normally resolves to [`Acquired::Granted`]. If the lock is
+    /// [`idempotent`](Lock::idempotent), the future resolves to [`Acquired::Done`] as soon as the
+    /// key has a saved result. In that case, the caller holds neither the lock nor a place in the
+    /// queue.
+    ///
+    /// After a transient error, the store passes the error to `report` and retries. After an
+    /// [unsettled](StoreError::unsettled) error, the future completes, and distlock waits again
+    /// with a new token.
+    ///
+    /// distlock polls the future at least twice a second. If the polling stops, the store
+    /// eventually skips this caller.
     fn wait<'a>(
         &'a self,
         lock: Lock<'a>,
@@ -279,11 +305,13 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Issues a new fencing token for an exclusive lock that is held, in one step with the check of
-    /// its token. Returns `None` if the lock isn't held. It never acquires a lock.
+    /// Issues a new fencing token for an exclusive lock that is already held.
     ///
-    /// Only a nested call needs this, if the calling function has no fencing token for its keys. By
-    /// default, such a call fails.
+    /// The store checks the lock token and issues the fencing token in a single step. It returns
+    /// `None` if the lock isn't held, and never acquires a lock.
+    ///
+    /// This method is only needed by a nested call whose calling function has no fencing token for
+    /// the keys. With the default implementation, such a call fails.
     fn fencing_token<'a>(
         &'a self,
         lock: Lock<'a>,
@@ -300,25 +328,27 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         boxed(ready(Err(no_results())))
     }
 
-    /// Removes the saved result of a key, and says whether there was one.
+    /// Removes the saved result of a key, and returns whether there was one.
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
         boxed(ready(Err(no_results())))
     }
 
-    /// Replaces the saved result of a key with `new` if it is `old`, in one atomic step: a
-    /// compare-and-swap. Returns the result that the key had, so it was replaced if that is `old`.
-    /// `None` stands for no result. distlock keeps small values of its own in this way, such as the
-    /// marks of calls with `at_most_once`.
+    /// Atomically replaces a key's saved result with `new` if the current result is `old`.
     ///
-    /// The new result is kept for `keep`. A `keep` of zero deletes the result. A store that can't
-    /// compare and delete in one step keeps `new` for a moment instead.
+    /// This is a compare-and-swap. It returns the result that the key had before the call, so the
+    /// swap succeeded if the returned value equals `old`. `None` means that there is no result.
+    /// distlock uses this method to store its own small records, such as the marks of
+    /// `at_most_once` calls.
     ///
-    /// While somebody holds the key's exclusive lock, this must change nothing, and return a
-    /// [transient](StoreError::transient) error or a result that isn't `old`.
+    /// The new result expires after `keep`. If `keep` is zero, the result is deleted. A store that
+    /// can't compare and delete in a single step stores `new` for a short time instead.
     ///
-    /// By default, this acquires `lock`, reads the result, and saves the new one with the release.
-    /// That takes four requests. distlock releases `lock` if the future is dropped, and after an
-    /// [unsettled](StoreError::unsettled) error.
+    /// While any caller holds the key's exclusive lock, this method must not change anything. It
+    /// must return either a [transient](StoreError::transient) error or a result other than `old`.
+    ///
+    /// The default implementation acquires `lock`, reads the result, and saves the new result as it
+    /// releases the lock. This takes four requests. distlock releases `lock` if the future is
+    /// dropped or returns an [unsettled](StoreError::unsettled) error.
     fn replace_result<'a>(
         &'a self,
         lock: Lock<'a>,
@@ -333,28 +363,34 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         ))
     }
 
-    /// Returns the maximum size of a result, in bytes of JSON. The saved record has some hundred
-    /// bytes more, and the call's keys. Default and maximum: 1 MiB.
+    /// Returns the maximum size of a result, in bytes of JSON.
+    ///
+    /// The saved record is larger than the result by a few hundred bytes plus the call's keys. The
+    /// default is 1 MiB, which is also the maximum.
     fn longest_result(&self) -> usize {
         MAX_RESULT_BYTES
     }
 
-    /// Tells who holds the lock on a key and who waits for it, and whether it has a saved result.
-    /// It changes nothing. By default, this fails.
+    /// Returns the holders and waiters of a key's lock, and whether the key has a saved result.
+    ///
+    /// This method doesn't change anything. The default implementation returns an error.
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
         boxed(ready(Err(lacks("status"))))
     }
 
-    /// Lists the locks that are held and whose keys begin with `prefix`, each once and in any
-    /// order. No request keeps the server busy for long, and each takes at most `timeout`. By
-    /// default, this fails.
+    /// Lists the held locks whose keys start with `prefix`.
+    ///
+    /// Each lock appears once, in any order. Each request must take at most `timeout`, and must not
+    /// keep the server busy for long. The default implementation returns an error.
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         paged((), |()| ready(Err(lacks("list"))))
     }
 
-    /// Lists the keys that begin with `prefix`, end with `suffix` and have a saved result, in pages
-    /// as [`list`](Self::list) does. The suffix is `%distlock.` and a word. Only the lists of jobs
-    /// and of keys in doubt need this. By default, this fails.
+    /// Lists the keys that start with `prefix`, end with `suffix` and have a saved result.
+    ///
+    /// The keys are returned in pages, as with [`list`](Self::list). The suffix is always
+    /// `%distlock.` followed by a word. distlock only needs this method to list jobs and in-doubt
+    /// keys. The default implementation returns an error.
     fn list_results<'a>(
         &'a self,
         prefix: &'a str,
@@ -364,95 +400,109 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         pages((), |()| ready(Err(lacks("list_results"))))
     }
 
-    /// Lists the keys under which calls with `at_most_once` have saved their marks. By default,
-    /// this calls [`list_results`](Self::list_results) with the suffix `%distlock.mark`.
+    /// Lists the keys under which `at_most_once` calls have saved their marks.
+    ///
+    /// The default implementation calls [`list_results`](Self::list_results) with the suffix
+    /// `%distlock.mark`.
     fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
         self.list_results(prefix, MARK_SUFFIX, timeout)
     }
 
-    /// Marks the holders of a key as revoked, and returns them. It frees nothing, and shortens no
-    /// lease. By default, this fails.
+    /// Marks the holders of a key as revoked, and returns them.
     ///
-    /// From then on, [`renew`](Self::renew) answers these holders with [`StoreError::revoked`].
-    /// They can still release their locks and save their results, since nobody else has had the
-    /// lock.
+    /// Revoking doesn't release a lock or shorten its lease. Instead, [`renew`](Self::renew)
+    /// reports [`StoreError::revoked`] for these holders from then on. They can still release their
+    /// locks and save their results, because no other caller has acquired the lock in the meantime.
+    ///
+    /// The default implementation returns an error.
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
         boxed(ready(Err(lacks("revoke"))))
     }
 
-    /// Checks the settings of the servers. Each request takes at most `timeout`. By default, there
-    /// are no findings.
+    /// Checks the settings of the store's servers.
+    ///
+    /// Each request must take at most `timeout`. The default implementation returns no findings.
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
         boxed(ready(Vec::new()))
     }
 
-    /// Names the part of the store that has a key, without a request. This turns on distlock's
-    /// outage handling for the store: a circuit breaker and a limit on requests in flight, for each
-    /// shard. By default, a store has neither.
+    /// Returns the shard that stores a key, without sending a request.
     ///
-    /// Such a store implements [`ping`](Self::ping). Its [`wait`](Self::wait) reports each request
-    /// and each answer, and has its own timer: between two requests, distlock may poll it rarely,
-    /// and during an outage not at all.
+    /// Returning a shard enables distlock's outage handling, which gives each shard a circuit
+    /// breaker and a limit on requests in flight. The default implementation returns `None`, so the
+    /// store has neither.
     ///
-    /// A wrapper returns the inner store's shard unchanged. The shard also tells whether a failover
-    /// can lose a result, and keep the deletion of its mark.
+    /// A store with shards must implement [`ping`](Self::ping). Its [`wait`](Self::wait) future
+    /// must report every request and every response. That future also needs its own timer, because
+    /// distlock may poll it only rarely between requests, and not at all during an outage.
+    ///
+    /// If your store wraps another store, return the inner store's shard unchanged. distlock also
+    /// uses the shard to determine whether a failover could lose a saved result while preserving
+    /// the deletion of its mark.
     fn shard(&self, key: &str) -> Option<Shard> {
         None
     }
 
-    /// Checks with a cheap request that the server of the lock's key answers and takes writes. It
-    /// changes nothing. By default, this [connects](Self::connect).
+    /// Checks that the server for the lock's key is responding and accepts writes.
+    ///
+    /// The request should be cheap, and must not change anything. The default implementation calls
+    /// [`connect`](Self::connect).
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
         self.connect()
     }
 
-    /// Returns whether a request may overtake one that this process has sent before. Then a call
-    /// waits until an earlier call has released the lock in the background, and doesn't ask in
-    /// vain. By default, no request does.
+    /// Returns whether a request can overtake an earlier request from the same process.
+    ///
+    /// If this returns `true`, a call first waits for any background release of the same lock by an
+    /// earlier call, instead of sending a request that may be refused. The default implementation
+    /// returns `false`.
     fn may_overtake(&self) -> bool {
         false
     }
 
-    /// Returns the schema of the functions that a transaction can call, if the store is a
-    /// PostgreSQL.
+    /// For a PostgreSQL store, returns the schema that contains the SQL functions that a
+    /// transaction can call.
     fn schema(&self) -> Option<Arc<str>> {
         None
     }
 
-    /// Returns whether a request for a lock may also carry a change of its mark. Only built-in
-    /// stores may say so. Behind a wrapper that changes or routes keys, the mark would end up where
-    /// no later call looks for it.
+    /// Returns whether a lock request can also carry a change to the key's mark.
+    ///
+    /// Only built-in stores may return `true`. Behind a wrapper that rewrites or routes keys, the
+    /// mark would be stored where no later call looks for it.
     #[doc(hidden)]
     fn carries_marks(&self) -> bool {
         false
     }
 
-    /// Returns whether [`wait`](Self::wait) offers standbys no queue, so that they poll once a second.
+    /// Returns whether standbys poll once a second because [`wait`](Self::wait) doesn't queue them.
     #[doc(hidden)]
     fn has_polling_standbys(&self) -> bool {
         false
     }
 
-    /// Returns whether a fault that loses a confirmed write to `key` also loses each later write to
-    /// `other`. That holds if both go through the same replication stream.
+    /// Returns whether a failure that loses a confirmed write to `key` also loses every later write
+    /// to `other`. This is the case if both keys use the same replication stream.
     #[doc(hidden)]
     fn keeps_write_order(&self, key: &str, other: &str) -> bool {
-        // A store without shards has one stream.
+        // A store without shards has a single replication stream.
         let stream = |key| self.shard(key).map_or(Some(0), |shard| shard.stream);
         stream(key).is_some() && stream(key) == stream(other)
     }
 
-    /// Returns whether other programs take the same locks by their own keys.
+    /// Returns whether the store uses keys as they are, so that other programs can acquire the same
+    /// locks.
     #[doc(hidden)]
     fn has_bare_keys(&self) -> bool {
         self.shard("").is_some_and(|shard| shard.has_bare_keys)
     }
 
-    /// Warns, once for each store, if its locks exclude no other process.
+    /// Logs a warning if the store's locks don't exclude other processes. Each store warns only
+    /// once.
     #[doc(hidden)]
     fn warn_if_in_memory(&self) {}
 
-    /// Returns the store itself, if it is the one of `test_util`.
+    /// Returns `self` if this is the store from `test_util`.
     #[doc(hidden)]
     fn as_test_store(&self) -> Option<&dyn std::any::Any> {
         None
@@ -462,55 +512,62 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 /// The maximum size of a saved result on any store.
 pub(crate) const MAX_RESULT_BYTES: usize = 1 << 20;
 
-/// The size in bytes above which a result is read and saved under a limit on the bytes in flight.
-/// The Lua scripts have this number, too.
+/// The size in bytes above which reading or saving a result is subject to a limit on the bytes in
+/// flight. The Lua scripts use the same number.
 pub(crate) const SHORT_RESULT: usize = 8 << 10;
 
 fn no_results() -> StoreError {
     StoreError::permanent("this store saves no results")
 }
 
-/// Returns the error of an optional method that the store doesn't implement.
+/// Returns the error for an optional method that the store doesn't implement.
 fn lacks(method: &str) -> StoreError {
     StoreError::permanent(format!("this store doesn't implement `Store::{method}`"))
         .because(Cause::NotImplemented)
 }
 
-/// The future that a store returns. It is boxed, so that a URL can choose the store.
+/// The boxed future returned by a store's methods.
+///
+/// The future is boxed so that the store can be selected by URL at run time.
 pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// The future of a request that may fail. The trait spells it out, because users can't name this
-/// type.
+/// The future for a request that can fail. The trait's signatures spell this type out, because the
+/// alias isn't public.
 pub(crate) type Reply<'a, T> = Boxed<'a, Result<T, StoreError>>;
 
-/// A callback for the answer for one of several locks: its index and its result.
+/// A callback that receives the index and outcome of one lock in a request.
 pub type Answer<'a, T> = &'a (dyn Fn(usize, Result<T, StoreError>) + Send + Sync);
 
-/// A callback for the token of a lock that was lost. A store may keep this for as long as
-/// [`Store::run_in_background`] runs, and call it on any thread.
+/// A callback that receives the token of a lost lock.
+///
+/// A store can keep this callback for as long as [`Store::run_in_background`] is running, and can
+/// call it from any thread.
 pub type Lost = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// A callback for the events of [`Store::wait`].
+/// A callback that receives the events reported by [`Store::wait`].
 pub type OnWaitEvent<'a> = &'a (dyn Fn(WaitEvent<'_>) + Send + Sync);
 
-/// A part of a store that fails as a whole: a node of a Redis Cluster, or all of a PostgreSQL.
+/// A part of a store that fails as a unit, such as one node of a Redis Cluster or an entire
+/// PostgreSQL database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Shard {
-    /// Any number that no other shard of the store has.
+    /// A number that uniquely identifies the shard within its store.
     pub id: u64,
-    /// The number of concurrent acquisitions that saturates the shard. Further ones queue in the
-    /// process.
+    /// The number of concurrent acquisitions that saturates the shard. Additional acquisitions are
+    /// queued within the process.
     pub max_in_flight: usize,
-    /// The replication stream of the key's writes, or `None` if a proxy hides it. It is part of the
-    /// shard, because wrappers forward [`Store::shard`] and no hidden method.
+    /// The replication stream that carries writes to the key, or `None` if a proxy hides it. This
+    /// is stored in the shard because wrappers forward [`Store::shard`], but not the hidden
+    /// methods.
     pub(crate) stream: Option<u64>,
-    /// Whether other programs take the same locks by their own keys. It is here for the same reason.
+    /// Whether the store uses keys as they are, so that other programs can acquire the same locks.
+    /// This is stored in the shard for the same reason as `stream`.
     pub(crate) has_bare_keys: bool,
 }
 
 impl Shard {
-    /// Describes a shard.
+    /// Creates a shard with the given ID and concurrency limit.
     pub const fn new(id: u64, max_in_flight: usize) -> Shard {
         Shard {
             id,
@@ -521,12 +578,12 @@ impl Shard {
     }
 }
 
-/// An option of a lock that a store doesn't support.
+/// The error returned when a store doesn't support one of a lock's options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsupported {
-    /// The name of the option, as in the attribute. With `"key"`, the call fails with
+    /// The name of the option, as written in the attribute. If this is `"key"`, the call fails with
     /// [`LockError::InvalidKey`](crate::LockError::InvalidKey).
     pub option: &'static str,
-    /// The reason, and what to do instead.
+    /// Why the option isn't supported, and what to do instead.
     pub reason: String,
 }

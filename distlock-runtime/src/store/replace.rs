@@ -1,16 +1,18 @@
-//! The default of [`Store::replace_result`], built from the methods that every store with results
-//! has.
+//! The default implementation of [`Store::replace_result`], which uses only the methods that every
+//! store with saved results provides.
 //!
-//! A store saves a result only for the holder of the key's lock. So a replacement has three steps:
+//! A store saves a result only for the holder of the key's lock, so a replacement takes three
+//! steps:
 //!
 //! 1. Acquire the lock.
-//! 2. Read the result, and compare it.
+//! 2. Read the result and compare it with the expected value.
 //! 3. Release the lock, and save the new result in the same request.
 //!
-//! If the request of step 3 arrives late, it finds the lock gone, and changes nothing.
+//! If the request in step 3 arrives late, the lock is already gone, so the request changes nothing.
 //!
-//! The first result of a key needs no lock. It is a [late](Save::late) save, which a store accepts
-//! only while the key has neither a holder nor a result. So it can't come between those steps.
+//! Saving a key's first result doesn't require the lock. It uses a [late](Save::late) save, which a
+//! store accepts only while the key has neither a holder nor a result. Such a save therefore can't
+//! happen between the steps above.
 
 use std::slice::from_ref;
 use std::time::Duration;
@@ -18,8 +20,8 @@ use std::time::Duration;
 use super::{Acquired, Answer, Boxed, Cause, Lock, Released, Renewed, Save, Store, StoreError};
 use crate::base::sync::Mutex;
 
-/// How long the text that stands for a deleted result is kept. `Store::forget` can't delete it,
-/// because a late request would delete a newer result.
+/// How long to store the tombstone that replaces a deleted result. We can't delete the result with
+/// `Store::forget`, because a delayed request could delete a newer result.
 const TOMBSTONE_KEEP: Duration = Duration::from_secs(1);
 
 const NOT_REPLACED: &str =
@@ -43,7 +45,7 @@ impl<'a> Replacement<'a> {
         })
     }
 
-    /// Returns the answer for a replacement that was made.
+    /// Returns the response for a successful replacement.
     pub(crate) fn done(&self) -> Option<String> {
         self.old.map(str::to_owned)
     }
@@ -152,7 +154,8 @@ pub(crate) async fn last_answer<S: Store + ?Sized, T: Send>(
     last.into_inner()
 }
 
-/// Makes distlock release the lock after a request that may have set it.
+/// Converts a transient error to an unsettled one, so that distlock releases the lock that the
+/// request may have set.
 fn unsettled(error: StoreError) -> StoreError {
     if error.is_transient() {
         error.into_unsettled()

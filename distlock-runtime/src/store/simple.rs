@@ -7,8 +7,9 @@ use futures_util::{StreamExt, stream};
 use super::{Acquired, Answer, Boxed, Grant, Lock, Refusal, Released, Store, StoreError};
 use crate::base::erased::boxed;
 
-/// Calls `one` for each lock in turn, and passes each result to `answer`. Use it for
-/// [`Store::renew`] and [`Store::release`].
+/// Calls `one` for each lock in turn, and passes each result to `answer`.
+///
+/// Use this helper to implement [`Store::renew`] and [`Store::release`].
 pub fn each<'a, T, F>(
     locks: &'a [Lock<'a>],
     answer: Answer<'a, T>,
@@ -35,11 +36,13 @@ pub(crate) fn concurrently<'a, T: 'a, F: Future<Output = Result<T, StoreError>> 
     boxed(stream::iter(locks.iter().enumerate()).for_each_concurrent(limit, send))
 }
 
-/// Acquires one lock after the other, for [`Store::acquire`]. If a lock is refused or its request
-/// fails, the locks before it are released.
+/// Acquires locks one at a time by calling `one` for each of them.
 ///
-/// The fencing token for all locks is the highest one. So the tokens of all keys have to come from
-/// one counter.
+/// Use this helper to implement [`Store::acquire`]. If a lock is refused or its request fails, the
+/// locks that were already acquired are released.
+///
+/// The highest fencing token is used for all the locks, so the tokens for all keys must come from a
+/// single counter.
 pub fn one_by_one<'a, F>(
     store: &'a impl Store,
     locks: &'a [Lock<'a>],
@@ -84,7 +87,7 @@ where
     })
 }
 
-/// What is known after the release of the locks that an attempt had got.
+/// The outcome of releasing the locks that a failed attempt had acquired.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rollback {
     Settled,

@@ -8,76 +8,87 @@ use futures_util::{Stream, TryFutureExt, stream};
 use super::{LockMode, StoreError};
 use crate::base::erased::boxed;
 
-/// Describes who holds a lock and who waits for it, at one moment. Don't decide by it whether work
-/// may run: take the lock.
+/// A snapshot of the holders and waiters of a lock.
 ///
-/// Keys and owners are texts that others have chosen. Escape them before you show them.
+/// Don't use the status to decide whether it is safe to run some work. Acquire the lock instead.
+///
+/// Keys and owner names are strings chosen by others, so escape them before you display them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LockStatus {
     /// The key of the lock.
     pub key: String,
-    /// The holders. Empty if the lock is free.
+    /// The holders of the lock. This is empty if the lock is free.
     pub holders: Vec<Holder>,
-    /// The store's queue, from its front. The calls of one process share a position if they want
-    /// the lock exclusively. A call that only retries isn't listed, nor is any on a store without a
-    /// queue.
+    /// The waiters in the store's queue, starting at the front.
+    ///
+    /// Calls from the same process share one position if they want the lock exclusively. Calls that
+    /// only retry aren't listed. If the store has no queue, no calls are listed.
     pub waiters: Vec<Waiter>,
     /// The saved result, if an idempotent call has saved one.
     pub result: Option<SavedResult>,
 }
 
-/// Describes a holder of a lock. A field is `None` if the holder, an older version of distlock or
-/// another client, hasn't stored it.
+/// Information about a holder of a lock.
+///
+/// A field is `None` if the holder didn't store that information, which can happen with an older
+/// version of distlock or with another client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Holder {
-    /// `host/pid`, or the name that the process has set.
+    /// The name of the holder's process. This is `host/pid`, unless the process has set its own
+    /// name.
     pub owner: String,
-    /// The token of the acquisition, which the holder's log shows, too. `None` for another client
-    /// than distlock.
+    /// The lock token, which also appears in the holder's log. This is `None` if the holder is a
+    /// client other than distlock.
     pub token: Option<String>,
     /// The mode in which the lock is held.
     pub mode: LockMode,
-    /// When the lock was acquired, by a wall clock. On Redis and PostgreSQL, a reader or a permit
-    /// counts from when it began to wait.
+    /// The wall-clock time at which the lock was acquired.
+    ///
+    /// For a reader or permit holder on Redis or PostgreSQL, this is the time at which it started
+    /// waiting.
     pub since: Option<SystemTime>,
-    /// How long the lease lasts without a renewal.
+    /// The time until the lease expires, unless it is renewed.
     pub remaining: Option<Duration>,
-    /// Whether the lock was revoked, so that it can't be renewed.
+    /// Whether the lock was revoked. A revoked lock can't be renewed.
     pub is_revoked: bool,
-    /// Whether the lease has ended, and an open PostgreSQL transaction still keeps the lock.
+    /// Whether the lease has expired, but an open PostgreSQL transaction still holds the lock.
     pub is_kept_by_transaction: bool,
 }
 
-/// Describes a position in the queue of a lock.
+/// Information about a waiter in a lock's queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Waiter {
-    /// `host/pid`, or the name that the process has set.
+    /// The name of the waiter's process. This is `host/pid`, unless the process has set its own
+    /// name.
     pub owner: String,
-    /// The mode in which the waiter wants the lock.
+    /// The mode that the waiter requested.
     pub mode: LockMode,
 }
 
-/// Describes the saved result of a key, without its contents.
+/// Information about a key's saved result, without the result itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SavedResult {
-    /// When the store deletes the result. `None` if it never does.
+    /// The time at which the store deletes the result, or `None` if the result never expires.
     pub expires: Option<SystemTime>,
     /// The time until the result expires, by the store's own clock. Only built-in stores set this,
     /// because another store's `expires` may come from any wall clock.
     pub(crate) remaining: Option<Duration>,
 }
 
-/// The locks or keys that a store lists, page by page. A page may be empty. The stream ends after
-/// an error.
+/// A stream of the locks or keys that a store lists, one page at a time.
+///
+/// A page may be empty. The stream ends after an error.
 pub type Pages<'a, T = LockStatus> =
     Pin<Box<dyn Stream<Item = Result<Vec<T>, StoreError>> + Send + 'a>>;
 
 impl LockStatus {
-    /// Describes a free lock, for a store. The other fields can be set afterwards.
+    /// Creates the status of a free lock, for use in a store implementation.
+    ///
+    /// You can set the other fields afterwards.
     pub fn new(key: impl Into<String>) -> LockStatus {
         LockStatus {
             key: key.into(),
@@ -87,14 +98,16 @@ impl LockStatus {
         }
     }
 
-    /// Returns `true` if somebody holds the lock.
+    /// Returns `true` if the lock has at least one holder.
     pub fn is_held(&self) -> bool {
         !self.holders.is_empty()
     }
 }
 
 impl Holder {
-    /// Describes a holder, for a store. The other fields can be set afterwards.
+    /// Creates a holder, for use in a store implementation.
+    ///
+    /// You can set the other fields afterwards.
     pub fn new(owner: impl Into<String>, mode: LockMode) -> Holder {
         Holder {
             owner: owner.into(),
@@ -109,7 +122,7 @@ impl Holder {
 }
 
 impl Waiter {
-    /// Describes a waiter, for a store.
+    /// Creates a waiter, for use in a store implementation.
     pub fn new(owner: impl Into<String>, mode: LockMode) -> Waiter {
         Waiter {
             owner: owner.into(),

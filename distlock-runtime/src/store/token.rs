@@ -1,4 +1,4 @@
-//! The token that identifies the holder of a lock in the store.
+//! The token that identifies a lock's holder in the store.
 
 use std::fmt;
 

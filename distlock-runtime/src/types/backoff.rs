@@ -1,4 +1,4 @@
-//! Exponential backoff with jitter, for the retries of a call.
+//! Exponential backoff with jitter, for retrying an acquisition.
 
 use std::time::Duration;
 
@@ -7,13 +7,15 @@ use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use crate::LockError;
 use crate::types::error::invalid;
 
-/// Sets the pauses between the attempts to get a lock. Default: 50 ms, doubling to 800 ms.
+/// The delays between attempts to acquire a lock.
 ///
-/// Each pause is twice as long as the one before, until the longest is reached. On top comes a
-/// random time of up to 50 ms, or up to the first pause if that is shorter. So callers that started
-/// together don't ask again together.
+/// Each delay is twice as long as the previous one, until it reaches the maximum. By default, the
+/// delays start at 50 ms and grow to 800 ms.
 ///
-/// Apart from the random time, a pause isn't longer than the rest of the holder's lease.
+/// distlock adds random jitter to each delay, so that callers that started at the same time don't
+/// retry at the same time. The jitter is at most 50 ms or the first delay, whichever is shorter.
+///
+/// Apart from the jitter, a delay is never longer than the time left on the holder's lease.
 ///
 /// # Examples
 ///
@@ -33,9 +35,9 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The shortest possible first pause: 1 ms.
+    /// The shortest allowed first delay (1 ms).
     pub const MIN: Duration = Duration::from_millis(1);
-    /// The longest possible pause: 24 h.
+    /// The longest allowed delay (24 hours).
     pub const MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
     const MAX_JITTER: Duration = Duration::from_millis(50);
@@ -44,7 +46,7 @@ impl Backoff {
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] unless [`MIN`](Self::MIN) <= `first` <= `longest` <=
+    /// Returns [`LockError::InvalidOption`] unless [`MIN`](Self::MIN) <= `first` <= `longest` <=
     /// [`MAX`](Self::MAX).
     pub fn new(first: Duration, longest: Duration) -> Result<Backoff, LockError> {
         if Backoff::MIN <= first && first <= longest && longest <= Backoff::MAX {
@@ -59,8 +61,8 @@ impl Backoff {
         ))
     }
 
-    /// Creates a backoff from values that the attribute has already checked. Other values are
-    /// clamped to the limits.
+    /// Creates a backoff from values that the attribute has already validated. Out-of-range values
+    /// are clamped to the limits.
     #[doc(hidden)]
     #[must_use]
     pub const fn from_millis(first: u64, longest: u64) -> Backoff {

@@ -1,4 +1,4 @@
-//! The description of a key in doubt, and the outcome of its recovery.
+//! The types that describe an in-doubt key and the outcome of recovering it.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -6,44 +6,58 @@ use std::time::{Duration, SystemTime};
 
 use super::template;
 
-/// Describes a key in doubt: a call with `at_most_once` has begun, and has ended without a result.
+/// Information about a key that is in doubt.
 ///
-/// The texts come from the store. Escape them before you show them.
+/// A key is *in doubt* when an `at_most_once` call started but ended without a result, so its work
+/// may or may not have been done.
+///
+/// The strings in this struct come from the store, so escape them before you display them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Doubt {
-    /// The key of the call. The attribute percent-encodes some characters of its arguments, so
-    /// take an id from it with [`key_part`](Self::key_part).
+    /// The key of the call.
+    ///
+    /// The attribute percent-encodes some characters in its arguments, so use
+    /// [`key_part`](Self::key_part) to extract an ID from the key.
     pub key: String,
-    /// The process that began the attempt: `host/pid`, or the name that it has set.
+    /// The name of the process that started the attempt. This is `host/pid`, unless the process has
+    /// set its own name.
     pub owner: String,
-    /// When the attempt began, by that process's clock.
+    /// The time at which the attempt started, according to that process's clock.
     pub since: SystemTime,
-    /// When the attempt ended. If its process couldn't record that, this is the latest time at
-    /// which it can have ended, and `None` until then.
+    /// The time at which the attempt ended.
+    ///
+    /// If the process couldn't record its end time, this is the latest time at which the attempt
+    /// could have ended. It is `None` until that time has passed.
     pub ended: Option<SystemTime>,
-    /// Why the attempt ended, in up to 256 bytes: the function's error, the loss of its lock, or a
-    /// cancellation. `None` after a crash, and for an error without a text.
+    /// Why the attempt ended: the function's error, the loss of its lock, or a cancellation.
+    ///
+    /// The message is at most 256 bytes long. It is `None` after a crash, or if the error has no
+    /// message.
     pub error: Option<String>,
-    /// The token of the attempt's lock, which its log shows, too.
+    /// The attempt's lock token, which also appears in its log.
     pub token: String,
-    /// The call's `name`, or else the path of its function.
+    /// The call's `name`, or the path of its function if `name` isn't set.
     pub name: Option<String>,
-    /// When the doubt expires. From then on, the next call runs the function.
+    /// The time at which the key stops being in doubt. After that, the next call runs the function.
     pub expires: Option<SystemTime>,
 }
 
 impl Doubt {
-    /// Returns the value that the placeholder `name` had when `template` made this doubt's key. It is
-    /// the inverse of the attribute's `key`, so pass the same template.
+    /// Extracts the value of the placeholder `name` from the key.
     ///
-    /// Returns `None` if the key doesn't match the template, if the template has no such placeholder,
-    /// or if no `T` gives exactly this key. For example, `order:007` isn't the key of order 7.
+    /// This is the inverse of the attribute's `key` argument, so pass the same template that the
+    /// attribute uses.
     ///
-    /// - A placeholder at the end takes the rest of the key. So as a `String`, the `id` of `order:<id>`
-    ///   in the key `order:4:refund` is `4:refund`. Give each function a prefix of its own.
-    /// - Of the formats, only padding with zeros is undone, as in `{id:08}`. Read a placeholder with
-    ///   another format as a `String`.
+    /// Returns `None` if the key doesn't match the template, if the template has no such
+    /// placeholder, or if no value of `T` produces exactly this key. For example, `order:007` isn't
+    /// the key of order 7.
+    ///
+    /// - A placeholder at the end of the template matches the rest of the key. For example, with
+    ///   the template `order:<id>` and the key `order:4:refund`, reading `id` as a `String` returns
+    ///   `4:refund`. To avoid this, give each function its own prefix.
+    /// - The only format that this method can reverse is zero padding, as in `{id:08}`. If a
+    ///   placeholder uses any other format, read it as a `String`.
     ///
     /// # Examples
     ///
@@ -62,18 +76,24 @@ impl Doubt {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Recovery<T> {
-    /// The work was done. Its result is saved, and later calls get it.
+    /// The work was done. Its result has been saved, and later calls receive it.
     Found(T),
-    /// The look-up has found nothing, so the doubt has ended. The next call runs the function,
-    /// unless its own `recover` finds a result. A call with other parameters doesn't get that result,
-    /// but [`LockError::DifferentRequest`](crate::LockError::DifferentRequest), and the key is in doubt again.
+    /// The lookup found nothing, so the key is no longer in doubt.
+    ///
+    /// The next call runs the function, unless its own `recover` finds a result. If `recover` does
+    /// find a result but the call has different parameters, the call fails with
+    /// [`LockError::DifferentRequest`](crate::LockError::DifferentRequest), and the key is in doubt
+    /// again.
     NotDone,
-    /// The look-up has found nothing, but it began before `settle` had passed. The doubt stays.
+    /// The lookup found nothing, but it started before `settle` had passed. The key is still in
+    /// doubt.
     TooEarly {
-        /// The time until a look-up can end the doubt.
+        /// The time until a lookup can clear the in-doubt key.
         retry_after: Duration,
     },
-    /// The doubt has changed since it was listed, and was left alone. The key has a result by now,
-    /// somebody has ended the doubt, or an attempt has run since.
+    /// The key's state has changed since it was listed, so distlock left it alone.
+    ///
+    /// The key now has a result, someone has cleared it, or another attempt has run in the
+    /// meantime.
     Changed,
 }

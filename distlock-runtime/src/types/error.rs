@@ -1,4 +1,4 @@
-//! `LockError` and `LostReason`. Their messages are in `text`.
+//! `LockError` and `LostReason`. Their messages are defined in the `text` module.
 
 mod text;
 
@@ -8,10 +8,11 @@ use std::time::{Duration, SystemTime};
 pub(crate) use self::text::record_use_of_scope;
 use crate::store::StoreError;
 
-/// Describes why a function didn't run, or why it was stopped.
+/// The error returned when a function couldn't run or was stopped.
 ///
-/// The text of an error is for your log. It names hosts, processes and keys, so don't send it to
-/// clients. If another library reported the cause, it is the [`source`](Error::source).
+/// The error message is intended for your logs. It contains the names of hosts, processes and keys,
+/// so don't send it to clients. If the underlying error came from another library, it is available
+/// as the [`source`](Error::source).
 ///
 /// # Examples
 ///
@@ -30,38 +31,44 @@ use crate::store::StoreError;
 /// ```
 #[non_exhaustive]
 pub enum LockError {
-    /// Somebody else holds the lock. The function didn't run.
+    /// Another caller holds the lock. The function didn't run.
     #[non_exhaustive]
     Busy {
         /// The key of the lock.
         key: String,
-        /// The holder of the lock: `host/pid`, or the name that this process has set. Of several
-        /// holders, this names one: `web-1/3121 and 4 others`.
+        /// The name of the lock's holder. This is `host/pid`, unless the holder's process has set
+        /// its own name.
         ///
-        /// If the lock is free but another caller is next, this names that caller:
-        /// `web-1/3121, which waits for it`. If `wait` was over before the store had named anybody,
-        /// this is `another caller`.
+        /// If there are several holders, only one is named, as in `web-1/3121 and 4 others`. If the
+        /// lock is free but another caller is next in line, that caller is named, as in
+        /// `web-1/3121, which waits for it`. If `wait` ran out before the store named anyone, the
+        /// value is `another caller`.
         holder: String,
-        /// The time until the lock is free if its holder has crashed. A living holder may release
-        /// it at any moment, so take the pause before a retry from [`LockError::retry_after`].
+        /// The time until the lock expires if its holder has crashed.
         ///
-        /// With several readers this is the longest time, and with several permits the
-        /// shortest. It is 24 hours for another program's lock without an expiry.
+        /// A holder that is still running can release the lock at any moment, so use
+        /// [`LockError::retry_after`] to decide when to retry.
+        ///
+        /// If several readers hold the lock, this is the longest of their remaining times. If
+        /// several callers hold permits, it is the shortest. If the lock belongs to another program
+        /// and never expires, it is 24 hours.
         remaining: Duration,
-        /// How often distlock asked for the lock.
+        /// The number of times that distlock tried to acquire the lock.
         attempts: u32,
         /// The time from the first attempt to the last refusal.
         waited: Duration,
-        /// The keys of the locked functions around the call. If the holder waits for one of these,
-        /// the two calls were in a deadlock.
+        /// The keys held by the locked functions that enclose this call. If the holder was waiting
+        /// for one of these keys, the two calls were deadlocked.
         held: Box<[String]>,
         #[doc(hidden)]
         pause: RetryPause,
         #[doc(hidden)]
         hints: BusyHints,
     },
-    /// The lock was lost while the function ran. The function was stopped at an `.await`, or it had
-    /// already finished. So some of its work may be done.
+    /// The lock was lost while the function was running.
+    ///
+    /// The function was stopped at an `.await` or had already finished, so some of its work may
+    /// have been done.
     #[non_exhaustive]
     Lost {
         /// The key of the lock.
@@ -71,43 +78,46 @@ pub enum LockError {
         /// How long the lock was held.
         held_for: Duration,
     },
-    /// The calling function holds this lock itself, so the call would wait for itself.
+    /// The calling function already holds this lock, so the call would wait for itself.
     ///
-    /// This happens if the inner call has `reentrant = false`, or if you call `acquire` inside a
-    /// locked function. It also happens if the inner call asks for fewer permits than the outer
-    /// one. Permits and `mode = read` can't be mixed, either.
+    /// This happens if the inner call sets `reentrant = false`, or if you call `acquire` inside a
+    /// locked function. It also happens if the inner call requests fewer permits than the outer
+    /// call, or if one call uses permits and the other uses `mode = read`.
     ///
-    /// On PostgreSQL, it also happens to a second call for a key that borrows the same transaction.
-    /// After `hold`, that transaction keeps the lock until it ends.
+    /// On PostgreSQL, a second call for a key also fails with this error if it borrows the same
+    /// transaction as the first call. After `hold`, the lock stays held until that transaction
+    /// ends.
     #[non_exhaustive]
     WouldDeadlock {
         /// The key of the lock.
         key: String,
     },
-    /// The calling function shares the lock with others, as a reader or by a permit. It can't get
-    /// an exclusive lock on top. Take the exclusive lock first.
+    /// The calling function holds a read lock or a permit, which can't be upgraded to an exclusive
+    /// lock.
+    ///
+    /// Acquire the exclusive lock first instead.
     #[non_exhaustive]
     UpgradeNotSupported {
         /// The key of the lock.
         key: String,
     },
-    /// The key can't be used, for example because an argument is empty. distlock sent no request.
+    /// The key is invalid, for example because an argument is empty. No request was sent.
     #[non_exhaustive]
     InvalidKey {
-        /// The key, or its beginning.
+        /// The key, or its first part if the key is long.
         key: String,
         /// The reason why the key is invalid.
         reason: String,
     },
-    /// An option has a value that can't be used. distlock sent no request.
+    /// An option has an invalid value. No request was sent.
     #[non_exhaustive]
     InvalidOption {
-        /// The option's name, as in the attribute and in the builders.
+        /// The name of the option, as used in the attribute and the builders.
         option: &'static str,
-        /// The reason why the value is invalid, and the limits.
+        /// The reason why the value is invalid, including the allowed range.
         reason: String,
     },
-    /// The key already contains something that isn't a lock. distlock didn't change it.
+    /// The key already contains something other than a lock. distlock didn't change it.
     #[non_exhaustive]
     ForeignValue {
         /// The key of the lock.
@@ -115,24 +125,29 @@ pub enum LockError {
         /// A description of the key's contents.
         found: String,
     },
-    /// The key has the saved result of another request, or is in doubt after one. The function
-    /// didn't run. Two different requests must not use the same key.
+    /// The key was already used for a different request. The function didn't run.
+    ///
+    /// The other request either saved a result or left the key in doubt. Two different requests
+    /// must not use the same key.
     #[non_exhaustive]
     DifferentRequest {
         /// The key of the lock.
         key: String,
         /// The part that differs: the name or function, the keys, a parameter or the fingerprint.
         reason: String,
-        /// Whether the other request has left the key in doubt, and so has no result yet.
+        /// Whether the other request left the key in doubt, which means that it has no result yet.
         in_doubt: bool,
         #[doc(hidden)]
         is_other_function: bool,
     },
-    /// The work was done before, but its saved result can't be used. The function didn't run again.
+    /// The work has already been done, but its saved result can't be used. The function didn't run
+    /// again.
     ///
-    /// This happens if a new version of your program has changed the type, or if the result was too
-    /// large or didn't survive JSON, and no `recover` has found it. To allow the work to be done again, call
-    /// [`LockManager::forget`](crate::LockManager::forget).
+    /// This happens if a new version of your program changed the result's type, or if the result
+    /// was too large or didn't survive a round trip through JSON. If the call has a `recover`
+    /// function, that function didn't find the result either.
+    ///
+    /// To allow the work to run again, call [`LockManager::forget`](crate::LockManager::forget).
     #[non_exhaustive]
     UnreadableResult {
         /// The key of the lock.
@@ -140,47 +155,52 @@ pub enum LockError {
         /// The reason why the result can't be used.
         reason: String,
     },
-    /// An earlier call with `at_most_once` has begun, and has ended without a result. So its work
-    /// may be done. The function didn't run.
+    /// An earlier `at_most_once` call started but ended without a result, so its work may or may
+    /// not have been done. The function didn't run.
     ///
-    /// Without `recover`, the key stays in doubt until the doubt expires, or somebody calls
+    /// Without `recover`, the key stays in doubt until that state expires, or until someone calls
     /// [`LockManager::resolve`](crate::LockManager::resolve) or
     /// [`LockManager::forget_doubt`](crate::LockManager::forget_doubt).
     #[non_exhaustive]
     InDoubt {
         /// The key of the lock.
         key: String,
-        /// The owner that began the attempt: `host/pid`, or the name that its process has set.
+        /// The name of the process that started the attempt. This is `host/pid`, unless the process
+        /// has set its own name.
         owner: String,
-        /// When the attempt began, by that process's clock.
+        /// The time at which the attempt started, according to that process's clock.
         since: SystemTime,
-        /// When the doubt expires, if the store tells. From then on, a call runs the function
-        /// again, although nobody has decided. `keep_doubt` sets that time.
+        /// The time at which the key stops being in doubt, if the store reports it.
+        ///
+        /// After this time, a call runs the function again, even though nobody has resolved the
+        /// key. Use `keep_doubt` to set how long a key stays in doubt.
         expires: Option<SystemTime>,
-        /// The rest of `settle`, if `recover` has found nothing so far. Then the error is
-        /// transient.
+        /// The remaining `settle` time, if `recover` hasn't found anything yet. If this is set, the
+        /// error is transient.
         retry_after: Option<Duration>,
     },
-    /// The store couldn't be reached, didn't answer, or refused the request.
+    /// The store was unreachable, didn't respond, or rejected the request.
     #[non_exhaustive]
     Store {
         /// The operation that failed, for example ``acquire lock `order:42` ``.
         operation: String,
-        /// How often distlock tried.
+        /// The number of attempts that distlock made.
         attempts: u32,
-        /// The error of the last attempt.
+        /// The error from the last attempt.
         source: StoreError,
         #[doc(hidden)]
         pause: RetryPause,
     },
     /// No lock manager is installed, and none is in scope.
     NotInstalled,
-    /// The process already has an installed lock manager, which stays installed.
+    /// A lock manager is already installed in this process. It remains installed.
     AlreadyInstalled,
     /// The lock manager is shutting down, or has shut down.
     ShuttingDown,
-    /// The call would have to wait, and [`max_waiters`](crate::LockManagerBuilder::max_waiters)
-    /// calls already do. The function didn't run. For a web service, this is a 503.
+    /// The call would have to wait, but [`max_waiters`](crate::LockManagerBuilder::max_waiters)
+    /// calls are already waiting. The function didn't run.
+    ///
+    /// In a web service, this corresponds to status 503.
     #[non_exhaustive]
     Overloaded {
         /// The key of the lock.
@@ -190,14 +210,14 @@ pub enum LockError {
         #[doc(hidden)]
         pause: RetryPause,
     },
-    /// No process has scheduled a job with this key, in this store and under this prefix.
+    /// No process has scheduled a job with this key in this store and under this prefix.
     #[non_exhaustive]
     UnknownJob {
         /// The key that was given.
         key: String,
     },
-    /// No replica has started a triggered run in time. The trigger is withdrawn, so the run won't
-    /// start later.
+    /// No replica started the triggered run in time. The trigger has been withdrawn, so the run
+    /// won't start later.
     #[non_exhaustive]
     NoReplica {
         /// The key of the job.
@@ -207,25 +227,26 @@ pub enum LockError {
     },
 }
 
-/// Tells how a lock was lost.
+/// The reason why a lock was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LostReason {
-    /// The store no longer has this call's token: the lock expired, or somebody deleted it.
+    /// The store no longer has this call's token, because the lock expired or someone deleted it.
     Gone,
-    /// The lease ended, and no renewal had been confirmed.
+    /// The lease expired before the store confirmed a renewal.
     Expired,
-    /// The lock had been held for `max_hold`.
+    /// The lock reached its `max_hold` limit.
     HeldTooLong,
     /// The lock manager was shut down.
     Shutdown,
-    /// The lock was released normally. You see this if you use a `Lease` after the release.
+    /// The lock was released normally. You see this if you use a `Lease` after its lock was
+    /// released.
     Released,
-    /// Somebody has [revoked](crate::LockManager::revoke) the lock.
+    /// The lock was [revoked](crate::LockManager::revoke).
     Revoked,
 }
 
-/// The facts that the message of a [`LockError::Busy`] adds to the error's fields.
+/// Additional details for the message of a [`LockError::Busy`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BusyHints {
     pub(crate) holder: HolderHint,
@@ -242,7 +263,7 @@ pub(crate) enum HolderHint {
     Revoked,
 }
 
-/// The pause that an error recommends before a retry, in seconds. One byte keeps the error small.
+/// The recommended delay before a retry, in seconds. It is a single byte to keep the error small.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryPause(u8);
 
@@ -252,8 +273,9 @@ impl RetryPause {
     /// Some clients give up at once if the pause exceeds their own timeout.
     const MAX: RetryPause = RetryPause(10);
 
-    /// Returns the pause for a problem that has lasted for `age`. `Retry-After` replaces a client's
-    /// own backoff, and a pause as long as the age doubles with each retry.
+    /// Returns the delay for a problem that has lasted for `age`. `Retry-After` replaces a client's
+    /// own backoff, so the delay has to grow. Using the age as the delay doubles it with each
+    /// retry.
     pub(crate) fn for_age(age: Duration) -> RetryPause {
         let seconds = u8::try_from(age.as_secs()).unwrap_or(u8::MAX);
         RetryPause(seconds.clamp(RetryPause::MIN.0, RetryPause::MAX.0))
@@ -288,25 +310,33 @@ impl LockError {
         )
     }
 
-    /// Returns `true` if somebody else holds the lock. For a web service, this is a 409.
+    /// Returns `true` if another caller holds the lock.
+    ///
+    /// In a web service, this corresponds to status 409.
     pub fn is_busy(&self) -> bool {
         matches!(self, LockError::Busy { .. })
     }
 
-    /// Returns `true` if the lock was lost while the function ran. Some of its work may be done.
+    /// Returns `true` if the lock was lost while the function was running.
+    ///
+    /// Some of the function's work may have been done.
     pub fn is_lost(&self) -> bool {
         matches!(self, LockError::Lost { .. })
     }
 
-    /// Returns `true` if the key can't be used. Keys are made of arguments, so this is often an end
-    /// user's mistake: an empty name, or one that is too long. For a web service, this is a 400.
+    /// Returns `true` if the key is invalid.
+    ///
+    /// Keys are built from arguments, so the cause is often invalid user input, such as a name that
+    /// is empty or too long. In a web service, this corresponds to status 400.
     pub fn is_invalid_key(&self) -> bool {
         matches!(self, LockError::InvalidKey { .. })
     }
 
-    /// Returns `true` if the same call may succeed later, although nobody fixes anything: the lock
-    /// is busy, too many calls wait, the store didn't answer, or `settle` hasn't passed yet. A lost
-    /// lock isn't transient, because the function has run in part.
+    /// Returns `true` if the same call may succeed later without any intervention.
+    ///
+    /// An error is transient if the lock is busy, too many calls are waiting, the store didn't
+    /// respond, or `settle` hasn't passed yet. A lost lock isn't transient, because part of the
+    /// function has already run.
     pub fn is_transient(&self) -> bool {
         match self {
             LockError::Busy { .. } | LockError::Overloaded { .. } => true,
@@ -316,25 +346,32 @@ impl LockError {
         }
     }
 
-    /// Returns `true` if a client should send its request again, after [`retry_after`](Self::retry_after).
-    /// Beyond the
-    /// [transient](Self::is_transient) errors, these are a lost lock, a shutdown, and any failure of
-    /// the store: the request was valid, and another replica or a later attempt may serve it.
+    /// Returns `true` if a client should resend its request after waiting for
+    /// [`retry_after`](Self::retry_after).
     ///
-    /// After a lost lock, the function has run in part. [`#[once]`][once] makes that retry safe.
+    /// This includes all [transient](Self::is_transient) errors, as well as a lost lock, a shutdown
+    /// and any failure of the store. In these cases, the request was valid, and may succeed on
+    /// another replica or at a later time.
+    ///
+    /// If the lock was lost, part of the function has already run. Use [`#[once]`][once] to make
+    /// such a retry safe.
     ///
     /// [once]: https://docs.rs/distlock/latest/distlock/attr.once.html
     pub fn is_retryable(&self) -> bool {
         self.is_transient() || self.is_lost() || self.http_status() == 503
     }
 
-    /// Returns how long to pause before a retry, or `None` if the error isn't
-    /// [retryable](Self::is_retryable). The pause is in whole seconds, so `as_secs` gives the value
-    /// of the header `Retry-After`.
+    /// Returns how long to wait before retrying, or `None` if the error isn't
+    /// [retryable](Self::is_retryable).
     ///
-    /// The pause grows from 1 to 10 seconds with the age of the outage or of the holder's work, as
-    /// far as this lock manager can tell. So a client with eight retries outlasts half a minute.
-    /// For a key in doubt, the pause is the rest of `settle`.
+    /// The delay is a whole number of seconds, so you can use `as_secs` for the value of a
+    /// `Retry-After` header.
+    ///
+    /// The delay grows from 1 to 10 seconds, depending on how long the outage has lasted or the
+    /// lock has been held, as far as this lock manager can tell. For example, a client waits for
+    /// about 1, 1, 2, 4, 8 and then 10 seconds, so eight retries span more than 45 seconds.
+    ///
+    /// If the key is in doubt, the delay is the remaining `settle` time instead.
     ///
     /// # Examples
     ///
@@ -365,17 +402,19 @@ impl LockError {
         Some(Duration::from_secs(seconds.max(1)))
     }
 
-    /// Returns the HTTP status for this error. Don't send its text along: that names hosts and
-    /// keys. With the Cargo feature `tower`, an axum handler can return the error itself.
+    /// Returns the HTTP status code for this error.
+    ///
+    /// Don't include the error message in your response, because it contains host names and keys.
+    /// With the `tower` Cargo feature, an axum handler can return the error directly.
     ///
     /// | Status | Errors |
     /// |---|---|
     /// | 400 | [`InvalidKey`](Self::InvalidKey) |
     /// | 404 | [`UnknownJob`](Self::UnknownJob) |
-    /// | 409 | [`Busy`](Self::Busy). Add `Retry-After`, or an `IdempotencyLayer` around the handler saves the response |
-    /// | 422 | [`DifferentRequest`](Self::DifferentRequest) with other parameters or keys |
+    /// | 409 | [`Busy`](Self::Busy). Add a `Retry-After` header, because an `IdempotencyLayer` around the handler would otherwise save the response |
+    /// | 422 | [`DifferentRequest`](Self::DifferentRequest) caused by different parameters or keys |
     /// | 503 | [`Store`](Self::Store), [`Overloaded`](Self::Overloaded), [`NoReplica`](Self::NoReplica), [`ShuttingDown`](Self::ShuttingDown), and [`InDoubt`](Self::InDoubt) with a `retry_after` |
-    /// | 500 | [`Lost`](Self::Lost) and any other `InDoubt`, whose outcome is unknown, [`UnreadableResult`](Self::UnreadableResult), and mistakes in the program, such as a `DifferentRequest` after the function has moved |
+    /// | 500 | [`Lost`](Self::Lost) and any other `InDoubt` (the outcome is unknown in both cases), [`UnreadableResult`](Self::UnreadableResult), and programming errors, such as a `DifferentRequest` caused by moving the function |
     pub fn http_status(&self) -> u16 {
         match self {
             LockError::InvalidKey { .. } => 400,
@@ -398,7 +437,7 @@ impl LockError {
     }
 }
 
-/// The beginning of the reason of a [`LockError::DifferentRequest`] that is `in_doubt`.
+/// The prefix of `reason` in a [`LockError::DifferentRequest`] that has `in_doubt` set.
 pub(crate) const IN_DOUBT: &str = "there is no result yet, but an attempt in doubt, and ";
 
 impl Error for LockError {

@@ -1,4 +1,5 @@
-//! Lock keys: validation, rendering of the attribute's templates, and the sorted keys of one call.
+//! Lock keys: validating them, rendering them from the attribute's templates, and sorting the keys
+//! of a call.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
@@ -7,15 +8,17 @@ use super::reserved;
 use crate::LockError;
 use crate::base::erased::sort_by;
 
-/// Names what is locked. A key is a text of 1 to 1,024 bytes.
+/// The name of a locked resource, as a string of 1 to 1,024 bytes.
 ///
-/// The attribute makes the key from your function's arguments. Without the attribute, pass a text
-/// to [`LockManager::lock`](crate::LockManager::lock). `distlock::key!` makes one from a template.
-/// If end users choose a part of your keys, look at [`LockError::is_invalid_key`].
+/// The attribute builds the key from your function's arguments. If you don't use the attribute,
+/// pass a string to [`LockManager::lock`](crate::LockManager::lock), or build a key from a template
+/// with `distlock::key!`.
+///
+/// If your keys include user input, see [`LockError::is_invalid_key`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(String);
 
-/// A key that an attribute has made of a template or an expression.
+/// A key that an attribute has built from a template or an expression.
 #[derive(Debug)]
 pub struct RenderedKey {
     key: Key,
@@ -32,7 +35,7 @@ impl RenderedKey {
 }
 
 impl Key {
-    /// The length of the longest possible key, in bytes.
+    /// The maximum length of a key, in bytes.
     pub const MAX_LEN: usize = 1_024;
 
     /// Formats `value` as a key.
@@ -72,12 +75,12 @@ impl Key {
         Ok(Key(text))
     }
 
-    /// Returns an empty placeholder, which is no valid key.
+    /// Returns an empty placeholder, which isn't a valid key.
     pub(crate) fn nothing() -> Key {
         Key(String::new())
     }
 
-    /// Returns the key as a text.
+    /// Returns the key as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -95,8 +98,10 @@ impl fmt::Display for Key {
     }
 }
 
-/// A value that can be part of a key. This trait exists for its error message: the compiler's
-/// message for `Display` suggests `{:?}`, which gives every `None` the same key.
+/// A value that can be part of a key.
+///
+/// This trait exists only to provide a better compiler error. The error for a missing `Display`
+/// implementation suggests using `{:?}`, which would give every `None` the same key.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be part of a key, because it doesn't implement `Display`",
     label = "if this is your own type, implement `Display` or use a field, as in `<id.0>`",
@@ -108,11 +113,14 @@ pub trait KeyPart: fmt::Display {}
 #[diagnostic::do_not_recommend]
 impl<T: fmt::Display + ?Sized> KeyPart for T {}
 
-/// Renders a key template, so that different values always give different keys.
+/// A builder that renders a key template so that different values always produce different keys.
 ///
-/// Without escaping, `<a>:<b>` would give the same key for `x:y` and `z` as for `x` and `y:z`. So
-/// these characters are percent-encoded within a value: the first character of the literal that
-/// follows it, `%` itself, and control characters, which would garble a log.
+/// Without escaping, `<a>:<b>` would produce the same key for the values `x:y` and `z` as for `x`
+/// and `y:z`. To prevent this, the builder percent-encodes these characters within a value:
+///
+/// - the first character of the literal that follows the value
+/// - `%` itself
+/// - control characters, which would garble logs
 #[derive(Debug, Default)]
 pub struct KeyBuilder {
     text: String,
@@ -124,7 +132,7 @@ pub struct KeyBuilder {
 }
 
 impl KeyBuilder {
-    /// Starts an empty key.
+    /// Creates a builder with an empty key.
     #[must_use]
     pub fn new() -> KeyBuilder {
         KeyBuilder {
@@ -147,7 +155,8 @@ impl KeyBuilder {
         self
     }
 
-    /// Appends the value of the placeholder `name`. `next` is the template's character after it.
+    /// Appends the value of the placeholder `name`. `next` is the character that follows the
+    /// placeholder in the template.
     #[must_use]
     pub fn value<T: KeyPart + ?Sized>(
         self,
@@ -177,8 +186,8 @@ impl KeyBuilder {
             is_escaped: &mut self.is_escaped,
         };
 
-        // Writing to a String can't fail. A `Display` that fails by itself has rendered nothing
-        // that could be trusted.
+        // Writing to a `String` can't fail, so an error must come from the value's `Display`
+        // implementation. Its partial output can't be trusted.
         if encoder.write_fmt(value).is_err() || encoder.blank {
             self.empty.get_or_insert(name);
         }
@@ -186,12 +195,12 @@ impl KeyBuilder {
         self
     }
 
-    /// Ends the key.
+    /// Validates the key and returns it.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidKey`] if a placeholder rendered to nothing (or to blanks), or if the
-    /// whole is empty or too long.
+    /// Returns [`LockError::InvalidKey`] if a placeholder's value is empty or contains only
+    /// whitespace, or if the key as a whole is empty or too long.
     pub fn finish(self) -> Result<RenderedKey, LockError> {
         match self.empty {
             Some(name) => Err(invalid(
@@ -285,7 +294,7 @@ pub(crate) fn invalid(mut key: String, reason: impl Into<String>) -> LockError {
     }
 }
 
-/// The keys of one call: at least one, sorted and without duplicates.
+/// The keys of one call, sorted and without duplicates. There is always at least one key.
 #[derive(Clone, Debug)]
 pub struct Keys {
     /// The smallest key. It is kept apart, so that a single key needs no `Vec`.
@@ -298,8 +307,8 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// The maximum number of keys in one call. They are sent in one request, which the server
-    /// handles before any other.
+    /// The maximum number of keys in one call. All the keys are sent in a single request, and the
+    /// server doesn't handle other requests until it has finished.
     pub const MAX: usize = 256;
 
     /// Sorts `keys`, and removes duplicates.

@@ -1,4 +1,4 @@
-//! The values that all layers share: the options of a call, its keys, and its errors.
+//! The types that all layers share: a call's options, keys and errors.
 
 // From the top down. A test checks the imports against this order.
 pub(crate) mod options;

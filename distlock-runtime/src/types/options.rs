@@ -1,8 +1,8 @@
 //! The options of a lock.
 //!
-//! `Options` has what the attribute or a `LockRequest` sets. `Options::resolve` validates it, and
-//! fills in the lock manager's `Defaults`. The result is `Settings`. `background` has what only
-//! leaders and jobs need.
+//! `Options` holds the values that an attribute or a `LockRequest` sets. `Options::resolve`
+//! validates them and fills in the lock manager's `Defaults` to produce `Settings`. The
+//! `background` module contains the parts that only leaders and jobs need.
 
 mod release;
 mod settings;
@@ -21,7 +21,7 @@ use crate::store::LockMode;
 use crate::types::error::invalid;
 use crate::{Backoff, LockError};
 
-/// The options of one lock as the caller has set them. Unset options come from the lock manager.
+/// The options that the caller has set for a lock. Unset options use the lock manager's defaults.
 #[derive(Clone, Copy, Debug, Default)]
 #[allow(
     clippy::struct_excessive_bools,
@@ -46,38 +46,39 @@ pub struct Options {
     at_most_once: bool,
     keep_doubt: Option<Duration>,
     settle: Option<Duration>,
-    /// Whether the default `wait` outlasts the recovery from a crash.
+    /// Whether to raise the default `wait` so that it covers the recovery from a crash.
     waits_out_a_crash: bool,
-    /// Whether the function has further attributes.
+    /// Whether the function has other lock attributes in addition to this one.
     is_stacked: bool,
     /// The address of the transaction that the function borrows from its caller.
     transaction: Option<NonZeroUsize>,
     origin: Origin,
     /// Whether the call waits as a standby. See [`Settings::is_standby`].
     is_standby: bool,
-    /// The annotated function of the job that makes the call, for the log.
+    /// The annotated function of the job that makes this call, for use in logs.
     job: Option<&'static str>,
 }
 
-/// Chooses the side of a read-write lock that a call asks for.
+/// The kind of access that a call requests to a read-write lock.
 ///
-/// In the attribute, write `mode = read` or `mode = write`.
-///
-/// [`LockRequest::mode`](crate::LockRequest::mode) has an example.
+/// In the attribute, write `mode = read` or `mode = write`. See
+/// [`LockRequest::mode`](crate::LockRequest::mode) for an example.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Mode {
-    /// One holder.
+    /// A single holder.
     #[default]
     Exclusive,
-    /// Any number of readers. While a writer waits for the lock, new readers have to wait, too.
+    /// Any number of readers. While a writer is waiting for the lock, new readers also have to
+    /// wait.
     Read,
-    /// One writer and no readers. In the store, this is the same as [`Mode::Exclusive`].
+    /// A single writer and no readers. The store treats this the same as [`Mode::Exclusive`].
     Write,
 }
 
-/// Tells what happens to the function when its lock is lost. In the attribute, write
-/// `on_lost = finish`.
+/// What happens to a function when its lock is lost.
+///
+/// In the attribute, write `on_lost = finish` to change the default.
 ///
 /// # Examples
 ///
@@ -95,26 +96,27 @@ pub enum OnLost {
     /// Stops the function at its next `.await`. The call returns [`LockError::Lost`].
     #[default]
     Cancel,
-    /// Lets the function finish, and returns its result. The log and the [`Lease`](crate::Lease)
-    /// report the loss.
+    /// Lets the function finish, and returns its result. The loss is logged, and the
+    /// [`Lease`](crate::Lease) reports it.
     Finish,
 }
 
 impl Options {
-    /// The shortest ttl. Below it, ordinary scheduling delays would end leases.
+    /// The minimum ttl. With a shorter ttl, ordinary scheduling delays would cause leases to
+    /// expire.
     pub const MIN_TTL: Duration = Duration::from_millis(100);
-    /// The longest ttl. A crashed holder blocks everybody else for up to its ttl.
+    /// The maximum ttl. A crashed holder blocks all other callers for up to one ttl.
     pub const MAX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
-    /// The longest time to wait in the queue.
+    /// The maximum time that a call can wait in the queue.
     pub const MAX_WAIT: Duration = Duration::from_secs(24 * 60 * 60);
     /// The maximum number of permits that one lock can have.
     pub const MAX_PERMITS: u32 = 10_000;
-    /// The shortest time for which a result is kept.
+    /// The minimum time for which a result can be stored.
     pub const MIN_KEEP: Duration = Duration::from_secs(1);
-    /// The longest time for which a result is kept.
+    /// The maximum time for which a result can be stored.
     pub const MAX_KEEP: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-    /// Returns options with nothing set.
+    /// Creates an empty set of options.
     pub const fn new() -> Options {
         Options {
             ttl: None,
@@ -143,19 +145,19 @@ impl Options {
         }
     }
 
-    /// Sets the length of the lease.
+    /// Sets the duration of the lease.
     pub const fn ttl(mut self, ttl: Duration) -> Options {
         self.ttl = Some(ttl);
         self
     }
 
-    /// Sets how often the lock is tried again after the first attempt.
+    /// Sets how many times to retry acquiring the lock after the first attempt.
     pub const fn retry(mut self, retry: u32) -> Options {
         self.retry = Some(retry);
         self
     }
 
-    /// Sets the pauses between the tries.
+    /// Sets the delays between attempts.
     pub const fn backoff(mut self, backoff: Backoff) -> Options {
         self.backoff = Some(backoff);
         self
@@ -167,13 +169,13 @@ impl Options {
         self
     }
 
-    /// Sets whether the lock brings a fencing token.
+    /// Sets whether to request a fencing token with the lock.
     pub const fn fencing_token(mut self, fencing_token: bool) -> Options {
         self.fencing_token = fencing_token;
         self
     }
 
-    /// Sets whether a call may use the lock that the calling function holds.
+    /// Sets whether a call can reuse a lock that the calling function already holds.
     pub const fn reentrant(mut self, reentrant: bool) -> Options {
         self.not_reentrant = !reentrant;
         self
@@ -185,13 +187,14 @@ impl Options {
         self
     }
 
-    /// Sets the time before which the lock isn't released.
+    /// Sets the minimum time to hold the lock.
     pub const fn min_hold(mut self, min_hold: Duration) -> Options {
         self.min_hold = Some(min_hold);
         self
     }
 
-    /// Sets the time after which the lock is no longer renewed, and the body stopped.
+    /// Sets the maximum time to hold the lock. After this time, renewals stop and the body is
+    /// cancelled.
     pub const fn max_hold(mut self, max_hold: Duration) -> Options {
         self.max_hold = Some(max_hold);
         self
@@ -203,74 +206,76 @@ impl Options {
         self
     }
 
-    /// Sets whether a call waits for the confirmation of its release.
+    /// Sets whether a call waits for the store to confirm the release.
     pub const fn release(mut self, release: Release) -> Options {
         self.release = Some(release);
         self
     }
 
-    /// Sets whether others may hold the lock at the same time.
+    /// Sets whether other callers can hold the lock at the same time.
     pub const fn mode(mut self, mode: Mode) -> Options {
         self.mode = Some(mode);
         self
     }
 
-    /// Sets how many may hold the lock at the same time.
+    /// Sets how many callers can hold the lock at the same time.
     pub const fn permits(mut self, permits: u32) -> Options {
         self.permits = Some(permits);
         self
     }
 
-    /// Sets for how long the result is kept.
+    /// Sets how long the result is stored.
     pub const fn idempotent(mut self, keep: Duration) -> Options {
         self.idempotent = Some(keep);
         self
     }
 
-    /// Asks for a mark before the body runs.
+    /// Makes the call write a mark before it runs the body.
     pub const fn at_most_once(mut self) -> Options {
         self.at_most_once = true;
         self
     }
 
-    /// Sets how long a doubt lasts without a decision.
+    /// Sets how long a key stays in doubt if nobody resolves it.
     pub const fn keep_doubt(mut self, keep: Duration) -> Options {
         self.keep_doubt = Some(keep);
         self
     }
 
-    /// Raises the default `wait`, so that a retry outlasts the crash of the call before it. That
-    /// depends on the `ttl`, which may be the lock manager's.
+    /// Raises the default `wait`, so that a retry waits long enough to recover from a crash of the
+    /// previous call. The time needed depends on the `ttl`, which may come from the lock manager.
     pub const fn wait_out_a_crash(mut self) -> Options {
         self.waits_out_a_crash = true;
         self
     }
 
-    /// Says that the function has further attributes, so that its body doesn't follow the grant.
+    /// Records that the function has other lock attributes, so its body doesn't start immediately
+    /// after this lock is acquired.
     pub const fn stacked(mut self) -> Options {
         self.is_stacked = true;
         self
     }
 
-    /// Says that the function borrows its caller's transaction, which is at this address.
+    /// Records that the function borrows its caller's transaction, which is located at `address`.
     pub(crate) const fn in_transaction(mut self, address: usize) -> Options {
         self.transaction = NonZeroUsize::new(address);
         self
     }
 
-    /// Sets how long after an earlier attempt its effect may still appear. Only a call that can
-    /// recover has this.
+    /// Sets how long the effect of an earlier attempt can take to become visible. Only calls that
+    /// can recover have this option.
     pub const fn settle(mut self, settle: Duration) -> Options {
         self.settle = Some(settle);
         self
     }
 
-    /// Returns whether the call has asked neither to wait nor to retry, and so expects a busy lock.
+    /// Returns whether the call has explicitly chosen not to wait or retry, which means that it
+    /// expects the lock to be busy at times.
     pub(crate) fn skips_if_busy(&self) -> bool {
         self.wait == Some(Duration::ZERO) && self.retry.unwrap_or(0) == 0
     }
 
-    /// Validates the options, and fills in `defaults`.
+    /// Validates the options, and fills in unset values from `defaults`.
     pub(crate) fn resolve(&self, defaults: &Defaults) -> Result<Settings, LockError> {
         check_range(
             "max_hold",
@@ -279,7 +284,7 @@ impl Options {
             "it must be at least 100 ms",
         )?;
 
-        // Without a ttl of its own, a lock adapts the default: at least twice `min_hold`, and at
+        // If the call doesn't set a ttl, adjust the default to be at least twice `min_hold` and at
         // most `max_hold`.
         let min_ttl = self
             .min_hold
@@ -305,8 +310,8 @@ impl Options {
         check_wait("wait", self.wait)?;
         check_wait("settle", self.settle)?;
 
-        // After a crash, a retry waits for the lock, for the attempt's last lease, and for
-        // `settle`. The third ttl is a margin.
+        // After a crash, a retry waits one ttl for the lock to expire, another for the crashed
+        // attempt's last lease, and then for `settle`. The third ttl is a safety margin.
         let recovery = self
             .waits_out_a_crash
             .then(|| Options::MAX_WAIT.min(3 * ttl + self.settle.unwrap_or_default()));
@@ -387,7 +392,8 @@ impl Options {
         )
     }
 
-    /// Combines `mode` and `permits`, and rejects the options that need an exclusive lock.
+    /// Combines `mode` and `permits`. If the lock is shared, rejects options that need an exclusive
+    /// lock.
     fn lock_mode(&self) -> Result<LockMode, LockError> {
         let mode = match (self.mode, self.permits) {
             (None, Some(permits)) if (1..=Options::MAX_PERMITS).contains(&permits) => {
@@ -461,7 +467,7 @@ pub(crate) fn check_timeout(
     )
 }
 
-/// Refuses a duration that is set and out of range. `rule` tells the user what is allowed.
+/// Returns an error if the duration is set and out of range. `rule` tells the user what is allowed.
 fn check_range(
     option: &'static str,
     value: Option<Duration>,

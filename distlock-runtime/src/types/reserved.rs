@@ -1,12 +1,13 @@
-//! The keys under which distlock stores its own records, in the same namespace as the application's keys.
+//! The keys that distlock reserves for its own records, which share a namespace with the
+//! application's keys.
 //!
-//! Keys are often made from a customer's text, so they must not be able to name these records. There are
-//! two kinds:
+//! Keys are often built from user input, so they must not be able to refer to these records. There
+//! are two kinds of reserved key:
 //!
-//! - A key that ends in one of [`SUFFIXES`] is always rejected. Templates percent-encode `%`, so only
-//!   a hand-made key can end like that.
-//! - A job's records are named `<job>@..`. Applications use `@` in their own keys, so such a key is
-//!   rejected only if that job exists (`call/acquire/job_records.rs`).
+//! - A key that ends in one of the [`SUFFIXES`] is always rejected. Templates percent-encode `%`,
+//!   so only a manually built key can have such a suffix.
+//! - A job's records are named `<job>@..`. Applications also use `@` in their own keys, so a key of
+//!   this form is rejected only if the job exists (see `call/acquire/job_records.rs`).
 
 use crate::store::MARK_SUFFIX;
 

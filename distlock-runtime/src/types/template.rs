@@ -1,7 +1,8 @@
-//! Reads a placeholder's value back from a key. It is the inverse of [`KeyBuilder`].
+//! Extracts a placeholder's value from a key. This is the inverse of [`KeyBuilder`].
 //!
-//! A value never contains the first character of the literal after it, except percent-encoded. So a key
-//! splits in only one way. The values are then rendered again, and have to give the same key.
+//! Within a value, the first character of the following literal is always percent-encoded, so there
+//! is only one way to split a key. The extracted values are then rendered again, and must produce
+//! the same key.
 
 use std::any::type_name;
 use std::fmt::Display;
@@ -32,7 +33,7 @@ pub(super) fn value_in<T: FromStr + Display>(key: &str, template: &str, name: &s
     let (text, format) = Template::parse(template)?.find(key, name)?;
     let value: T = text.parse().ok()?;
 
-    // A wrong id would end a doubt in error. For example, `{id:x}` writes 16 as `10`.
+    // A misread ID could wrongly clear an in-doubt key. For example, `{id:x}` writes 16 as `10`.
     let is_exact = match format.parse::<u8>().map(usize::from) {
         _ if type_name::<T>() == type_name::<String>() => true,
         Ok(width) if format.starts_with('0') => format!("{value:0width$}") == text,

@@ -1,5 +1,6 @@
-//! The messages and labels of errors. Each message is one line, so text from outside is escaped
-//! with `OneLine`.
+//! Error messages and labels.
+//!
+//! Each message is a single line, so strings from external sources are escaped with `OneLine`.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -260,8 +261,8 @@ fn advise(
     )
 }
 
-/// Shows the kind and the sentence, for the places where Rust shows errors by `Debug`: `main`,
-/// `unwrap`, `assert`.
+/// Formats the variant's name followed by the error message. Rust uses `Debug` to display errors
+/// from `main`, `unwrap` and `assert`.
 impl fmt::Debug for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {self}", self.names().0)

@@ -1,5 +1,5 @@
-//! The options of leaders and scheduled jobs: the origin that they set, and the options that they
-//! refuse.
+//! Options for leaders and scheduled jobs: the origin that their calls use, and the options that
+//! they reject.
 
 use std::time::Duration;
 
@@ -146,7 +146,7 @@ impl Options {
         self.origin
     }
 
-    /// Returns the options for the calls of the job that has this annotated function.
+    /// Returns the options for calls made by the job whose annotated function is `function`.
     #[cfg(feature = "idempotent")]
     pub(crate) const fn in_job(self, function: &'static str) -> Options {
         Options {

@@ -1,7 +1,8 @@
-//! The option `release`.
+//! The `release` option.
 
-/// Tells when a call returns after its function has ended. In the attribute, write
-/// `release = background`.
+/// Whether a call waits for its lock to be released before it returns.
+///
+/// In the attribute, write `release = background` to change the default.
 ///
 /// # Examples
 ///
@@ -16,26 +17,32 @@
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Release {
-    /// Once the store has confirmed that the lock is free.
+    /// The call returns once the store has confirmed that the lock was released.
     ///
-    /// This is the default, because the confirmation is the last check of the lock. If the store
-    /// had lost it, the call returns [`LockError::Lost`](crate::LockError::Lost), and not a result
-    /// that another call may have overwritten. If the store can't be reached just then, the call
-    /// returns its result without this check, after the `command_timeout` at most.
+    /// This is the default, because the confirmation is the final check that the lock was still
+    /// held. If the store had lost the lock, the call returns
+    /// [`LockError::Lost`](crate::LockError::Lost) rather than a result that another call may have
+    /// overwritten.
+    ///
+    /// If the store is unreachable at that point, the call returns its result without this check,
+    /// after waiting for at most `command_timeout`.
     #[default]
     Confirmed,
-    /// As soon as the release is sent. Over a network, this halves the time of a short call.
+    /// The call returns as soon as the release has been sent.
     ///
-    /// - A loss that only the release finds can't be returned any more. distlock logs and counts it
-    ///   like any other loss.
-    /// - The next call of this process gets the lock. A call of another process may find it busy
-    ///   for a moment, so give it a `wait`.
-    /// - If your code blocks the runtime right after the call, the lock may stay for another
-    ///   second.
-    /// - Before your program ends, call [`LockManager::shutdown`](crate::LockManager::shutdown). It
-    ///   waits for these releases. Without it, the last locks may stay until their `ttl` is over.
+    /// Over a network, this halves the duration of a short call. It has these consequences:
     ///
-    /// A call that saves a result (`idempotent`) still waits for the confirmation. So do
-    /// [`LockGuard::release`](crate::LockGuard::release) and calls outside of a Tokio runtime.
+    /// - If only the release detects that the lock was lost, it is too late for the call to return
+    ///   that error. distlock still logs and counts the loss like any other.
+    /// - The next call from this process can acquire the lock as usual. A call from another process
+    ///   may briefly find the lock busy, so give that call a `wait`.
+    /// - If your code blocks the runtime immediately after the call, the lock may stay held for
+    ///   another second.
+    /// - Call [`LockManager::shutdown`](crate::LockManager::shutdown) before your program exits, to
+    ///   wait for these releases. Otherwise, the last locks may stay held until their `ttl`
+    ///   expires.
+    ///
+    /// A call that saves a result (`idempotent`) still waits for the confirmation, as do
+    /// [`LockGuard::release`](crate::LockGuard::release) and calls made outside a Tokio runtime.
     Background,
 }

@@ -67,9 +67,10 @@ pub(crate) struct Settings {
     /// The retention of the result, if the call is idempotent.
     pub(crate) idempotent: Option<Duration>,
     pub(crate) at_most_once: bool,
-    /// Whether the body follows the grant at once, so that the acquisition may create its mark.
+    /// Whether the body starts immediately after the lock is acquired, so that the acquisition can
+    /// also create the mark.
     pub(crate) marks_with_lock: bool,
-    /// How long a doubt lasts, if that isn't the time of `idempotent`.
+    /// How long a key stays in doubt, if this differs from the `idempotent` duration.
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) keep_doubt: Option<Duration>,
     /// The `settle` time, if the call has `recover`.
