@@ -1,4 +1,6 @@
-//! The command line. Doc comments on clap's items are the text of `--help`.
+//! The command-line arguments.
+//!
+//! The doc comments on the clap items in this file are the `--help` text.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -1,5 +1,7 @@
-//! Builds a lock manager from the command-line options. An option overrides its environment
-//! variable, which the library reads.
+//! Builds a lock manager from the command-line options.
+//!
+//! The library reads the environment variables, and each option overrides the corresponding
+//! variable.
 
 use std::path::PathBuf;
 
@@ -53,8 +55,8 @@ impl Store {
                 );
             }
 
-            // As a setting from a file, the library warns of a doubtful prefix. As one from the
-            // code, it overrides the variable.
+            // Set the prefix twice. The library warns about a suspicious prefix when it comes from
+            // a configuration file, and setting it in code overrides the variable.
             let as_text = prefix_setting(prefix).map_err(|why| Failure::with(USAGE, why))?;
             builder = builder.config(as_text).prefix(prefix);
         }

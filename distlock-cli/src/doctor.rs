@@ -1,4 +1,4 @@
-//! The subcommand `doctor`: prints the findings of `LockManager::diagnose`.
+//! The `doctor` subcommand, which prints the findings of `LockManager::diagnose`.
 
 use distlock::{Finding, LockManager, Severity};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Escapes text from the store, so that it can't control the terminal or hide anything.
+//! Escapes strings from the store, so that they can't control the terminal or hide anything.
 
 /// Escapes the characters that could control the terminal as Rust does, such as `\n` or `\u{1b}`.
 pub(crate) fn printable(text: &str) -> String {

@@ -66,7 +66,8 @@ pub(crate) type Outcome = Result<u8, Failure>;
 /// An exit code, with an optional message.
 pub(crate) struct Failure {
     code: u8,
-    /// The message. `None` if the exit code says it all, as the command's own does.
+    /// The message, or `None` if the exit code needs no explanation, such as the command's own
+    /// code.
     text: Option<String>,
     /// Whether it is certain that the command has had no effect.
     pub(crate) is_definite: bool,

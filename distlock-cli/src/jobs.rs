@@ -1,4 +1,4 @@
-//! The subcommands `list --jobs`, `trigger`, `pause` and `resume`.
+//! The `list --jobs`, `trigger`, `pause` and `resume` subcommands.
 
 pub(crate) mod json;
 pub(crate) mod text;
@@ -14,7 +14,7 @@ use crate::output::brief;
 use crate::quoting::quoted;
 use crate::target::Target;
 
-/// The poll interval of the replicas from which `trigger` explains its wait.
+/// If the replicas poll less often than this, `trigger` explains why the start may be delayed.
 const SLOW_POLL: Duration = Duration::from_secs(2);
 
 pub(crate) async fn list(target: &Target, prefix: &str) -> Outcome {

@@ -1,4 +1,4 @@
-//! The subcommands `list`, `show`, `revoke`, `resolve`, `forget` and `migrate`.
+//! The `list`, `show`, `revoke`, `resolve`, `forget` and `migrate` subcommands.
 
 mod forget;
 pub(crate) mod json;

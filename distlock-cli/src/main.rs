@@ -1,4 +1,7 @@
-//! The command `distlock`. It uses only the public API of the library.
+//! The `distlock` command-line tool.
+//!
+//! It uses only the library's public API, except for one call to `__private::name_job` in
+//! `schedule`.
 
 mod arguments;
 mod connect;

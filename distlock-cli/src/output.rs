@@ -1,5 +1,6 @@
-//! Prints tables for people, and JSON for scripts. Text from the store is escaped, so that it can't
-//! control the terminal.
+//! Prints tables for people and JSON for scripts.
+//!
+//! Strings from the store are escaped so that they can't control the terminal.
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
@@ -67,7 +68,8 @@ pub(crate) async fn watch(subcommand: impl AsyncFn() -> Outcome) -> Outcome {
     loop {
         let begin = Instant::now();
         match subcommand().await {
-            // A timeout is no load, and the operator wants to see the end of an outage soon.
+            // Don't back off. Time spent in a timeout isn't load on the store, and the operator
+            // wants to see promptly when an outage is over.
             Err(failure) if failure.is_of_store => {
                 let _ = failure.report();
                 tokio::time::sleep(WATCH_INTERVAL).await;
@@ -101,7 +103,7 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
         .and_then(|()| stdout.flush())?)
 }
 
-/// Returns the number of columns of the terminal, or else of `COLUMNS`, or else a usual one.
+/// Returns the terminal's width in columns. Falls back to `COLUMNS`, and then to a typical width.
 pub(crate) fn screen_width() -> usize {
     #[cfg(unix)]
     let of_terminal = rustix::termios::tcgetwinsize(io::stdout())

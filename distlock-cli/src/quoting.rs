@@ -1,4 +1,4 @@
-//! Prints a key as one shell word that means exactly that key when it is pasted into a command.
+//! Prints a key as a single shell word that yields exactly that key when pasted into a command.
 //!
 //! | Key | Printed as |
 //! |---|---|
@@ -7,10 +7,10 @@
 //! | A key with invisible characters | `"$(printf 'a\tb')"`, because dash has no `$'..'` |
 //! | A key that quotes can't protect | `"$(printf '\377-key\377')"` |
 //!
-//! The last form puts the key between two *markers*. They keep a leading `-` from being read as an
-//! option, keep the shell from stripping a trailing newline, and tell the command that whitespace
-//! or quotes around the key are intended. The marker is a byte that never occurs in UTF-8, so an
-//! argument that is a valid key always means that key.
+//! The last form wraps the key in two *markers*. They stop a leading `-` from being parsed as an
+//! option, and stop the shell from stripping a trailing newline. They also tell `distlock` that any
+//! whitespace or quotes around the key are intentional. The marker is a byte that never occurs in
+//! UTF-8, so an argument that is itself a valid key always refers to that key.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;

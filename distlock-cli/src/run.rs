@@ -1,5 +1,7 @@
-//! The subcommand `run`: acquires a lock, runs the user's command under it, and exits as the
-//! command did. `schedule` runs its command in the same way.
+//! The `run` subcommand, which runs the user's command while holding a lock.
+//!
+//! `distlock` then exits the same way the command did. `schedule` uses the same machinery to run
+//! its command.
 //!
 //! # Processes
 //!
@@ -11,35 +13,37 @@
 //! ```
 //!
 //! Under `run`, the command and the witness share the process group of `distlock`, so prompts,
-//! Ctrl-C and Ctrl-Z work as under `flock`. The supervisor moves to a session of its own, where no
-//! signal to that group can pause or kill it. It can do so only just after it has started the
-//! command. Under `schedule`, and with `--drain`, the command leads a process group of its own.
+//! Ctrl-C and Ctrl-Z work as they do under `flock`. The supervisor moves to its own session, where
+//! a signal to that group can't pause or kill it. It can't do so until just after it has started
+//! the command. Under `schedule`, and with `--drain`, the command leads its own process group.
 //!
 //! # Who signals whom
 //!
 //! - `distlock` forwards the signals that it receives to the supervisor. It also sends each new
 //!   deadline, and the request to stop, over a socket. With `--drain`, it doesn't forward the first
-//!   SIGTERM (drain.rs).
-//! - The supervisor forwards a signal to the work, unless the witness shows that the work has
-//!   received it directly. It sends SIGTERM when it is asked to stop, and SIGKILL at the deadline.
-//! - `distlock` signals the work itself only if the supervisor was killed.
+//!   SIGTERM (see `drain.rs`).
+//! - The supervisor forwards a signal to the work, unless the witness shows that the work received
+//!   it directly. The supervisor sends SIGTERM when it is asked to stop, and SIGKILL at the
+//!   deadline.
+//! - `distlock` signals the work directly only if the supervisor was killed.
 //!
-//! A paused `distlock` sends nothing, so its work gets SIGKILL at the deadline, daemons included,
-//! without a SIGTERM before.
+//! A paused `distlock` can't send anything, so its work, including any daemons, receives SIGKILL at
+//! the deadline without first receiving SIGTERM.
 //!
 //! # Why the lock outlasts the work
 //!
 //! 1. The lock is requested with `OnLost::Finish`, so the library never cancels the future that
-//!    runs the command. The release follows the completion of that future.
-//! 2. The future completes only after the supervisor has exited. The supervisor exits only after
-//!    the command and its background processes have ended. Daemons are exempt: see `program.rs`.
-//! 3. The supervisor always has a deadline shortly before the end of the lease, and only a
-//!    successful renewal extends it. So the work is killed before the lock expires, even if
-//!    `distlock` is paused or the store is unreachable.
-//! 4. If `distlock` is killed, the socket closes, and the supervisor kills the work at once. If the
-//!    supervisor is killed, `distlock` inherits the work as its subreaper, and kills it.
+//!    runs the command. The lock is released after that future completes.
+//! 2. The future completes only after the supervisor has exited, and the supervisor exits only
+//!    after the command and its background processes have exited. Daemons are exempt (see
+//!    `program.rs`).
+//! 3. The supervisor always has a deadline shortly before the lease expires, and only a successful
+//!    renewal extends it. The work is therefore killed before the lock expires, even if `distlock`
+//!    is paused or the store is unreachable.
+//! 4. If `distlock` is killed, the socket closes and the supervisor kills the work immediately. If
+//!    the supervisor is killed, `distlock` inherits the work as its subreaper, and kills it.
 //!
-//! `docs/reference/command.md` lists the gaps, such as the processes of another user.
+//! `docs/reference/command.md` lists the exceptions, such as processes that belong to another user.
 
 mod job;
 mod schedule;
@@ -84,8 +88,9 @@ struct Invocation<'a> {
     phase: Cell<Phase>,
     drain: Drain,
     log: InterruptionLog,
-    /// The signal that ended the command or the wait, or a forwarded SIGINT, which the command may
-    /// turn into exit code 130. If the exit code matches this signal, `distlock` ends by it, too.
+    /// The signal that terminated the command or cancelled the wait, or a forwarded SIGINT, which
+    /// the command may turn into exit code 130. If the exit code matches this signal, `distlock`
+    /// terminates itself with the same signal.
     signal: Cell<Option<i32>>,
     /// Whether SIGINT arrived after the command had ended. `distlock` then ends by SIGINT after the
     /// release.
@@ -278,7 +283,8 @@ impl Invocation<'_> {
             .await
             .map_err(|failure| failure.definite_if(self.phase.get() == Phase::Waiting))?;
 
-        // SIGPIPE is the normal end of a command whose reader has left, as `head` does.
+        // SIGPIPE is the normal way for a command to end when its reader, such as `head`, has
+        // exited.
         if let Some(interruption) = interruption {
             self.log.ended(&interruption.to_string());
         } else if status

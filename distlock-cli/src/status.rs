@@ -1,4 +1,6 @@
-//! The subcommand `status` without a key: what needs a person, in one screen. It only reads.
+//! The `status` subcommand without a key, which shows what needs attention on a single screen.
+//!
+//! This subcommand only reads from the store.
 
 mod text;
 

@@ -1,4 +1,4 @@
-//! The connected store that a subcommand looks at, and how the output names it.
+//! The connected store that a subcommand operates on, and how the output refers to it.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use crate::failure::{Outcome, note};
 use crate::output::Output;
 use crate::quoting::quoted;
 
-/// A lock manager, with what its answers need to name the store.
+/// A lock manager, along with the information that the output needs to identify its store.
 pub(crate) struct Target {
     pub(crate) locks: LockManager,
     /// The prefix of the store's keys, if it has one.
@@ -32,7 +32,8 @@ impl Target {
         })
     }
 
-    /// Prints that a list is empty. Beside JSON, the sentence goes to standard error.
+    /// Prints a message saying that a list is empty. With JSON output, the message goes to standard
+    /// error.
     pub(crate) fn print_empty_list(&self, what: &str, key_prefix: &str) -> Outcome {
         let text = self.empty_list(what, key_prefix);
         if self.output.json && !self.output.is_watch {

@@ -1,8 +1,11 @@
-//! Parses cron expressions. Five fields are read as a crontab reads them. The crate `croner` finds
-//! their times, and this module adds the crontab rules that it lacks.
+//! A parser for cron expressions.
 //!
-//! An expression with seconds is first translated to a second and the five fields of a crontab
-//! (`seconds`).
+//! An expression with five fields is interpreted as it would be in a crontab. The `croner` crate
+//! computes the matching times, and this module adds the crontab rules that `croner` doesn't
+//! implement.
+//!
+//! An expression with a seconds field is first translated into that field plus the five crontab
+//! fields (see the `seconds` module).
 
 mod seconds;
 mod weekdays;
@@ -29,26 +32,31 @@ const FIELDS: [(&str, u32, &str); 6] = [
     ("weekday", 7, "0 to 7, or `SUN` to `SAT`"),
 ];
 
-/// A cron expression that matches some date.
+/// A parsed cron expression that matches at least one date.
 #[derive(Debug)]
 pub struct Expression {
-    /// The parsed expression, which finds the matching times.
+    /// The parsed pattern, which computes the matching times.
     pub pattern: Cron,
-    /// The expression in capitals, with single spaces and short names, and without a year. It has
-    /// six fields only if the second isn't 0. Jobs save this text. Older versions read five fields
-    /// in the same way, and refuse six.
+    /// The normalized form of the expression, which jobs save in the store.
+    ///
+    /// It is in uppercase, uses single spaces and abbreviated names, and omits the year. It has six
+    /// fields only if the seconds field isn't 0. Older versions of distlock interpret five fields
+    /// the same way, and reject six.
     pub text: String,
-    /// An explanation of how the expression is read, if its author may have meant something else.
+    /// An explanation of how the expression is interpreted, if its author may have meant something
+    /// else.
     pub warning: Option<String>,
 }
 
-/// Parses five fields, six that begin with the second, seven that end with `*` as the year, or a
-/// nickname such as `@daily`.
+/// Parses a cron expression.
+///
+/// The expression can have five fields, six fields starting with the seconds, or seven fields
+/// ending with `*` for the year. It can also be a nickname such as `@daily`.
 ///
 /// # Errors
 ///
-/// Returns a message that says what is wrong with the text. It quotes at most one word that isn't a
-/// valid field, because a whole line of a crontab may have a password.
+/// Returns a message that explains what is wrong with `text`. The message quotes at most one word
+/// that isn't a valid field, because a complete crontab line may contain a password.
 pub fn parse(text: &str) -> Result<Expression, String> {
     let text = crate::trimmed(text)
         .split_whitespace()
@@ -86,14 +94,15 @@ fn nickname(name: &str) -> Result<Expression, &'static str> {
     })
 }
 
-/// Parses a second and the five fields of a crontab. The text of the result has only those five.
+/// Parses a seconds field and the five crontab fields. The returned `text` contains only those
+/// five.
 ///
-/// In a crontab, a date has to match the day or the weekday. If one of the two begins with `*`, it
-/// has to match both.
+/// In a crontab, a date must match either the day or the weekday. If either field starts with `*`,
+/// the date must match both.
 ///
-/// Other schedulers apply that rule only to `*` and `*/1`. A step that covers the whole field, as
-/// in `1-7 * */7`, has no other use than to ask for the crontab's rule. So only the steps in
-/// between are ambiguous. They mean "or", with a warning.
+/// Other schedulers apply that rule only to `*` and `*/1`. A step that spans the whole field, as in
+/// `1-7 * */7`, has no purpose other than to invoke the crontab rule. Only the steps in between are
+/// ambiguous, and they are interpreted as "or", with a warning.
 fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
     let [.., day, _, weekday] = fields;
     let steps = [(step_of_star(day), 31), (step_of_star(weekday), 7)];

@@ -1,8 +1,9 @@
-//! Durations as people write them: `30s`, `1m 30s`, `1.5h`, `1H`, and `PT10M` of ISO 8601. The
-//! feature `cron` adds cron expressions.
+//! Parses human-readable durations, such as `30s`, `1m 30s`, `1.5h`, `1H` and ISO 8601's `PT10M`.
 //!
-//! An error says what is wrong and how to fix it, as the end of a sentence whose subject is the
-//! text: "lacks a unit; write ..".
+//! The `cron` feature adds a parser for cron expressions.
+//!
+//! Each error message says what is wrong and how to fix it. It is phrased as the end of a sentence
+//! whose subject is the input, such as "lacks a unit; write ..".
 
 #[cfg(feature = "cron")]
 pub mod cron;
@@ -15,11 +16,11 @@ const OUT_OF_RANGE: &str = "is out of range";
 const NOT_ISO: &str =
     "is not a duration of ISO 8601; write it as in `\"PT30S\"`, `\"PT1H30M\"` or `\"P1D\"`";
 
-/// Parses a duration with units.
+/// Parses a duration that includes its units, such as `1m 30s`.
 ///
 /// # Errors
 ///
-/// Returns a message that says what is wrong with the text.
+/// Returns a message that explains what is wrong with `text`.
 pub fn parse(text: &str) -> Result<Duration, String> {
     let text = trimmed(text);
     if text.starts_with('-') {
@@ -42,8 +43,8 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Returns whether `text` is just `1y` or `12months`. For humantime, these are some hours longer
-/// than 365 days, which is the limit of most options.
+/// Returns whether `text` is just `1y` or `12months`. humantime treats these as a few hours longer
+/// than 365 days, which is the limit for most options.
 fn is_one_year(text: &str) -> bool {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(0));
     let unit = unit.trim_start().to_ascii_lowercase();
@@ -73,11 +74,13 @@ fn with_last_unit(text: &str) -> Option<String> {
     is_valid.then_some(whole)
 }
 
-/// Like [`parse`], but a number without a unit means seconds, as for `flock` and `timeout`.
+/// Parses a duration like [`parse`], but treats a number without a unit as seconds.
+///
+/// This matches the behavior of the `flock` and `timeout` commands.
 ///
 /// # Errors
 ///
-/// Returns a message that says what is wrong with the text.
+/// Returns a message that explains what is wrong with `text`.
 pub fn parse_or_seconds(text: &str) -> Result<Duration, String> {
     let seconds = trimmed(text)
         .parse()

@@ -1,4 +1,4 @@
-//! The steps of the expansion of `#[distributed_lock]` and `#[once]`.
+//! Drives the expansion of `#[distributed_lock]` and `#[once]`.
 
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote};
@@ -60,10 +60,10 @@ pub(crate) fn attribute(kind: Kind, args: TokenStream, item: TokenStream) -> Tok
     }
 }
 
-/// Removes the further lock attributes of a function, and returns them.
+/// Removes the remaining lock attributes from a function, and returns them.
 ///
-/// Left in place, each would be expanded after this one and wrap it, so the last one written would
-/// be the outermost lock.
+/// If they were left in place, each would be expanded after this one and wrap it, so the last one
+/// written would become the outermost lock.
 pub(crate) fn take_locks(function: &mut Function) -> Vec<Lower> {
     let mut locks = Vec::new();
     function.attrs.retain(|attr| {

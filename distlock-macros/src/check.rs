@@ -1,5 +1,6 @@
-//! Validates the arguments, and builds a [`Spec`]. Literals are checked here, and expressions are
-//! left to the compiler.
+//! Validates the arguments and builds a [`Spec`].
+//!
+//! Literals are checked here. Other expressions are left to the compiler.
 
 pub(crate) mod once;
 pub(crate) mod key;

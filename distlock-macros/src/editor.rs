@@ -1,13 +1,14 @@
 //! The expansion for rust-analyzer, which never runs the code that it expands.
 //!
-//! rust-analyzer answers a request about a token with all tokens of the expansion that have its
-//! location. In the compiler's expansion, generated code borrows the user's locations for the sake
-//! of error messages, so a hover would show our internals. Here the function stays as it was
-//! written, and each argument becomes ordinary code at the start of its body.
+//! To answer a request about a token, rust-analyzer uses every token in the expansion that has the
+//! same location. In the expansion for the compiler, generated code reuses the user's locations to
+//! improve error messages, so a hover would show our internals. In this expansion, the function
+//! stays as it was written, and each argument becomes ordinary code at the start of its body.
 //!
-//! To complete, rust-analyzer expands twice: the text as it is, and with a marker word at the
-//! cursor. Both expansions must be equal up to the cursor. So the code for an argument doesn't
-//! depend on whether any argument is valid, and errors follow the function.
+//! To offer completions, rust-analyzer expands the macro twice: once as written, and once with a
+//! marker word at the cursor. The two expansions must be identical up to the cursor. For that
+//! reason, the code for an argument doesn't depend on whether any argument is valid, and errors are
+//! emitted after the function.
 
 mod arguments;
 mod choice;
@@ -84,8 +85,9 @@ pub(crate) fn expand(
         .iter()
         .map(|argument| value(attribute, argument, &function, &private));
 
-    // This function takes no lock, so the constant ensures that no compiler accepts it. RustRover
-    // loads macros as rust-analyzer does, but without its `cfg`, and would show a `compile_error!`.
+    // This function acquires no lock, so the constant ensures that no compiler accepts it. A
+    // `compile_error!` wouldn't work, because RustRover would display it. RustRover loads macros
+    // the same way as rust-analyzer, but doesn't set its `cfg`.
     let body = &function.body;
     function.body = quote_mixed! {
         #[cfg(not(rust_analyzer))]

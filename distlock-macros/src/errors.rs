@@ -1,4 +1,4 @@
-//! Collects compile errors, so that all are reported at once, each at its own tokens.
+//! Collects compile errors so that they can be reported together, each pointing at its own tokens.
 
 use proc_macro2::Span;
 use quote::ToTokens;

@@ -1,17 +1,18 @@
-//! Generates the locked function: one call of the runtime, with the body as a future. Nothing can
-//! fail here.
+//! Generates the locked function, a single call into the runtime that passes the body as a future.
 //!
-//! The code is built from the inside out:
+//! This stage can't fail. The code is built from the inside out:
 //!
-//! 1. The body becomes a future that owns the parameters, so they are dropped before the release.
-//! 2. With `on_drop = finish`, that future is wrapped to mark when it starts.
-//! 3. Each idempotent attribute above another one wraps it, to see what the body has returned.
-//! 4. If an attribute has `at_most_once`, the gates of all such attributes wrap it.
-//! 5. Each attribute wraps it in a call of `run`. The top attribute is the outermost lock.
+//! 1. The body becomes a future that owns the parameters, so they are dropped before the lock is
+//!    released.
+//! 2. With `on_drop = finish`, that future is wrapped to record when it starts.
+//! 3. Each idempotent attribute that is above another lock attribute wraps the future, so that it
+//!    can see what the body returned.
+//! 4. The gates of all attributes that have `at_most_once` wrap the future (see `gate`).
+//! 5. Each attribute wraps the future in a call to `run`. The top attribute is the outermost lock.
 //!
 //! Spans matter throughout. `place` is the location at which the compiler reports an error in the
-//! generated tokens. `tests/ui` tests those errors, and `tests/macro_parity` that a locked function
-//! behaves as the plain one does.
+//! generated tokens. `tests/ui` checks those errors, and `tests/macro_parity` checks that a locked
+//! function behaves like the plain one.
 
 pub(crate) mod call;
 mod gate;

@@ -1,4 +1,4 @@
-//! The macro `key!`, which renders a template with the same generated code as the attribute.
+//! The `key!` macro, which renders a template using the same generated code as the attribute.
 
 use proc_macro2::TokenStream;
 use quote::ToTokens;

@@ -1,13 +1,14 @@
-//! Contains the attributes [`macro@distributed_lock`], [`macro@once`] and [`macro@scheduled`]. Use
-//! them through the crate `distlock`.
+//! The [`macro@distributed_lock`], [`macro@once`] and [`macro@scheduled`] attributes.
+//!
+//! Use them through the `distlock` crate.
 //!
 //! An attribute is expanded in three stages, each of which passes a plain value to the next:
 //!
 //! 1. `parse` reads the arguments and the annotated item.
-//! 2. `check` validates both, and builds a `Spec`. All errors are collected and reported at once.
+//! 2. `check` validates both and builds a `Spec`. It collects all errors and reports them together.
 //! 3. `expand` generates the function. This stage can't fail.
 //!
-//! In rust-analyzer, `editor` takes the place of `expand`.
+//! In rust-analyzer, `editor` runs instead of `expand`.
 
 /// Like `quote!`, but with `Span::mixed_site()`. The local variables in these tokens are hygienic,
 /// and lints treat the tokens as generated code.

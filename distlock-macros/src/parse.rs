@@ -1,4 +1,5 @@
-//! The first stage: turns the tokens of the arguments and of the function into syntax with spans.
+//! The first stage, which parses the tokens of the arguments and the function into syntax with
+//! spans.
 
 pub(crate) mod args;
 pub(crate) mod names;

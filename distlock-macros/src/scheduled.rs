@@ -1,5 +1,6 @@
-//! The attribute `#[scheduled]`. This module checks the arguments that only a job has, and leaves
-//! the others to `check`.
+//! The `#[scheduled]` attribute.
+//!
+//! This module checks the arguments that are specific to jobs, and leaves the rest to `check`.
 
 mod cron;
 mod expand;

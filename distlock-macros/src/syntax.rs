@@ -1,4 +1,4 @@
-//! Inspects and rewrites parts of a Rust function. All three stages use these modules.
+//! Helpers that inspect and rewrite parts of a Rust function. All three stages use them.
 
 pub(crate) mod returning;
 pub(crate) mod params;

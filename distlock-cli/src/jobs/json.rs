@@ -1,4 +1,6 @@
-//! Formats jobs as JSON. Scripts rely on these names, so members may only be added.
+//! Formats jobs as JSON.
+//!
+//! Scripts rely on these field names, so fields may be added but never renamed or removed.
 
 use distlock::{JobPause, JobRunStatus, JobStatus};
 use serde_json::{Value, json};

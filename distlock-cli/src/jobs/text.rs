@@ -1,4 +1,6 @@
-//! Formats jobs as text and tables. `table` escapes its cells, and the other texts aren't escaped.
+//! Formats jobs as text and tables.
+//!
+//! `table` escapes its cells. The other strings that this module returns aren't escaped.
 
 use std::time::SystemTime;
 
@@ -106,7 +108,8 @@ pub(crate) fn state(job: &JobStatus) -> String {
     }
 }
 
-/// Returns whether an older version of distlock has made a run. It saves no start.
+/// Returns whether a run was made by an older version of distlock, which doesn't save the start
+/// time.
 pub(super) fn is_of_older_replica(run: &JobRunStatus) -> bool {
     run.outcome != JobOutcome::Skipped && run.start.is_none()
 }

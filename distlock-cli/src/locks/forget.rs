@@ -1,4 +1,4 @@
-//! The subcommand `forget`.
+//! The `forget` subcommand.
 
 use distlock::{Doubt, LockError, LockManager};
 
@@ -16,7 +16,8 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     let doubt = match locks.doubt(key).await {
         Ok(doubt) => doubt,
         Err(error) if what.in_doubt => return Err(error.into()),
-        // The store may save no results, or hide marks from this user. `forget` tells what matters.
+        // The store may not save results, or may hide marks from this user. `forget` reports any
+        // error that matters.
         Err(_) => None,
     };
 
@@ -77,8 +78,8 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     Ok(if forgotten { 0 } else { NEGATIVE })
 }
 
-/// Ends the doubt that was `seen`, whatever its `settle`. Fails if the key is held, also without a
-/// doubt: its holder may leave one.
+/// Clears the in-doubt attempt that was `seen`, even if its `settle` hasn't passed. Fails if the
+/// key is held, even if it isn't in doubt, because its holder may leave it in doubt.
 async fn forget_if_unchanged(
     locks: &LockManager,
     key: &str,

@@ -1,5 +1,6 @@
-//! Formats locks and doubts as JSON. Scripts rely on these names, so members may only be
-//! added.
+//! Formats locks and in-doubt keys as JSON.
+//!
+//! Scripts rely on these field names, so fields may be added but never renamed or removed.
 
 use distlock::{Doubt, Holder, LockMode, LockStatus, Waiter};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Formats locks and doubts as text and tables.
+//! Formats locks and in-doubt keys as text and tables.
 
 use distlock::{Doubt, Holder, LockMode, LockStatus, SavedResult};
 

@@ -1,16 +1,18 @@
 //! Lists, signals and reaps the descendants of this process.
 //!
-//! A process group can't identify them: they share theirs with the caller of `distlock`, and may
-//! create others. So this module walks the process tree, from the first source that is available:
+//! A process group can't identify the descendants, because they share their group with the caller
+//! of `distlock` and may create other groups. This module walks the process tree instead, using the
+//! first of these sources that is available:
 //!
-//! 1. `/proc/<pid>/task/<tid>/children`, which costs only reads for the descendants.
-//! 2. All of `/proc/<pid>/stat`, on a Linux without those files.
+//! 1. `/proc/<pid>/task/<tid>/children`, which only requires reading the descendants' files.
+//! 2. `/proc/<pid>/stat` of every process, on Linux systems without those files.
 //! 3. `ps`, on any other Unix.
 //!
-//! On Linux this process becomes a child subreaper, so orphans stay in its tree.
+//! On Linux, this process becomes a child subreaper, so that orphans stay in its tree.
 //!
-//! A walk isn't atomic, and misses a process that is forked meanwhile. So callers repeat SIGKILL
-//! until it reaches nobody, and confirm with [`has_child`], which asks the kernel.
+//! A walk isn't atomic, so it can miss a process that is forked while it runs. Callers therefore
+//! repeat SIGKILL until it reaches no process, and then confirm with [`has_child`], which queries
+//! the kernel.
 
 use std::cell::{OnceCell, RefCell};
 use std::fmt::Display;

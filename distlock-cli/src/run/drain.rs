@@ -1,4 +1,4 @@
-//! The option `--drain`: decides which SIGTERM is kept from the command.
+//! The `--drain` option. Decides which SIGTERM is withheld from the command.
 
 use std::cell::Cell;
 use std::time::Instant;

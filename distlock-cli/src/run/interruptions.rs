@@ -1,6 +1,6 @@
 //! Reports on standard error that a run was interrupted.
 //!
-//! A signal is reported as soon as it is forwarded, because SIGKILL may follow before the command
+//! A signal is reported as soon as it is forwarded, because SIGKILL may arrive before the command
 //! has exited.
 
 use std::cell::Cell;

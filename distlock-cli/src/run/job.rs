@@ -1,16 +1,18 @@
-//! Runs the command once under a lease. This is the side of `distlock`; `supervisor/` has the
-//! other.
+//! Runs the command once under a lease.
+//!
+//! This is the part that runs in the `distlock` process. The supervisor's part is in `supervisor/`.
 //!
 //! A [`Job`] starts the supervisor with a kill deadline, and then polls the lease until the
-//! supervisor exits. Each round does this:
+//! supervisor exits. Each round of that loop does two things:
 //!
-//! 1. It moves the deadline to shortly before the end of the lease. If the lock is lost, another
-//!    holder may be running, so the deadline becomes "now". A revoked lock keeps its deadline.
-//! 2. It asks the supervisor to stop the command (SIGTERM) if less than a quarter of the ttl is
-//!    left, or if `--max-hold` is over. From then on, `--kill-after` caps the deadline.
+//! 1. It moves the deadline to shortly before the lease expires. If the lock is lost, another
+//!    holder may already be running, so the deadline becomes "now". A revoked lock keeps its
+//!    deadline.
+//! 2. It asks the supervisor to stop the command with SIGTERM if less than a quarter of the ttl is
+//!    left, or if `--max-hold` has elapsed. From then on, `--kill-after` caps the deadline.
 //!
-//! Invariant: the deadline that the supervisor knows is before the end of the lease. So safety
-//! doesn't depend on this loop running on time.
+//! The invariant is that the supervisor's deadline is always before the lease expires. Safety
+//! therefore doesn't depend on this loop running on time.
 
 use std::cell::Cell;
 use std::os::unix::process::ExitStatusExt;
@@ -52,7 +54,7 @@ pub(super) enum Phase {
     Ended,
 }
 
-/// How a command has ended that didn't have to be stopped.
+/// The outcome of a command that didn't have to be stopped.
 pub(super) struct Exit {
     pub(super) status: ExitStatus,
     /// The signal that has cut the work short, if any. The exit code then proves neither a success,
@@ -95,8 +97,9 @@ impl Job<'_> {
         let deadline = self.kill_deadline();
         self.lease.ensure_held()?;
 
-        // A scheduled command gets its own process group, so its `kill 0` can't end `distlock`.
-        // With `--drain`, that keeps a SIGTERM to the group of `distlock` from the command.
+        // A scheduled command runs in its own process group, so that its `kill 0` can't terminate
+        // `distlock`. With `--drain`, a separate group stops a SIGTERM to the group of `distlock`
+        // from reaching the command.
         let start = Start {
             command: self.program.command.clone(),
             deadline,
@@ -113,8 +116,9 @@ impl Job<'_> {
         phase.set(Phase::Ended);
 
         let (status, interruption) = match supervisor.report() {
-            // `pkill -f` signals this process and the command, which may exit before the supervisor
-            // hears of that. This misses a signal that another thread is still handling.
+            // `pkill -f` signals both this process and the command, and the command may exit before
+            // the supervisor learns of the signal. This check misses a signal that another thread
+            // is still handling.
             Some(Report::Ended(status)) => (status, signals.into_interruption().await),
             Some(Report::Interrupted(status, interruption)) => (status, Some(interruption)),
             Some(Report::Killed) => {

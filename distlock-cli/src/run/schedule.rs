@@ -1,9 +1,12 @@
-//! The subcommand `schedule`: runs the command at each due time, until a signal ends `distlock`.
+//! The `schedule` subcommand, which runs the command at each due time until a signal stops
+//! `distlock`.
 //!
-//! The library decides which machine runs a due time. Each run is a [`Job`], as under `run`.
+//! The library decides which machine handles each due time. Each run is a [`Job`], just as it is
+//! under `run`.
 //!
-//! The library counts a run that fails during a shutdown as interrupted. So a terminating signal
-//! starts the shutdown at once, while a drain starts it only after the run.
+//! The library treats a run that fails during a shutdown as interrupted. For that reason, a
+//! terminating signal starts the shutdown immediately, whereas a drain starts it only after the run
+//! has finished.
 
 use std::cell::Cell;
 use std::ffi::OsStr;
@@ -27,8 +30,8 @@ use super::startup;
 use crate::arguments::{self, Interval, Program, Store, unquoted};
 use crate::failure::{Failure, Outcome, note};
 
-/// The deadline of the shutdown, in effect none. A running command has received the signal, and
-/// decides how long it needs.
+/// The shutdown timeout, which is effectively unlimited. A running command has already received the
+/// signal, and decides how much time it needs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The state that the handling of signals shares with the runs, within one task.
@@ -121,8 +124,9 @@ fn warn_if_missing(program: &Program) {
     }
 }
 
-/// Returns the name by which a warning tells two programs with one key apart, such as `backup` or
-/// `python3 billing.py`. Folders may differ between machines, and other arguments may be secrets.
+/// Returns the name that a warning uses to distinguish two programs with the same key, such as
+/// `backup` or `python3 billing.py`. Directories are left out because they may differ between
+/// machines, and other arguments because they may be secrets.
 fn short_name(program: &Program) -> String {
     let mut words = program.command.iter().map(Path::new);
     let executable = words.next();

@@ -1,4 +1,5 @@
-//! Signal handling that `distlock` and the supervisor share, and the mapping to exit codes.
+//! Signal handling shared by `distlock` and the supervisor, and the mapping of signals to exit
+//! codes.
 
 use std::future::poll_fn;
 use std::os::unix::process::ExitStatusExt;

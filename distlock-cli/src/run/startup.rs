@@ -1,12 +1,13 @@
-//! Handles HUP, INT, QUIT and TERM until `run` or `schedule` starts to listen for signals. The
-//! other subcommands never do, so they keep this handler.
+//! Handles HUP, INT, QUIT and TERM until `run` or `schedule` starts listening for signals.
 //!
-//! The default action of these signals terminates the process, which is usually what we want. There
-//! are two exceptions: the kernel discards a signal to PID 1 unless it has a handler, and `schedule`
-//! promises to exit with 0.
+//! The other subcommands never listen for signals, so they keep this handler.
 //!
-//! The handler exits directly instead of notifying Tokio, so that it also works while the main
-//! thread is blocked, for example on reading a certificate from a pipe.
+//! By default, these signals terminate the process, which is usually what we want. There are two
+//! exceptions: the kernel discards a signal sent to PID 1 unless that process has a handler, and
+//! `schedule` promises to exit with 0.
+//!
+//! The handler exits directly instead of notifying Tokio, so that it works even while the main
+//! thread is blocked, for example while reading a certificate from a pipe.
 
 use std::ffi::c_int;
 use std::io;

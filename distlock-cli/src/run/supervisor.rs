@@ -1,21 +1,23 @@
-//! The supervisor's handle in `distlock`, and the protocol between the two processes.
+//! The handle through which `distlock` controls the supervisor, and the protocol between them.
 //!
-//! The supervisor is this executable, started again with `--supervise <fd>`. It is the command's
-//! parent, and kills the command and its descendants at a deadline, or when `distlock` is gone. It
-//! is a separate process so that it can do so while `distlock` is paused, or after it was killed.
+//! The supervisor is this same executable, started again with `--supervise <fd>`. It is the
+//! command's parent, and it kills the command and its descendants at a deadline or when `distlock`
+//! is gone. It is a separate process so that it can do this while `distlock` is paused, or after
+//! `distlock` has been killed.
 //!
 //! # Protocol
 //!
 //! The two processes share a Unix socket pair.
 //!
-//! 1. `distlock` sends a [`Start`], with the command and the first deadline.
-//! 2. `distlock` sends any number of `u64`: a new deadline in nanoseconds, or [`STOP`].
-//! 3. The supervisor writes a [`Report`] and exits. `distlock` reads it after reaping the
+//! 1. `distlock` sends a [`Start`] message with the command and the first deadline.
+//! 2. `distlock` sends any number of `u64` values. Each is a new deadline in nanoseconds, or
+//!    [`STOP`].
+//! 3. The supervisor writes a [`Report`] and exits. `distlock` reads the report after reaping the
 //!    supervisor.
 //!
-//! Deadlines are absolute times of [`now`], so a message that is delayed never extends one. End of
-//! file tells the supervisor that `distlock` is gone, and a missing report tells `distlock` that
-//! the supervisor was killed.
+//! Deadlines are absolute times on the clock of [`now`], so a delayed message never extends a
+//! deadline. End of file tells the supervisor that `distlock` is gone, and a missing report tells
+//! `distlock` that the supervisor was killed.
 
 mod process;
 mod program;

@@ -1,5 +1,7 @@
-//! Formats the overview. Each section and each cell has a limit, so that it fits one screen however
-//! much the store has.
+//! Formats the overview that `status` prints.
+//!
+//! Each section and each cell has a size limit, so that the overview fits on one screen no matter
+//! how much the store contains.
 
 use distlock::{Doubt, JobOutcome, JobProblem, JobRunStatus, JobStatus, LockStatus};
 

@@ -1,4 +1,4 @@
-//! Error messages that say how to fix a cron expression.
+//! Error messages that explain how to fix a cron expression.
 
 use super::{FIELDS, read_field};
 

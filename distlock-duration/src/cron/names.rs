@@ -2,7 +2,7 @@
 
 pub(super) const WEEKDAYS: [&str; 7] = ["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"];
 
-/// The names that the crate `cron` takes beside those of three letters.
+/// The names that the `cron` crate accepts in addition to the three-letter ones.
 const LONG_NAMES: [&str; 20] = [
     "JANUARY",
     "FEBRUARY",

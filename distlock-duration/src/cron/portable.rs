@@ -1,7 +1,8 @@
-//! Rewrites a weekday field so that all versions of `croner` read it alike.
+//! Rewrites a weekday field so that all versions of `croner` interpret it the same way.
 //!
-//! Each application's lock file chooses the version, and the replicas of a job must agree on its
-//! due times. Only `croner` gets the rewritten text. Jobs save the text that the user wrote.
+//! Each application's lock file determines which version of `croner` it uses, but all replicas of a
+//! job must agree on its due times. The rewritten expression is passed only to `croner`. Jobs save
+//! the expression that the user wrote.
 //!
 //! | Entry | In 5.1.0 | In 5.1.3 | Rewritten |
 //! |---|---|---|---|
@@ -20,7 +21,7 @@ pub(super) fn rewrite(text: &str) -> Option<String> {
 }
 
 fn rewrite_entry(entry: &str) -> Option<String> {
-    // The name of no weekday has an `L`.
+    // No weekday's name contains an `L`.
     let start_of_suffix = entry.find('#').or_else(|| entry.find('L'));
     let (days, mut suffix) = entry.split_at(start_of_suffix.unwrap_or(entry.len()));
 

@@ -1,12 +1,14 @@
-//! Expressions that begin with the second, as in the crates `cron` and `croner`, Spring and Quartz.
+//! Parses expressions that start with a seconds field.
 //!
-//! These schedulers count weekdays differently (`weekdays`). And if an expression has both a day
-//! and a weekday, `croner` is due when either matches, `cron` and Spring need both, and Quartz
-//! refuses it.
+//! This format is used by the `cron` and `croner` crates, Spring and Quartz, but these schedulers
+//! don't agree on its meaning. They number weekdays differently (see `weekdays`). They also differ
+//! if an expression specifies both a day and a weekday: `croner` runs when either one matches,
+//! `cron` and Spring require both to match, and Quartz rejects the expression.
 //!
-//! So each dialect reads the expression, and its reading is written as a weekday field with only
-//! one meaning: names, after `+` for both or `|` for either. The expression is accepted if all
-//! readings are the same. Otherwise the error has the whole expression for each reading.
+//! This module therefore interprets the expression in each dialect. It writes each interpretation,
+//! or *reading*, as an unambiguous weekday field, which uses names and can start with `+` for
+//! "both" or `|` for "either". The expression is accepted if all readings are the same. Otherwise,
+//! the error shows the complete expression for each reading.
 
 use super::weekdays::{Dialect, has_open_step};
 use super::{Expression, crontab, matches_a_date, mistakes, read_field};
@@ -167,7 +169,8 @@ impl<'a> Fields<'a> {
         let commas = names.len().saturating_sub(2);
         let names = names.join(" and ").replacen(" and ", ", ", commas);
 
-        // That scheduler is built on `croner`, so its users would otherwise choose this form.
+        // `tokio-cron-scheduler` is built on `croner`, so without this note its users would choose
+        // this form.
         let exception = if form.operator == "|" && self.operator.is_empty() {
             " by default, but not in `tokio-cron-scheduler`, which needs both"
         } else {
@@ -238,7 +241,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Returns whether a day or a weekday leaves the dates to the other of these two fields.
+/// Returns whether a day or weekday field is unrestricted, so that the other of the two fields
+/// determines the dates.
 fn is_unset(field: &str) -> bool {
     matches!(field.split(',').next(), Some("*" | "?"))
 }

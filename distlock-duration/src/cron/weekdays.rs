@@ -1,4 +1,4 @@
-//! The days that a weekday field means to each scheduler that has a field for seconds.
+//! How each scheduler that supports seconds interprets a weekday field.
 //!
 //! | Scheduler | `1` | `0` | `*/2` begins on | `MON/2` ends on | `SUN-SUN` |
 //! |---|---|---|---|---|---|
@@ -6,9 +6,9 @@
 //! | Spring | Monday | Sunday | Monday | Sunday | each day |
 //! | `croner` | Monday | Sunday | Sunday | Sunday | Sunday |
 //!
-//! From 5.1.3 on, `croner` ends `MON/2` on Saturday.
+//! Since version 5.1.3, `croner` ends `MON/2` on Saturday.
 //!
-//! This module counts from Sunday as 0, and 7 is the next Sunday.
+//! In this module, Sunday is 0 and the following Sunday is 7.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -25,7 +25,8 @@ pub(super) enum Dialect {
     Croner,
 }
 
-/// The days of a weekday field, from 0 to 6. Each follows its suffix: `#1` to `#5`, `L` or none.
+/// The days of a weekday field, from 0 to 6. Each is stored after its suffix, which is `#1` to
+/// `#5`, `L` or empty.
 #[derive(PartialEq, Eq)]
 pub(super) struct Weekdays<'a>(BTreeSet<(&'a str, usize)>);
 

@@ -1,4 +1,4 @@
-//! Checks `at_most_once`, `recover`, `settle`, `keep_doubt` and `definite`.
+//! Checks the `at_most_once`, `recover`, `settle`, `keep_doubt` and `definite` arguments.
 
 use syn::{Expr, Pat};
 
@@ -7,7 +7,8 @@ use crate::parse::args::{Args, Definite};
 use crate::parse::literal::Literal;
 use crate::syntax::params::is_capital;
 
-/// The checked arguments that decide how a function with `at_most_once` handles doubt.
+/// The validated arguments that determine how a function with `at_most_once` handles an in-doubt
+/// key.
 pub(crate) struct AtMostOnce {
     pub(crate) recover: Option<Expr>,
     pub(crate) definite: Option<Definite>,

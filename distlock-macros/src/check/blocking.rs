@@ -1,5 +1,7 @@
-//! Checks the flag `blocking`. A synchronous function must have it, or a forgotten `async` would
-//! silently block a worker thread.
+//! Checks the `blocking` flag.
+//!
+//! A synchronous function must have this flag. Otherwise, a forgotten `async` would silently block
+//! a worker thread.
 
 use quote::ToTokens;
 use syn::ReturnType;

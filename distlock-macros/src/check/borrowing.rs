@@ -1,8 +1,9 @@
-//! Decides whether a function borrows, so that its future can't outlive its caller.
+//! Determines whether a function borrows, in which case its future can't outlive its caller.
 //!
-//! A macro sees only the spelling of a signature. The answer is `true` only if that spelling shows
-//! a borrow. Where a bound that we can't see may make the future `'static`, as in
-//! `trait Provider: 'static`, the function counts as owning, and the compiler checks that.
+//! A macro sees only how a signature is written, so the answer is `true` only if the signature
+//! visibly contains a borrow. A bound that we can't see, such as `trait Provider: 'static`, may
+//! make the future `'static`. In that case, the function is assumed not to borrow, and the compiler
+//! verifies that assumption.
 
 use proc_macro2::{Ident, TokenStream, TokenTree};
 use quote::ToTokens;
@@ -52,7 +53,8 @@ const TRAITS_WITHOUT_STATIC: &[&str] = &[
 
 /// Returns whether the function's future borrows, or is generic over a type that may.
 pub(crate) fn borrows(function: &Function) -> bool {
-    // A function that returns its future makes it after the gate, so the call keeps all parameters.
+    // A function that returns its future creates that future after the gate, so the call holds on
+    // to all parameters.
     let sig = &function.sig;
     borrows_receiver(sig)
         || params::typed(sig).any(|typed| may_borrow(&typed.ty, sig))

@@ -1,4 +1,6 @@
-//! Supports `on_drop = finish`. The function may then outlive its caller, so it can't borrow.
+//! Support for `on_drop = finish`.
+//!
+//! With this option, the function may outlive its caller, so it can't borrow.
 
 use proc_macro2::{Group, Ident, TokenStream, TokenTree};
 use quote::ToTokens;

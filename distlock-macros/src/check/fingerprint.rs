@@ -1,4 +1,4 @@
-//! The fingerprint of an idempotent call, and the argument `skip`, which leaves parameters out of
+//! The fingerprint of an idempotent call, and the `skip` argument, which excludes parameters from
 //! it.
 
 use proc_macro2::{Ident, TokenStream};
@@ -38,8 +38,9 @@ pub(crate) struct Parameter {
 pub(crate) enum Comparison {
     /// The parameter is compared, so its type has to be serializable.
     Required,
-    /// The parameter is in the key, whose text may show only a part of it. Released programs have
-    /// such parameters without `Serialize`, so that is only a warning.
+    /// The parameter appears in the key, but the key may show only part of its value. Existing
+    /// programs have such parameters that don't implement `Serialize`, so a missing implementation
+    /// is only a warning.
     InKey,
     /// Like `InKey` without the warning, because the parameter's type is named like an id.
     IdInKey,
@@ -88,7 +89,7 @@ pub(crate) fn skipped(args: &mut Args, function: &Function) -> Vec<Ident> {
 
     for name in &skipped {
         let text = name.to_string();
-        // `#[instrument]` needs `skip(self)`, so it is a habit.
+        // Accept `skip(self)`, which users write out of habit because `#[instrument]` needs it.
         if name == "self" && function.sig.receiver().is_some() {
             continue;
         }

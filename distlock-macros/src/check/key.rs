@@ -1,5 +1,6 @@
-//! Checks `key` and `keys`. A key is a template, whose placeholders must name parameters, or any
-//! expression.
+//! Checks the `key` and `keys` arguments.
+//!
+//! A key is either a template, whose placeholders must name parameters, or an arbitrary expression.
 
 use proc_macro2::Span;
 use quote::ToTokens;

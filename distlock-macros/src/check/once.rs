@@ -1,4 +1,4 @@
-//! The defaults of `#[once]`. Everything else about it is `#[distributed_lock]`.
+//! The defaults of `#[once]`. In every other respect, it behaves like `#[distributed_lock]`.
 
 use proc_macro2::{Ident, Span};
 use syn::ext::IdentExt;
@@ -24,8 +24,8 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
     args.or_default("idempotent", parse_quote!("24h"));
     args.or_default("keep_doubt", parse_quote!("365d"));
 
-    // A blocking call can't be dropped. One that borrows can't outlive its caller, so only a future
-    // around it can finish it.
+    // A blocking call can't be dropped. A call that borrows can't outlive its caller, so only an
+    // enclosing future can finish it.
     let should_finish = function.shape != Shape::Blocking && !args.is_present("on_drop");
     let relies_on_caller = should_finish && borrowing::borrows(function);
     if should_finish && !relies_on_caller {

@@ -1,4 +1,4 @@
-//! Parses the values of options, and checks the ranges and combinations of those that are literals.
+//! Parses option values, and checks the ranges and combinations of literal values.
 
 use std::ops::RangeInclusive;
 

@@ -1,5 +1,6 @@
-//! Finds templates inside a key that is an expression, as in `format!("order:<id>")`. Their
-//! placeholders aren't filled in, so all calls would share one lock.
+//! Detects templates inside a key expression, as in `format!("order:<id>")`.
+//!
+//! The placeholders in such a template aren't filled in, so all calls would share one lock.
 
 use proc_macro2::{Delimiter, TokenTree};
 use quote::ToTokens;

@@ -1,5 +1,6 @@
-//! Decides whether a key differs between calls. A key that doesn't is usually a mistake, and needs
-//! `global`.
+//! Determines whether a key varies between calls.
+//!
+//! A key that never varies is usually a mistake, so it requires the `global` flag.
 
 use quote::ToTokens;
 use syn::{Expr, Pat, PatType, Type};

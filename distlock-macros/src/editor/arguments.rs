@@ -1,5 +1,7 @@
-//! Splits the arguments while they are being typed. Unlike `parse::args`, this keeps the tokens of
-//! a value that doesn't parse, such as `order.`.
+//! Splits the attribute's arguments while they are still being typed.
+//!
+//! Unlike `parse::args`, this module preserves the tokens of a value that doesn't parse, such as
+//! `order.`.
 
 use proc_macro2::{Delimiter, Ident, TokenStream, TokenTree};
 use quote::quote;

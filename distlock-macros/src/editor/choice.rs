@@ -29,7 +29,7 @@ pub(super) fn choice(
         .filter_map(|name| field(&name.unraw().to_string(), name.span()))
         .collect();
 
-    // A wrong name is a field, too, because it has an error of ours already.
+    // An unknown name becomes a field too, because we already report our own error for it.
     let offered = offered
         .iter()
         .filter_map(|name| field(name, Span::mixed_site()));
@@ -49,8 +49,8 @@ pub(super) fn choice(
     }
 }
 
-/// Returns the name that stands where none is written yet. rust-analyzer completes nothing if the
-/// literal with its marker word has more fields than the one without it.
+/// Returns the placeholder for a name that hasn't been written yet. rust-analyzer offers no
+/// completions if the literal has more fields with its marker word than without it.
 pub(super) fn blank() -> Ident {
     Ident::new("__distlock_blank", Span::mixed_site())
 }

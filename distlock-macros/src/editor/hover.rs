@@ -1,4 +1,4 @@
-//! The texts that the editor shows for the names of arguments.
+//! The hover text that the editor shows for each argument name.
 
 use crate::parse::names::example;
 

@@ -1,4 +1,5 @@
-//! Generates the code that runs before the body: the key, the options, and the runtime's `Call`.
+//! Generates the code that runs before the body and builds the key, the options and the runtime's
+//! `Call`.
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, quote_spanned};
@@ -148,11 +149,12 @@ fn classes(keys: &Keys) -> Vec<TokenStream> {
 // Output:
 //     .fingerprint(&(&amount, &currency))
 //
-/// Generates the call that sets the fingerprint. Borrows each element of a tuple, so that none is
-/// moved.
+/// Generates the call that sets the fingerprint. Each element of a tuple is borrowed, so that none
+/// is moved.
 ///
-/// Beside their names, parameters get the form in which a user would write them: one alone, and
-/// several as a tuple. So both attributes replay each other's results.
+/// In addition to their names, parameters are passed in the form that a user would write: a single
+/// one on its own, and several as a tuple. This lets the two attributes replay each other's
+/// results.
 fn fingerprint(values: &Fingerprint, krate: &Path) -> TokenStream {
     match values {
         Fingerprint::Expression(expr) => {
@@ -223,7 +225,8 @@ fn argument(parameter: &Parameter, krate: &Path) -> TokenStream {
     let argument = quote_spanned!(place=> #private::Parameter::of(#value).#method(#argument));
 
     if parameter.comparison == Comparison::InKey {
-        // The warning stays one under `#![deny(warnings)]`, and obeys the parameter's `#[allow]`.
+        // The warning remains a warning under `#![deny(warnings)]`, and respects the parameter's
+        // `#[allow]`.
         let allowed = attrs.iter().filter(|attr| attr.path().is_ident("allow"));
         return quote_mixed!(#(#conditions)* #[warn(warnings)] #(#allowed)* #argument);
     }

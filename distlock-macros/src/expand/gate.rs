@@ -1,5 +1,7 @@
-//! Generates the gate of a function with `at_most_once`. Before the body, the gate writes the mark
-//! of this attempt, or calls `recover` if it finds an earlier one.
+//! Generates the gate of a function with `at_most_once`.
+//!
+//! The *gate* is the code that runs before the body. It writes the mark for this attempt, or calls
+//! `recover` if it finds the mark of an earlier attempt.
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{format_ident, quote_spanned};
@@ -167,8 +169,8 @@ impl Gated<'_> {
             .collect()
     }
 
-    /// Generates the statements that return `__distlock_error` as the attribute with this index
-    /// returns any lock error. No attribute saves that value as a result.
+    /// Generates the statements that return `__distlock_error` in the same way that the attribute
+    /// with this index returns any other lock error. No attribute saves that value as a result.
     fn refuse(&self, top: &Spec, index: usize, spec: &Spec) -> TokenStream {
         let others = top
             .all()

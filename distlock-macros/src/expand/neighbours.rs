@@ -1,10 +1,12 @@
-//! Lets an attribute below ours see the function that the user wrote.
+//! Lets an attribute below ours see the function as the user wrote it.
 //!
-//! Such an attribute gets our output. Usually we replace each pattern in the signature by a name,
-//! to move the whole argument into the body. `#[instrument]` would then log what the pattern has
-//! left out. So under a foreign attribute the patterns stay, and only their bindings move. Where
-//! that isn't enough, `#[instrument]` is expanded before us, and any other attribute gets a
-//! warning.
+//! Such an attribute receives our output. We normally replace each pattern in the signature with a
+//! name, so that we can move the whole argument into the body. `#[instrument]` would then log the
+//! parts that the pattern left out.
+//!
+//! To avoid this, the patterns stay in place if the function has a foreign attribute, and only
+//! their bindings are moved. Where that isn't enough, `#[instrument]` is expanded before our
+//! attribute, and any other attribute causes a warning.
 
 use proc_macro2::{Delimiter, Group, Span, TokenStream, TokenTree};
 use quote::{TokenStreamExt, quote};
@@ -38,9 +40,9 @@ pub(crate) fn needs_whole_for(spec: &Spec) -> NeedsWhole {
 //     #[instrument(parent = span)] #[::distlock::distributed_lock(ARGS)]
 //     async fn pay(span: &Span) { .. }
 //
-/// Moves `#[instrument]` above our attribute, which has the path `ours`, if `is_needed` says so of
-/// the function and that attribute. The compiler then expands both again. Returns `None` if the
-/// order stays.
+/// Moves `#[instrument]` above our attribute, whose path is `ours`, if `is_needed` returns `true`
+/// for the function and that attribute. The compiler then expands both attributes again. Returns
+/// `None` if the order is unchanged.
 pub(crate) fn reordered(
     item: TokenStream,
     mut ours: TokenStream,

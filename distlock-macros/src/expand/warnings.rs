@@ -1,7 +1,7 @@
-//! Warns of arguments that compile, and that nearly always cause a wrong success.
+//! Warns about arguments that compile, but almost always make a call wrongly report success.
 //!
-//! A macro can warn only through a deprecation. So each warning is a call of an empty, deprecated
-//! function of the runtime, which has the text.
+//! A macro can emit a warning only through a deprecation. Each warning is therefore a call to an
+//! empty, deprecated function in the runtime, whose deprecation note contains the message.
 
 mod request_id;
 
@@ -42,7 +42,7 @@ const FRESH_VALUES: &[&str] = &[
 /// Methods that round a time, as for a key that is meant to change each day.
 const ROUNDINGS: &[&str] = &["date", "date_naive", "format"];
 
-/// The usual names of other values that describe one try, and not the work.
+/// Common names of other values that describe a single attempt rather than the work.
 const OF_ONE_TRY: &[&str] = &[
     "deadline",
     "delivery_count",
@@ -91,8 +91,8 @@ pub(crate) fn warning(krate: &Path, name: &str, place: Span, attrs: &[Attribute]
     quote_spanned!(place=> #(#kept)* #private::#name();)
 }
 
-/// Generates a warning that stays one under `#![deny(warnings)]`. Programs that were written before
-/// it existed must still compile.
+/// Generates a warning that remains a warning under `#![deny(warnings)]`, because programs written
+/// before it was introduced must still compile.
 pub(crate) fn lenient_warning(
     krate: &Path,
     name: &str,
@@ -103,8 +103,8 @@ pub(crate) fn lenient_warning(
     quote_mixed!(#[warn(warnings)] #warning)
 }
 
-/// Warns of each number, text or id that neither the key nor the fingerprint has. `#[once]` compares
-/// all parameters by default, so there it warns of any type.
+/// Warns about each number, string or ID that is in neither the key nor the fingerprint. `#[once]`
+/// compares all parameters by default, so there the warning applies to any type.
 fn ignored_parameters(function: &Function, spec: &Spec) -> TokenStream {
     if compares_nothing(spec) {
         return TokenStream::new();

@@ -1,8 +1,10 @@
-//! Parses the attribute's arguments: `name = value` and flags, with their spans. Only the syntax
-//! and the names are checked here.
+//! Parses the attribute's arguments, which are flags or `name = value` pairs, along with their
+//! spans.
 //!
-//! Parsing resumes at the next comma after an error. A malformed or misspelled argument counts as
-//! *present*, but has no value. So later checks report it neither as missing nor as wrong.
+//! Only the syntax and the names are checked here.
+//!
+//! After an error, parsing resumes at the next comma. A malformed or misspelled argument is treated
+//! as *present* but without a value, so later checks don't report it as either missing or invalid.
 
 use std::collections::BTreeMap;
 

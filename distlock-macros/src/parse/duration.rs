@@ -1,4 +1,4 @@
-//! Parses the durations in the attribute: `"30s"`, `"1m 30s"`, `"50ms..800ms"`.
+//! Parses the durations in an attribute, such as `"30s"`, `"1m 30s"` and `"50ms..800ms"`.
 
 /// One day, which is the maximum of a ttl, a wait and a backoff delay.
 pub(crate) const DAY_MILLIS: u64 = 24 * 60 * 60 * 1000;

@@ -1,4 +1,4 @@
-//! Parses the annotated function, and rejects an item that can't be locked.
+//! Parses the annotated function, and rejects items that can't be locked.
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, TokenStreamExt, quote};

@@ -1,4 +1,4 @@
-//! The names of the arguments, and the tables for suggestions after an unknown name.
+//! The argument names, and the tables used to suggest a replacement for an unknown name.
 
 use crate::parse::suggest;
 use crate::parse::words::MODE;

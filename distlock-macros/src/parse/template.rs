@@ -1,10 +1,12 @@
 //! Parses key templates such as `"order:<order.id>:{shard:02}"`.
 //!
-//! - `<` and `{` open a placeholder. `<<`, `>>`, `{{` and `}}` stand for the character itself.
-//! - A placeholder ends at the first `>` or `}` before which its expression is complete. So
-//!   `<order.items::<u8>()>` is one placeholder. `<a > b>` ends too early, but `{a > b}` doesn't.
-//! - If the placeholder's text isn't an expression, what follows its last single `:` is a format
-//!   spec.
+//! - `<` and `{` open a placeholder. `<<`, `>>`, `{{` and `}}` are escapes for the literal
+//!   character.
+//! - A placeholder ends at the first `>` or `}` that follows a complete expression, so
+//!   `<order.items::<u8>()>` is a single placeholder. `<a > b>` ends too early, but `{a > b}`
+//!   doesn't.
+//! - If the placeholder's contents aren't an expression, the part after the last single `:` is
+//!   treated as a format spec.
 
 use proc_macro2::Span;
 use syn::ext::IdentExt;

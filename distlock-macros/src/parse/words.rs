@@ -1,5 +1,7 @@
-//! The options whose values are keywords: `on_lost = finish`, `release = background`,
-//! `mode = read`. A keyword never refers to a variable.
+//! The options whose values are keywords, such as `on_lost = finish`, `release = background` and
+//! `mode = read`.
+//!
+//! A keyword never refers to a variable.
 
 use syn::Expr;
 

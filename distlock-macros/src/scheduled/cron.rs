@@ -26,9 +26,9 @@ pub(super) fn check(args: &mut Args) {
     }
 }
 
-/// Returns the name of a warning if a literal has each minute of single hours, as `"* 2 * * *"`
-/// does, or each second of single minutes. Its author has nearly always meant one run in each. A
-/// range, such as `9-17`, doesn't count.
+/// Returns the name of a warning if a literal matches every minute of specific hours, as
+/// `"* 2 * * *"` does, or every second of specific minutes. Its author almost always meant one run
+/// in each of them. A range such as `9-17` doesn't trigger the warning.
 pub(super) fn too_often(expression: &Expr) -> Option<&'static str> {
     let text = Literal::of(expression)?.text()?;
     let fields: Vec<_> = text.split_whitespace().collect();

@@ -1,4 +1,4 @@
-//! Generates the function that runs its body at each due time. Nothing can fail here.
+//! Generates the function that runs its body at each due time. This stage can't fail.
 
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote_spanned};
@@ -126,7 +126,7 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
 /// The statements that give each run of a job its own arguments.
 #[derive(Default)]
 struct Clones {
-    /// `let mut db = db;`, before the closure. A closure that borrows mutably is `Send` also if the
+    /// `let mut db = db;`, before the closure. A closure that borrows mutably is `Send` even if the
     /// argument isn't `Sync`.
     before: TokenStream,
     /// `let db = Owned::clone_of(&mut db);`, in the closure.
@@ -157,8 +157,9 @@ fn clone_all(params: &[Param], krate: &Path) -> Clones {
     clones
 }
 
-/// Returns whether the whole body compiles inside an `async move` block, as `#[instrument]` makes
-/// one. Otherwise the first run would move `self` away from the others.
+/// Returns whether the whole body compiles inside an `async move` block, such as the one that
+/// `#[instrument]` creates. If it doesn't, the first run would take `self` away from the other
+/// runs.
 pub(super) fn runs_can_move_self(function: &Function) -> bool {
     let Some(receiver) = function.sig.receiver() else {
         return true;

@@ -1,10 +1,11 @@
 //! Sets the spans of the tokens in a placeholder.
 //!
-//! The parts of a string literal have no spans of their own. With the literal's span, an operator
-//! would count as the user's code, and `cargo fix` would write any suggestion for it over the whole
-//! literal: `"order:{id as u64}"` would become a key without a placeholder. The compiler and clippy
-//! suggest little for generated code. So the tokens are first marked as generated, and then only
-//! the names of variables are resolved in the user's scope.
+//! The parts of a string literal don't have their own spans. If an operator had the literal's span,
+//! it would be treated as the user's code, and `cargo fix` would apply any suggestion for it to the
+//! whole literal. For example, `"order:{id as u64}"` would become a key without a placeholder.
+//!
+//! The compiler and Clippy make few suggestions for generated code. This module therefore marks all
+//! the tokens as generated first, and then resolves only the variable names in the user's scope.
 
 use proc_macro2::{Group, Ident, Span, TokenStream, TokenTree};
 

@@ -1,13 +1,13 @@
 //! Finds the variables that the attribute's arguments use.
 //!
 //! The scan works on tokens, because an argument may contain macros, whose input has no known
-//! syntax. It also finds the names that a format string captures: `format!("{id}")` uses `id`.
+//! syntax. It also finds the names that a format string captures, so `format!("{id}")` uses `id`.
 //!
-//! The result is a heuristic. Most callers *touch* each mentioned parameter (`let _ = &id;`), so
-//! that the compiler doesn't report it as unused, and there a false positive is harmless. But a
-//! false positive would also hide that a key is the same for all calls. So the scan leaves out what
-//! only looks like a variable: members, paths, field names in a struct literal, a closure's
-//! parameters, and a block's own variables.
+//! The scan is a heuristic. Most callers *touch* each mentioned parameter (`let _ = &id;`) so that
+//! the compiler doesn't report it as unused, and for them a false positive is harmless. However, a
+//! false positive would also hide the fact that a key is the same for all calls. The scan therefore
+//! skips names that only look like the function's variables: members, paths, field names in a
+//! struct literal, a closure's parameters, and a block's local variables.
 
 use proc_macro2::{Delimiter, Group, Literal, Spacing, TokenStream, TokenTree};
 use syn::ext::IdentExt;

@@ -1,14 +1,14 @@
 //! Moves the function's parameters into the locked body.
 //!
-//! An async block captures only the variables that it uses, but a plain `async fn` owns all its
-//! arguments. To keep that behaviour, the expansion has three steps:
+//! An async block captures only the variables that it uses, whereas a plain `async fn` owns all of
+//! its arguments. The expansion preserves that behavior in three steps:
 //!
-//! 1. [`name_all`] replaces each pattern in the signature with a name. Under a foreign attribute,
-//!    [`bind_all`] keeps the patterns instead.
-//! 2. [`with_bindings`] lets the key and the options borrow what a pattern binds.
+//! 1. [`name_all`] replaces each pattern in the signature with a name. If the function has a
+//!    foreign attribute, [`bind_all`] is used instead, and leaves the patterns in place.
+//! 2. [`with_bindings`] lets the key and the options borrow the variables that a pattern binds.
 //! 3. [`move_all`] moves each argument into the body, and applies its pattern there.
 //!
-//! To *touch* a variable is to emit `let _ = &name;`, so that the compiler doesn't report it as
+//! To *touch* a variable means to emit `let _ = &name;`, so that the compiler doesn't report it as
 //! unused.
 
 use proc_macro2::{Ident, Span, TokenStream};

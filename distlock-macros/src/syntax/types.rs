@@ -1,5 +1,6 @@
-//! Inspects the types in a signature. A macro sees only their spelling, so an alias isn't
-//! recognized.
+//! Inspects the types in a signature.
+//!
+//! A macro sees only how a type is written, so type aliases aren't recognized.
 
 use proc_macro2::Ident;
 use syn::punctuated::Punctuated;
@@ -235,7 +236,7 @@ fn is_plain_or(ty: &Type, is_other: fn(&str) -> bool) -> bool {
     const WRAPPERS: &[&str] = &["Option", "Box", "Rc", "Arc", "Cow"];
 
     match bare(ty) {
-        // A mutable reference is a place for output.
+        // A mutable reference is an output parameter.
         Type::Reference(reference) => {
             reference.mutability.is_none() && is_plain_or(&reference.elem, is_other)
         }

@@ -1,9 +1,10 @@
-//! The etcd store: a gRPC client that implements `Service` for the algorithm in `coordination`.
+//! The etcd store, a gRPC client that implements `Service` for the algorithm in `coordination`.
 //!
-//! A node is the etcd key `<prefix><key>/<name>`, as for `etcdctl lock`. `service` turns each
-//! request into operations of a transaction, `leases` gives their keys an expiry, `sender` and
-//! `batches` merge the operations of many callers, and `client` sends them. `empty_leases` revokes
-//! the leases that outlast their keys.
+//! A node is the etcd key `<prefix><key>/<name>`, the same layout that `etcdctl lock` uses.
+//!
+//! `service` translates each request into the operations of a transaction, and `leases` gives the
+//! written keys an expiry. `sender` and `batches` merge the operations of many callers, and
+//! `client` sends them. `empty_leases` revokes leases that outlive their keys.
 
 mod service;
 mod rights;

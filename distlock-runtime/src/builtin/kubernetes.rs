@@ -1,8 +1,10 @@
-//! The Kubernetes store: a client that implements `Service` for the algorithm in `coordination`.
+//! The Kubernetes store, a client that implements `Service` for the algorithm in `coordination`.
 //!
-//! Each key is one `coordination.k8s.io` Lease, as in client-go's leader election. A Lease with a
-//! holder is the key's only node, so locks are exclusive, and there is no queue. `lease` converts
-//! between Leases and nodes, `service` chooses the requests, and `api` sends them.
+//! Each key is one `coordination.k8s.io` Lease, as in client-go's leader election. A Lease that has
+//! a holder is the key's only node, so locks are exclusive and there is no queue.
+//!
+//! `lease` converts between Leases and nodes, `service` decides which requests to make, and `api`
+//! sends them.
 
 mod service;
 mod lease;
@@ -28,7 +30,7 @@ use super::separators::{Role, Syntax};
 use crate::store::Store;
 use crate::types::error::{LockError, invalid};
 
-/// The folder in which a pod has its token, its namespace and the cluster's authority.
+/// The directory that contains a pod's token, its namespace and the cluster's CA certificate.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// The protocols to offer by ALPN. A proxy before the API server may speak only HTTP/1.1.
@@ -74,10 +76,11 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     )))
 }
 
-/// Parses the URL and the settings. `account` is the folder of the pod's service account, and
+/// Parses the URL and the settings. `account` is the directory of the pod's service account, and
 /// `variable` reads the environment.
 ///
-/// With an explicit `server`, nothing of the pod is used: its token must not reach another cluster.
+/// With an explicit `server`, none of the pod's settings are used, because its token must not be
+/// sent to another cluster.
 fn read(
     mut config: StoreConfig,
     account: &Path,

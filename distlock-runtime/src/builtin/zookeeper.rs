@@ -1,9 +1,11 @@
-//! The ZooKeeper store: a client that implements `Service` for the algorithm in `coordination`.
+//! The ZooKeeper store, a client that implements `Service` for the algorithm in `coordination`.
 //!
-//! A node is an ephemeral sequential znode below `<root>/<key>`, as for Curator's
-//! `InterProcessMutex`. All nodes of a store belong to one session, and end with it. `connect`
-//! moves the session between servers, `liveness` tells how long it is certain to last, and `nodes`
-//! and `results` make the requests.
+//! A node is an ephemeral sequential znode under `<root>/<key>`, the same layout that Curator's
+//! `InterProcessMutex` uses. All of a store's nodes belong to one session, and are deleted when
+//! that session ends.
+//!
+//! `connect` moves the session between servers, and `liveness` computes how long the session is
+//! guaranteed to last. `nodes` and `results` send the requests.
 
 mod service;
 mod operator;

@@ -1,12 +1,14 @@
-//! The main function and the event loop of the supervisor process.
+//! The main function and event loop of the supervisor process.
 //!
-//! 1. It reads the [`Start`] message, becomes a subreaper, and starts the witness.
-//! 2. It starts the command, unless the deadline has passed already.
-//! 3. It leaves the session of `distlock`. The witness and the command stay in their process group.
-//!    For a command with its own group, the supervisor starts in a new session.
-//! 4. It waits until the work has ended, and meanwhile forwards signals and reads new deadlines. If
-//!    the deadline passes or the socket closes, it sends SIGKILL until no descendant is left.
-//! 5. It writes its [`Report`] and exits. Only then does `distlock` release the lock.
+//! The supervisor runs these steps:
+//!
+//! 1. Read the [`Start`] message, become a subreaper, and start the witness (see `relay.rs`).
+//! 2. Start the command, unless the deadline has already passed.
+//! 3. Leave the session of `distlock`. The witness and the command stay in their process group. If
+//!    the command has its own group, the supervisor was already started in a new session.
+//! 4. Wait for the work to finish, while forwarding signals and reading new deadlines. If the
+//!    deadline passes or the socket closes, send SIGKILL until no descendant is left.
+//! 5. Write the [`Report`] and exit. Only then does `distlock` release the lock.
 
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::FromRawFd;

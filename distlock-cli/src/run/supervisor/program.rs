@@ -1,18 +1,19 @@
-//! The command and its descendants as the supervisor sees them: starts them, signals them, and
-//! decides when the work has ended.
+//! Starts and signals the command and its descendants, and decides when the work has finished.
 //!
-//! A *member* is a descendant in the command's initial process group, or in a group that the
-//! command leads. After the command has exited, the work goes on while one of these is left:
+//! This code runs in the supervisor. A *member* is a descendant that is in the command's initial
+//! process group, or in a group that the command leads. After the command has exited, the work is
+//! unfinished as long as either of these remains:
 //!
-//! - a member, such as a background job of a script;
-//! - any other descendant that still shares our standard output or error.
+//! - A member, such as a script's background job.
+//! - Any other descendant that still shares our standard output or standard error.
 //!
-//! All others count as daemons, and may outlive the lock. That exemption ends once the command was
-//! interrupted or asked to terminate: what it leaves in other groups may be unfinished work, as
-//! under `su -c`. Those processes then get SIGTERM, and are waited for.
+//! All other descendants are treated as daemons, and may outlive the lock. That exemption no longer
+//! applies once the command has been interrupted or asked to terminate, because what it leaves
+//! behind in other groups may be unfinished work, as happens under `su -c`. The supervisor then
+//! sends SIGTERM to those processes and waits for them.
 //!
-//! A list of processes may have gaps, so it can only prove that work is left. The end of the work
-//! is always confirmed with `waitid`.
+//! A process list may be incomplete, so it can only prove that work remains. The end of the work is
+//! always confirmed with `waitid`.
 
 use std::cell::{Cell, RefCell};
 use std::ffi::{OsStr, OsString};

@@ -1,22 +1,24 @@
-//! Forwards signals so that the command receives each one once. Many programs take a second SIGINT
-//! or SIGTERM as a request to abort.
+//! Forwards signals so that the command receives each one only once.
 //!
-//! A signal doesn't tell whether it was sent to `distlock` alone, or also to the command, as by a
-//! terminal, `kill %1`, `timeout` or systemd. So the supervisor starts a *witness*: a process with
-//! the same parent and the same initial process group as the command under `run`, which reports
-//! each signal that it receives. The witness is a shell, because `kill $(pidof distlock)` would
-//! reach another instance of this executable.
+//! This matters because many programs treat a second SIGINT or SIGTERM as a request to abort.
 //!
-//! When a signal arrives, the relay does this:
+//! A signal doesn't reveal whether it was sent only to `distlock` or also to the command, as
+//! happens with a terminal, `kill %1`, `timeout` or systemd. To find out, the supervisor starts a
+//! *witness*, a process that reports each signal it receives. Under `run`, the witness has the same
+//! parent and the same initial process group as the command. It is a shell, because
+//! `kill $(pidof distlock)` would also reach another instance of this executable.
 //!
-//! 1. It collects further signals for [`SETTLE_TIME`], so that a sender that signals one process
-//!    after the other reaches the witness.
-//! 2. It sends the witness a line, and reads up to the echo. Earlier reports come before that.
-//! 3. It forwards each signal. If the witness has reported the same one within
-//!    [`DUPLICATE_WINDOW`], the command's initial process group is left out.
+//! When a signal arrives, the relay runs these steps:
 //!
-//! The witness also tells whether the command was interrupted. A signal to the process group misses
-//! the supervisor, and the command may exit before `distlock` has forwarded that signal.
+//! 1. Collect additional signals for [`SETTLE_TIME`], so that a sender that signals processes one
+//!    at a time can reach the witness.
+//! 2. Send the witness a line, and read until it is echoed. Any earlier reports arrive before the
+//!    echo.
+//! 3. Forward each signal. If the witness reported the same signal within [`DUPLICATE_WINDOW`],
+//!    skip the command's initial process group.
+//!
+//! The witness also reveals whether the command was interrupted. A signal to the process group
+//! doesn't reach the supervisor, and the command may exit before `distlock` has forwarded it.
 
 use std::collections::HashMap;
 use std::convert::Infallible;

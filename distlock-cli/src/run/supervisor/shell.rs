@@ -1,4 +1,4 @@
-//! The process of the witness. `relay` reads its reports, and `program` ends it.
+//! The witness process. `relay` reads its reports, and `program` stops it.
 
 use std::io::Write;
 use std::os::unix::net::UnixStream;

@@ -1,5 +1,6 @@
-//! Finds a request id beside another value in a key, as in `"order:<id>:<request_id>"`. In the
-//! first place, a request id is probably the client's idempotency key.
+//! Detects a request ID that follows another value in a key, as in `"order:<id>:<request_id>"`.
+//!
+//! A request ID that comes first is ignored, because it is probably the client's idempotency key.
 
 use proc_macro2::{Literal, Span, TokenStream, TokenTree};
 use quote::ToTokens;
@@ -10,8 +11,8 @@ use crate::check::key::{Key, Keys};
 use crate::parse::function::Function;
 use crate::parse::template::{Piece, placeholders};
 
-/// The usual names of a value that each retry gets anew. A longer name, such as
-/// `refund_request_id`, is the id of the work.
+/// Common names of a value that changes with each retry. A longer name, such as
+/// `refund_request_id`, identifies the work instead.
 pub(super) const REQUEST_IDS: &[&str] = &[
     "correlation_id",
     "http_request_id",

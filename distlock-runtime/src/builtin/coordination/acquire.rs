@@ -1,8 +1,8 @@
-//! Acquires all keys of a call, or none.
+//! Acquires either all of a call's keys or none of them.
 //!
-//! The attempts for all keys run concurrently. Unless all are granted, the granted keys are
-//! released again. A saved result takes precedence over refusals and errors. Among those, the first
-//! key's is returned.
+//! The attempts for all keys run concurrently. If any key isn't granted, the keys that were granted
+//! are released again. A saved result takes precedence over refusals and errors. If there is no
+//! saved result, the caller receives the refusal or error of the first key that has one.
 
 use std::time::Duration;
 
@@ -13,17 +13,17 @@ use crate::base::erased::{boxed, join_all};
 use crate::builtin::Result;
 use crate::store::{Acquired, Grant, Lock, Refusal, StoreError};
 
-/// The time that a reservation adds to the pause, for the next request to arrive.
+/// The time added to a reservation, on top of the retry delay, so that the next request can arrive.
 const REQUEST_TIME: Duration = Duration::from_millis(500);
 
 impl<S: Service> CoordinatedStore<S> {
-    /// Implements `Store::acquire`. A refusal or error also tells whether a node may be left, which
-    /// the caller then has to release.
+    /// Implements `Store::acquire`. A refusal or error also reports whether a node may have been
+    /// left behind, in which case the caller must release it.
     pub(super) async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
         let mut acquired = self.acquire_or_undo(locks).await;
 
-        // The connection may have died while it was idle. A node that the first request has left
-        // has our token, so the second one recognizes it.
+        // The connection may have died while it was idle. If the first request left a node behind,
+        // the second request recognizes that node by our token.
         if acquired.as_ref().is_err_and(StoreError::is_interrupted) {
             let again = |&lock| Lock {
                 asked_before: true,
@@ -85,15 +85,16 @@ impl<S: Service> CoordinatedStore<S> {
         let answer = match others.into_iter().next() {
             Some(answer) => answer,
             None => match self.granted(locks.first(), contended).await {
-                // Undo the grant. If a node stayed, `acquire_all` would report this permanent error
-                // as a transient one, and the node would keep others out while the call retries.
+                // Undo the grant. If a node remained, `acquire_all` would report this permanent
+                // error as transient, and the node would block other callers while the call
+                // retries.
                 Err(error) if !error.is_transient() => Err(error),
                 answer => return answer,
             },
         };
 
-        // A call that gets a saved result sends no release. So release every key here, also those
-        // that were refused or have failed.
+        // A call that receives a saved result never sends a release, so release every key here,
+        // including those that were refused or failed.
         let to_release = if matches!(answer, Ok(Acquired::Done(_))) {
             locks.iter().collect()
         } else {
@@ -109,14 +110,14 @@ impl<S: Service> CoordinatedStore<S> {
         let releases = join_all(to_release.into_iter().map(undo)).await;
 
         match (answer, releases.into_iter().find_map(Result::err)) {
-            // A node may be left, and only an error makes the caller release it.
+            // A node may have been left behind, and the caller releases it only after an error.
             (Ok(Acquired::Done(_)), Some(error)) => Err(error),
             (answer, _) => answer,
         }
     }
 
-    /// Builds the grant, with a fencing token if the lock asks for one. Tokens rise across all
-    /// keys, so the token of one key serves the whole call.
+    /// Builds the grant, with a fencing token if the lock requests one. Tokens increase across all
+    /// keys, so one key's token is valid for the whole call.
     pub(super) async fn granted(
         &self,
         lock: Option<&Lock<'_>>,

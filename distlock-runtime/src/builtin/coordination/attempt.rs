@@ -1,29 +1,34 @@
-//! One attempt to acquire one key.
+//! A single attempt to acquire one key.
 //!
-//! A caller without a node first tries [`Service::create_first`], which is all that a free key
-//! takes. Otherwise, and for a waiter, the attempt gets a view of the key, and repeats these steps:
+//! A caller that has no node first tries [`Service::create_first`], which is enough to acquire a
+//! free key. If that doesn't succeed, or if the caller is a waiter, the attempt starts from a view
+//! of the key and repeats these steps:
 //!
-//! 1. Find the caller's node in the view. Without one, the caller stands at the end of the queue.
-//! 2. If the view has a saved result, remove the caller's node, and return the result.
-//! 3. If the nodes ahead admit the caller, take the lock. A caller with a node writes it as a
-//!    holder's. A caller without one appends a node and starts over, because another caller may
-//!    have appended first.
-//! 4. If nodes ahead can be evicted, remove them, read again, and start over.
-//! 5. Return a refusal. [`OnRefusal`] says whether the caller keeps a node in the queue.
+//! 1. Find the caller's node in the view. A caller without a node is treated as last in the queue.
+//! 2. If the view contains a saved result, remove the caller's node and return the result.
+//! 3. If the nodes ahead admit the caller, acquire the lock. A caller that has a node rewrites it
+//!    as a holder's node. A caller without a node appends one and starts over, because another
+//!    caller may have appended its own first.
+//! 4. If any nodes ahead can be evicted, remove them, read the key again, and start over.
+//! 5. Return a refusal. [`OnRefusal`] determines whether the caller keeps a node in the queue.
 //!
-//! A write that loses its compare-and-swap also leads to a new read, up to [`MAX_ROUNDS`] times.
+//! If a write loses its compare-and-swap, the attempt also reads the key again and starts over. It
+//! runs for at most [`MAX_ROUNDS`] rounds.
 //!
-//! Step 3 is safe although the view may be old. No node can get ahead of an existing one, so the
-//! caller's node stays admitted for as long as it exists. The write proves that it exists.
+//! Step 3 is safe even if the view is stale. No node can move ahead of an existing one, so the
+//! caller's node stays admitted for as long as it exists, and the write proves that it still
+//! exists.
 //!
 //! # Reservations
 //!
-//! A writer with `retry` has no node between its attempts, so overlapping readers could starve it.
-//! At step 5 it therefore leaves a *reservation*: a waiter's node with a short ttl, behind which
-//! new readers are refused. A caller that the reservation isn't meant to keep out, such as another
-//! writer, evicts it at step 4. A caller of this store with the same mode may also adopt it as its
-//! own node at step 1. That is safe, because step 3 writes the node by compare-and-swap, so only
-//! one caller gets it.
+//! A writer that uses `retry` has no node between its attempts, so overlapping readers could starve
+//! it. To prevent this, it leaves a *reservation* at step 5. A reservation is a waiter's node with
+//! a short ttl, and new readers that arrive behind it are refused.
+//!
+//! A caller that the reservation isn't meant to block, such as another writer, evicts it at step 4.
+//! A caller that uses the same store instance and the same mode may instead adopt the reservation
+//! as its own node at step 1. This is safe because step 3 writes the node with a compare-and-swap,
+//! so only one caller can succeed.
 
 use std::time::Duration;
 
@@ -43,15 +48,15 @@ pub(super) const MAX_ROUNDS: usize = 12;
 pub(super) enum OnRefusal {
     /// No node.
     Leave,
-    /// A [reservation](Entry::reserves), but only if callers of another mode share the lock. A
-    /// reservation is never renewed, and stays if its call is dropped.
+    /// A [reservation](Entry::reserves), but only if the lock is shared by callers in another mode.
+    /// A reservation is never renewed, and remains even if its call is dropped.
     Reserve(Entry),
     /// A waiter's node, which later attempts keep alive.
     Wait(Entry),
 }
 
-/// The outcome of an attempt, still without a fencing token. For a refusal, the duration says when
-/// to read again, because no watch reports that a node ahead has become evictable.
+/// The outcome of an attempt, before a fencing token is added. For a refusal, the duration is the
+/// time until the next read, because no watch event reports that a node ahead has become evictable.
 type Decision = (Acquired, Duration);
 
 /// The outcome of one round of an attempt.
@@ -182,7 +187,7 @@ impl<S: Service> CoordinatedStore<S> {
         // Evict reservations only if they alone keep the caller out.
         let passes = rules::refusal(&obstacles, lock.mode).is_none();
 
-        // A node with our token that stands ahead of `own` is left from an ended session.
+        // A node with our token that is ahead of `own` is left over from an ended session.
         let evicted = ahead.iter().zip(&entries).filter(|(node, (entry, left))| {
             left.is_zero() || is_ours(node) || passes && rules::may_pass(entry, lock.mode)
         });
@@ -211,8 +216,8 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
-    /// Finds an admitted reservation that another caller of this store has made for the same kind
-    /// of mode. The caller takes that node over, and so passes the waiters behind the reservation.
+    /// Finds an admitted reservation that another caller of this store made for the same kind of
+    /// mode. The caller adopts that node, and so moves ahead of the waiters behind the reservation.
     fn usable_reservation<'a>(
         &self,
         lock: &Lock<'_>,
@@ -234,8 +239,9 @@ impl<S: Service> CoordinatedStore<S> {
         self.registry.get(lock).map(|caller| caller.written.age())
     }
 
-    /// Takes a lock that the view admits the caller to. The write proves that the caller's node
-    /// still exists, and restarts its ttl. A node that `is_fresh` has just been written.
+    /// Acquires the lock once the view shows that the caller is admitted. The write proves that the
+    /// caller's node still exists, and restarts its ttl. If `is_fresh` is set, the node has just
+    /// been written and needs no second write.
     async fn take(
         &self,
         lock: &Lock<'_>,
@@ -329,8 +335,8 @@ impl<S: Service> CoordinatedStore<S> {
         })
     }
 
-    /// Sends a request that creates a node. The caller's state counts it as unanswered until the
-    /// reply arrives.
+    /// Sends a request that creates a node. The registry records the request as unanswered until
+    /// the reply arrives.
     async fn create<T>(
         &self,
         lock: &Lock<'_>,
@@ -350,7 +356,7 @@ impl<S: Service> CoordinatedStore<S> {
         answer
     }
 
-    /// Records that the caller holds the lock by `node`.
+    /// Records that the caller holds the lock through `node`.
     fn grant(&self, lock: &Lock<'_>, node: Node, grant: Grant) -> Decision {
         self.registry.change(lock, |caller| {
             caller.wrote(node);
@@ -368,8 +374,8 @@ pub(super) fn lost_races() -> StoreError {
     ))
 }
 
-/// Returns when a refused caller reads the queue again. `ahead` has the entries before its own, each
-/// with its remaining time.
+/// Returns how long a refused caller waits before it reads the queue again. `ahead` contains the
+/// entries before the caller's own, each with its remaining time.
 fn time_to_recheck(ahead: &[(&Entry, Duration)]) -> Duration {
     // A node's ttl counts from when we first see its version. With three reads per ttl, we see
     // a holder's last renewal at most a third of its ttl late.

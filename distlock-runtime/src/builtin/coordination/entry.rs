@@ -1,4 +1,6 @@
-//! The content of a node, and its JSON encoding. `docs/reference/formats.md` specifies the format.
+//! The contents of a node and their JSON encoding.
+//!
+//! The format is specified in `docs/reference/formats.md`.
 
 use std::time::Duration;
 
@@ -25,8 +27,8 @@ pub(crate) struct Entry {
     pub(crate) is_revoked: bool,
 }
 
-/// The suffix of a revoked holder's stored token. With a changed token, no version of distlock
-/// renews the node, but every version still counts it as a holder.
+/// The suffix added to a revoked holder's stored token. Because the token has changed, no version
+/// of distlock renews the node, but every version still treats it as a holder.
 const REVOKED: &str = ".revoked";
 
 /// Whether a node belongs to a holder, to a waiter or to another client.
@@ -57,8 +59,8 @@ impl Entry {
         }
     }
 
-    /// Returns the entry with which this entry's caller takes or renews the lock. A renewal keeps
-    /// the time of acquisition, and a revocation.
+    /// Returns the entry that this entry's caller writes to acquire or renew the lock. A renewal
+    /// preserves the time of acquisition and any revocation.
     pub(super) fn renewed(&self, lock: &Lock<'_>) -> Entry {
         let holding = Entry::holding(lock);
         if self.waits() {

@@ -1,14 +1,17 @@
-//! Decides when the node of another caller has expired, by this process's monotonic clock.
+//! Decides when another caller's node has expired, using this process's monotonic clock.
 //!
-//! For each key, [`Observations`] remembers when this process first saw the current version of each
-//! node. A node has expired once it has kept that version for its ttl. A waiter's node also expires
-//! once it has been admitted for its patience without taking the lock.
+//! For each key, [`Observations`] records when this process first saw the current version of each
+//! node. A node expires once its version has stayed the same for its ttl. A waiter's node also
+//! expires if the waiter is admitted but doesn't acquire the lock within the time allowed by its
+//! `patience`.
 //!
-//! This is safe without synchronized clocks. A holder counts its lease from before it sends a
-//! write, and an observer counts from after the write was applied. So the holder's lease ends
-//! first. Forgetting an observation is safe, too: it only restarts the count.
+//! This is safe without synchronized clocks. A holder measures its lease from before it sends a
+//! write, whereas an observer starts measuring after the write was applied, so the holder's lease
+//! always expires first. Forgetting an observation is also safe, because it only restarts the
+//! measurement.
 //!
-//! Kubernetes also reports a node's [age](Node::age), which counts if it is longer.
+//! Kubernetes also reports a node's [age](Node::age), which is used if it is longer than the
+//! observed time.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -22,10 +25,11 @@ use crate::store::Lock;
 /// never counts down.
 const FOREIGN_TTL: Duration = Duration::from_secs(10);
 
-/// How long an observation is kept beyond its node's ttl, for callers that ask rarely.
+/// How long an observation is retained beyond its node's ttl, for callers that retry infrequently.
 const GRACE: Duration = Duration::from_secs(60);
 
-/// The limit on observed keys. On further keys, only the server or a reported age ends a node.
+/// The maximum number of observed keys. For any additional key, a node expires only if the server
+/// removes it or reports its age.
 const MAX_KEYS: usize = 50_000;
 
 /// When this process first saw the nodes of other callers.
@@ -38,7 +42,8 @@ pub(super) struct Observations {
 
 /// The observations of one key.
 struct Observed {
-    /// The observations by a node's name, creation and version. So a renewal starts a new one.
+    /// The observations, indexed by a node's name, creation and version. A renewal changes the
+    /// version, so it starts a new observation.
     nodes: HashMap<(String, i64, String), Observation>,
     /// When the key may be forgotten.
     until: Time,
@@ -94,8 +99,8 @@ impl Observations {
 
     /// Records any reservation among a key's nodes, and returns whether a new one may be made.
     ///
-    /// Each time a reservation is seen, a cooldown of its ttl begins. The callers that the
-    /// reservation has kept out get the lock during the cooldown.
+    /// Each time a reservation is seen, a cooldown as long as its ttl begins. During the cooldown,
+    /// the callers that the reservation blocked can acquire the lock.
     pub(super) fn may_reserve(&self, key: &str, nodes: &[Node]) -> bool {
         let mut cooldowns = self.cooldowns.lock();
         if let Some(node) = nodes.iter().find(|node| node.entry.reserves()) {

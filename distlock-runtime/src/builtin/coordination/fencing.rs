@@ -1,20 +1,22 @@
-//! Makes fencing tokens from the revisions of the service.
+//! Derives fencing tokens from the service's revisions.
 //!
-//! A token is `base + STEP * revision`. All keys share one stored base. A holder makes its token in
-//! two steps:
+//! A token is `base + STEP * revision`, where the base is stored on the server and shared by all
+//! keys. A holder generates its token in two steps:
 //!
-//! 1. Read the base. If the token would be below the wall clock in microseconds, raise the base by
-//!    compare-and-swap.
-//! 2. Write the holder's node again, and take the revision of that write.
+//! 1. Read the base. If the token would be lower than the wall-clock time in microseconds, raise
+//!    the base with a compare-and-swap.
+//! 2. Rewrite the holder's node, and use the revision of that write.
 //!
-//! The write proves that the lock was still held after the base was read. So the next holder reads
-//! the same base or a higher one, and gets a higher revision. Tokens rise whatever the clocks say.
+//! The write proves that the lock was still held after the base was read. The next holder therefore
+//! reads the same base or a higher one, and receives a higher revision. As a result, tokens
+//! increase regardless of the clocks.
 //!
-//! The clock serves only to keep tokens in the range that Redis and PostgreSQL use. So tokens keep
-//! rising after a move from another store, and after a backup is restored.
+//! The clock is used only to keep tokens in the same range as those of Redis and PostgreSQL, so
+//! that they keep increasing after a migration from another store or after a backup is restored.
 //!
-//! On Kubernetes, a revision may be too large for this, or no number. From the first such revision
-//! on, step 1 increments a counter beside the base, and the counter is the token.
+//! On Kubernetes, a revision may be too large for this formula, or may not be a number. Once such a
+//! revision has been seen, step 1 increments a counter that is stored next to the base, and the
+//! counter's value becomes the token.
 
 use tokio::time::timeout;
 
@@ -26,16 +28,16 @@ use crate::base::clock::unix_micros;
 use crate::builtin::Result;
 use crate::store::{Lock, StoreError};
 
-/// How far a raise puts the token ahead of the clock, in microseconds. So the base needs at most
-/// about one write per second.
+/// How far ahead of the clock the token is after the base has been raised, in microseconds. This
+/// limits writes to the base to about one per second.
 const LEAD: i128 = 1_000_000;
 
 const STEP: i128 = FencingToken::STEP as i128;
 
 const MAX_TOKEN: i128 = FencingToken::MAX.get() as i128;
 
-/// The smallest revision that is taken for a timestamp, because no store counts this many writes. A
-/// timestamp may rise too fast for `STEP * revision`.
+/// The smallest revision that is assumed to be a timestamp, because no store performs this many
+/// writes. A timestamp may grow too fast for `STEP * revision`.
 const LARGE_REVISION: i64 = 1 << 40;
 
 /// The stored state from which tokens are made.
@@ -123,8 +125,9 @@ impl<S: Service> CoordinatedStore<S> {
             }
 
             if new.last.is_some() && turn.is_none() {
-                // Each token needs a write of the counter, so after a lost race the callers of this
-                // store queue for it. Go on after the timeout: the mutex's holder may be stalled.
+                // Every token requires a write to the counter, so after losing a race, this store's
+                // callers take turns. Continue after the timeout, because the mutex's holder may be
+                // stalled.
                 turn = timeout(lock.timeout, self.counter.lock()).await.ok();
             }
         }

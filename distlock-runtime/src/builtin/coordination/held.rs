@@ -1,12 +1,12 @@
 //! Renews and releases held locks, and saves their results.
 //!
-//! Both are one compare-and-swap on the node that the registry has cached. A result is saved in the
-//! same atomic step, so only a holder can save one. If the compare fails, the key is read again:
-//! the node may be gone, or only have a newer version, from a revocation or from a write whose
-//! reply was lost.
+//! A renewal or release is a single compare-and-swap on the node that the registry has cached. A
+//! result is saved in the same atomic step, so only a holder can save one. If the comparison fails,
+//! the key is read again to find out why. The node may be gone, or it may just have a newer version
+//! because of a revocation or a write whose reply was lost.
 //!
-//! Only the node that was granted counts as the lock. A delayed request can create another node
-//! with the same token. A release removes such a node, too, but saves no result with it.
+//! Only the node that was granted represents the lock. A delayed request can create a second node
+//! with the same token. A release removes that node too, but doesn't save a result with it.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ use crate::base::erased::boxed;
 use crate::builtin::Result;
 use crate::store::{Acquired, Lock, LockMode, Released, Renewed, StoreError};
 
-/// How long the background task leaves a caller alone whose release searches for its nodes.
+/// How long the background task ignores a caller while that caller's release searches for its
+/// nodes.
 const MAX_SEARCH_TIME: Duration = Duration::from_secs(10);
 
 /// What a rewrite does with a node that an operator has revoked.
@@ -48,8 +49,8 @@ impl<S: Service> CoordinatedStore<S> {
             return Err(StoreError::revoked());
         }
 
-        // Without its node, the renewal still succeeds if its result is saved: by an earlier
-        // request whose reply was lost, or now as a late result.
+        // Even if the node is gone, the renewal succeeds as long as its result is saved, either by
+        // an earlier request whose reply was lost or now as a late result.
         let is_extended = renewed.is_some()
             || self.is_saved(lock).await?
             || is_late && boxed(self.save_late(lock)).await?;
@@ -152,21 +153,23 @@ impl<S: Service> CoordinatedStore<S> {
         })
     }
 
-    /// Removes the nodes of a caller that has had no reply to a creation, the first of which was
-    /// sent at `since`. Returns whether the caller held the lock, and whether the release is settled.
+    /// Removes the nodes of a caller that has unanswered requests to create a node. The first of
+    /// those requests was sent at `since`. Returns whether the caller held the lock, and whether
+    /// the release is settled.
     async fn remove_unanswered(
         &self,
         lock: &Lock<'_>,
         caller: &CallerState,
         since: Time,
     ) -> Result<(bool, bool)> {
-        // The caller's ttl may end meanwhile, and the background task would then search, too.
+        // Otherwise, the caller's ttl could expire during the search, and the background task would
+        // start a second search.
         self.registry.change(lock, |caller| {
             caller.keep_until = caller.keep_until.max(Time::after(MAX_SEARCH_TIME));
         });
 
-        // A search that overtakes the creation finds nothing, and has to be repeated. But a known
-        // node keeps others out, so its removal doesn't wait.
+        // A search that overtakes the creation finds nothing and must be repeated, so wait for the
+        // creation first. Don't wait if a node is already known, because it blocks other callers.
         let timeout = if caller.node.is_some() {
             Duration::ZERO
         } else {
@@ -302,8 +305,8 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(is_ours && self.release_one(lock).await?.held)
     }
 
-    /// Keeps the background task from removing a node whose result is still unsaved. The node keeps
-    /// other callers from repeating the work.
+    /// Prevents the background task from removing a node whose result hasn't been saved yet. The
+    /// node stops other callers from repeating the work.
     fn keep_for_result(&self, lock: &Lock<'_>) {
         if let Some(save) = lock.save {
             self.registry

@@ -1,4 +1,4 @@
-//! The requests of an operator: the status of a lock, the list of locks, and revocation.
+//! Operator requests: reading a lock's status, listing locks and revoking them.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::store::{Holder, Lock, LockStatus, Pages, SavedResult, Waiter, paged};
 /// The limit on the locks in one page.
 const MAX_PAGE_LEN: usize = 1_000;
 
-/// The limit on concurrent reads or revocations. A renewal of this process queues behind no more
-/// than these.
+/// The maximum number of concurrent reads or revocations. This limits how many of them a renewal
+/// from this process can be queued behind.
 const MAX_CONCURRENT: usize = 64;
 
 impl<S: Service> CoordinatedStore<S> {

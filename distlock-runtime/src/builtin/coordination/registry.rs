@@ -1,18 +1,18 @@
-//! Tracks the nodes that this store has created for its callers, or may have created.
+//! Tracks the nodes that this store has created, or may have created, for its callers.
 //!
-//! There is one [`CallerState`] per key and token. It caches the caller's node, so that a renewal
-//! or release is one compare-and-swap without a read. It also lets the background task find and
-//! remove the nodes of callers that are gone.
+//! There is one [`CallerState`] for each key and token. It caches the caller's node, so that a
+//! renewal or release is a single compare-and-swap with no read. It also lets the background task
+//! find and remove the nodes of callers that have gone away.
 //!
 //! # Invariants
 //!
-//! - A request that creates a node is *unanswered* from before it is sent, until its reply
-//!   arrives. If the reply is lost or the future is dropped, it stays so. A release then has to
-//!   search the key for nodes with the caller's token.
+//! - A request that creates a node is marked as *unanswered* before it is sent, and stays
+//!   unanswered until its reply arrives. If the reply is lost or the future is dropped, the request
+//!   remains unanswered, and a release must search the key for nodes with the caller's token.
 //! - A grant belongs to one node. A later node with the same token doesn't inherit the grant,
-//!   because somebody else may have held the lock in between.
-//! - No caller is removed while one of its attempts exists. A stalled attempt may resume and create
-//!   a node, which the registry would otherwise not know.
+//!   because another caller may have held the lock in between.
+//! - A caller is never removed while one of its attempts exists. Otherwise, a stalled attempt could
+//!   resume and create a node that the registry doesn't know about.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -41,7 +41,7 @@ struct Callers {
 pub(super) struct CallerState {
     /// The caller's node, as it was last seen.
     pub(super) node: Option<Node>,
-    /// Whether the caller was told that it holds the lock by that node.
+    /// Whether the caller was told that it holds the lock through that node.
     pub(super) is_granted: bool,
     /// The send time of the earliest request that may have created a node, and has had no reply.
     pub(super) unanswered_since: Option<Time>,
@@ -85,7 +85,7 @@ impl CallerState {
         now >= self.keep_until.max(self.written.saturating_add(ttl))
     }
 
-    /// Returns the node by which the caller was granted the lock.
+    /// Returns the node through which the caller was granted the lock.
     pub(super) fn granted(&self) -> Option<&Node> {
         if self.is_granted {
             self.node.as_ref()
@@ -100,8 +100,8 @@ impl CallerState {
         self.written = Time::now();
     }
 
-    /// Records the caller's node as a read has found it. The grant ends unless this is the known
-    /// node.
+    /// Records the caller's node as found by a read. The grant is cleared unless this is the node
+    /// that was already known.
     pub(super) fn found(&mut self, node: Option<&Node>) {
         self.is_granted &= self
             .node
@@ -150,10 +150,10 @@ impl Registry {
         self.0.lock().callers.get(&id(lock)).cloned()
     }
 
-    /// Begins an attempt. Returns its guard, and a copy of the caller's state.
+    /// Begins an attempt. Returns its guard and a copy of the caller's state.
     ///
-    /// The background task leaves the caller's node alone for one ttl, which outlasts any lease
-    /// that begins now.
+    /// The background task leaves the caller's node alone for one ttl, which is longer than any
+    /// lease that begins now.
     pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (AttemptGuard<'a>, CallerState) {
         let mut registry = self.0.lock();
         let caller = registry.callers.entry(id(lock)).or_default();
@@ -184,11 +184,11 @@ impl Registry {
         });
     }
 
-    /// Records a request that creates a node as unanswered, before it is sent. Returns the previous
+    /// Marks a request that creates a node as unanswered, before it is sent. Returns the previous
     /// `unanswered_since`, which the caller restores when the reply arrives.
     ///
-    /// `charge` gets the used part of the session's budget, and returns the cost of the node. A
-    /// caller is charged only once.
+    /// `charge` receives the amount of the session's budget that is in use, and returns the cost of
+    /// the node. Each caller is charged only once.
     pub(super) fn begin_create(
         &self,
         lock: &Lock<'_>,

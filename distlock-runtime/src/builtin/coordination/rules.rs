@@ -1,12 +1,13 @@
-//! Decides who may hold a lock, as pure functions of a key's queue.
+//! Pure functions that decide who may hold a lock, given a key's queue.
 //!
-//! The *admitted* entries are the longest prefix of the queue in which all entries have the same
-//! kind of mode, and whose length is within the holder limit of each: one for an exclusive lock,
-//! the permits for a semaphore, and no limit for readers. Nobody passes an earlier entry, so the
-//! lock is FIFO, and readers can't starve a queued writer.
+//! The *admitted* entries are the longest prefix of the queue that meets two conditions. All of its
+//! entries must have the same kind of mode, and its length must be within every entry's holder
+//! limit. That limit is one for an exclusive lock and the number of permits for a semaphore.
+//! Readers have no limit.
 //!
-//! Neither appending an entry nor removing one pushes another entry out of that prefix. So an
-//! admitted caller stays admitted.
+//! No entry overtakes an earlier one, so the lock is FIFO and readers can't starve a queued writer.
+//! Appending or removing an entry never pushes another entry out of the prefix, so an admitted
+//! caller stays admitted.
 
 use std::time::Duration;
 
@@ -66,8 +67,8 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
         ));
     }
 
-    // A caller of the holders' mode needs only the first permit that expires. A caller of another
-    // mode needs all holders to leave.
+    // A caller in the same mode as the holders only has to wait for the first permit to expire. A
+    // caller in another mode has to wait for all holders to leave.
     let by_end = |holder: &&(&Entry, Duration)| holder.1;
     let is_alike = holders.iter().all(|(entry, _)| entry.mode.is_like(mode));
     let (holder, remaining) = if is_alike {
@@ -85,8 +86,8 @@ pub(super) fn may_pass(entry: &Entry, mode: LockMode) -> bool {
     entry.reserves() && (!mode.is_shared() || entry.mode.is_like(mode))
 }
 
-/// Returns `true` if readers or permit holders of another mode hold the lock. They can overlap
-/// without end, so a caller that retries needs a reservation.
+/// Returns `true` if the lock is held by readers or permit holders in another mode. Such holders
+/// can overlap indefinitely, so a caller that retries needs a reservation.
 pub(super) fn is_shared_by_others(ahead: &[(&Entry, Duration)], mode: LockMode) -> bool {
     ahead.iter().any(|(entry, _)| {
         entry.state == EntryState::Holds && entry.mode.is_shared() && !entry.mode.is_like(mode)

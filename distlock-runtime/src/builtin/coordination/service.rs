@@ -1,4 +1,4 @@
-//! The trait that etcd, ZooKeeper and Kubernetes implement, and the types that it returns.
+//! The trait that the etcd, ZooKeeper and Kubernetes clients implement, and the types it returns.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +17,9 @@ pub(crate) type Page<T> = (Vec<T>, Option<String>);
 
 /// A client of a coordination service.
 ///
-/// Each method gives up after its timeout, or that of its lock. A read may be stale, but it sees
-/// every write that was confirmed before this client's last write. So no grant rests on a read
-/// alone.
+/// Each method gives up after its `timeout` argument, or after its lock's timeout. A read may be
+/// stale, although it sees every write that was confirmed before this client's last write. For that
+/// reason, a lock is never granted on the basis of a read alone.
 pub(crate) trait Service: Send + Sync + 'static {
     /// Whether a key can have several nodes, so that waiters can queue.
     const HAS_QUEUE: bool;
@@ -30,8 +30,8 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// The size of the longest result that the service can save.
     const MAX_RESULT_BYTES: usize = MAX_RESULT_BYTES;
 
-    /// Whether revisions can be too large for a fencing token, or no numbers. Tokens then come from
-    /// a [counter](Base::last).
+    /// Whether revisions can be non-numeric, or too large for a fencing token. In those cases,
+    /// tokens come from a [counter](Base::last).
     const HAS_COUNTER: bool = false;
 
     /// Checks that the service supports the lock's mode and ttl. Sends nothing.
@@ -47,8 +47,8 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// Checks that the service accepts writes, without changing anything.
     fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Result<()>> + Send;
 
-    /// Replaces the connection if it was silent while a renewal, or a ping for one, has waited for
-    /// `time`.
+    /// Replaces the connection if it has been silent for the `time` that a renewal, or a ping on
+    /// behalf of a renewal, has spent waiting.
     fn retire_if_silent_for(&self, time: Duration);
 
     /// Reads the nodes of a key, and the result if the lock is idempotent.
@@ -151,16 +151,17 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// of the key is deleted, and when a result is saved.
     fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) -> impl Future<Output = ()> + Send;
 
-    /// Waits, for at most the lock's timeout, until no request that creates a node with its token
-    /// is in flight. Returns `true` if all that were sent after `since` have had a reply.
+    /// Waits until no request that creates a node with the lock's token is in flight, or until the
+    /// lock's timeout elapses. Returns `true` if all such requests sent after `since` were
+    /// answered.
     ///
-    /// Only a service whose reads can overtake such a request needs this.
+    /// A service needs to implement this only if its reads can overtake such a request.
     fn await_creations(&self, _lock: &Lock<'_>, _since: Time) -> impl Future<Output = bool> + Send {
         async { false }
     }
 
-    /// Returns `true` if no request sent after `since` can still take effect. The caller must have
-    /// had the reply to a later read.
+    /// Returns `true` if no request sent after `since` can still take effect. The caller must
+    /// already have received the reply to a later read.
     fn is_settled(&self, since: Time) -> bool;
 
     /// Returns `true` if one of our nodes belongs to a session that has ended.
@@ -178,7 +179,7 @@ pub(crate) trait Service: Send + Sync + 'static {
         Ok(0)
     }
 
-    /// Returns the service's sweeps, for which the store counts its writes.
+    /// Returns the state of the service's sweeps, in which the store counts its writes.
     fn sweeping(&self) -> &Sweeping;
 
     /// Does the service's background work, for as long as a lock manager exists.
@@ -195,7 +196,7 @@ pub(crate) fn bare_lock<'a>(key: &'a str, token: &'a str, timeout: Duration) -> 
 
 /// The outcome of [`Service::create_first`].
 pub(crate) enum First {
-    /// The key was free. The caller holds the lock by this node.
+    /// The key was free. The caller holds the lock through this node.
     Created(Node),
     /// The key may be taken or have a result, so the caller has to decide from this view.
     Found(View),
@@ -246,8 +247,8 @@ pub(crate) struct Node {
     /// The revision of the node's creation, or a hash of the Lease's UID. It distinguishes nodes
     /// that have had the same name.
     pub(crate) created: i64,
-    /// The revision of the last write, which rises across all keys. `None` if the server's version
-    /// is no such number.
+    /// The revision of the last write, which increases across all keys. `None` if the server's
+    /// version can't be used as such a number.
     pub(crate) revision: Option<i64>,
     /// The value that a compare-and-swap compares. It changes with each write.
     pub(crate) version: String,

@@ -1,5 +1,6 @@
-//! Implements `Store` for any [`Service`], and runs the background task that reports lost locks and
-//! removes expired nodes.
+//! Implements `Store` for any [`Service`].
+//!
+//! This module also runs the background task that reports lost locks and removes expired nodes.
 
 use std::fmt;
 use std::time::Duration;
@@ -45,8 +46,8 @@ pub(crate) struct CoordinatedStore<S> {
     pub(super) observations: Observations,
     /// Counts the callers that wait.
     pub(super) waiters: Gauge,
-    /// Serializes local callers at the counter of the fencing tokens, where they would otherwise
-    /// make each other's compare-and-swap fail.
+    /// Makes local callers take turns at the fencing token counter. Otherwise, they would make each
+    /// other's compare-and-swap fail.
     pub(super) counter: Mutex<()>,
 }
 
@@ -94,7 +95,7 @@ impl<S: Service> CoordinatedStore<S> {
         let mut expired = self
             .registry
             .select(self.timeout, |caller| caller.is_expired(now));
-        // In a fixed order, a caller that always fails could keep all others from their turn.
+        // With a fixed order, a caller whose cleanup always fails could starve all the others.
         fastrand::shuffle(&mut expired);
 
         let mut is_clean = true;
@@ -114,8 +115,8 @@ impl<S: Service> CoordinatedStore<S> {
         is_clean
     }
 
-    /// Removes the nodes that a caller has neither renewed nor released. The server would keep them
-    /// beyond their ttl, or for ever.
+    /// Removes the nodes that a caller has neither renewed nor released. The server would otherwise
+    /// keep them beyond their ttl, or forever.
     async fn remove_expired(&self, lock: Lock<'_>) -> Result<()> {
         let lock = &lock;
         let nodes = self.nodes_of(lock).await?;
@@ -142,8 +143,8 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(())
     }
 
-    /// Sends a cheap read at intervals while callers wait. A watch doesn't notice a dead
-    /// connection, but a read that times out gets the connection replaced.
+    /// Periodically sends a cheap read while callers are waiting. A watch can't detect a dead
+    /// connection, but a read that times out causes the connection to be replaced.
     async fn probe_while_waiting(&self) {
         let waits =
             |caller: &CallerState| caller.node.as_ref().is_some_and(|node| node.entry.waits());
@@ -314,8 +315,8 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 }
 
-/// Sends a request that is safe to repeat. Repeats it once if its connection was closed, which may
-/// have happened while that was idle.
+/// Sends a request that is safe to repeat, and retries it once if the connection was closed. The
+/// connection may have been closed while it was idle.
 pub(crate) async fn repeat_if_interrupted<T, F: Future<Output = Result<T>>>(
     send: impl Fn() -> F,
 ) -> Result<T> {

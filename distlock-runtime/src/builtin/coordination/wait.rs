@@ -1,8 +1,9 @@
 //! Waits for a lock.
 //!
-//! A waiter repeats its attempt when a watch reports a change of the key. It also does so on a
-//! timer, to keep its node in the queue alive and to evict expired nodes ahead. On a service
-//! without a queue, a waiter has no node, and all waiters race for the free lock.
+//! A waiter repeats its attempt whenever a watch reports that the key has changed. It also retries
+//! on a timer, both to keep its own node alive and to evict expired nodes ahead of it. If the
+//! service has no queue, waiters have no nodes, and they all race for the lock when it becomes
+//! free.
 
 use std::future::pending;
 use std::pin::pin;
@@ -21,16 +22,17 @@ use crate::builtin::wait::ask_until_granted;
 use crate::builtin::wait::pace::waiter_timeout;
 use crate::store::{Acquired, Lock, OnWaitEvent, Refusal};
 
-/// The shortest ttl of a waiter's node. A crashed waiter doesn't block the queue for that long: the
-/// waiters behind it evict it when it misses its turn.
+/// The minimum ttl of a waiter's node. A crashed waiter doesn't block the queue for this long,
+/// because the waiters behind it evict it when it misses its turn.
 const MIN_TTL_SECS: u64 = 21;
 
-/// The number of waiters in this store per second of a waiter's ttl. A waiter writes about three
-/// times per ttl, so all of them write about three times this number per second at most.
+/// The store's number of waiters is divided by this to give a waiter's ttl in seconds. Each waiter
+/// writes about three times per ttl, so all waiters together perform at most about three times this
+/// number of writes per second.
 const WAITERS_PER_SECOND: u64 = 150;
 
-/// The pause before a process asks for a lock that it has just released, on a service without a
-/// queue. The pause gives other processes a chance.
+/// How long a process waits before it requests a lock that it has just released, if the service has
+/// no queue. The delay gives other processes a chance.
 const YIELD_MILLIS: std::ops::Range<u64> = 25..75;
 
 /// The pause after a watch has broken. While no watch works, the waiter polls at this interval.
@@ -91,7 +93,7 @@ impl<S: Service> CoordinatedStore<S> {
 
         let (mut acquired, recheck) = self.attempt(lock, &on_refusal).await?;
         if let Acquired::Granted(grant) = acquired {
-            // Without a queue, nobody can tell whether others wait.
+            // Without a queue, there is no way to tell whether others are waiting.
             acquired = self
                 .granted(Some(lock), grant.contended || !S::HAS_QUEUE)
                 .await?;

@@ -1,26 +1,27 @@
 //! Chooses which queued requests go into the next etcd transaction.
 //!
-//! Each request has a [`Scope`]: a whole lock key, or one of its nodes. Two requests conflict if
-//! they are for the same node, or if one is for the whole key of the other.
+//! Each request has a [`Scope`], which is either a whole lock key or one of its nodes. Two requests
+//! conflict if they are for the same node, or if they are for the same key and either of them needs
+//! the whole key.
 //!
 //! # Invariants
 //!
-//! - Conflicting requests never share a transaction. etcd evaluates all comparisons of a
-//!   transaction before its first write, so two callers of one key would both find it free.
-//! - Conflicting requests of one queue are never in flight together, except for renewals. Otherwise
-//!   a release could overtake the request that it undoes.
-//! - Conflicting requests of the same priority are sent in FIFO order.
+//! - Conflicting requests never share a transaction. etcd evaluates all of a transaction's
+//!   comparisons before its first write, so two callers would both find the same key free.
+//! - Conflicting requests from the same queue are never in flight at the same time, except for
+//!   renewals. Otherwise, a release could overtake the request that it undoes.
+//! - Conflicting requests with the same priority are sent in FIFO order.
 //!
 //! # Steps
 //!
 //! 1. Mark the scopes of the requests in flight as busy.
-//! 2. Go through the queue, and take each request whose scope is free. Mark its scope as busy
-//!    whether it was taken or not, so that no later request passes a skipped one.
+//! 2. Go through the queue and take each request whose scope is free. Mark each request's scope as
+//!    busy even if the request was skipped, so that no later request can overtake it.
 //! 3. Stop when the transaction is full.
 //!
-//! A request that creates a node needs the whole key, so a key gets one new node per transaction.
-//! These requests have the lower priority. A crowd of callers that retry would otherwise starve the
-//! holder's requests for the key.
+//! A request that creates a node needs the whole key, so each transaction creates at most one node
+//! per key. These requests have a lower priority than all others, because a crowd of retrying
+//! callers would otherwise starve the holder's requests for that key.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -104,7 +105,7 @@ fn hash(text: &str) -> u64 {
     hasher.finish()
 }
 
-/// The scopes that are closed to further requests of the next batch.
+/// The scopes that no additional request in the next batch may use.
 #[derive(Default)]
 struct BusyScopes {
     /// The keys of all `scopes`.

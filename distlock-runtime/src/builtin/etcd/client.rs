@@ -1,7 +1,7 @@
-//! A minimal gRPC client for etcd: framing, login, retries, and the classification of errors.
+//! A minimal gRPC client for etcd, which handles framing, login, retries and error classification.
 //!
-//! All requests use one HTTP/2 connection to one member. A request that gets no reply retires the
-//! connection, and the next connection starts with another member.
+//! All requests share one HTTP/2 connection to one member. If a request receives no reply, that
+//! connection is retired, and the next connection attempt starts with a different member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -154,7 +154,7 @@ async fn connect(attempt: ConnectAttempt<MemberConnection>, target: Arc<Target>,
     target.serve(attempt, greet, trial_of).await;
 }
 
-/// Returns the trial that logs in at an address of `host`, and sends `write`.
+/// Returns a `Trial` that tests an address of `host` by logging in and sending `write`.
 fn trial(target: Arc<Target>, host: Host, write: Txn) -> Trial {
     Arc::new(move |address| {
         let (target, host, write) = (target.clone(), host.clone(), write.clone());
@@ -363,8 +363,8 @@ impl Failure {
         )
     }
 
-    /// Like [`explain`](Self::explain), for the login and the first read. With TLS 1.3, a refused
-    /// client certificate shows only after the handshake, as a broken connection.
+    /// Like [`explain`](Self::explain), but for the login and the first read. With TLS 1.3, a
+    /// rejected client certificate is noticed only after the handshake, as a broken connection.
     fn explain_greeting(self, name: &str) -> StoreError {
         match self {
             Failure::Broken(Broken { why, .. }) if why.contains("ertificate") => {

@@ -1,4 +1,4 @@
-//! Checks etcd's version, members and compaction, for `distlock doctor`.
+//! Checks etcd's version, members and compaction for `distlock doctor`.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use super::messages::{Alarms, Members, Range, Status, Txn};
 use crate::builtin::Result;
 use crate::store::{Cause, Finding};
 
-/// The number of revisions from which an uncompacted history causes a warning.
+/// The number of revisions at which an uncompacted history triggers a warning.
 const LONG_HISTORY: i64 = 10_000;
 
 pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {

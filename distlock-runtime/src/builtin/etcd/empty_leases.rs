@@ -1,28 +1,29 @@
-//! Revokes the leases whose keys are gone.
+//! Revokes leases whose keys are gone.
 //!
-//! The lease of a mark or of a job's state lasts for up to a year, and its keys are usually deleted
-//! or moved to a newer lease within seconds. A revocation deletes all keys of a lease, and etcd
-//! can't make it conditional. So a lease is closed for further keys before it is revoked.
+//! The lease of a mark or of a job's state lasts for up to a year, but its keys are usually deleted
+//! or moved to a newer lease within seconds. Revoking a lease deletes all of its keys, and etcd has
+//! no conditional revocation. A lease is therefore *closed* to new keys before it is revoked.
 //!
 //! # Data
 //!
-//! A *revocable* lease has a state key below `%leases/revocable/`, which ends with `.open` or
-//! `.closed`. Each transaction that attaches a key to the lease requires that it is open.
+//! A *revocable* lease has a state key under `%leases/revocable/`, whose name ends with `.open` or
+//! `.closed`. Every transaction that attaches a key to the lease requires the lease to be open.
 //!
 //! # Steps
 //!
-//! 1. Look up the keys of the lease. Leave it alone if it has others than its state and its listing.
+//! 1. Look up the lease's keys. Leave the lease alone if it has any besides its state key and its
+//!    listing (see `leases`).
 //! 2. Close the lease. From then on, no transaction can attach a key, however late it arrives.
-//! 3. Look up the keys again. If they include the closed state, the member that has answered has
+//! 3. Look up the keys again. If they include the closed state key, the member that answered has
 //!    applied all earlier transactions. Revoke the lease if it is still empty.
 //!
-//! A process does that for its own leases soon after their grant, and at its shutdown. It does it
-//! for all leases in each sweep.
+//! A process runs these steps for its own leases soon after they are granted, and again when it
+//! shuts down. Each sweep runs them for the leases of all processes.
 //!
 //! # Leases of earlier versions
 //!
-//! These have no state, and can't be closed. Their process may still attach a mark, so they are left
-//! to expire.
+//! Leases created by earlier versions of distlock have no state key and can't be closed. The
+//! process that owns such a lease may still attach a mark to it, so the lease is left to expire.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -47,12 +48,12 @@ const CONCURRENCY: usize = 8;
 /// The limit on the keys that one request lists.
 const MAX_PAGE_LEN: i64 = 1_000;
 
-/// The age from which another process's lease is revoked. A younger one may be about to get its
-/// first key, and its process asks for a new lease only once.
+/// The minimum age at which another process's lease is revoked. A younger lease may be about to
+/// receive its first key, and its process retries with a new lease only once.
 const MIN_AGE: Duration = Duration::from_secs(2);
 
-/// When a process examines its own lease, counted from the previous try. After that, the lease has a
-/// long-lived key, and is left to the sweeps.
+/// How long a process waits before each attempt to revoke its own lease. A lease that survives all
+/// of these attempts has a long-lived key, and is left to the sweeps.
 const OWN_TRIES_SECS: [u64; 4] = [15, 30, 60, 120];
 
 impl Client {
@@ -85,7 +86,8 @@ impl Client {
             let mut states;
             (states, rest) = self.page(range).await?;
 
-            // Older leases have survived a pass, and a short-lived process gets through only a few.
+            // Start with the newest leases. Older ones have already survived a pass, and a
+            // short-lived process has time for only a few.
             sort_by_key(&mut states, |state| Reverse(state.mod_revision));
             let ids = states.iter().map(|state| state.lease).collect();
             self.revoke_each(ids, MIN_AGE).await;
@@ -103,7 +105,8 @@ impl Client {
         }
     }
 
-    /// Takes the module's steps for one lease. Returns whether the lease is gone.
+    /// Runs the steps in the module's documentation for one lease. Returns whether the lease is
+    /// gone.
     async fn revoke_if_empty(&self, id: i64, min_age: Duration) -> Result<bool> {
         let closed = self.layout.closed_lease(id).key;
         let is_closed = |found: &TimeToLive| found.keys.iter().any(|key| key == closed.as_bytes());

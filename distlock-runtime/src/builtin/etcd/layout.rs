@@ -1,6 +1,7 @@
 //! The names of distlock's keys in etcd.
 //!
-//! After the prefix, distlock's own keys begin with `%` and a letter. No escaped lock key does.
+//! After the prefix, distlock's internal keys start with `%` and a letter. An escaped lock key
+//! never starts that way, so the two can't collide.
 
 use super::messages::Range;
 
@@ -46,7 +47,8 @@ impl Layout {
             .collect()
     }
 
-    /// Returns the lock key of a node's name, or `None` if the name is no node's.
+    /// Returns the lock key that a node's name belongs to, or `None` if it isn't the name of a
+    /// node.
     pub(super) fn key_of(&self, node: &str) -> Option<String> {
         let (name, _) = node.strip_prefix(&self.prefix)?.split_once('/')?;
         let key = name.replace("%2F", "/").replace("%25", "%");
@@ -117,7 +119,8 @@ impl Layout {
         Range::between(self.leases_folder(), end.key)
     }
 
-    /// Returns the key that exists while the revocable lease `id` may get keys. See `empty_leases`.
+    /// Returns the key that exists while keys may be attached to the revocable lease `id`. See
+    /// `empty_leases`.
     pub(super) fn open_lease(&self, id: i64) -> Range {
         self.own(&format!("leases/revocable/{id:x}.open"))
     }

@@ -1,31 +1,33 @@
-//! Gives keys an expiry through etcd's leases.
+//! Makes keys expire by attaching them to etcd leases.
 //!
 //! # Shared leases
 //!
-//! Keys with about the same ttl share a lease, so most writes need no grant of their own. A lease
-//! is a little longer than the ttl ([`seconds`]). The newest lease of each length is cached, and
-//! gets more keys while it has room and its remaining time covers their ttl. That time counts from
-//! before the grant was requested, so a key never expires before its ttl.
+//! Keys with similar ttls share a lease, so most writes don't need to request a new one. A lease is
+//! slightly longer than the ttl (see [`seconds`]). The newest lease of each length is cached, and
+//! new keys are attached to it as long as it has room and its remaining time covers their ttl. The
+//! remaining time is measured from before the lease was requested, so a key never expires before
+//! its ttl.
 //!
-//! No lease is kept alive. A renewal writes its key again, with a newer lease. So an unrenewed lock
-//! ends by itself, and no lock depends on a keep-alive, which a leader without a quorum still
-//! confirms.
+//! Leases are never kept alive. Instead, a renewal rewrites its key with a newer lease. A lock that
+//! isn't renewed therefore expires automatically, and no lock depends on a keep-alive, which a
+//! leader confirms even if it has lost its quorum.
 //!
 //! # Revoking overdue leases
 //!
-//! A restart or an election resets every lease to its full length, so a long lease might never end.
-//! The store therefore counts hours in etcd itself, where no wall clock can end a result early:
+//! A restart or an election resets every lease to its full length, so a long lease might never
+//! expire. To revoke such leases, the store counts hours in etcd itself, so that a wrong wall clock
+//! can't make a result expire early:
 //!
-//! 1. The key `%hour` has a lease of one hour. Once it has expired, the next process that notices
-//!    creates it again and writes `%hours`, by compare-and-swap. The version of `%hours` is the
+//! 1. The `%hour` key has a one-hour lease. After it expires, the next process that notices
+//!    recreates it and writes `%hours`, using a compare-and-swap. The version of `%hours` is the
 //!    number of the current hour.
-//! 2. A lease of more than an hour, or one for results, is *listed*: a key below `%leases/` names
-//!    the hour by which it must have ended.
-//! 3. Each sweep revokes the listed leases whose hour has come.
+//! 2. A lease that is longer than an hour, or that holds results, is *listed*. Its *listing* is a
+//!    key under `%leases/` that names the hour by which the lease should have expired.
+//! 3. Each sweep revokes the listed leases whose hour has arrived.
 //!
-//! An hour can take too long, but never too short. So no lease is revoked early.
+//! A counted hour can be longer than a real one but never shorter, so no lease is revoked early.
 //!
-//! A long lease for marks or the state of jobs is revoked once it is empty (`empty_leases.rs`).
+//! A long lease for marks or job state is revoked once it is empty (see `empty_leases.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,13 +52,13 @@ const MAX_KEYS: u32 = 1_000;
 /// root, current versions of etcd check the user's right to every key of the lease.
 const MAX_CHECKED_KEYS: u32 = 50;
 
-/// The age from which a pending grant is no longer shared. Its connection may be dead.
+/// The age at which a pending grant stops being shared, because its connection may be dead.
 const SLOW_GRANT: Duration = Duration::from_secs(2);
 
 /// The longest time for which an exact lease is shared. See [`seconds`].
 const MAX_EXACT_SHARING: Duration = Duration::from_secs(10);
 
-/// The length in seconds up to which an empty lease is left to expire.
+/// An empty lease of up to this many seconds is left to expire instead of being revoked.
 const MAX_UNREVOKED_SECS: i64 = 300;
 
 /// The value of a listing. Some earlier versions revoke a lease whose listing is empty, without
@@ -94,11 +96,11 @@ pub(super) struct Lease {
 #[derive(Clone, Copy)]
 pub(super) enum Terms {
     None,
-    /// It lists the lease for revocation in this hour.
+    /// The transaction lists the lease for revocation in this hour.
     Listed {
         last_hour: i64,
     },
-    /// It requires that the lease is still open, which it has been since this revision.
+    /// The transaction requires the lease to still be open, as it has been since this revision.
     Open {
         revision: i64,
     },
@@ -212,7 +214,8 @@ impl Client {
             sender.send_replace(Some(terms.map(|terms| Lease { id, terms })));
 
             if !is_usable {
-                // No caller has got this lease, and no listing may ever lead to it.
+                // No caller has received this lease, and there may never be a listing through which
+                // a sweep could find it.
                 let _ = client.revoke(id, time).await;
             } else if class.is_revocable {
                 client.revoke_when_empty(id).await;
@@ -222,7 +225,8 @@ impl Client {
         LeaseGrant(receiver)
     }
 
-    /// Returns the terms of a new lease that has to be listed. Lists a revocable one, and opens it.
+    /// Returns the terms of a new lease that must be listed. A revocable lease is listed and opened
+    /// immediately.
     async fn list(&self, id: i64, class: Class, now: &Hour, time: Duration) -> Result<Terms> {
         // One more hour because the division rounds down, and one because the current hour may be
         // almost over.
@@ -263,10 +267,10 @@ impl Client {
         })
     }
 
-    /// Begins the next hour if the current one is over, and revokes the overdue leases.
+    /// Starts the next hour if the current one is over, and revokes the overdue leases.
     ///
-    /// Restarts also prolong the lease of `%hour`. So an hour is also over once this process has
-    /// seen it unchanged for an hour. `seen` carries that observation from call to call.
+    /// Restarts extend the lease of `%hour` too, so an hour is also considered over once this
+    /// process has seen it unchanged for an hour. `seen` carries that observation between calls.
     pub(super) async fn revoke_overdue(
         &self,
         seen: &mut Option<Hour>,

@@ -1,8 +1,9 @@
 //! The protobuf messages of etcd's v3 API, reduced to the fields that distlock uses.
 //!
-//! A `oneof` is written as optional fields, which is the same on the wire. `()` stands for a
-//! message of which distlock uses no field. `i64` stands for a message whose first field is a
-//! number: the seconds of a lease to grant, or the id of a lease to revoke or to look up.
+//! A `oneof` is declared as a set of optional fields, which has the same wire format. `()` stands
+//! in for a message if distlock uses none of its fields. `i64` stands in for a message whose first
+//! field is a number, such as the length in seconds of a lease to grant, or the ID of a lease to
+//! revoke or look up.
 
 use std::time::Duration;
 
@@ -336,7 +337,7 @@ impl Txn {
 }
 
 impl TimeToLive {
-    /// Returns a lower bound for the time since the grant. An election starts it again.
+    /// Returns a lower bound on the time since the grant. An election resets this time.
     pub(super) fn age(&self) -> Duration {
         // etcd rounds the remaining time down.
         let seconds = self.granted.saturating_sub(self.seconds).saturating_sub(1);

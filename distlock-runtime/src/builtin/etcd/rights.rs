@@ -1,7 +1,8 @@
-//! Checks the right to save a result, before an idempotent function starts.
+//! Checks that the etcd user is allowed to save a result, before an idempotent function starts.
 //!
-//! A role may cover a key's nodes, and not its result. The function would then run in every call.
-//! `connect` can't refuse such a role, because it is enough for plain locks and for replays.
+//! A role may grant access to a key's nodes but not to its result. Without this check, the function
+//! would then run on every call. `connect` can't reject such a role, because it is sufficient for
+//! plain locks and for replays.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use crate::builtin::Result;
 use crate::store::Lock;
 
 impl Etcd {
-    /// Returns `true` if `lock` may lead to a save whose right isn't proved yet. An operator's
-    /// lookup has no ttl, and saves nothing.
+    /// Returns `true` if `lock` may save a result and the permission to do so hasn't been confirmed
+    /// yet. An operator's lookup has no ttl and saves nothing.
     pub(super) fn must_check_rights(&self, lock: &Lock<'_>) -> bool {
         lock.idempotent && !lock.ttl.is_zero() && !self.may_save.load(Relaxed)
     }
@@ -55,9 +56,9 @@ impl Layout {
         self.dry_run(vec![Op::put(self.base().key, String::new(), 0)])
     }
 
-    /// Puts operations under a condition that never holds. etcd still needs its quorum, and checks
-    /// the rights and the space to write. It skips those checks for a nested put, so this mustn't
-    /// be batched.
+    /// Wraps operations in a condition that never holds. etcd still needs its quorum, and checks
+    /// the user's permissions and the space to write. It skips those checks for a nested put, so
+    /// this transaction must not be batched.
     fn dry_run(&self, operations: Vec<Op>) -> Txn {
         Txn::when(self.base().has_revision(-1), operations)
     }

@@ -1,21 +1,22 @@
-//! Group commit: sends the requests of many callers as one etcd transaction.
+//! Sends the requests of many callers as one etcd transaction (group commit).
 //!
-//! A request is a [`TxnPart`]: a list of operations, whose conditions are in nested transactions.
-//! So a failed comparison affects only its own caller.
+//! Each request is a [`TxnPart`], a list of operations whose conditions are wrapped in nested
+//! transactions. A failed comparison therefore affects only the caller that made it.
 //!
-//! 1. The caller gets a lease for each of its puts (`leases`), and queues the request.
+//! 1. The caller obtains a lease for each of its puts (see `leases`) and queues the request.
 //! 2. A task on the store's thread takes all queued requests that fit into one transaction and
-//!    conflict with none in flight (`batches`). It never waits for a batch to fill: requests pile
-//!    up only while [`MAX_IN_FLIGHT`] transactions are in flight, or behind a conflict.
-//! 3. Once it has a connection, the task drops the requests whose callers are gone, and sends the
-//!    others.
-//! 4. The task splits the reply among the callers. If etcd has rejected the whole transaction, each
-//!    request is sent again alone, so that only the faulty one fails.
+//!    don't conflict with a request in flight (see `batches`). The task never waits for a batch to
+//!    fill. Requests accumulate only while [`MAX_IN_FLIGHT`] transactions are in flight, or behind
+//!    a conflict.
+//! 3. Once it has a connection, the task drops the requests whose callers are gone and sends the
+//!    rest.
+//! 4. The task splits the reply among the callers. If etcd rejected the whole transaction, each
+//!    request is resent on its own, so that only the faulty one fails.
 //!
-//! If a caller is cancelled while it creates a node, its request is either never sent, or keeps its
-//! key busy until its transaction ends. So the release that follows can't overtake it. Only a
-//! transaction that ends without a reply can still be applied later, and `Client::last_unanswered`
-//! records that.
+//! If a caller is cancelled while it is creating a node, its request either is never sent or keeps
+//! its key busy until the transaction finishes. Either way, the release that follows can't overtake
+//! it. The only transaction that can still be applied later is one that received no reply, and
+//! `Client::last_unanswered` records when that last happened.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -43,7 +44,8 @@ use crate::store::{Cause, StoreError};
 /// the other waits for the disks.
 const MAX_IN_FLIGHT: usize = 2;
 
-/// The time after the last send from which the next transaction may exceed [`MAX_IN_FLIGHT`].
+/// Once this much time has passed since the last send, the next transaction may exceed
+/// [`MAX_IN_FLIGHT`].
 const HEAD_START: Duration = Duration::from_millis(100);
 
 /// The shortest timeout of a transaction, however short the lock manager's command timeout is.
@@ -59,8 +61,8 @@ pub(super) struct TxnPart {
     answer: oneshot::Sender<Result<TxnAnswer>>,
 }
 
-/// Returns a put of a key that must last for `ttl`. The put's `lease` field has the ttl in
-/// milliseconds, until [`Etcd::send_once`] replaces that with a lease id.
+/// Returns a put for a key that must last for `ttl`. The put's `lease` field holds the ttl in
+/// milliseconds until [`Etcd::send_once`] replaces it with a lease ID.
 pub(super) fn put(key: String, value: String, ttl: Duration) -> Op {
     Op::put(
         key,
@@ -284,8 +286,8 @@ impl Client {
 
     /// Sends the operations of `batch` as one transaction, under the terms of their leases.
     async fn send(&self, batch: &[TxnPart]) -> Result<TxnAnswer> {
-        // A caller may give up sooner, but a transaction that times out makes all callers without
-        // a reply repeat their releases.
+        // Use the longest timeout, even though a caller may give up sooner. If a transaction times
+        // out, every caller that is left without a reply has to repeat its release.
         let time = batch
             .iter()
             .map(|request| request.timeout)

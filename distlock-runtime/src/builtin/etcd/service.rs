@@ -1,7 +1,8 @@
 //! Implements [`Service`] with etcd transactions.
 //!
 //! A node's version is its `mod_revision`, and the queue is ordered by `create_revision`. A missing
-//! key has the revision 0, so comparing with 0 tests that a key or a whole range is empty.
+//! key has revision 0, so a comparison with 0 tests that a key doesn't exist or that a whole range
+//! is empty.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -181,7 +182,7 @@ impl Service for Etcd {
 
         let sent = self.send(Scope::new_node(lock.key), vec![txn], lock.timeout);
         let mut answer = match sent.await {
-            // A full etcd grants no lease, and a replay needs none.
+            // A full etcd can't grant leases, but a replay doesn't need one.
             Err(error) if error.is(Cause::Full) && lock.idempotent => {
                 let view = boxed(self.read(lock)).await.ok();
                 let done = view.filter(|view| view.result.is_some());
@@ -285,7 +286,8 @@ impl Service for Etcd {
     }
 
     async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
-        // etcd can't compare a part of a value, so the deletion names the result's revision.
+        // etcd can't compare part of a value, so the deletion is conditional on the result's
+        // revision.
         let is_meant = |found: &KeyValue| lock.may_forget(&String::from_utf8_lossy(&found.value));
         let Some(found) = self.download(lock).await?.filter(is_meant) else {
             return Ok(false);
@@ -450,9 +452,9 @@ impl Service for Etcd {
         self.client.watch(&watches, wakeup).await;
     }
 
-    /// Returns `true` unless a transaction has ended without a reply since then. No other creation
-    /// can still be applied: a read waits for one that is in flight for its key, and a queued one
-    /// is dropped with its caller.
+    /// Returns `true` unless a transaction has ended without a reply after `since`. No other
+    /// creation can still be applied, because a read waits for any creation in flight for its key,
+    /// and a queued creation is dropped along with its caller.
     fn is_settled(&self, since: Time) -> bool {
         *self.client.last_unanswered.lock() < since
     }

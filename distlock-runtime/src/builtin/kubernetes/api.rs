@@ -1,4 +1,4 @@
-//! Sends requests to the API server, with the bearer token, retries and throttling.
+//! Sends requests to the API server, and handles the bearer token, retries and throttling.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -66,10 +66,11 @@ pub(super) enum Rights {
     Unread,
     /// The server has listed all RBAC rules of our user.
     Rules(Vec<Value>),
-    /// The server lists no complete rules, but has allowed dry runs on a Lease that no Role names.
+    /// The server didn't list a complete set of rules, but it allowed dry runs on a Lease that no
+    /// Role names.
     All,
-    /// The server has refused those, too. The Role may name single Leases, so each is tried before
-    /// its first use. These have passed.
+    /// The server rejected those dry runs too. The Role may name individual Leases, so each Lease
+    /// is tested before its first use. The set contains the Leases that have passed.
     Tried(BTreeSet<String>),
 }
 
@@ -169,8 +170,8 @@ impl Kubernetes {
         self.call_path(&self.cluster.path(rest), call).await
     }
 
-    /// Returns the later of our time and the server's. A result's expiry counts from it, so that no
-    /// single clock that is behind ends the result early.
+    /// Returns the later of our time and the server's. A result's expiry is measured from this
+    /// time, so that a single clock that is behind can't make the result expire early.
     pub(super) fn latest_time(&self) -> SystemTime {
         let date = *self.date.lock();
         let of_server = date.and_then(|(date, arrived)| date.checked_add(arrived.age()));
@@ -273,7 +274,8 @@ impl Kubernetes {
     ///
     /// # Cancel safety
     ///
-    /// An acquisition goes on after that time, and if this future is dropped. `creations` says why.
+    /// An acquisition keeps running after `time` has elapsed, and even if this future is dropped.
+    /// See `creations` for the reason.
     async fn exchange(
         &self,
         connection: &Arc<Connection<Client>>,
@@ -307,10 +309,10 @@ impl Kubernetes {
         }
     }
 
-    /// Sleeps for the pause that the server has asked for, and returns the time slept.
+    /// Sleeps for the pause that the server has requested, and returns the time slept.
     ///
-    /// If the pause exceeds half of `time`, the request fails. A holder can't put off its renewal
-    /// or release, so it sleeps for half of `time` and goes on.
+    /// If the pause is longer than half of `time`, the request fails. A holder can't postpone its
+    /// renewal or release, so it sleeps for half of `time` instead and then continues.
     async fn await_retry_after(&self, is_of_holder: bool, time: Duration) -> Result<Duration> {
         let asked = self.throttle.pause();
         if asked > time / 2 && !is_of_holder {

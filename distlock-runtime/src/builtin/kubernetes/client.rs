@@ -1,4 +1,6 @@
-//! The HTTP client for the API server: HTTP/2, or HTTP/1.1 for a proxy that offers nothing else.
+//! The HTTP client for the API server.
+//!
+//! It uses HTTP/2, and falls back to HTTP/1.1 for a proxy that supports nothing else.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -23,8 +25,8 @@ use crate::builtin::net::link::Task;
 use crate::builtin::net::target::Target;
 use crate::store::StoreError;
 
-/// The limit on idle HTTP/1.1 connections, and separately on those with a watch. Further waiters
-/// poll.
+/// The maximum number of idle HTTP/1.1 connections and, separately, of connections with a watch.
+/// Any additional waiters poll.
 const MAX_CONNECTIONS: usize = 32;
 
 /// The handle of one HTTP/1.1 connection.

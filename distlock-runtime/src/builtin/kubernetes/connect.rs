@@ -1,4 +1,4 @@
-//! Connects to the API server, and addresses and authenticates requests.
+//! Connects to the API server, and adds the path and credentials to each request.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -108,8 +108,8 @@ pub(super) fn ping() -> serde_json::Value {
     serde_json::json!({ "metadata": { "name": PING } })
 }
 
-/// Takes a creation that only a quota has refused for a success. The server has then checked
-/// the login and the rights, and the existing Leases can still be written.
+/// Treats a creation as successful if it was rejected only because of a quota. In that case, the
+/// server has already checked the login and permissions, and existing Leases can still be written.
 pub(super) fn unless_full(created: Result<Option<Found>>) -> Result<()> {
     match created {
         Err(error) if !error.is(Cause::Full) => Err(error),

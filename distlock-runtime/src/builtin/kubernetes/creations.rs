@@ -1,8 +1,9 @@
 //! Tracks the requests that make a caller the holder of a Lease.
 //!
-//! The API server applies requests in any order, and may still apply one whose stream was reset. If
-//! such a request were cancelled with its caller, the release would have to look for its Lease again
-//! and again. So the request goes on in a task, and the release waits for its reply.
+//! The API server may apply requests in any order, and may apply one even after its stream was
+//! reset. If such a request were cancelled along with its caller, the release would have to check
+//! for the Lease repeatedly. To avoid this, the request keeps running in a task, and the release
+//! waits for its reply.
 
 use std::collections::HashMap;
 use std::sync::Arc;

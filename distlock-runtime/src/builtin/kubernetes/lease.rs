@@ -1,7 +1,10 @@
-//! Converts between Leases and nodes: the JSON bodies of our writes, and the view of a Lease.
+//! Converts between Leases and nodes.
 //!
-//! The `spec` has the fields that client-go's leader election reads, so both exclude each other.
-//! distlock's own data is in annotations: the key, the entry, and a result with its expiry.
+//! This module builds the JSON bodies of our writes, and turns a Lease into a view.
+//!
+//! The `spec` contains the fields that client-go's leader election reads, so distlock and client-go
+//! exclude each other. distlock stores its own data in annotations: the key, the entry, and the
+//! result with its expiry.
 
 use std::fmt::Write;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -244,11 +247,11 @@ impl Found {
 
     /// Returns a lower bound on the time since the Lease was last written.
     ///
-    /// Kubernetes lets nothing expire, and a new process has observed no renewals. So this has to
-    /// use wall clocks, but trusts none alone. The start is the later of two times: the server's
-    /// record of the last write, which servers before 1.25 don't update, and the holder's
-    /// `renewTime`. The end is the earlier of our time and the reply's `Date`, which a proxy may
-    /// have replaced.
+    /// Kubernetes never expires a Lease, and a new process hasn't observed any renewals, so this
+    /// has to use wall clocks. It doesn't trust any one clock on its own. The start is the later of
+    /// two times: the server's record of the last write, which servers before 1.25 don't update,
+    /// and the holder's `renewTime`. The end is the earlier of our time and the reply's `Date`,
+    /// which a proxy may have replaced.
     fn age(&self) -> Option<Duration> {
         let now = self.date?.min(SystemTime::now());
 

@@ -1,5 +1,6 @@
-//! Checks our RBAC rights before a lock is acquired. A missing right would otherwise show only at
-//! the first renewal or release.
+//! Checks our RBAC permissions before a lock is acquired.
+//!
+//! Without this check, a missing permission would go unnoticed until the first renewal or release.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -57,8 +58,9 @@ impl Kubernetes {
         self.call("?dryRun=All", create).await
     }
 
-    /// Finds out our rights, and fails if they lack a verb for the Lease `name`. Without a name, a
-    /// right to any Lease counts, because a Role may be limited to the Leases of its keys.
+    /// Determines our permissions, and fails if a required verb is missing for the Lease `name`. If
+    /// `name` is `None`, a permission for any Lease is enough, because a Role may be limited to the
+    /// Leases of its keys.
     async fn read_rights(&self, name: Option<&str>) -> Result<()> {
         let rights = match self.fetch_rules().await {
             Some(rules) => Rights::Rules(rules),
@@ -117,10 +119,10 @@ impl Kubernetes {
             .then(|| Finding::unknown("permissions", found, ROLE))
     }
 
-    /// Fails if we couldn't renew or release the Lease `name`. No Role can limit `create` by name,
-    /// so creating the Lease would succeed.
+    /// Fails if we wouldn't be allowed to renew or release the Lease `name`. A Role can't restrict
+    /// `create` by name, so creating the Lease would still succeed.
     ///
-    /// Before it fails, this fetches the rules again, because the Role may have changed.
+    /// Before failing, this fetches the rules again in case the Role has changed.
     pub(super) async fn check_rights(&self, name: &str) -> Result<()> {
         if self.missing_right(Some(name)).is_some() {
             boxed(self.read_rights(Some(name))).await?;
@@ -140,7 +142,8 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Returns the first verb that the cached rules don't grant. `None` also without rules.
+    /// Returns the first verb that the cached rules don't grant. Returns `None` if they grant all
+    /// verbs, or if no rules are cached.
     fn missing_right(&self, name: Option<&str>) -> Option<&'static str> {
         let covers = |rule: &Value| {
             let names = rule

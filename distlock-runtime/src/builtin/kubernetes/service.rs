@@ -1,8 +1,8 @@
-//! Implements [`Service`] with requests for Leases.
+//! Implements [`Service`] on top of the Lease API.
 //!
-//! The compare-and-swap is a merge patch or a deletion that names the Lease's `resourceVersion`. A
-//! release deletes the Lease if distlock owns it and it has no result. Otherwise the release only
-//! clears the holder.
+//! A compare-and-swap is a merge patch or a deletion that specifies the Lease's `resourceVersion`.
+//! A release deletes the Lease if distlock owns it and it has no result. Otherwise, the release
+//! only clears the holder.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ const MAINTENANCE: Duration = Duration::from_secs(600);
 /// Lease, so each sweep reads all.
 const LEASES_PER_WRITE: usize = 4;
 
-/// The most writes that a sweep costs.
+/// The maximum number of writes that the store waits for before its next sweep.
 const MAX_WRITES: usize = 100_000;
 
 /// The number of pages that a sweep works on at a time, and its concurrent deletions in each.
@@ -51,8 +51,8 @@ const POLL: Duration = Duration::from_secs(2);
 const POLLS_WITHOUT_RIGHT: u32 = 300;
 
 impl Kubernetes {
-    /// Creates a Lease, which `holder` holds, if there is one. Returns `None` if the Lease exists
-    /// already.
+    /// Creates a Lease, held by `holder` if one is given. Returns `None` if the Lease already
+    /// exists.
     async fn create(
         &self,
         lease: &Value,
@@ -77,8 +77,8 @@ impl Kubernetes {
         }
     }
 
-    /// Patches a Lease, which `new_holder` then holds, if there is one. Returns `None` if the Lease
-    /// has changed or is gone. A PUT won't do, because it would create a deleted Lease again.
+    /// Patches a Lease, making `new_holder` its holder if one is given. Returns `None` if the Lease
+    /// has changed or is gone. A PUT wouldn't work, because it would recreate a deleted Lease.
     async fn patch(
         &self,
         name: &str,

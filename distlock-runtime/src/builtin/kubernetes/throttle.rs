@@ -1,4 +1,4 @@
-//! Tracks the `Retry-After` of an overloaded server.
+//! Tracks the `Retry-After` delay requested by an overloaded server.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,26 +1,30 @@
-//! Group commit: concurrent writes share one multi, and so one round of the quorum. Lookups of
-//! results share a read-only multi in the same way.
+//! Merges concurrent writes into one multi, so that they share a quorum round (group commit).
+//!
+//! A *multi* is ZooKeeper's transaction, and each caller's write is one *member* of it. Result
+//! lookups share a read-only multi in the same way.
 //!
 //! Callers add their requests to the next [`Batch`]. The caller that finds the batch empty spawns a
-//! `send` task on the connection's thread:
+//! `send` task on the connection's thread, which runs these steps:
 //!
-//! 1. Wait until the previous batch has finished, but at most [`MAX_DELAY`]. Meanwhile, more
-//!    callers join. On an idle connection there is no wait.
-//! 2. Take the batch, and send its lookups.
-//! 3. Send the writes, without those whose callers are gone, in multis of up to [`MAX_BATCH_LEN`]
-//!    members.
-//! 4. A multi is atomic. If one operation fails, its member gets the error, and the other members
-//!    are rolled back. Send those again: once more together, and then each alone.
+//! 1. Wait for the previous batch to finish, for at most [`MAX_DELAY`]. More callers can join in
+//!    the meantime. There is no wait if the connection is idle.
+//! 2. Take the batch and send its lookups.
+//! 3. Drop the writes whose callers are gone, and send the rest in multis of up to
+//!    [`MAX_BATCH_LEN`] members.
+//! 4. If an operation fails, return the error to its member. A multi is atomic, so the other
+//!    members were rolled back. Resend them together once more, and after that individually.
 //!
-//! The usual failure is a creation for a key that is held. So for [`PRECHECK_TIME`] after such a
-//! failure, step 3 first looks up the znodes to create, and fails the members whose znode exists.
+//! The most common failure is an attempt to create the znode of a key that is already held. For
+//! [`PRECHECK_TIME`] after such a failure, step 3 first looks up the znodes to be created, and
+//! fails the members whose znode already exists.
 //!
 //! # Invariants
 //!
-//! - While the next batch isn't empty, a `send` task is pending.
-//! - Once a caller has dropped its future, its write has been handed to the client, or never will
-//!   be. The check in step 3 and the hand-over happen under the mutex that [`ReplyGuard`] takes on
-//!   drop. A session's requests run in order, so a write can't follow the release that undoes it.
+//! - Whenever the next batch isn't empty, a `send` task is pending.
+//! - Once a caller has dropped its future, its write either has already been passed to the client
+//!   or never will be. This holds because step 3 checks for the caller and passes the write on
+//!   while holding the mutex that [`ReplyGuard`] locks on drop. A session's requests run in order,
+//!   so a write can't be applied after the release that undoes it.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -53,8 +57,8 @@ const MAX_LONE_LOOKUPS: usize = 8;
 /// wait for a whole round trip.
 const MAX_DELAY: Duration = Duration::from_millis(10);
 
-/// How long batches look up their znodes before creating them, after a creation has found its znode
-/// to exist.
+/// How long batches look up their znodes before creating them, after a creation has failed because
+/// its znode already existed.
 const PRECHECK_TIME: Duration = Duration::from_secs(1);
 
 /// The replies to one caller's operations. The index in an error counts within those operations.
@@ -263,7 +267,7 @@ impl Batches {
             .send(Err(MultiWriteError::OperationFailed { index, source }));
     }
 
-    /// Sends the lookups before it returns. The future delivers their replies.
+    /// Sends the lookups immediately. The returned future delivers their replies.
     fn send_lookups(&self, lookups: Vec<Lookup>) -> impl Future<Output = ()> {
         self.exists(lookups.iter().map(|lookup| &lookup.path))
             .map(|exists| {
@@ -275,10 +279,10 @@ impl Batches {
             })
     }
 
-    /// Sends read-only multis before it returns. The future tells whether each znode exists, with
-    /// `None` after an error.
+    /// Sends read-only multis immediately. The returned future reports whether each znode exists,
+    /// or `None` after an error.
     ///
-    /// A multi can't ask for a stat alone, and the data may be long. So this asks for the children.
+    /// A multi can't request only a stat, and the data may be large, so this requests the children.
     fn exists<'a>(
         &self,
         paths: impl Iterator<Item = &'a String>,
@@ -304,8 +308,8 @@ impl Batches {
         boxed(join_all(chunks(paths, MAX_BATCH_LEN).map(ask)).map(|answers| answers.concat()))
     }
 
-    /// Sends multis of up to `size` members before it returns. The future delivers the replies, and
-    /// returns the members that have to be sent again.
+    /// Immediately sends multis of up to `size` members. The returned future delivers the replies,
+    /// and resolves to the members that must be resent.
     fn send_writes(
         &self,
         members: Vec<PendingWrite>,

@@ -1,9 +1,9 @@
-//! Connects to a server, and resumes the session there.
+//! Connects to a server and resumes the session there.
 //!
-//! The client crate would reconnect by itself, with exponential backoff, and would then send every
-//! request that was made meanwhile. To prevent that, each connection has its own thread and
-//! runtime. They end with the connection, which also drops the crate's task. [`Ensemble`] keeps the
-//! session's id and password for the next connection.
+//! Left alone, the client crate would reconnect automatically with exponential backoff, and would
+//! then send every request that was made in the meantime. To prevent that, each connection has its
+//! own thread and runtime. Both shut down when the connection ends, which also drops the crate's
+//! task. [`Ensemble`] stores the session's ID and password for the next connection.
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
@@ -33,8 +33,8 @@ use crate::builtin::net::target::Target;
 use crate::builtin::net::url::Host;
 use crate::store::StoreError;
 
-/// The interval at which a connection whose name has moved checks for requests in flight. New
-/// requests wait meanwhile.
+/// How often a connection checks for requests in flight, once its host name has moved to another
+/// address. New requests wait in the meantime.
 const DRAIN_CHECK: Duration = Duration::from_millis(20);
 
 /// The servers, the settings and the session: the state that outlives a connection.
@@ -75,10 +75,10 @@ impl Ensemble {
             .map_or(0, |(session, _)| session.id().0)
     }
 
-    /// Takes the session out of use, unless `is_idle` says no.
+    /// Takes the session out of use, unless `is_idle` returns `false`.
     ///
-    /// That is asked afterwards. So a concurrent acquisition either counts there, or finds that its
-    /// session is no longer the current one.
+    /// `is_idle` is called after the session has been taken. A concurrent acquisition is therefore
+    /// either seen by `is_idle`, or finds that its session is no longer the current one.
     pub(super) fn give_up_session(&self, is_idle: impl Fn() -> bool) -> Option<SessionInfo> {
         let taken = self.session.lock().take()?;
         if is_idle() {
@@ -113,9 +113,10 @@ impl Ensemble {
 
     /// Starts the thread of a new connection.
     pub(super) fn start(self: Arc<Self>, attempt: ConnectAttempt<Session>) {
-        // The crate's task opens a new socket in the very poll that finds its connection broken. In
-        // its next poll it would resume the session, and so take it from our next connection. With
-        // this interval, Tokio polls `serve` between the two, and that ends the runtime.
+        // The crate's task opens a new socket in the same poll in which it finds its connection
+        // broken. On its next poll, it would resume the session and steal it from our next
+        // connection. With this interval, Tokio polls `serve` between those two polls, which shuts
+        // down the runtime.
         let mut builder = Builder::new_current_thread();
         builder.event_interval(1);
 
@@ -158,8 +159,8 @@ impl Ensemble {
         }
     }
 
-    /// Returns when a connection has to make way for the next one. That takes the session over, so
-    /// requests on this one can't finish afterwards.
+    /// Returns when a connection must make way for the next one. The next connection takes over the
+    /// session, so requests on the old connection can't finish after that.
     async fn until_replaced(&self, connection: &Connection<Session>, peer: &NameWatch) {
         // A connection that was retired has failed, so its requests aren't waited for.
         if let Either::Right(_) = select(pin!(connection.retired()), pin!(peer.moved())).await {
@@ -249,8 +250,8 @@ impl Ensemble {
         }
     }
 
-    /// Opens a further session at one address of a host, and writes with it. The session ends when
-    /// its client is dropped.
+    /// Opens an additional session at one of a host's addresses, and writes through it. The session
+    /// ends when its client is dropped.
     async fn try_address(self: Arc<Self>, mut host: Host, address: SocketAddr) -> Result<()> {
         let name = format!("ZooKeeper at {host}");
         // With TLS, the client crate needs the name, and chooses an address.

@@ -1,5 +1,7 @@
-//! Classifies the errors of the ZooKeeper client: may the request have been applied, and may a
-//! retry succeed?
+//! Classifies the ZooKeeper client's errors.
+//!
+//! The classification says whether the request may have been applied, and whether a retry could
+//! succeed.
 
 use zookeeper_client::Error;
 

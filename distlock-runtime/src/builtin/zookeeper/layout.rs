@@ -1,7 +1,7 @@
 //! The paths of distlock's znodes.
 //!
-//! Below the root, distlock's own znodes begin with `%` and a lower-case letter. No escaped key
-//! does.
+//! Under the root, the names of distlock's internal znodes start with `%` and a lowercase letter.
+//! An escaped key never starts that way, so the two can't collide.
 
 use std::fmt::Write;
 
@@ -102,9 +102,9 @@ impl Layout {
     }
 }
 
-/// Returns the data of a parent znode that distlock creates: the key if the name is truncated, and
-/// otherwise a fixed mark. A client has no other way to tell our container from somebody's
-/// persistent znode.
+/// Returns the data of a parent znode that distlock creates. This is the key if the name is
+/// truncated, and a fixed marker otherwise. A client has no other way to tell our container from
+/// another application's persistent znode.
 pub(super) fn parent_data(key: &str) -> &[u8] {
     // Escaping at most triples the length, so a short key needs no look at its name.
     if 3 * key.len() > MAX_NAME_BYTES && name(key).contains(CUT) {

@@ -1,13 +1,14 @@
-//! Computes until when a session, and so its ephemeral nodes, is certain to last.
+//! Computes how long a session, and therefore its ephemeral nodes, is guaranteed to last.
 //!
 //! Only the leader expires sessions. A follower reports its active clients to the leader twice per
-//! tick, and confirms their writes in between. So a confirmed write doesn't prove that the leader
-//! has extended the session: the session may expire right afterwards.
+//! tick, but it confirms their writes between those reports. A confirmed write therefore doesn't
+//! prove that the leader has extended the session, which may expire right afterwards.
 //!
-//! A heartbeat therefore counts only later. It is *pending* from its reply on. Once the leader has
-//! answered another heartbeat that was sent at least [`PROPAGATION`] after that reply, the
-//! follower's report has reached the leader. The session then lasts at least until the first
-//! heartbeat's send time plus the session timeout.
+//! For this reason, a heartbeat doesn't count immediately. When its reply arrives, it becomes
+//! *pending*. It is confirmed when the leader answers another heartbeat that was sent at least
+//! [`PROPAGATION`] after that reply, because the follower's report has reached the leader by then.
+//! The session is then guaranteed to last for one session timeout from when the first heartbeat was
+//! sent.
 
 use std::collections::VecDeque;
 use std::time::Duration;

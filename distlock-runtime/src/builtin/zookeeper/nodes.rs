@@ -1,11 +1,12 @@
 //! Reads and writes the znodes of a key.
 //!
-//! A key has a parent znode, a container, whose children are the key's nodes. The parent is created
-//! with the first node, and removed with the last. Its data shows whether distlock has created it,
-//! and distlock deletes no other parent.
+//! Each key has a parent znode, a container whose children are the key's nodes. The parent is
+//! created with the first node and removed with the last. Its data shows whether distlock created
+//! it, and distlock never deletes a parent that it didn't create.
 //!
-//! A multi has no branches. So a write guesses whether the parent or an earlier result exists. If
-//! the server's error shows that the guess was wrong, the write is sent again in the other form.
+//! A multi can't branch, so a write has to guess whether the parent or an earlier result exists. If
+//! the server's error shows that the guess was wrong, the write is resent with the opposite
+//! assumption.
 
 use zookeeper_client::MultiWriteError::OperationFailed;
 use zookeeper_client::{CreateMode, Error, MultiReadResult, MultiWriteResult, Stat};
@@ -64,8 +65,8 @@ impl Session {
             .iter()
             .map(|child| format!("{parent}/{child}"))
             .collect();
-        // Read the parent's data only if it has the length of our mark. Somebody else's znode may
-        // have a megabyte of data.
+        // Read the parent's data only if it is as long as our marker. Another application's znode
+        // may contain a megabyte of data.
         let mark = parent_data(lock.key);
         let may_be_ours = !paths.is_empty()
             && stat.is_some_and(|stat| usize::try_from(stat.data_length) == Ok(mark.len()));
@@ -77,7 +78,8 @@ impl Session {
         let owns_container =
             may_be_ours && found.pop().flatten().is_some_and(|(data, _)| data == mark);
 
-        // Read the result after the nodes. A holder whose node was gone has then already saved it.
+        // Read the result after the nodes. If a holder's node was already gone, that holder has
+        // saved its result by now.
         let result = if lock.idempotent {
             self.result_length(lock.key).await?
         } else {
@@ -274,8 +276,8 @@ impl Session {
         Err(Error::BadVersion)
     }
 
-    /// Deletes a key's parent in the background, if it is empty and has our mark. The mark is read
-    /// again, because another znode may have replaced the parent.
+    /// Deletes a key's parent in the background, if it is empty and has our marker. The marker is
+    /// read again because another znode may have replaced the parent.
     fn delete_parent_if_empty(&self, key: &str) {
         let client = self.client.clone();
         let parent = self.layout.parent(key);

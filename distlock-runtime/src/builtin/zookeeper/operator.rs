@@ -1,4 +1,4 @@
-//! The requests of an operator: lists of keys and results, and the checks of `distlock doctor`.
+//! Operator requests: listing keys and results, and the checks for `distlock doctor`.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub(super) async fn keys(Session { client, layout, .. }: &Session) -> Result<Vec
             },
         };
 
-        // Skip distlock's own znodes, whose names no key maps to.
+        // Skip distlock's internal znodes. No key maps to their names.
         if layout.parent(&key) == path {
             keys.push(Listed { key, view: None });
         }

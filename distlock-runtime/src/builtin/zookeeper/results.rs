@@ -1,11 +1,13 @@
-//! Saves results as persistent znodes, and deletes the expired ones.
+//! Saves results as persistent znodes, and deletes them after they expire.
 //!
-//! Servers have TTL nodes turned off by default. So the first line of a result says for how many
-//! milliseconds to keep it, counted from the znode's `mtime` by the leader's clock. Readers ignore
-//! an expired result, and a [sweep](Session::sweep) deletes it.
+//! TTL nodes are disabled on servers by default, so distlock implements expiry itself. The first
+//! line of a result's data is the number of milliseconds to retain it, measured from the znode's
+//! `mtime` on the leader's clock. Readers ignore an expired result, and a [sweep](Session::sweep)
+//! deletes it.
 //!
-//! A sweep claims a folder by writing [`UNFINISHED`] to it, and empties that data when it is done.
-//! So a process that exits during its sweep keeps the others away only for [`CLAIM`].
+//! A sweep claims a folder by writing [`UNFINISHED`] to it, and clears that data when it is done.
+//! If a process exits in the middle of a sweep, other processes leave the folder alone only for
+//! [`CLAIM`].
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -70,10 +72,10 @@ impl Session {
         }
     }
 
-    /// Deletes the result that `lock` means. Returns whether there was one.
+    /// Deletes the result that `lock` refers to. Returns whether there was one.
     ///
-    /// An expired result is left to the sweep, which relies on nobody else deleting it: a recreated
-    /// znode could have the version that the sweep has read.
+    /// An expired result is left for the sweep. The sweep relies on nothing else deleting it,
+    /// because a recreated znode could have the same version that the sweep read.
     pub(super) async fn forget(&self, lock: &Lock<'_>) -> Result<bool, Error> {
         let path = &self.layout.result(lock.key);
 
@@ -100,10 +102,10 @@ impl Session {
     }
 
     /// Replaces or deletes a key's result, if it is the expected one and the key has no parent
-    /// znode. The first result of a key takes one request, and any other a read before it.
+    /// znode. A key's first result takes one request. Any other write must be preceded by a read.
     ///
-    /// A znode that is created again repeats its versions. So a version counts only until
-    /// `deadline`, which leaves no time for its result to be deleted, created and written.
+    /// A recreated znode reuses its version numbers, so a version is trusted only until `deadline`.
+    /// That doesn't leave enough time for the result to be deleted, recreated and written.
     pub(super) async fn replace_result(
         &self,
         key: &str,
@@ -140,8 +142,8 @@ impl Session {
         }
     }
 
-    /// Writes a result whose znode has this `version`, or doesn't exist. Returns `false` if that
-    /// isn't so, or if the key may have a parent znode.
+    /// Writes a result, provided that its znode has this `version`, or doesn't exist if `version`
+    /// is `None`. Returns `false` if that condition fails, or if the key may have a parent znode.
     async fn write_result(
         &self,
         key: &str,
@@ -205,8 +207,9 @@ impl Session {
         }
     }
 
-    /// Sweeps the first of these folders that is due. Returns whether more is likely to be found:
-    /// it has deleted a result, or has seen the claim of a process that may have died.
+    /// Sweeps the first of these folders that is due. Returns `true` if another sweep is likely to
+    /// find more, because this one deleted a result or saw the claim of a process that may have
+    /// died.
     pub(super) async fn sweep(&self, numbers: &[u8]) -> Result<bool, Error> {
         let folders: Vec<_> = numbers.iter().map(|&it| self.layout.folder(it)).collect();
         let stats = join_all(folders.iter().map(|it| self.client.check_stat(it))).await;

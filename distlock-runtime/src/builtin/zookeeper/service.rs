@@ -1,8 +1,9 @@
-//! Implements [`Service`] for ZooKeeper, with timeouts and session checks around the requests of
+//! Implements [`Service`] for ZooKeeper by adding timeouts and session checks to the requests of
 //! [`Session`].
 //!
-//! An ephemeral node ends with its session, whatever its ttl. So a write that begins or renews a
-//! lease counts only if the session is certain to outlast that lease ([`Call::write`]).
+//! An ephemeral node is deleted when its session ends, regardless of its ttl. A write that starts
+//! or renews a lease is therefore accepted only if the session is guaranteed to outlive that lease
+//! (see [`Call::write`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +33,8 @@ use crate::builtin::net::link::{Connection, Link, Task};
 use crate::builtin::sweeping::{Sweeping, WRITES_PER_PAGE};
 use crate::store::{Finding, Lock, Replacement, SavedResult, StoreError, Unsupported};
 
-/// The limit on the total length of a session's paths. The end of a session is one transaction with
-/// all its paths. Above 1 MB, the servers can't read their own log.
+/// The maximum total length of a session's paths. Ending a session is a single transaction that
+/// contains all of its paths. If that exceeds 1 MB, the servers can't read their own log.
 const MAX_SESSION_BYTES: usize = 512 << 10;
 
 /// The limit on the data of one znode. A longer request makes the server close the connection.
@@ -111,8 +112,8 @@ impl ZooKeeper {
         }
     }
 
-    /// Sweeps random folders for as long as they have expired results, and again when writes have
-    /// earned it. Never returns.
+    /// Sweeps random folders for as long as they contain expired results, and starts again once
+    /// later writes make another sweep due. Never returns.
     async fn sweep(&self) {
         loop {
             let numbers = (0..=u8::MAX).cycle().skip(fastrand::usize(..256));

@@ -1,5 +1,7 @@
-//! A session on one connection: its first writes, its heartbeats, and an estimate of the leader's
-//! clock.
+//! A session on one connection.
+//!
+//! This module performs the session's first writes, sends its heartbeats, and estimates the
+//! leader's clock.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
