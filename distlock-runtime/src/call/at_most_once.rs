@@ -1,57 +1,85 @@
-//! Calls with `at_most_once`: no body starts before the store knows of it.
+//! Implements `at_most_once`: a function never starts until the store has recorded the attempt.
 //!
 //! # Data
 //!
-//! A key's *mark* is the saved result of the side key `<key>%distlock.mark`. It names one attempt,
-//! and says whether that is running or has ended. A key is *in doubt* if it has a mark, no result,
-//! and no holder that is running the mark's attempt.
+//! A key's *mark* is stored as the saved result of a separate key, `<key>%distlock.mark`. The mark
+//! identifies one attempt, and records whether that attempt is running or has ended. A key is *in
+//! doubt* if it has a mark but no result, and no lock holder is running the mark's attempt.
 //!
-//! Each write of a running mark has a *horizon*: the attempt is over at most that long after the
-//! write. The first horizon is far longer than a lease, so most attempts write their mark once.
+//! Each write of a running mark includes a *horizon*, which is a promise that the attempt will be
+//! over within that much time after the write. The first horizon is much longer than a lease, so
+//! most attempts write their mark only once.
 //!
-//! `recover` is the application's function that asks whether an interrupted attempt had an effect.
-//! `settle` is how long such an effect can take to appear, so "none found" counts only after that
-//! time. A *definite* error is one by which the application proves that there was no effect.
+//! `recover` is the application's function for finding out whether an interrupted attempt had an
+//! effect. Such an effect can take up to `settle` to become visible, so a negative answer can only
+//! be trusted after that time. A *definite* error is an error that the application has declared to
+//! be proof that the attempt had no effect.
 //!
-//! A mark is *checked* once `LockManager::recover` has found no effect (`recovery.rs`). It is then
-//! no doubt any more, but a call that has its own `recover` asks that once before it runs. Only
-//! the mark's own request gets what that finds (`comparison.rs`).
+//! A mark is *checked* once `LockManager::recover` has found no effect (`recovery.rs`). The key is
+//! then no longer in doubt, but a call that has its own `recover` still runs it once before
+//! starting the function. If that `recover` finds a result, the call may only return it if its
+//! request matches the one in the mark (`comparison.rs`).
 //!
 //! # Steps
 //!
 //! `state.rs` contains the rules for these steps, and the other files send the requests.
 //!
-//! 1. The call acquires its lock like any idempotent call. So a saved result wins over a mark, and
-//!    a duplicate waits for a live call. The store may create the mark in the same request
-//!    (`first_write.rs`).
-//! 2. Otherwise `gate.rs` creates the mark. If there is one already, its author has lost the lock,
-//!    and so stops within one lease. The call shortens the horizon to that (`slot.rs`). Then it
-//!    fails, or asks `recover`.
-//! 3. The body runs. After a third of the horizon, `horizon.rs` writes the mark again in the
-//!    background, with twice the horizon.
-//! 4. After a success, `closing.rs` ends the mark with the result, before the call returns. If the
-//!    attempt had no effect, it clears the mark before the release. After any other end, it notes
-//!    the end in the mark.
+//! 1. The call acquires its lock like any other idempotent call. This means that a saved result
+//!    takes precedence over a mark, and that a duplicate call waits for one that is still running.
+//!    The store may create the mark in the same request (`first_write.rs`).
+//! 2. If the acquisition didn't create the mark, `gate.rs` does. If the key already has a mark, the
+//!    attempt that wrote it has lost the lock, and will therefore stop within one lease. The call
+//!    shortens that mark's horizon to one lease (`slot.rs`), and then either fails or runs
+//!    `recover`.
+//! 3. The function runs. Once a third of the horizon has passed, `horizon.rs` rewrites the mark in
+//!    the background with a horizon that is twice as long.
+//! 4. `closing.rs` makes the last write. After a success, it deletes the mark, or sets it to expire
+//!    with the result, before the call returns. If the attempt had no effect, it clears the mark
+//!    before the lock is released. In every other case, it records in the mark that the attempt has
+//!    ended.
+//!
+//! # Dropped calls
+//!
+//! What happens to the mark of a dropped call depends on how far the call has progressed:
+//!
+//! | Stage | `Drop` of | The mark |
+//! |---|---|---|
+//! | the acquisition that carries the mark | `Claim` | is cleared by `FirstWrite::undo`. No `State` exists yet, and no function can have started |
+//! | the gate's own write | `LockGuard` | is cleared |
+//! | reading an earlier mark, running `recover`, or pausing between its runs | none | isn't written. The earlier mark stays |
+//! | the function | `LockGuard` | records that the attempt has ended, so the key is in doubt |
+//! | the last write | `LockGuard` | gets the same write again, from the watchdog |
+//! | the save | `LockGuard` | is deleted or set to expire, after the watchdog has saved the result |
+//!
+//! Clearing never touches another attempt's mark. As a result, a first write that replaces an
+//! earlier mark can still succeed if it arrives after the request that was meant to clear it. The
+//! key is then wrongly reported as in doubt, but no work is repeated.
 //!
 //! # Invariants
 //!
-//! - A mark changes only by compare-and-swap, and no two writes have the same text. So a late
-//!   request can't erase a successor's mark. Tombstones are all alike, so a late first write may
-//!   replace another one than it has seen. That causes a false doubt, but no repeat.
-//! - A mark is deleted only while its key has a result, and only if no failover can keep the
-//!   deletion and lose the result. Otherwise it is set to expire just before the result.
-//! - Without a result, a mark is *cleared*: replaced by a short-lived tombstone, which keeps a late
-//!   first write from creating it again.
-//! - No lease is extended beyond the last horizon that the store has confirmed, until the work is
-//!   done.
-//! - A mark's age comes from the store's clock or from this process's monotonic clock, and never
-//!   from the wall clock of another process.
+//! - A mark is only ever changed by compare-and-swap, and no two writes have the same text, so a
+//!   late request can't erase a successor's mark. Tombstones are all identical, though, so a late
+//!   first write may replace a different tombstone from the one that its call saw. This wrongly
+//!   puts the key in doubt, but never repeats any work.
+//! - A mark is deleted only while its key has a result, and only if no failover could preserve the
+//!   deletion but lose the result. If a failover could do that, the mark is set to expire just
+//!   before the result instead. (`forget` also falls back to deleting a mark if the store neither
+//!   grants it the lock nor accepts a tombstone.)
+//! - If the key has no result, the mark is *cleared* rather than deleted. This replaces it with a
+//!   short-lived tombstone, which prevents a late first write from recreating it.
+//! - Until the work is done, a lease is never extended beyond the last horizon that the store has
+//!   confirmed.
+//! - A mark's age is measured by the store's clock or by this process's monotonic clock, never by
+//!   another process's wall clock.
 //!
 //! # Edge cases
 //!
-//! A body that runs on without its lock writes its mark three times in each lease, with one lease
-//! as the horizon. So does a call that has lost its lock, and is neither polled nor dropped. If the
-//! store loses a mark while a call waits for `settle`, that call writes it again.
+//! A function that keeps running after losing its lock rewrites its mark three times per lease,
+//! with a horizon of one lease. The same happens for a call that has lost its lock and is neither
+//! polled nor dropped.
+//!
+//! If the store loses a mark while a call is waiting for `settle` to pass, that call restores the
+//! mark.
 
 mod first_write;
 mod gate;

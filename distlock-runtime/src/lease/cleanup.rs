@@ -1,20 +1,20 @@
-//! The state and the retry policy of a release that the watchdog does in the background.
+//! The state and retry policy of a release that the watchdog performs in the background.
 //! `cleanup_task.rs` sends the requests.
 //!
-//! A [`Cleanup`] stands for locks that are in the store, or may be: those of a dropped call, a
-//! failed release, or an acquisition without a reply. A release compares the token, so it is safe
-//! to send one for a lock that isn't held, and to send it again.
+//! A [`Cleanup`] represents locks that are, or may be, in the store. They come from a dropped call,
+//! a failed release, or an acquisition that went unanswered. Because a release compares the token,
+//! it is safe to send one for a lock that isn't held, or to send it more than once.
 //!
-//! Each reply decides what follows ([`Cleanup::answered`]):
+//! The reply determines what happens next ([`Cleanup::answered`]):
 //!
-//! 1. The store says that the release is *settled*: nothing can bring the lock back. The cleanup is
-//!    done.
-//! 2. The release fails. The lock may be held and block others, so the cleanup is *urgent*. It is
-//!    retried with a backoff of at most 500 ms, until the lock has expired.
-//! 3. The release succeeds, but is *unsettled*: a delayed acquisition may still arrive and set the
-//!    lock. The release is repeated with a longer backoff, until the store has been replying for
-//!    [`MAX_DELAY`]. A request that arrives even later sets a lock that nobody renews, and that
-//!    expires after its ttl.
+//! 1. The store reports that the release is *settled*, meaning that nothing can bring the lock
+//!    back. The cleanup is done.
+//! 2. The release fails. The lock may still be held and blocking other callers, so the cleanup is
+//!    *urgent*. It is retried with a backoff of at most 500 ms until the lock has expired.
+//! 3. The release succeeds but is *unsettled*, meaning that a delayed acquisition may still arrive
+//!    and set the lock. The release is repeated with a longer backoff until the store has been
+//!    responding for [`MAX_DELAY`]. If a request arrives even later, nobody renews the lock that it
+//!    sets, so that lock expires after its `ttl`.
 //!
 //! A shutdown waits for urgent cleanups, but not for the next retry of an unsettled one.
 
@@ -28,8 +28,8 @@ use crate::base::clock::Time;
 use crate::request::Acquisition;
 use crate::store::{Released, StoreError};
 
-/// How long a cleanup guards against an unanswered request, counted from when the store replies
-/// again.
+/// How long a cleanup guards against an unanswered request, measured from when the store starts
+/// responding again.
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
 /// The initial backoff of a release.
@@ -39,17 +39,17 @@ pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(50);
 pub(super) struct Cleanup {
     pub(super) acquisition: Acquisition,
     pub(super) kind: Kind,
-    /// When the store first refused the result.
+    /// When the store first rejected the result.
     pub(super) refused_at: Option<Time>,
-    /// Whether a successful release has been reported. Further ones aren't.
+    /// Whether a successful release has been reported. Only the first one is reported.
     pub(super) is_reported: bool,
-    /// Whether this is the one further cleanup after an outage, for locks that were already left to
-    /// expire.
+    /// Whether this is the single extra cleanup that runs after an outage, for locks that had
+    /// already been left to expire.
     pub(super) is_overdue: bool,
-    /// The time at which an urgent cleanup is given up: the locks, and the result if there is one,
-    /// would have expired by then.
+    /// When to abandon an urgent cleanup. By this time, the locks would have expired, and so would
+    /// the result, if there is one.
     pub(super) expires: Time,
-    /// The time at which an unsettled cleanup is given up.
+    /// When to abandon an unsettled cleanup.
     pub(super) until: Time,
     pub(super) streak: Streak,
 }
@@ -64,8 +64,8 @@ pub(super) enum Kind {
     BackgroundRelease {
         _pending: PendingRelease,
     },
-    /// Save the result of a call that has ended, and then release. The lease is renewed until the result
-    /// is saved or given up.
+    /// Save the result of a call that has finished, and then release the locks. The lease is
+    /// renewed until the save has succeeded or been abandoned.
     SaveAndRelease(Lease),
     /// Only save the result, because a call still holds the locks. The retention delays that call's
     /// release, and the channel tells it whether the result was saved.
@@ -87,14 +87,14 @@ pub(super) enum Next {
     Done,
     /// Send the release again at this time.
     At(Time),
-    /// Give up: the next retry would come after the time limit.
+    /// Give up, because the next retry would come after the time limit.
     LeftToExpire,
 }
 
 impl Cleanup {
     /// Creates a cleanup for locks that nobody has released yet.
     pub(super) fn new(acquisition: Acquisition, kind: Kind) -> Cleanup {
-        // A result is worth saving for as long as the store would keep it.
+        // A result is worth saving for as long as the store would have retained it.
         let ttl = acquisition.request.settings.ttl;
         let lasts = acquisition
             .result()
@@ -121,15 +121,16 @@ impl Cleanup {
         }
     }
 
-    /// Drops the result after it was saved or given up. The plain release that remains is retried
-    /// for at most one ttl.
+    /// Drops the result once the save has succeeded or been abandoned. What remains is a plain
+    /// release, which is retried for at most one `ttl`.
     pub(super) fn forget_result(&mut self) {
         self.acquisition = self.acquisition.saving(None);
         self.expires = Time::after(self.acquisition.request.settings.ttl);
     }
 
-    /// Records that the store has refused the result. Returns whether the first refusal was at
-    /// least one ttl ago. Until then, the lock keeps other callers out, as it would after a crash.
+    /// Records that the store has rejected the result, and returns whether the first rejection was
+    /// at least one `ttl` ago. Until then, the lock keeps other callers out, just as it would after
+    /// a crash.
     pub(super) fn is_refused_for_a_ttl(&mut self, now: Time) -> bool {
         now.saturating_since(*self.refused_at.get_or_insert(now))
             >= self.acquisition.request.settings.ttl
@@ -146,8 +147,8 @@ impl Cleanup {
         cleanup
     }
 
-    /// Returns whether the locks may be held now. Otherwise they are free, and only a delayed
-    /// request can set them.
+    /// Returns whether the locks may currently be held. If not, they are free, and only a delayed
+    /// request could set them again.
     pub(super) fn is_urgent(&self) -> bool {
         matches!(self.streak, Streak::Unanswered(_))
     }

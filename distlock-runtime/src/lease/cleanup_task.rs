@@ -1,16 +1,17 @@
-//! One attempt of a [`Cleanup`], as a task on the watchdog's runtime.
+//! One attempt at a [`Cleanup`], which runs as a task on the watchdog's runtime.
 //!
-//! 1. Wait for a permit, also through an outage.
-//! 2. Save the result, if there is one. The lock isn't released before the result is saved or given
-//!    up, because another call would then repeat the work.
+//! 1. Wait for a permit, even if that means waiting out an outage.
+//! 2. Save the result, if there is one. The lock isn't released until the save has succeeded or
+//!    been abandoned, because another call would otherwise repeat the work.
 //! 3. Release the locks, unless a call still holds them.
 //! 4. Schedule a retry, or drop the cleanup.
 //!
-//! The requests have the lock manager's command timeout, and not the call's shorter one. On a slow
-//! store, they would otherwise never get a reply, and be repeated for as long as it stays slow.
+//! The requests use the lock manager's command timeout rather than the call's shorter one.
+//! Otherwise, requests to a slow store would always time out, and would be repeated for as long as
+//! the store stayed slow.
 //!
-//! Step 4 ([`CleanupTask::finish`]) happens exactly once on every path, also after a panic. It
-//! decrements the count of releases in flight that a shutdown waits for.
+//! Step 4 ([`CleanupTask::finish`]) happens exactly once on every path, even after a panic. It
+//! decrements the count of in-flight releases that a shutdown waits for.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use crate::store::{Released, Store, StoreError};
 const NOT_ACCEPTED: &str = "the store didn't accept it in time";
 const NO_ANSWER: &str = "no answer within its ttl";
 
-/// One attempt to save and release. It counts in `Workload::releasing` until it has finished.
+/// One attempt to save and release. It is counted in `Workload::releasing` until it has finished.
 pub(super) struct CleanupTask {
     shared: Arc<Shared>,
     /// `None` once the attempt has finished.
@@ -57,13 +58,13 @@ impl CleanupTask {
             return;
         };
 
-        // Boxed, so that a task that only waits for its permit stays small.
+        // Box these futures, so that a task that is only waiting for its permit stays small.
         if boxed(self.save_result()).await.is_continue() {
             boxed(self.release_locks()).await;
         }
     }
 
-    /// Waits for a permit. Returns `None`, and finishes the attempt, if the locks expire first.
+    /// Waits for a permit. If the locks expire first, finishes the attempt and returns `None`.
     async fn admit(&mut self) -> Option<Permit> {
         let cleanup = self.cleanup.as_ref()?;
         let acquisition = cleanup.acquisition.clone();
@@ -135,14 +136,14 @@ impl CleanupTask {
                 let has_tombstone = save_tombstone(store, &acquisition, timeout).await;
                 reporter.saving_refused(&error, has_tombstone);
                 result.close_mark(SaveOutcome::saved_if(has_tombstone));
-                // The result is given up, but the lock wasn't lost. So the caller keeps its value,
-                // as after a save.
+                // The save has been abandoned, but the lock wasn't lost, so the caller keeps its
+                // value just as it would after a successful save.
                 true
             }
         };
 
-        // Set before the renewals stop. `LockGuard::is_result_safe` reads the two in the opposite
-        // order, so it can't miss both.
+        // Set `is_saved` before stopping the renewals. `LockGuard::is_result_safe` checks the two
+        // in the opposite order, so it can't miss both.
         result.is_saved.store(is_saved, Ordering::Release);
         result.is_final.store(true, Ordering::Release);
         if let Some(lease) = cleanup.lease() {
@@ -162,7 +163,7 @@ impl CleanupTask {
         };
 
         drop(retention);
-        // The call may have been dropped, or have stopped waiting.
+        // The call may have been dropped, or may have stopped waiting.
         let _ = holder.send(is_saved);
         self.finish(Ok(Released {
             held: true,
@@ -203,8 +204,8 @@ impl CleanupTask {
         }
     }
 
-    /// Ends this attempt, and schedules the next one if needed. Returns whether the locks are left
-    /// to expire. Only the first call has an effect.
+    /// Finishes this attempt, and schedules the next one if necessary. Returns whether the locks
+    /// have been left to expire. Only the first call to this method has any effect.
     fn finish(&mut self, answer: Result<Released, &StoreError>) -> bool {
         let Some(mut cleanup) = self.cleanup.take() else {
             return false;
@@ -224,11 +225,11 @@ impl CleanupTask {
         let left = match next {
             Next::Done => None,
             Next::LeftToExpire => Some(Box::new(cleanup)),
-            // A full schedule hands the cleanup back, and its locks are left to expire.
+            // If the schedule is full, it returns the cleanup, and the locks are left to expire.
             Next::At(at) => state.schedule.add(cleanup, at).err(),
         };
 
-        // A lease that is kept for its result would otherwise be renewed for ever.
+        // Otherwise, a lease that is being renewed for its unsaved result would be renewed forever.
         if let Some(lease) = left.as_ref().and_then(|left| left.lease()) {
             state.schedule.unwatch(lease);
         }
@@ -240,13 +241,14 @@ impl CleanupTask {
     }
 }
 
-/// The outcome of one try to save a result.
+/// The outcome of one attempt to save a result.
 enum Saving {
     Over {
         is_saved: bool,
     },
-    /// Another call has the lock, but the mark shows that it hasn't begun the work again. It may
-    /// hold the lock only to report the doubt, so a later try can succeed.
+    /// Another call holds the lock, but the mark shows that it hasn't started the work again. That
+    /// call may only be holding the lock to report that the key is in doubt, so a later save can
+    /// still succeed.
     Postponed,
 }
 
@@ -268,11 +270,11 @@ async fn save_or_postpone(
     Ok(Saving::Over { is_saved })
 }
 
-/// Releases the locks once more when an outage ends.
+/// Releases the locks one more time when an outage ends.
 ///
-/// A paused server executes its pending requests when it resumes, however old they are. So it may
-/// set a lock long after the ttl has passed. Neither a shutdown nor the watchdog's thread waits for
-/// this task.
+/// When a paused server resumes, it executes its pending requests no matter how old they are, so it
+/// may set a lock long after the `ttl` has passed. Neither a shutdown nor the watchdog's thread
+/// waits for this task.
 async fn release_after_outage(shared: Arc<Shared>, acquisition: Acquisition) {
     if shared
         .admission

@@ -1,8 +1,9 @@
-//! Ties the marks of at-most-once calls to their lease.
+//! Connects the marks of at-most-once calls to their lease.
 //!
-//! A mark promises that its body is over by a time, the *horizon*. A renewal sends nothing for the
-//! mark. It only checks that the lease stays within the horizon, which the mark moves long before.
-//! Each check says when the next one is due, so most renewals don't touch the marks at all.
+//! A mark promises that its function will have stopped by a certain time, called the *horizon*. A
+//! renewal doesn't send any request for the mark. It only checks that the lease stays within the
+//! horizon, which is extended long before it is reached. Each check returns the time of the next
+//! one, so most renewals don't touch the marks at all.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -16,12 +17,12 @@ use crate::request::Mark;
 /// The part of a lease that only at-most-once calls use.
 #[derive(Default)]
 pub(super) struct MarkState {
-    /// The marks under this lease: that of its own call, and those of nested calls.
+    /// The marks of this lease's own call and of any nested calls.
     marks: Vec<Weak<dyn Mark>>,
-    /// The doubt that this call has found.
+    /// The in-doubt attempt that this call found.
     #[cfg(feature = "idempotent")]
     doubt: Option<crate::Doubt>,
-    /// When `max_hold` began anew, for a rerun after `recover`.
+    /// When `max_hold` was restarted for a rerun after `recover`.
     hold_restarted: Option<Time>,
 }
 
@@ -32,12 +33,17 @@ impl Lease {
         self.0.mark_state.get_or_init(Box::default)
     }
 
-    /// Returns the attempt in doubt that this call has found, for `recover` to look for. It stays
-    /// available to the function, if that runs again. Returns `None` for any other call.
+    /// Returns the earlier attempt that left this call's key in doubt.
     ///
-    /// A charge from before [`Doubt::since`](crate::Doubt::since) isn't that attempt's. It may have
-    /// been refunded. For a saved result that can't be read, `since` is half the time of
-    /// `idempotent` before its save.
+    /// Use this in `recover` to find out which attempt to look for. The value is still available in
+    /// your function, if the function runs again. Returns `None` if this call didn't find such an
+    /// attempt.
+    ///
+    /// Ignore any work from before [`Doubt::since`](crate::Doubt::since). For example, an older
+    /// charge doesn't belong to this attempt, and may have been refunded.
+    ///
+    /// If `recover` is running because a saved result can't be read, `since` is the time at which
+    /// the result was saved, minus half of the `idempotent` duration.
     ///
     /// # Examples
     ///
@@ -87,7 +93,8 @@ impl Lease {
         restarted.unwrap_or(self.0.acquired).age()
     }
 
-    /// Returns the deletion of the mark of `key`, for the transaction that saves its result.
+    /// Returns the change that deletes `key`'s mark, for use by the transaction that saves its
+    /// result.
     #[cfg(all(feature = "postgres", feature = "idempotent"))]
     pub(crate) fn mark_deletion(
         &self,
@@ -97,7 +104,7 @@ impl Lease {
         marks.iter().rev().find_map(|mark| mark.deletion(key))
     }
 
-    /// Has the renewals of this lease check `mark`, for as long as the mark exists.
+    /// Registers `mark`, so that this lease's renewals check it for as long as it exists.
     #[cfg(feature = "idempotent")]
     pub(crate) fn add_mark(&self, mark: Weak<dyn Mark>) {
         let marks = &mut self.mark_state().lock().marks;
@@ -123,16 +130,16 @@ impl Lease {
             .unwrap_or_default()
     }
 
-    /// Gives the lease up if a renewal at `now` would extend it beyond the horizon of a mark. A
-    /// successor would otherwise take a running attempt for one that is over.
+    /// Gives up the lease if a renewal at `now` would extend it beyond a mark's horizon. Otherwise,
+    /// a successor could assume that the attempt is over while it is still running.
     pub(super) fn check_horizons(&self, now: Time) {
         let next_check = &self.0.next_horizon_check;
         if now.as_nanos() < next_check.load(Ordering::SeqCst) {
             return;
         }
 
-        // Reset the time before reading the marks, and only lower it afterwards. A nested call may
-        // add a mark meanwhile, and its request for a check must not be overwritten.
+        // Reset the time before reading the marks, and only ever lower it afterwards. A nested call
+        // may add a mark concurrently, and its request for a check must not be overwritten.
         next_check.store(Time::FAR_FUTURE.as_nanos(), Ordering::SeqCst);
         for mark in self.marks() {
             match mark.check_horizon(now, self.settings().ttl) {

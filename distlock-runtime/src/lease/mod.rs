@@ -1,9 +1,10 @@
-//! Leases: how long a held lock can be relied on, how it is renewed, and how it is released if its
-//! call can't do that.
+//! Leases: how long a held lock can be relied on, how it is renewed, and how it is released when
+//! its call can't release it.
 //!
 //! # Data
 //!
-//! A [`Lease`] is shared by a call and the [`Watchdog`]. Its state is one atomic [`Phase`]:
+//! A [`Lease`] is shared between a call and the [`Watchdog`]. Its state is a single atomic
+//! [`Phase`]:
 //!
 //! ```text
 //!               ┌─ the call ends ─▶ Ended ─ the release finds the lock gone ─┐
@@ -12,24 +13,28 @@
 //!   └───┘ a renewal succeeds in time
 //! ```
 //!
-//! The watchdog is a thread with a schedule (`schedule.rs`) of leases to renew and of *cleanups*. A
-//! cleanup (`cleanup.rs`) is a release that is retried in the background.
+//! The watchdog is a thread that maintains a schedule (`schedule.rs`) of leases to renew and
+//! *cleanups* to run. A cleanup (`cleanup.rs`) is a release that is retried in the background.
 //!
 //! # Steps
 //!
-//! 1. After a grant, [`Watchdog::watch`] creates the lease and schedules its first renewal.
-//! 2. The watchdog renews it about every third of its ttl (`timing.rs`, `renewals.rs`).
-//! 3. The call takes the lease out of the schedule, ends it, and releases the lock (`release.rs`).
-//!    With a result to save, the lease is renewed until the store has the result.
-//! 4. If the call is dropped or its release fails, the lock becomes a cleanup (`cleanup_task.rs`).
+//! 1. Once the store has granted the lock, [`Watchdog::watch`] creates the lease and schedules its
+//!    first renewal.
+//! 2. The watchdog renews the lease at intervals of about a third of its `ttl` (`timing.rs`,
+//!    `renewals.rs`).
+//! 3. The call removes the lease from the schedule, ends it, and releases the lock (`release.rs`).
+//!    If the call has a result to save, renewals continue until the store has saved it.
+//! 4. If the call is dropped or its release fails, a cleanup releases the lock (`cleanup_task.rs`).
 //!
 //! # Invariants
 //!
-//! - The deadline counts from before the request was sent, minus a margin for clock drift. So the
-//!   lease ends here before the lock expires in the store.
-//! - Expiry doesn't depend on the watchdog: every check compares the deadline with the clock.
-//! - Each change of phase is a compare-and-swap, and none leads from `Ended` or `Lost` back to
-//!   `Until`. So a late renewal can't revive a lease, and a loss is announced exactly once.
+//! - The deadline is measured from before the request was sent, and is reduced by a margin for
+//!   clock drift. The lease therefore expires in this process before the lock expires in the store.
+//! - Expiry doesn't depend on the watchdog, because every check compares the deadline with the
+//!   clock.
+//! - Every phase change is a compare-and-swap, and none leads from `Ended` or `Lost` back to
+//!   `Until`. This means that a late renewal can't revive a lease, and that a loss is announced
+//!   exactly once.
 //!
 //! A nested call's lease has no deadline of its own (`nesting.rs`). Work that outlives its call can
 //! delay the release (`retention.rs`).
@@ -76,8 +81,10 @@ use crate::types::key::Key;
 use crate::types::options::{Origin, Settings};
 use crate::{FencingToken, LockError, LostReason, events};
 
-/// Tells whether a lock is still held. A lease is cheap to clone. It can't release the lock, and
-/// only [`spawn_blocking`](Self::spawn_blocking) keeps it alive.
+/// A handle for checking whether a lock is still held.
+///
+/// A `Lease` is cheap to clone. It can't release the lock, and keeping a clone doesn't keep the
+/// lock held. Only [`spawn_blocking`](Self::spawn_blocking) does that.
 ///
 /// In an annotated function, `lease = lease` creates a variable of this type.
 ///
@@ -100,18 +107,20 @@ use crate::{FencingToken, LockError, LostReason, events};
 #[derive(Clone)]
 pub struct Lease(Arc<Inner>);
 
-/// The shared state of a lease. The fields that a renewal needs come first, to fit in few cache
-/// lines: with thousands of leases, renewals mostly wait for memory.
+/// The shared state of a lease.
+///
+/// The fields that a renewal needs come first, so that they fit in a few cache lines. With
+/// thousands of leases, renewals spend most of their time waiting for memory.
 #[repr(C)]
 struct Inner {
-    /// The renewal state, while the lease is in the watchdog's schedule. Changes only under the
-    /// schedule's mutex.
+    /// The renewal state, which is set while the lease is in the watchdog's schedule. It is only
+    /// modified while holding the schedule's mutex.
     progress: Mutex<Option<RenewalState>>,
-    /// A unique number. It orders the leases that are due at the same time.
+    /// A unique number that breaks ties between leases that are due at the same time.
     number: u64,
     state: AtomicPhase,
     acquisition: Acquisition,
-    /// The time, in nanoseconds, before which no renewal has to check the horizons of marks.
+    /// The earliest time, in nanoseconds, at which a renewal needs to check the marks' horizons.
     next_horizon_check: AtomicU64,
     /// The state of at-most-once calls.
     mark_state: OnceLock<Box<Mutex<mark::MarkState>>>,
@@ -119,14 +128,14 @@ struct Inner {
     outer: Box<[Lease]>,
     /// The fencing token. A nested call may set or raise it.
     fencing_token: Mutex<Option<FencingToken>>,
-    /// The time from which `max_hold` counts.
+    /// The time from which `max_hold` is measured.
     acquired: Time,
     /// When the lock was lost, if it was.
     lost_at: OnceLock<Time>,
     /// The index of the key that was lost first.
     lost_key: AtomicUsize,
-    /// Notified of the loss, of the start of a shutdown and, for [`Lease::stopping`], of the
-    /// release.
+    /// Notified when the lock is lost and when a shutdown starts. For [`Lease::stopping`], it is
+    /// also notified when the lock is released.
     lost: Notify,
     stop: stopping::Stop,
     /// The task that polls the function. Woken if the lock is lost.
@@ -135,36 +144,39 @@ struct Inner {
     /// call may have moved to another task.
     nested: Mutex<Vec<Weak<Inner>>>,
     transaction: transaction::Transaction,
-    /// The state that all [`Retention`]s share. `None` once the lease is *sealed*: its release has
-    /// begun, and it can't be retained any more.
+    /// The state that all [`Retention`]s share. This is `None` once the lease is *sealed*, which
+    /// means that its release has started and it can no longer be retained.
     retention: Mutex<Option<Weak<retention::Retained>>>,
-    /// For each key, the read-write lock with which concurrent nested calls exclude each other.
+    /// One read-write lock per key, which provides mutual exclusion between concurrent nested
+    /// calls.
     nested_locks: OnceLock<Box<[Arc<Semaphore>]>>,
 }
 
 /// # Check that the lock is held
 impl Lease {
-    /// Returns an error if the lock is no longer held. Call it right before a step that can't be
-    /// undone.
+    /// Returns an error if the lock is no longer held.
+    ///
+    /// Call this immediately before any step that can't be undone.
     ///
     /// # Errors
     ///
-    /// [`LockError::Lost`] if the lock was lost. After a release, its reason is
-    /// [`LostReason::Released`].
+    /// Returns [`LockError::Lost`] if the lock has been lost or released. If it was released, the
+    /// error's reason is [`LostReason::Released`].
     pub fn ensure_held(&self) -> Result<(), LockError> {
         self.check().map_err(|reason| self.lost_error(reason))
     }
 
-    /// Returns `true` if the lock is held at this moment.
+    /// Returns `true` if the lock is currently held.
     pub fn is_held(&self) -> bool {
         !self.remaining().is_zero()
     }
 
-    /// Returns the time until the lease ends, if no renewal succeeds. It is zero if the lock was
-    /// lost or released.
+    /// Returns the time left until the lease expires, unless it is renewed.
     ///
-    /// The lease ends a little earlier than the lock in the store, so that your function stops in
-    /// time.
+    /// Returns zero if the lock has been lost or released.
+    ///
+    /// The lease expires slightly earlier than the lock in the store, so that your function stops
+    /// in time.
     pub fn remaining(&self) -> Duration {
         match (
             self.0.state.phase(),
@@ -176,12 +188,14 @@ impl Lease {
         }
     }
 
-    /// Waits until the lock is lost, and returns the reason. If the lock is released, this waits
-    /// for ever.
+    /// Waits until the lock is lost, and returns the reason.
+    ///
+    /// If the lock is released instead, this future never completes.
     ///
     /// # Cancel safety
     ///
-    /// You can drop the future and call this again. It reports a loss that happened meanwhile.
+    /// This method is cancel safe. If you drop the future and call the method again, it still
+    /// reports a loss that happened in between.
     pub async fn lost(&self) -> LostReason {
         select_all(
             self.roots()
@@ -205,11 +219,13 @@ impl Lease {
 
 /// # Tokens and keys
 impl Lease {
-    /// Returns the fencing token, if the request asked for one.
+    /// Returns the fencing token, if the call requested one.
     ///
-    /// A call inside a locked function reuses the lock of the outer call, and also its token. All
-    /// keys of one call have the same token. A nested call that adds keys gets a higher one, and
-    /// from then on this method returns that for the outer call, too.
+    /// All keys of a call share the same token. A nested call, which is a call made inside a locked
+    /// function, reuses the outer call's lock and token.
+    ///
+    /// If a nested call adds keys, it receives a higher token. From then on, this method returns
+    /// the higher token for the outer call as well.
     pub fn fencing_token(&self) -> Option<FencingToken> {
         if !self.settings().fencing_token {
             return None;
@@ -217,28 +233,30 @@ impl Lease {
         self.any_fencing_token()
     }
 
-    /// Returns the token of this acquisition: a UUID, which the log shows, too.
+    /// Returns the lock token, a UUID that identifies this acquisition.
     ///
-    /// The store shows it, too. Calls of one process that pass the lock on to each other share the
-    /// token.
+    /// The same token appears in the logs and in the store. When calls in the same process hand the
+    /// lock over to each other, they share the token.
     pub fn token(&self) -> &str {
         self.0.acquisition.token()
     }
 
-    /// Returns the key of the lock. If there are several, this is the one that was given first. So
-    /// in an idempotent call, it names the work.
+    /// Returns the lock's key.
+    ///
+    /// If the call has several keys, this returns the one that was specified first. In an
+    /// idempotent call, that is the key that identifies the work.
     pub fn key(&self) -> &str {
         self.request().keys.given_first().as_str()
     }
 
-    /// Returns the keys of all locks that were taken together, in the order in which they were
-    /// taken.
+    /// Returns the keys of all locks that were acquired together, in the order in which they were
+    /// acquired.
     pub fn keys(&self) -> impl Iterator<Item = &str> {
         self.request().keys.iter().map(Key::as_str)
     }
 }
 
-// Declared here, so that the API page lists their methods after those above.
+// These modules are declared here so that the API docs list their methods after the ones above.
 mod stopping;
 mod mark;
 
@@ -286,8 +304,8 @@ impl Lease {
         }))
     }
 
-    /// Returns whether an ended lease is still being renewed for its unsaved result, so that the
-    /// store still has its locks.
+    /// Returns whether an ended lease is still being renewed because its result hasn't been saved
+    /// yet. If so, its locks are still held in the store.
     pub(crate) fn is_kept_for_result(&self) -> bool {
         self.progress()
             .is_some_and(|progress| Time::now() < progress.end())
@@ -354,8 +372,8 @@ impl Lease {
         }
     }
 
-    /// Moves the deadline to `until`. Returns `false` if the lease is over at `now`: the function
-    /// may already have seen the loss, so the lease must stay lost.
+    /// Moves the deadline to `until`. Returns `false` if the lease is already over at `now`. The
+    /// function may have seen the loss by then, so the lease must stay lost.
     fn extend(&self, until: Time, now: Time) -> bool {
         let lasts = |phase| matches!(phase, Phase::Until(deadline) if now < deadline);
         self.0.state.change_if(lasts, Phase::Until(until)).is_ok()
@@ -369,7 +387,7 @@ impl Lease {
 
     fn lose_if(&self, test: impl Fn(Phase) -> bool, reason: LostReason, key: usize) {
         // Store the key first, because the call may see the new phase before it is woken. If two
-        // losses race, either key is a lost one.
+        // losses race, it doesn't matter which key is stored, since both were lost.
         if test(self.0.state.phase()) {
             self.0.lost_key.store(key, Ordering::Relaxed);
         }
@@ -379,11 +397,11 @@ impl Lease {
         }
     }
 
-    /// Ends the lease because its call ends. Returns the time that it had left.
+    /// Ends the lease at the end of its call, and returns the time that it had left.
     ///
     /// # Errors
     ///
-    /// The reason, if the lock was lost before.
+    /// Returns the reason for the loss if the lock had already been lost.
     pub(crate) fn end(&self) -> Result<Duration, LostReason> {
         // A lease whose deadline has passed is lost, even if nobody has noticed that yet.
         let now = Time::now();
@@ -406,7 +424,7 @@ impl Lease {
         }
     }
 
-    /// Marks an ended lease as lost, because its release has found the lock gone.
+    /// Marks an ended lease as lost, because the release found that the lock was already gone.
     pub(crate) fn was_gone(&self, key: usize) {
         self.lose_if(|phase| phase == Phase::Ended, LostReason::Gone, key);
     }
@@ -416,13 +434,13 @@ impl Lease {
         self.0.state.phase() == Phase::Ended
     }
 
-    /// Reports a loss, and wakes everything that depends on the lease. Only the thread that has
-    /// changed the phase calls this.
+    /// Reports a loss and wakes everything that depends on the lease. This is only called by the
+    /// thread that changed the phase.
     fn announce(&self, reason: LostReason) {
         self.0.lost_at.get_or_init(Time::now);
 
-        // Log first: the caller may exit the process as soon as it wakes. If the log panics, the
-        // caller must still wake.
+        // Log first, because the caller may exit the process as soon as it wakes up. The caller
+        // must still be woken if logging panics.
         let reporter = self.reporter();
         let _ = events::contained(|| match reason {
             LostReason::Shutdown if self.settings().origin == Origin::Leader => {
@@ -435,7 +453,7 @@ impl Lease {
         self.wake_nested();
         self.0.lost.notify_waiters();
 
-        // The body may run on without its lock, and its marks have to show that to successors.
+        // The function may keep running without its lock, and its marks have to tell successors so.
         for mark in self.marks() {
             mark.outlive_lease();
         }
@@ -446,7 +464,7 @@ impl Lease {
         self.0.acquired
     }
 
-    /// Returns how long the lock has been held, or was held until its loss.
+    /// Returns how long the lock has been held, or how long it was held before it was lost.
     pub(crate) fn held_for(&self) -> Duration {
         self.0
             .lost_at
@@ -464,8 +482,8 @@ impl Lease {
             .map_or(Duration::ZERO, |lost_at| lost_at.age())
     }
 
-    /// Returns the error for a loss. In a nested call, it names the key of the outer lease that was
-    /// lost.
+    /// Returns the error for a lost lock. In a nested call, the error contains the key of the outer
+    /// lease that was lost.
     pub(crate) fn lost_error(&self, reason: LostReason) -> LockError {
         let lease = self
             .roots()

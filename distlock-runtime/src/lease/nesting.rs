@@ -1,8 +1,8 @@
 //! The lease of a nested (reentrant) call.
 //!
-//! It has no deadline, and isn't renewed. Instead it refers to the *outer* leases that hold its
-//! keys, and is held while all of them are. Outer leases may be nested themselves. Those that
-//! aren't are the *roots*, which the watchdog renews.
+//! A nested lease has no deadline and isn't renewed. Instead, it refers to the *outer* leases that
+//! hold its keys, and it is held for as long as all of them are. An outer lease may itself be
+//! nested. Leases that aren't nested are called *roots*, and the watchdog renews those.
 
 use std::sync::{Arc, Weak};
 
@@ -16,8 +16,8 @@ use crate::request::Request;
 use crate::store::LockMode;
 use crate::types::key::Key;
 
-/// The permits of the semaphore that serves as a key's read-write lock. Tokio's `RwLock` has as
-/// many.
+/// The number of permits in the semaphore that serves as a key's read-write lock. Tokio's `RwLock`
+/// uses the same number.
 const PERMITS: u32 = u32::MAX >> 3;
 
 impl Lease {
@@ -60,7 +60,7 @@ impl Lease {
         !self.0.outer.is_empty()
     }
 
-    /// Returns whether both are the same lease.
+    /// Returns whether `self` and `other` are the same lease.
     pub(crate) fn is(&self, other: &Lease) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -69,7 +69,7 @@ impl Lease {
         self.request().keys.iter().any(|held| held == key)
     }
 
-    /// Returns this lease and all leases that it depends on, each once.
+    /// Returns this lease and all leases that it depends on, without duplicates.
     pub(crate) fn with_outer(&self) -> Vec<&Lease> {
         let mut all = Vec::<&Lease>::new();
         let mut open = vec![self];
@@ -82,8 +82,8 @@ impl Lease {
         all
     }
 
-    /// Returns the leases of [`with_outer`](Self::with_outer) that the watchdog renews. There is at
-    /// least one.
+    /// Returns the leases in [`with_outer`](Self::with_outer) that the watchdog renews. There is
+    /// always at least one.
     pub(crate) fn roots(&self) -> Vec<&Lease> {
         self.with_outer()
             .into_iter()
@@ -100,8 +100,8 @@ impl Lease {
             .map_or(self, |outer| outer.root_of(key))
     }
 
-    /// Sets a token that was issued for the keys of all roots. The outer calls get it too.
-    /// Otherwise, their later writes would be refused as stale.
+    /// Sets a fencing token that was issued for the keys of all roots. The outer calls receive it
+    /// too, because their later writes would otherwise be rejected as stale.
     pub(crate) fn raise_fencing_token(&self, token: FencingToken) {
         for lease in self.with_outer() {
             let mut known = lease.0.fencing_token.lock();
@@ -109,7 +109,8 @@ impl Lease {
         }
     }
 
-    /// Wakes the functions of all calls that depend on this lease, so that they notice its end.
+    /// Wakes the functions of all calls that depend on this lease, so that they notice that it has
+    /// ended.
     pub(super) fn wake_nested(&self) {
         let nested = std::mem::take(&mut *self.0.nested.lock());
         for nested in nested.iter().filter_map(Weak::upgrade).map(Lease) {
@@ -118,8 +119,9 @@ impl Lease {
         }
     }
 
-    /// Returns the semaphore with which nested calls for `key` exclude each other, and how many
-    /// permits a call takes: one for a reader, and all for any other mode.
+    /// Returns the semaphore that provides mutual exclusion between nested calls for `key`, along
+    /// with the number of permits to acquire. A reader needs one permit, and any other mode needs
+    /// all of them.
     pub(crate) fn nested_lock(&self, key: &Key, mode: LockMode) -> Option<(&Arc<Semaphore>, u32)> {
         let keys = &self.request().keys;
         let create = |_| Arc::new(Semaphore::new(PERMITS as usize));

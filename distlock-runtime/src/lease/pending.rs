@@ -1,9 +1,10 @@
-//! Tracks the releases that are still in flight after their calls have returned
+//! Tracks releases that are still in flight after their calls have returned
 //! (`release = background`).
 //!
-//! Until such a release reaches the store, the next call of this process can be refused by its
-//! predecessor's lock. That call waits for the release, and asks again. Releases are numbered, and
-//! a call waits only for those that began before its request. So later ones can't starve it.
+//! Until such a release reaches the store, the next call in this process may find the lock still
+//! held by its predecessor. That call waits for the release and then tries again. Releases are
+//! numbered, and a call only waits for those that started before its own request, so later releases
+//! can't starve it.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -19,16 +20,16 @@ use crate::types::key::{Key, Keys};
 /// The background releases in flight.
 #[derive(Default)]
 pub(crate) struct PendingReleases {
-    /// An entry for each key of each release: the key's hash, and the release's number. A hash
-    /// collision only costs a needless wait and request.
+    /// One entry per key of each release, consisting of the key's hash and the release's number. A
+    /// hash collision only costs an unnecessary wait and an extra request.
     in_flight: Mutex<BTreeSet<(u64, u64)>>,
     /// The number of the latest release. While it is 0, calls skip the mutex.
     last: AtomicU64,
-    /// Notified whenever a release ends.
+    /// Notified whenever a release finishes.
     ended: Notify,
 }
 
-/// Registers one release as in flight, until it is dropped.
+/// A guard that keeps one release registered as in flight until it is dropped.
 pub(super) struct PendingRelease {
     releases: Arc<PendingReleases>,
     request: Arc<Request>,
@@ -56,7 +57,7 @@ impl PendingReleases {
         (last > 0 && self.has(keys, last)).then_some(last)
     }
 
-    /// Waits until all releases of these keys with a number up to `last` have ended.
+    /// Waits for all releases of these keys whose number is at most `last`.
     pub(super) async fn ended(&self, keys: &Keys, last: u64) {
         when(&self.ended, || (!self.has(keys, last)).then_some(())).await;
     }

@@ -11,14 +11,15 @@ pub(super) enum Phase {
     /// The lock is held until this time, unless the lease is extended.
     Until(Time),
     Lost(LostReason),
-    /// The call has ended the lease, to release the lock or to hand it over.
+    /// The call has ended the lease in order to release the lock or hand it over.
     Ended,
 }
 
-/// An atomic [`Phase`], so that a lease is checked, extended or ended in one compare-and-swap.
+/// An atomic [`Phase`], which allows a lease to be checked, extended or ended in a single
+/// compare-and-swap.
 ///
-/// The value is a deadline in nanoseconds, or one of the codes below. The clock starts when the
-/// machine boots, so no real deadline is as small as a code.
+/// The value is either a deadline in nanoseconds or one of the codes below. The clock starts when
+/// the machine boots, so a real deadline is never small enough to be mistaken for a code.
 pub(super) struct AtomicPhase(AtomicU64);
 
 const GONE: u64 = 1;
@@ -37,8 +38,8 @@ impl AtomicPhase {
         Phase::decode(self.0.load(Ordering::Acquire))
     }
 
-    /// Sets the phase to `next` if the current one passes `test`. Returns the previous phase, as
-    /// `Err` if it stays.
+    /// Sets the phase to `next` if the current phase passes `test`. Returns the previous phase,
+    /// wrapped in `Err` if it wasn't changed.
     pub(super) fn change_if(
         &self,
         test: impl Fn(Phase) -> bool,

@@ -13,7 +13,7 @@ use crate::types::options::Options;
 /// The merged replies to a release.
 #[derive(Clone)]
 pub(crate) struct ReleaseOutcome {
-    /// `held` and `settled` are true if they are true for every lock.
+    /// `held` and `settled` are each true only if they are true for every lock.
     pub(crate) released: Released,
     /// The index of the first lock that was reported as no longer held, or 0.
     pub(crate) lost_key: usize,
@@ -21,20 +21,22 @@ pub(crate) struct ReleaseOutcome {
     pub(crate) is_saved: bool,
 }
 
-/// The replies so far.
+/// The replies received so far.
 struct Tally {
-    /// How many locks have had no reply yet.
+    /// The number of locks that are still waiting for a reply.
     open: usize,
     outcome: Result<ReleaseOutcome, StoreError>,
 }
 
-/// Releases all locks of one acquisition. Returns as soon as each lock has its reply, even if the
-/// store's future has more to do. Locks whose `min_hold` a shutdown has interrupted are left to
-/// expire at its end instead.
+/// Releases all locks of one acquisition.
+///
+/// Returns as soon as there is a reply for every lock, even if the store's future hasn't completed.
+/// If a shutdown has interrupted `min_hold`, the locks aren't released, but are set to expire at
+/// the end of `min_hold`.
 ///
 /// # Errors
 ///
-/// The error of the first lock that the store couldn't release, or gave no reply for.
+/// Returns the error for the first lock that the store couldn't release or didn't reply for.
 ///
 /// # Cancel safety
 ///
@@ -86,22 +88,22 @@ pub(crate) async fn release(
     .await
 }
 
-/// Renews the locks for the last time, so that they expire after `rest`. It answers as a release
-/// does.
+/// Renews the locks one last time, so that they expire after `rest`. The replies are passed to
+/// `answer` as if this were a release.
 async fn expire_after(
     rest: Duration,
     store: &dyn Store,
     locks: &[Lock<'_>],
     answer: Answer<'_, Released>,
 ) {
-    // A lock's ttl has a lower limit, so a very short rest is rounded up.
+    // A lock's `ttl` has a minimum, so round up if very little time is left.
     let ttl = rest.max(Options::MIN_TTL);
     let locks: Vec<_> = locks.iter().map(|lock| Lock { ttl, ..*lock }).collect();
 
     let renewed = |index, reply: Result<Renewed, StoreError>| {
         let held = match reply {
             Ok(renewed) => Ok(renewed == Renewed::Extended),
-            // A revoked lock expires by itself.
+            // A revoked lock expires automatically.
             Err(error) if error.is_revoked() => Ok(false),
             Err(error) => Err(error),
         };
@@ -117,8 +119,8 @@ async fn expire_after(
 }
 
 impl Tally {
-    /// Merges the reply for the lock with the index `key`. `saves` says whether that lock carries
-    /// the result.
+    /// Merges in the reply for the lock at index `key`. `saves` is true if that lock carries the
+    /// result.
     fn add(&mut self, key: usize, saves: bool, answer: Result<Released, StoreError>) {
         self.open = self.open.saturating_sub(1);
         match (answer, &mut self.outcome) {

@@ -1,18 +1,19 @@
-//! Sends the renewals that are due, in batches, and applies the replies.
+//! Sends the renewals that are due in batches, and applies the replies.
 //!
-//! 1. The leases are grouped by the time that they have left, and split into batches. Each batch is
-//!    one task and one `Store::renew`.
-//! 2. A lease is extended when all its locks are. It is lost if one of them is. After an
-//!    error, the schedule retries it until its deadline.
-//! 3. A slow reply isn't given up early, because a retry would be no faster. So the timeout is all
-//!    the time that the leases have left. Meanwhile, pings tell a slow store from a dead
-//!    connection: if a later ping is answered and the renewal isn't, the renewal is retried
-//!    immediately.
+//! 1. The leases are grouped by how much time they have left, and split into batches. Each batch
+//!    runs as one task and makes one call to `Store::renew`.
+//! 2. A lease is extended once all of its locks have been extended, and is lost if any of them is
+//!    lost. After an error, the schedule retries the renewal until the lease's deadline.
+//! 3. A slow request isn't abandoned early, because a retry would be no faster. Its timeout is
+//!    therefore all the time that the leases have left. In the meantime, pings distinguish a slow
+//!    store from a dead connection: if the store answers a later ping but not the renewal, the
+//!    renewal is retried immediately.
 //!
-//! A store without shards has no pings. Its timeout is half of the time left instead.
+//! Stores without shards aren't pinged. For them, the timeout is half of the remaining time
+//! instead.
 //!
-//! Invariant: the schedule gets exactly one [`Verdict`] for each renewal, even if the store panics
-//! or leaves out a reply. Until then, it sends no other renewal for that lease.
+//! Invariant: the schedule receives exactly one [`Verdict`] for each renewal, even if the store
+//! panics or omits a reply. Until the verdict arrives, no other renewal is sent for that lease.
 
 use std::future::pending;
 use std::pin::pin;
@@ -35,13 +36,13 @@ use crate::request::key_only;
 use crate::store::{Lock, Renewed, StoreError};
 use crate::types::options::COMMAND_TIMEOUT;
 
-/// The shortest time from the start of a ping that fails to the start of the next one.
+/// The minimum time between the start of a failed ping and the start of the next one.
 const PING_PAUSE: Duration = Duration::from_millis(200);
 
 /// One batch of renewals in flight.
 pub(super) struct Renewals {
     shared: Arc<Shared>,
-    /// A time before the request was sent. The extended leases count from it.
+    /// A time before the request was sent. The extended leases are measured from here.
     sent: Time,
     batch: Vec<Renewal>,
 }
@@ -49,20 +50,22 @@ pub(super) struct Renewals {
 /// The renewal of one lease.
 struct Renewal {
     lease: Lease,
-    /// When the renewal was due, to report its delay.
+    /// When the renewal was due. This is used to report its delay.
     due: Time,
     /// How many of the lease's locks haven't been extended yet.
     open: AtomicUsize,
-    /// Whether the schedule has its verdict.
+    /// Whether the schedule has received the verdict for this renewal.
     is_over: AtomicBool,
 }
 
 impl Renewals {
-    /// Spawns the batches for leases that were due at `now`. A batch has one timeout, so its leases
-    /// have about the same time left, within a factor of two. Otherwise a short lease would make
-    /// the others time out early.
+    /// Spawns the batches for the leases that were due at `now`.
+    ///
+    /// A batch has a single timeout, so it only contains leases whose remaining times are within a
+    /// factor of two of each other. Otherwise, one short lease would make the others time out
+    /// early.
     pub(super) fn send(shared: &Arc<Shared>, leases: Vec<(Lease, Time)>, now: Time) {
-        // A lease may end during the sort, so its time is read only once.
+        // A lease may end during the sort, so read its remaining time only once.
         let with_magnitude = |(lease, due)| {
             (
                 time_left(&lease, now).as_millis().checked_ilog2(),
@@ -111,8 +114,8 @@ impl Renewals {
             .min()
             .unwrap_or_default();
         let command_timeout = first.settings.command_timeout;
-        // Without pings, only the timeout can end a request whose connection is dead, so it has to
-        // leave time for another try.
+        // Without pings, a dead connection can only be detected by the timeout, so the timeout has
+        // to leave time for another attempt.
         let has_pings = self
             .shared
             .store
@@ -142,8 +145,8 @@ impl Renewals {
 
         let ping_timeout = (timeout / 4).min(command_timeout.max(COMMAND_TIMEOUT));
         let overtaken = pin!(async {
-            // Go on as long as replies arrive: a store that works through a large batch is not
-            // stuck.
+            // Keep waiting as long as replies are arriving, because a store that is working through
+            // a large batch isn't stuck.
             let mut unanswered = usize::MAX;
             while self.unanswered().count() < unanswered {
                 unanswered = self.unanswered().count();
@@ -161,18 +164,19 @@ impl Renewals {
         }
     }
 
-    /// Returns once a later ping was answered, and the renewal should have been answered, too.
+    /// Returns once the store has answered a later ping, and should have answered the renewal too.
     ///
-    /// A ping that times out makes the store replace its connection. The next successful ping then
-    /// shows that the renewal was lost with the old connection. If no ping fails, the store may
-    /// only be slow to write, so it gets at least half of the time that was `left` when the
+    /// When a ping times out, the store replaces its connection. The next successful ping then
+    /// shows that the renewal was lost along with the old connection. If no ping fails, the store
+    /// may just be slow to write, so it is given at least half of the time that was `left` when the
     /// renewal was sent.
     async fn until_overtaken(&self, timeout: Duration, left: Duration) {
         let mut earliest = self.sent.saturating_add(left / 2);
 
         sleep(timeout).await;
         loop {
-            // The keys may be on several shards. A random choice gives each shard its pings.
+            // The keys may be on several shards. Choosing one at random spreads the pings across
+            // all of them.
             let keys: Vec<_> = self
                 .unanswered()
                 .flat_map(|renewal| renewal.lease.request().keys.iter())
@@ -187,8 +191,9 @@ impl Renewals {
                 ..key_only(key.as_str(), timeout)
             };
             let Err(error) = self.shared.store.ping(lock).await else {
-                // The renewal may need one more round trip than the ping. The ping's time can
-                // include a login, though, so most of the lease is left for the retry.
+                // The renewal may need one more round trip than the ping, so wait that long. The
+                // ping's duration can include a login, though, so cap the wait to leave most of the
+                // lease for the retry.
                 let end = self.sent.saturating_add(left);
                 let round_trip = sent.age().min(timeout).min(end.remaining() / 4);
                 return sleep(round_trip.max(earliest.remaining())).await;
@@ -196,7 +201,8 @@ impl Renewals {
 
             self.shared.admission.breaker.record_key(key, Some(&error));
 
-            // After a failed ping, the renewal may be lost, so the store gets no extra time.
+            // After a failed ping, the renewal may have been lost, so don't give the store any
+            // extra time.
             earliest = self.sent;
             sleep(PING_PAUSE.min(timeout / 4).saturating_sub(sent.age())).await;
         }
@@ -242,18 +248,18 @@ impl Renewals {
         let reporter = lease.reporter();
 
         match answer {
-            // The call may have handed the lock over while this renewal was in flight. Then the
-            // loss concerns its successor, which has the same token.
+            // The call may have handed the lock over while this renewal was in flight. In that
+            // case, the loss applies to its successor, which has the same token.
             Ok(Renewed::Lost) if lease.has_ended() && lease.settings().wait.is_some() => {
                 self.shared.lose(lease.token(), reason);
             }
-            // A loss counts even if another lock of the lease has already ended the renewal with an
-            // error.
+            // Report the loss even if an error for another of the lease's locks has already ended
+            // the renewal.
             Ok(Renewed::Lost) => lease.lose(reason, key),
             _ if !first => {}
             Ok(Renewed::Extended) => match lease.remaining() {
-                // The reply came after the deadline, so the lease wasn't extended and has left the
-                // schedule. This check announces the loss.
+                // The reply arrived after the deadline, so the lease wasn't extended and has been
+                // removed from the schedule. This check announces the loss.
                 Duration::ZERO => _ = lease.check(),
                 remaining => {
                     reporter.renewed(now.saturating_since(renewal.due), remaining);
@@ -264,7 +270,7 @@ impl Renewals {
         }
     }
 
-    /// Gives the schedule the verdict on a renewal. Returns `false` if it already has one.
+    /// Passes a renewal's verdict to the schedule. Returns `false` if the renewal already has one.
     fn end(&self, renewal: &Renewal, verdict: Verdict, now: Time) -> bool {
         let first = !renewal.is_over.swap(true, Ordering::AcqRel);
         if first {
@@ -288,8 +294,8 @@ fn time_left(lease: &Lease, now: Time) -> Duration {
 }
 
 impl Drop for Renewals {
-    /// Schedules a retry of each renewal that has no verdict: a store may panic, or leave out
-    /// replies.
+    /// Schedules a retry for each renewal that has no verdict, in case the store panicked or
+    /// omitted some replies.
     fn drop(&mut self) {
         for renewal in &self.batch {
             self.end(renewal, Verdict::Unknown, Time::now());

@@ -1,30 +1,32 @@
 //! Delays the release of a lock for work that outlives its call: a blocking closure, a detached
 //! nested call, a result that is being saved, or `min_hold`.
 //!
-//! This is reference counting. All [`Retention`]s of a lease share one [`Retained`]. If the call
-//! ends while one exists, its guard moves into the `Retained`, and the last retention drops it. If
-//! none exists, the lease is *sealed* instead. One mutex decides between retaining and sealing, so
-//! nothing can retain a lock whose release has begun.
+//! This works by reference counting. All [`Retention`]s of a lease share one [`Retained`]. If the
+//! call finishes while a retention exists, the call's guard is moved into the `Retained`, and is
+//! dropped along with the last retention. If there are no retentions, the lease is *sealed*
+//! instead. Retaining and sealing use the same mutex, so a lock can't be retained once its release
+//! has started.
 
 use std::sync::{Arc, Weak};
 
 use super::Lease;
 use crate::base::sync::Mutex;
 
-/// Keeps a lease and its outer leases from being released. They can still be lost.
+/// Prevents a lease and its outer leases from being released. They can still be lost.
 pub(crate) struct Retention {
     // Fields drop in this order, so a nested call ends before its outer calls do.
     _own: Arc<Retained>,
     _outer: Vec<Retention>,
 }
 
-/// Holds the guard of a call that has ended. The last retention drops it, which releases the locks.
+/// Holds the guard of a call that has finished. Dropping the last retention drops the guard, which
+/// releases the locks.
 #[derive(Default)]
 pub(super) struct Retained(Mutex<Option<Box<dyn Send>>>);
 
 impl Lease {
-    /// Delays the release until the result is dropped. Returns `None` if the release has already
-    /// begun.
+    /// Delays the release until the returned value is dropped. Returns `None` if the release has
+    /// already started.
     pub(crate) fn retain(&self) -> Option<Retention> {
         let outer = self
             .0
@@ -45,14 +47,14 @@ impl Lease {
         })
     }
 
-    /// Seals the lease unless it is retained. Returns whether it is sealed, so that the locks may
-    /// be released.
+    /// Seals the lease unless it is retained. Returns `true` if it is now sealed, which means that
+    /// the locks may be released.
     pub(crate) fn seal(&self) -> bool {
         self.seal_unless_retained().is_none()
     }
 
-    /// Seals the lease like [`seal`](Self::seal). If it is retained, calls `guard`, and leaves the
-    /// result for the last retention to drop.
+    /// Seals the lease like [`seal`](Self::seal). If the lease is retained, this calls `guard`
+    /// instead, and stores the value that it returns until the last retention is dropped.
     pub(crate) fn seal_or_defer(&self, guard: impl FnOnce() -> Box<dyn Send>) -> bool {
         let Some(retained) = self.seal_unless_retained() else {
             return true;

@@ -1,19 +1,22 @@
-//! Saves a result without a release, by sending it with a renewal. The watchdog does that if a
-//! call's own release couldn't save the result, or if the lock stays held.
+//! Saves a result without releasing the lock, by sending the result with a renewal.
+//!
+//! The watchdog does this if the call's own release couldn't save the result, or if the lock has to
+//! stay held.
 
 use std::time::Duration;
 
 use crate::request::Acquisition;
 use crate::store::{Lock, Renewed, Save, Store, StoreError, last_answer};
 
-/// A record that says only that the work is done. It is short and plain ASCII, so a store that
-/// refuses a result may accept this instead.
+/// A record that only says that the work is done. It is short and contains only ASCII, so a store
+/// that rejects a result may accept this instead.
 pub(crate) const TOMBSTONE: &str = r#"{"error":"the store refused to save it","format":2}"#;
 
-/// Renews the locks after a failed save, so that nobody else repeats the work meanwhile.
+/// Renews the locks after a failed save, so that nobody else repeats the work in the meantime.
 ///
-/// Returns whether the save's `error` is a refusal: it is permanent, although the store replies to
-/// a plain renewal. Then there is no outage to wait out.
+/// Returns whether the save's `error` means that the store rejected the result. This is the case if
+/// the error is permanent even though the store responds to a plain renewal, which shows that there
+/// is no outage to wait out.
 pub(super) async fn renew_unsaved(
     store: &dyn Store,
     acquisition: &Acquisition,
@@ -26,9 +29,10 @@ pub(super) async fn renew_unsaved(
         && !error.is_transient()
 }
 
-/// Saves the result of an acquisition, or `text` in its place, and keeps the lock. Returns whether
-/// it was saved. If the lock is no longer held, that succeeds only if the key is free and has no
-/// result.
+/// Saves an acquisition's result, or `text` in its place, without releasing the lock. Returns
+/// whether it was saved.
+///
+/// If the lock is no longer held, the save only succeeds if the key is free and has no result.
 pub(crate) async fn save(
     store: &dyn Store,
     acquisition: &Acquisition,
@@ -52,8 +56,8 @@ pub(crate) async fn save(
     Ok(renew(store, &[lock]).await? == Renewed::Extended)
 }
 
-/// Tries once to save a tombstone in place of a refused result, so that later calls don't repeat the
-/// work. Returns whether that has worked.
+/// Tries once to save a tombstone in place of a rejected result, so that later calls don't repeat
+/// the work. Returns whether the tombstone was saved.
 pub(super) async fn save_tombstone(
     store: &dyn Store,
     acquisition: &Acquisition,
@@ -62,7 +66,8 @@ pub(super) async fn save_tombstone(
     let mark = acquisition.result().and_then(|result| result.mark.as_ref());
     let with_identity = mark.map(|mark| mark.attempt.tombstone());
 
-    // The plain tombstone is shorter, so the store may accept it after refusing the other one.
+    // The plain tombstone is shorter, so the store may accept it even after rejecting the one that
+    // includes the call's identity.
     for text in with_identity.as_deref().into_iter().chain([TOMBSTONE]) {
         if let Ok(is_saved) = save(store, acquisition, Some(text), timeout).await {
             return is_saved;

@@ -1,12 +1,12 @@
-//! The watchdog's timer queue: leases and cleanups, each in a map that is ordered by due time. It
-//! does no I/O, and lives under the mutex in `shared.rs`.
+//! The watchdog's timer queue, which consists of one map of leases and one of cleanups, both
+//! ordered by due time. It does no I/O, and is protected by the mutex in `shared.rs`.
 //!
-//! Invariant: a watched lease has a `RenewalState`, and its map key is `(progress.next(), number)`. So
-//! the lease itself tells where to find it, and its `RenewalState` must not change its `next()` while
-//! it is in the map.
+//! Invariant: every watched lease has a `RenewalState`, and its key in the map is
+//! `(progress.next(), number)`. This allows an entry to be found from the lease alone, but it also
+//! means that `next()` must not change while the lease is in the map.
 //!
-//! A lease stays in the map while its renewal is in flight, so that it expires on time without a
-//! reply. A cleanup leaves the map while a task works on it.
+//! A lease stays in the map while its renewal is in flight, so that it expires on time even if no
+//! reply arrives. A cleanup is removed from the map while a task is working on it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,18 +17,18 @@ use super::timing::{Action, RenewalState, Verdict};
 use crate::LostReason;
 use crate::base::clock::Time;
 
-/// The maximum number of scheduled cleanups. Reaching it takes a long outage during which calls
-/// keep failing.
+/// The maximum number of scheduled cleanups. This is only reached in a long outage during which
+/// calls keep failing.
 const MAX_CLEANUPS: usize = 65_536;
 
-/// The maximum number of leases in one renewal request. A server answers nobody else while it works
-/// on a batch.
+/// The maximum number of leases in one renewal request. This is limited because a server doesn't
+/// respond to anybody else while it is processing a batch.
 pub(super) const MAX_RENEWALS: usize = 256;
 
 /// The watchdog's work, ordered by time.
 #[derive(Default)]
 pub(super) struct Schedule {
-    /// The watched leases, by the time of their next action and their number.
+    /// The watched leases, keyed by the time of their next action and their number.
     leases: BTreeMap<(Time, u64), Lease>,
     cleanups: BTreeMap<Due, Cleanup>,
     /// The sequence number of the latest cleanup.
@@ -46,7 +46,7 @@ pub(super) struct Work {
     pub(super) now: Time,
     /// The leases to renew, each with its due time.
     pub(super) renewals: Vec<(Lease, Time)>,
-    /// The leases that have run out.
+    /// The leases that have expired.
     pub(super) losses: Vec<(Lease, LostReason)>,
     pub(super) cleanups: Vec<Cleanup>,
 }
@@ -71,10 +71,11 @@ impl Schedule {
         Some(progress)
     }
 
-    /// Applies the verdict on a renewal, and returns the time of the lease's next action.
+    /// Applies the verdict for a renewal, and returns the time of the lease's next action.
     ///
-    /// Ignores a lease that was removed meanwhile. If the lock is lost, or the extension comes
-    /// after the deadline, the lease leaves the schedule, and the caller has to report the loss.
+    /// Does nothing if the lease has been removed in the meantime. If the lock was lost, or the
+    /// extension arrived after the deadline, the lease is removed from the schedule and the caller
+    /// has to report the loss.
     pub(super) fn answered(
         &mut self,
         lease: &Lease,
@@ -99,7 +100,8 @@ impl Schedule {
             Verdict::Lost => false,
         };
 
-        // The usual case: `RenewalState::sent` has already set this time, so the map key stays valid.
+        // In the usual case, `RenewalState::sent` has already set this time, so the map key is
+        // still valid.
         if goes_on && progress.next() == due {
             *lease.progress() = Some(progress);
             return due;
@@ -155,8 +157,9 @@ impl Schedule {
         };
 
         while let Some(first) = self.leases.first_entry() {
-            // Renewals that are almost due are sent early, up to four full batches. That saves
-            // wake-ups, each of which starts with cold CPU caches. Eight batches save no more.
+            // Send renewals early if they are almost due, up to a total of four full batches. This
+            // saves wake-ups, each of which starts with cold CPU caches. Raising the limit to eight
+            // batches brings no further gain.
             let is_next = first.key().0 <= now || work.renewals.len() < 4 * MAX_RENEWALS;
             let Some(mut progress) = *first.get().progress() else {
                 // A stale entry: the lease is no longer watched.
@@ -196,8 +199,8 @@ impl Schedule {
         work
     }
 
-    /// Flags a shutdown in every lease, also in those that are added later. Returns the current
-    /// leases.
+    /// Sets the shutdown flag on every lease, including those that are added later. Returns the
+    /// current leases.
     pub(super) fn begin_shutdown(&mut self) -> Vec<Lease> {
         self.is_shutting_down = true;
         for lease in self.leases.values() {

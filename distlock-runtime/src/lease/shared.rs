@@ -19,7 +19,7 @@ pub(super) struct Shared {
     state: Mutex<Workload>,
     /// Wakes the watchdog's thread before its timer does.
     pub(super) wake: Notify,
-    /// Notified whenever an attempt of a cleanup has finished.
+    /// Notified whenever a cleanup attempt finishes.
     pub(super) cleanup_ended: Notify,
 }
 
@@ -27,12 +27,12 @@ pub(super) struct Shared {
 #[derive(Default)]
 pub(super) struct Workload {
     pub(super) schedule: Schedule,
-    /// The time for which the thread has set its timer.
+    /// The time at which the thread's timer will fire.
     wakes_at: Time,
-    /// How many cleanups are out of the schedule, in flight or waiting for a permit. Includes those
-    /// that `Watchdog::expect_release` has announced.
+    /// The number of cleanups that have left the schedule and are either in flight or waiting for a
+    /// permit. This includes those announced by `Watchdog::expect_release`.
     pub(super) releasing: usize,
-    /// Whether the handle was dropped, so that the thread should end.
+    /// Whether the handle has been dropped, which tells the thread to exit.
     pub(super) ending: bool,
 }
 
@@ -58,8 +58,8 @@ impl Shared {
         self.state.lock()
     }
 
-    /// Returns the work that is due, and the time of the next wake-up. Returns `None` once the lock
-    /// manager is gone and all cleanups are done.
+    /// Returns the work that is due and the time of the next wake-up. Returns `None` once the lock
+    /// manager has been dropped and all cleanups have finished.
     pub(super) fn take_due(&self) -> Option<(Work, Time)> {
         let mut state = self.lock();
         if state.ending && state.is_idle() && !state.schedule.has_cleanups() {
@@ -70,9 +70,9 @@ impl Shared {
         let work = state.schedule.take_due(now);
         state.releasing += work.cleanups.len();
 
-        // A short lock is often released before the wake-up that was planned for it. Keep that
-        // wake-up: otherwise the next lock would have to wake the thread at once, to set a new
-        // timer.
+        // A short-lived lock is often released before the wake-up that was planned for it. Keep
+        // that wake-up anyway, because the next lock would otherwise have to wake the thread
+        // immediately just to set a new timer.
         let earlier = if state.wakes_at > now {
             state.wakes_at
         } else {
@@ -98,16 +98,16 @@ impl Shared {
         changed
     }
 
-    /// Handles the loss of the lock with this token. Stops the call that holds the lock, or keeps
-    /// the next local caller from taking it over.
+    /// Handles the loss of the lock with this token, either by stopping the call that holds it or
+    /// by preventing the next local caller from taking it over.
     pub(super) fn lose(&self, token: &str, reason: LostReason) {
         let mut state = self.lock();
         let lease = state.schedule.with_token(token);
         let parked = state.schedule.take_parked(token);
         drop(state);
 
-        // Both steps run outside of the mutex: a loss calls the application's log and wakers, and
-        // a release locks the mutex again.
+        // Both steps have to run with the mutex unlocked. A loss invokes the application's logger
+        // and wakers, and a release locks the mutex again.
         if let Some(lease) = lease {
             lease.lose(reason, 0);
         }
@@ -119,7 +119,8 @@ impl Shared {
     /// Schedules a cleanup for `at`. If the schedule is full, its locks are left to expire.
     pub(super) fn release(&self, cleanup: Cleanup, at: Time) {
         if let Err(cleanup) = self.add(|schedule| (at, schedule.add(cleanup, at))) {
-            // A lease that is kept for its result would otherwise be renewed for ever.
+            // Otherwise, a lease that is being renewed for its unsaved result would be renewed
+            // forever.
             if let Some(lease) = cleanup.lease() {
                 self.lock().schedule.unwatch(lease);
             }

@@ -1,4 +1,4 @@
-//! Tells long-running work that it should end: on a shutdown, a loss or a release.
+//! Tells long-running work to stop when a shutdown starts, or when the lock is lost or released.
 
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
@@ -11,22 +11,24 @@ use crate::base::sync::when;
 #[derive(Default)]
 pub(super) struct Stop {
     is_shutting_down: AtomicBool,
-    /// Whether somebody has called `stopping`. Lets the release of most leases skip the
+    /// Whether `stopping` has been called. For most leases it hasn't, so their release can skip the
     /// notification.
     is_awaited: AtomicBool,
 }
 
 /// # Graceful shutdown
 impl Lease {
-    /// Waits until the work should end: the lock manager has begun to [shut
-    /// down](crate::LockManager::shutdown), or the lock is lost or released.
+    /// Waits until it is time for your work to stop.
     ///
-    /// During a shutdown the lock stays held until the work returns, or until the deadline. So
-    /// there is time to clean up.
+    /// The future completes when the lock manager starts to
+    /// [shut down](crate::LockManager::shutdown), or when the lock is lost or released.
+    ///
+    /// During a shutdown, the lock stays held until your work returns or the shutdown's deadline
+    /// passes, which gives you time to clean up.
     ///
     /// # Cancel safety
     ///
-    /// You can drop the future and call this again.
+    /// This method is cancel safe. You can drop the future and call the method again.
     pub async fn stopping(&self) {
         select_all(
             self.roots()
@@ -36,7 +38,7 @@ impl Lease {
         .await;
     }
 
-    /// Returns `true` if [`stopping`](Self::stopping) would return at once.
+    /// Returns `true` if [`stopping`](Self::stopping) would complete immediately.
     pub fn is_stopping(&self) -> bool {
         self.check().is_err()
             || self
@@ -45,7 +47,7 @@ impl Lease {
                 .any(|root| root.0.stop.is_shutting_down.load(Ordering::SeqCst))
     }
 
-    /// Waits until work under this root lease should end.
+    /// Waits until work under this root lease should stop.
     async fn own_stop(&self) {
         self.0.stop.is_awaited.store(true, Ordering::Relaxed);
         // Pairs with the fence in `wake_stopping`: either this task sees the ended lease, or the
@@ -54,7 +56,7 @@ impl Lease {
         when(&self.0.lost, || self.is_stopping().then_some(())).await;
     }
 
-    /// Wakes the tasks in `stopping`, after the lease has ended.
+    /// Wakes the tasks that are waiting in `stopping`. Called after the lease has ended.
     pub(super) fn wake_stopping(&self) {
         fence(Ordering::SeqCst);
         if self.0.stop.is_awaited.load(Ordering::Relaxed) {

@@ -1,4 +1,5 @@
-//! The event loop of the watchdog's thread. It only spawns tasks, so no request can delay it.
+//! The event loop of the watchdog's thread. The loop only spawns tasks, so a slow request can't
+//! delay it.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,8 +11,8 @@ use crate::LostReason;
 use crate::base::task;
 use crate::store::Store;
 
-/// Starts the work that is due, and sleeps until more is. Returns once the lock manager is gone and
-/// all cleanups are done.
+/// Starts any work that is due, and then sleeps until there is more. Returns once the lock manager
+/// has been dropped and all cleanups have finished.
 pub(super) async fn work(shared: Arc<Shared>) {
     task::spawn(run_in_background(
         shared.store.clone(),
@@ -20,21 +21,22 @@ pub(super) async fn work(shared: Arc<Shared>) {
 
     while let Some((work, wakes_at)) = shared.take_due() {
         for (lease, reason) in work.losses {
-            // A waker or a subscriber of the application may panic. In a task, the panic doesn't
-            // end this thread.
+            // The application's wakers and subscribers may panic. Use a task, so that a panic
+            // doesn't terminate this thread.
             task::spawn(async move { lease.lose(reason, 0) });
         }
 
         Renewals::send(&shared, work.renewals, work.now);
         CleanupTask::spawn(&shared, work.cleanups);
 
-        // `wake` cuts this short. Tokio's timers can't count much longer than a day.
+        // `wake` interrupts this sleep. It is capped at one day, because Tokio's timers can't
+        // handle arbitrarily long durations (see `MAX_TIMER`).
         let sleep = wakes_at.remaining().min(Duration::from_secs(24 * 60 * 60));
         let _ = tokio::time::timeout(sleep, shared.wake.notified()).await;
     }
 }
 
-/// Runs the store's background work, and passes on the losses that it reports.
+/// Runs the store's background work, and forwards any losses that it reports.
 async fn run_in_background(store: Arc<dyn Store>, shared: Weak<Shared>) {
     let lost = move |token: &str| {
         if let Some(shared) = shared.upgrade() {

@@ -1,12 +1,13 @@
-//! The arithmetic of a lease, without a clock and without I/O.
+//! The timing calculations for a lease. This module doesn't read the clock or do any I/O.
 //!
-//! - A lease counts from before its request was sent, because the server may have set the lock at
-//!   any time after that. So the holder's deadline is earlier than the server's, by at least the
-//!   drift margin.
-//! - A renewal is due a third of the ttl (one *period*) after the previous one was sent. The first
-//!   one comes after half a period to a full one, at random.
-//! - Only one renewal is in flight at a time. A failed one is retried after a short pause, until
-//!   the deadline.
+//! - A lease is measured from before its request was sent, because the server may have set the lock
+//!   at any time after that. The holder's deadline is therefore earlier than the server's by at
+//!   least the drift margin.
+//! - A renewal is due one *period*, which is a third of the `ttl`, after the previous renewal was
+//!   sent. The first renewal is due after a random delay of between half a period and a full
+//!   period.
+//! - Only one renewal is in flight at a time. A failed renewal is retried after a short pause,
+//!   until the deadline passes.
 
 use std::time::Duration;
 
@@ -16,8 +17,8 @@ use crate::types::options::Settings;
 
 /// Returns the deadline of a lease that was set or extended by a request sent at `sent`.
 ///
-/// The drift margin allows for clocks of different speed: a hundredth of the ttl plus 2 ms, as in
-/// the Redlock description
+/// The drift margin allows for clocks that run at different speeds. It is 1% of the `ttl` plus
+/// 2 ms, as in the description of Redlock
 /// (<https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>).
 pub(crate) fn deadline(sent: Time, ttl: Duration) -> Time {
     let drift = (ttl / 100).saturating_add(Duration::from_millis(2));
@@ -34,10 +35,10 @@ pub(super) enum Verdict {
     Extended,
     /// The server no longer has our token.
     Lost,
-    /// The request has failed or timed out, which says nothing about the lock.
+    /// The request failed or timed out, so the state of the lock is unknown.
     Unknown,
-    /// The request seems to be lost, but the store has answered a later one. A retry needs no pause,
-    /// because finding that out has already taken a while.
+    /// The request appears to have been lost, because the store has answered a later one. Detecting
+    /// this has already taken a while, so the retry doesn't need a pause.
     Overtaken,
 }
 
@@ -54,22 +55,22 @@ pub(super) enum Action {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RenewalState {
     ttl: Duration,
-    /// The end of the lease, unless it is renewed.
+    /// When the lease expires, unless it is renewed.
     deadline: Time,
-    /// The end of `max_hold`, which no renewal moves.
+    /// When `max_hold` runs out. Renewals don't extend this.
     hold_limit: Time,
-    /// When the next renewal is due. `None` while a reply is overdue, and if renewals are turned
-    /// off.
+    /// When the next renewal is due. `None` while a reply is overdue, or if renewals are disabled.
     renewal: Option<Time>,
     /// Whether a renewal is in flight.
     is_sent: bool,
-    /// No renewal is due from this time on.
+    /// The time at which renewals stop.
     renewed_until: Time,
 }
 
 impl RenewalState {
-    /// Returns the state after a grant whose request was sent at `sent`. `jitter` is a random
-    /// number from 0 to 1, which spreads the renewals of locks that were acquired together.
+    /// Returns the initial state for a lock that was granted to a request sent at `sent`. `jitter`
+    /// is a random number from 0 to 1, which spreads out the renewals of locks that were acquired
+    /// together.
     pub(crate) fn start(sent: Time, settings: &Settings, jitter: f64) -> RenewalState {
         let half = period(settings.ttl) / 2;
         let first = sent
@@ -86,7 +87,7 @@ impl RenewalState {
         }
     }
 
-    /// Returns the same state without renewals from `until` on.
+    /// Returns a copy of this state whose renewals stop at `until`.
     pub(crate) fn renewed_until(self, until: Time) -> RenewalState {
         RenewalState {
             renewed_until: until,
@@ -94,7 +95,7 @@ impl RenewalState {
         }
     }
 
-    /// Returns the same state with a `max_hold` that counts from `now`.
+    /// Returns a copy of this state whose `max_hold` is measured from `now`.
     #[cfg(feature = "idempotent")]
     pub(super) fn held_from(self, now: Time, settings: &Settings) -> RenewalState {
         RenewalState {
@@ -103,9 +104,10 @@ impl RenewalState {
         }
     }
 
-    /// Returns the state for the next local holder, whose `max_hold` counts from `now`. The reply
-    /// to a renewal in flight goes to the previous holder's lease, so in that case another renewal
-    /// is due at once.
+    /// Returns the state for the next local holder, whose `max_hold` is measured from `now`.
+    ///
+    /// If a renewal is in flight, its reply will go to the previous holder's lease, so another
+    /// renewal is due immediately.
     pub(crate) fn passed_on(self, now: Time, settings: &Settings) -> RenewalState {
         let due = if self.is_sent {
             now
@@ -128,14 +130,14 @@ impl RenewalState {
         self.deadline.min(self.hold_limit)
     }
 
-    /// Returns the time of the next action: a renewal, or the end.
+    /// Returns the time of the next action, which is either a renewal or the end of the lease.
     pub(crate) fn next(&self) -> Time {
         self.renewal()
             .map_or(self.end(), |renewal| renewal.min(self.end()))
     }
 
-    /// Returns the action that is due at `now`, if any. A renewal may be early by [`head_start`],
-    /// and is never sent for a lease that is over.
+    /// Returns the action that is due at `now`, if any. A renewal may be sent up to [`head_start`]
+    /// early, but is never sent for a lease that is over.
     pub(super) fn action(&self, now: Time) -> Option<Action> {
         if self.end() <= now {
             let reason = if self.hold_limit < self.deadline {
@@ -161,8 +163,8 @@ impl RenewalState {
         self.renewal.filter(|renewal| *renewal < self.renewed_until)
     }
 
-    /// Records that a renewal is sent at `now`. Plans the next one as if this one had succeeded, so
-    /// the usual reply doesn't move the lease in the schedule.
+    /// Records that a renewal is being sent at `now`. The next renewal is planned as if this one
+    /// had succeeded, so that a normal reply doesn't have to move the lease in the schedule.
     pub(super) fn sent(&mut self, now: Time) {
         debug_assert!(!self.is_sent, "a lease has one renewal in flight");
         self.is_sent = true;
@@ -174,7 +176,8 @@ impl RenewalState {
         self.renewal = None;
     }
 
-    /// Applies the verdict, known at `now`, on the renewal that was sent at `sent`.
+    /// Applies the verdict for a renewal that was sent at `sent` and whose outcome became known at
+    /// `now`.
     pub(super) fn answered(&mut self, verdict: Verdict, sent: Time, now: Time, jitter: f64) {
         self.is_sent = false;
         match verdict {
@@ -189,8 +192,8 @@ impl RenewalState {
     }
 }
 
-/// Returns how early a renewal may be sent, to share a batch with one that is due. That turns
-/// thousands of single commands into a few batches.
+/// Returns how early a renewal may be sent in order to share a batch with one that is due. This
+/// turns thousands of individual commands into a few batches.
 fn head_start(ttl: Duration) -> Duration {
     (period(ttl) / 16).min(MAX_HEAD_START)
 }
@@ -207,8 +210,9 @@ fn hold_limit(acquired: Time, settings: &Settings) -> Time {
     })
 }
 
-/// Returns the backoff after a failed renewal: a thirtieth of the ttl, plus up to as much jitter.
-/// The bounds spare a struggling server, and still leave time for several retries.
+/// Returns the backoff after a failed renewal, which is a thirtieth of the `ttl` plus up to the
+/// same amount of jitter. The bounds avoid overloading a struggling server, while still leaving
+/// time for several retries.
 fn pause(ttl: Duration, jitter: f64) -> Duration {
     let base = (ttl / 30).clamp(Duration::from_millis(5), Duration::from_millis(250));
     base + base.mul_f64(jitter)

@@ -1,17 +1,17 @@
-//! Records that a function has used its locks in a PostgreSQL transaction of its own.
+//! Records that a function has used its locks in its own PostgreSQL transaction.
 
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use super::Lease;
 
-/// The flags that the function's transaction sets. distlock doesn't learn when the transaction
-/// ends, so they last until the call ends.
+/// The flags that the function's transaction sets. distlock isn't told when the transaction ends,
+/// so the flags stay set until the call finishes.
 #[derive(Default)]
 pub(super) struct Transaction {
-    /// Whether the transaction may hold on to the locks in the database. Such a lock isn't handed
-    /// over.
+    /// Whether the transaction may still be holding the locks in the database. Such locks aren't
+    /// handed over.
     holds: AtomicBool,
-    /// Whether the transaction saves the call's result, so that the release needn't.
+    /// Whether the transaction saves the call's result, so that the release doesn't have to.
     saves: AtomicBool,
 }
 
@@ -20,7 +20,7 @@ impl Lease {
     pub(crate) fn hold_in_transaction(&self) {
         self.0.transaction.holds.store(true, Ordering::Relaxed);
         // Pairs with the fence below. The caller checks the lease next, and a call ends its lease
-        // before it reads this flag. So at least one of them sees the other's write.
+        // before reading this flag, so at least one of them sees the other's write.
         fence(Ordering::SeqCst);
     }
 

@@ -1,5 +1,7 @@
-//! The results that the watchdog has yet to save. Later calls of this process replay them from
-//! here, and a shutdown reports those that remain.
+//! The results that the watchdog has yet to save.
+//!
+//! Later calls in this process replay these results from memory, and a shutdown reports any that
+//! are still unsaved.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -10,7 +12,7 @@ use crate::request::{Acquisition, CallResult, Request};
 use crate::store::token::Token;
 use crate::types::key::Key;
 
-/// Weak references to the unsaved results. Their cleanups own them.
+/// Weak references to the unsaved results, which are owned by their cleanups.
 #[derive(Default)]
 pub(crate) struct UnsavedResults(Mutex<Vec<Unsaved>>);
 
@@ -66,7 +68,7 @@ impl UnsavedResults {
 }
 
 impl Unsaved {
-    /// Returns the result, unless it was saved, refused or dropped.
+    /// Returns the result, unless it has been saved, rejected or dropped.
     fn result(&self) -> Option<Arc<CallResult>> {
         self.result
             .upgrade()

@@ -1,12 +1,12 @@
-//! The handle of the watchdog, which renews leases, reports their loss, and releases what calls
-//! have left behind. `thread.rs` has its loop.
+//! The handle to the watchdog, which renews leases, reports lost locks, and releases locks that
+//! calls have left behind. Its event loop is in `thread.rs`.
 //!
-//! The watchdog has its own thread and runtime, and with most stores its own connections. So
-//! renewals go on if the application blocks, starves or shuts down its runtime.
+//! The watchdog has its own thread and runtime, and with most stores, its own connections. Renewals
+//! therefore continue even if the application blocks, starves or shuts down its runtime.
 //!
-//! A call that is about to release or hand over a lock can *park* it: it schedules a cleanup for a
-//! moment later, and takes that back if all goes well ([`Parked`]). So the lock is released even if
-//! the call is never polled again.
+//! A call that is about to release or hand over a lock can *park* it. This schedules a cleanup to
+//! run shortly afterwards, which the call cancels if all goes well ([`Parked`]). That way, the lock
+//! is released even if the call is never polled again.
 
 use std::io;
 use std::sync::Arc;
@@ -30,18 +30,19 @@ use crate::request::{Acquisition, CallResult, Request};
 use crate::store::{Store, StoreError};
 use crate::{FencingToken, LockError, LostReason};
 
-/// How long a lock stays parked for a hand-over or a background release, before the watchdog
+/// How long a lock stays parked for a hand-over or a background release before the watchdog
 /// releases it.
 const MAX_PARKED_TIME: Duration = Duration::from_secs(1);
 
-/// The handle of a lock manager's watchdog. After it is dropped, the thread ends once all cleanups
-/// are done.
+/// A handle to a lock manager's watchdog. After the handle is dropped, the thread exits as soon as
+/// all cleanups have finished.
 pub(crate) struct Watchdog {
     shared: Arc<Shared>,
-    /// Notices a fork since the thread was started. A forked child has no such thread. `None` if
-    /// the system couldn't register the handler, and then the thread isn't started.
+    /// Detects whether the process has forked since the thread was started, because the child has
+    /// no watchdog thread. This is `None` if the fork handler couldn't be registered, in which case
+    /// the thread isn't started.
     forks: Option<forkguard::Guard>,
-    /// The watchdog's runtime, or why its thread couldn't start.
+    /// The watchdog's runtime, or the error that prevented its thread from starting.
     runtime: io::Result<Handle>,
     pub(crate) unsaved: UnsavedResults,
     pub(crate) pending: Arc<PendingReleases>,
@@ -55,7 +56,7 @@ impl Watchdog {
         let forks = forkguard::Guard::try_new().ok();
         let runtime = match forks {
             Some(_) => task::start(task::WATCHDOG, thread::work(shared.clone())),
-            // POSIX names no other reason for which `pthread_atfork` fails.
+            // According to POSIX, this is the only reason why `pthread_atfork` can fail.
             None => Err(io::ErrorKind::OutOfMemory.into()),
         };
 
@@ -78,7 +79,7 @@ impl Watchdog {
 
     /// Fails in a forked child process, where nothing would renew the locks.
     pub(crate) fn ensure_not_forked(&self) -> Result<(), LockError> {
-        // A guard reports each fork only once, so ask a copy.
+        // A guard reports each fork only once, so check a clone.
         let is_forked = |mut guard: forkguard::Guard| guard.detected_fork();
         if !self.forks.clone().is_some_and(is_forked) {
             return Ok(());
@@ -92,8 +93,8 @@ impl Watchdog {
         ))
     }
 
-    /// Bounds `future` with a timer of the watchdog's runtime. The caller may have no runtime, or
-    /// one without timers. A longer time than [`MAX_TIMER`] is cut to that.
+    /// Applies a timeout to `future`, using a timer on the watchdog's runtime because the caller
+    /// may have no runtime, or one without timers. `time` is capped at [`MAX_TIMER`].
     pub(crate) fn timeout<F: Future>(
         &self,
         time: Duration,
@@ -110,8 +111,8 @@ impl Watchdog {
             .map_err(|error| LockError::no_thread("the watchdog", error))
     }
 
-    /// Connects the store on the watchdog's runtime, and returns the future of the outcome. See
-    /// `admission/preflight.rs`.
+    /// Connects to the store on the watchdog's runtime, and returns a future that resolves to the
+    /// outcome. See `admission/preflight.rs`.
     pub(crate) fn connect(
         &self,
     ) -> Result<impl Future<Output = Result<(), StoreError>> + use<>, LockError> {
@@ -164,7 +165,7 @@ impl Watchdog {
         lease
     }
 
-    /// Lets the `max_hold` of a lease count from now, unless the lease is over.
+    /// Restarts a lease's `max_hold` from now, unless the lease is already over.
     #[cfg(feature = "idempotent")]
     pub(crate) fn restart_hold(&self, lease: &Lease) {
         let now = Time::now();
@@ -179,7 +180,7 @@ impl Watchdog {
         }
     }
 
-    /// Stops renewing a lease at `until`, so that its locks expire at most one ttl later.
+    /// Stops renewing a lease at `until`, so that its locks expire at most one `ttl` later.
     pub(crate) fn renew_until(&self, lease: &Lease, until: Time) {
         let mut state = self.shared.lock();
         if let Some(progress) = state.schedule.unwatch(lease) {
@@ -239,12 +240,13 @@ impl Watchdog {
         })
     }
 
-    /// Waits for the background releases of these keys, up to the one with the number `last`. Gives
-    /// up after the time for the call's attempt and one attempt of the watchdog.
+    /// Waits for the background releases of these keys, up to and including release number `last`.
+    /// Gives up once there has been time for one attempt by the releasing call and one by the
+    /// watchdog.
     pub(crate) async fn released(&self, request: &Request, last: u64) {
         let time = MAX_PARKED_TIME.saturating_add(request.settings.command_timeout);
         if let Ok(ended) = self.timeout(time, self.pending.ended(&request.keys, last)) {
-            // After a timeout, the call asks the store anyway.
+            // If this times out, the call sends its request anyway.
             let _ = ended.await;
         }
     }
@@ -255,7 +257,7 @@ impl Watchdog {
             .release(Cleanup::new(acquisition, Kind::Release), Time::now());
     }
 
-    /// Schedules a cleanup that saves the result of an ended call, and then releases its locks. The
+    /// Schedules a cleanup that saves a finished call's result and then releases its locks. The
     /// lease is renewed until then.
     pub(crate) fn save_and_release(
         &self,
@@ -263,11 +265,11 @@ impl Watchdog {
         saving: Acquisition,
         parked: Option<Parked>,
     ) {
-        // Until the store has the result, later calls of this process replay it from here.
+        // Until the result is saved, later calls in this process replay it from `unsaved`.
         self.unsaved.add(&saving);
 
         match parked {
-            // Dropping it makes the parked cleanup due now, unless it is already running.
+            // Dropping a parked cleanup makes it due immediately, unless it is already running.
             Some(parked) => drop(parked),
             None => self.shared.release(
                 Cleanup::new(saving, Kind::SaveAndRelease(lease.clone())),
@@ -276,8 +278,8 @@ impl Watchdog {
         }
     }
 
-    /// Counts a release as in flight until the returned value is dropped. So
-    /// [`idle`](Self::idle) also waits for work that precedes a release.
+    /// Counts a release as in flight until the returned value is dropped. This makes
+    /// [`idle`](Self::idle) wait for work that has to happen before a release.
     #[cfg(feature = "idempotent")]
     pub(crate) fn expect_release(&self) -> impl Send + use<> {
         struct Expected(Arc<Shared>);
@@ -317,8 +319,8 @@ impl Watchdog {
         }
     }
 
-    /// Tells all holders that a shutdown has begun. From now on, a refused result is given up at
-    /// once, because the process may not live for another ttl.
+    /// Notifies all holders that a shutdown has started. From now on, a result that the store
+    /// rejects is abandoned immediately, because the process may not live for another `ttl`.
     pub(crate) fn begin_shutdown(&self) {
         let held = self.shared.lock().schedule.begin_shutdown();
         for lease in held {
@@ -352,21 +354,21 @@ impl Drop for Watchdog {
     }
 }
 
-/// A scheduled cleanup that a caller can still take back.
+/// A scheduled cleanup that the caller can still cancel.
 ///
-/// The watchdog releases the locks when the cleanup becomes due, or at once if this is dropped. So
-/// a caller whose runtime is blocked can't keep the locks from everybody else.
+/// The watchdog releases the locks when the cleanup becomes due, or immediately if this value is
+/// dropped. This prevents a caller whose runtime is blocked from locking everybody else out.
 pub(crate) struct Parked {
     shared: Arc<Shared>,
     due: Due,
 }
 
 impl Parked {
-    /// Cancels the cleanup, and returns its locks. Returns `None` if the watchdog has begun to
-    /// release them.
+    /// Cancels the cleanup and returns its locks. Returns `None` if the watchdog has already
+    /// started to release them.
     pub(crate) fn take(self) -> Option<Acquisition> {
-        // Two statements, so that the cleanup is dropped outside of the mutex: that may wake
-        // callers.
+        // Use two statements so that the cleanup is dropped after the mutex is unlocked, because
+        // dropping it may wake callers.
         let cleanup = self.shared.lock().schedule.take_back(self.due);
         cleanup.map(|cleanup| cleanup.acquisition)
     }

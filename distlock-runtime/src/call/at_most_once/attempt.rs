@@ -1,5 +1,7 @@
-//! One attempt of an at-most-once call, and the first write of its mark. `state.rs` has the rules, and
-//! this file, `horizon.rs` and `closing.rs` send the requests that those rules ask for.
+//! One attempt of an at-most-once call, and the first write of its mark.
+//!
+//! `state.rs` defines the rules. This file, `horizon.rs` and `closing.rs` send the requests that
+//! those rules require.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
@@ -22,24 +24,26 @@ use crate::request::Mark;
 use crate::store::{MarkChange, StoreError, key_is_busy};
 use crate::types::options::Options;
 
-/// An at-most-once call, from its grant until its mark is closed.
+/// An at-most-once call, from the time its lock is granted until its mark is closed.
 #[derive(Debug)]
 pub(crate) struct MarkedAttempt {
     pub(super) lease: Lease,
     pub(super) slot: MarkSlot,
     pub(super) mark: OwnMark,
     state: Mutex<State>,
-    /// Whether a task is moving the horizon.
+    /// Whether a background task is currently extending the horizon.
     pub(super) is_moving_horizon: AtomicBool,
-    /// The deletion of the mark that was sent together with the result, if there was one.
+    /// The request to delete the mark, if one was sent together with the result.
     pub(super) deletion: OnceLock<Arc<MarkChange>>,
     /// Notified after the last write of the mark.
     pub(super) closed: Notify,
 }
 
 impl MarkedAttempt {
-    /// Creates the attempt of an at-most-once call, and ties it to the lease. Returns `None` for
-    /// any other call. `first` is the mark that the acquisition may have created.
+    /// Creates the attempt for an at-most-once call and attaches it to the lease. Returns `None`
+    /// for any other kind of call.
+    ///
+    /// `first` is the mark that the acquisition may already have created.
     pub(crate) fn begin(
         engine: &Arc<Engine>,
         lease: &Lease,
@@ -80,22 +84,26 @@ impl MarkedAttempt {
         Some(attempt)
     }
 
-    /// Returns the lease that holds the mark's key, which in a nested call is an outer one.
+    /// Returns the lease that holds the mark's key. In a nested call, this is an outer call's
+    /// lease.
     pub(super) fn root(&self) -> &Lease {
         self.lease.root_of(self.lease.request().keys.given_first())
     }
 
-    /// Locks the state for one event or query. Don't log while holding the guard, because that runs the
-    /// application's code.
+    /// Locks the state for one event or query. Don't log while holding the guard, because logging
+    /// runs application code.
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
 
-    /// Writes the mark of this attempt, and returns `None`. If an earlier attempt has left a mark,
-    /// returns that instead, unless it is checked and this call has no `recover` to ask.
+    /// Writes this attempt's mark and returns `None`, or returns the mark that an earlier attempt
+    /// left behind.
     ///
-    /// `replaceable` is the text of an earlier mark that may be replaced, because `recover` has
-    /// found nothing after `settle`.
+    /// An earlier mark is overwritten instead of being returned in two cases:
+    ///
+    /// - The mark is checked, and this call has no `recover`.
+    /// - Its text is `replaceable`. The caller passes this after `recover` has found nothing, even
+    ///   though `settle` had passed.
     pub(super) async fn write_mark(
         &self,
         replaceable: Option<&str>,
@@ -105,19 +113,22 @@ impl MarkedAttempt {
         let mut stored = match replaceable {
             Some(text) => Some(text.to_owned()),
             None if earlier.is_some() => self.slot.read().await?,
-            // Most keys have no mark, so a guess saves a read. The swap corrects a wrong guess.
+            // Most keys have no mark, so assume that and save a read. If the assumption is wrong,
+            // the swap returns the actual mark.
             None => None,
         };
 
         for _ in 0..MAX_SWAPS {
-            // A mark that has vanished proves nothing about its attempt, so the doubt has to stay.
+            // The disappearance of a mark proves nothing about its attempt, so the key must stay in
+            // doubt.
             if let (None, Some(earlier)) = (&stored, &earlier) {
                 let restored = self.restore(earlier).await?;
                 self.state().found_earlier(restored.clone());
                 return Ok(Some(restored));
             }
 
-            // A mark of this attempt is no doubt: it comes from a write whose reply was lost.
+            // This attempt's own mark doesn't put the key in doubt. It was left by a write whose
+            // reply was lost.
             let other = stored
                 .clone()
                 .filter(|text| !self.mark.is(text) && Some(text.as_str()) != replaceable);
@@ -137,7 +148,7 @@ impl MarkedAttempt {
         Err(key_is_busy())
     }
 
-    /// Replaces the text `old` by this attempt's mark.
+    /// Replaces the text `old` with this attempt's mark.
     async fn write_first(&self, old: Option<&str>) -> Result<Swap, StoreError> {
         let key = self.slot.key();
         let horizon = Horizon {
@@ -162,18 +173,18 @@ impl MarkedAttempt {
         swap
     }
 
-    /// Writes an earlier attempt's mark again, after the store has lost it. Returns that mark, or
-    /// the one that another request has written meanwhile.
+    /// Restores an earlier attempt's mark after the store has lost it. Returns the restored mark,
+    /// or the mark that another request has written in the meantime.
     async fn restore(&self, earlier: &StoredMark) -> Result<StoredMark, StoreError> {
-        // The lost mark may have been newer than the one that this call has seen, so `settle`
-        // starts again.
+        // The lost mark may have been newer than the version that this call saw, so restart
+        // `settle`.
         self.slot.engine.seen_marks.lock().remove(&earlier.text);
         self.report(
             "left",
             "the store has lost the key's mark, so it is written again",
         );
 
-        // If a mark is kept for longer than its text says, it only seems younger. That is safe.
+        // Storing a mark for longer than its text says only makes it look younger, which is safe.
         let write = Write {
             text: earlier.text.clone(),
             keep: earlier.keep.max(self.mark.keep).min(Options::MAX_KEEP),
@@ -191,7 +202,7 @@ impl MarkedAttempt {
         self: Arc<Self>,
         work: impl FnOnce(Arc<Self>) -> F,
     ) {
-        // Without a watchdog, no lock was ever acquired.
+        // If the watchdog isn't running, no lock can have been acquired.
         if let Ok(runtime) = self.slot.engine.watchdog.ensure_running().cloned() {
             task::spawn_on(&runtime, work(self));
         }
@@ -203,7 +214,7 @@ impl MarkedAttempt {
         let _ = events::contained(|| self.lease.reporter().doubt(outcome, text));
     }
 
-    /// Logs what an event of the state has returned.
+    /// Logs the report that a state event returned, if any.
     pub(super) fn log(&self, report: Option<Report>) {
         let Some(report) = report else { return };
         let (outcome, text) = match report {
@@ -233,13 +244,14 @@ impl MarkedAttempt {
     }
 }
 
-/// Returns the state after an acquisition whose first request carried the mark, and that needed this
-/// many `attempts`.
+/// Returns the initial state for an acquisition whose first request carried the mark. `attempts` is
+/// the number of tries that the acquisition took.
 fn state_after(first: &FirstWrite, attempts: u32) -> State {
     let mut state = State::default();
     state.mark_sent();
 
-    // If a later request acquired the lock, another holder may have changed the mark in between.
+    // If the lock was only acquired by a later request, another holder may have changed the mark in
+    // between.
     if first.change.is_confirmed() && attempts == 1 {
         let horizon = Horizon {
             from: first.sent,

@@ -2,9 +2,14 @@
 //!
 //! | The attempt | Its mark | When |
 //! |---|---|---|
-//! | has had no effect | is cleared | before the release, or the next caller would find a doubt |
-//! | has ended without a result | records the end, from which `settle` counts | before the release |
-//! | has a result | is deleted, or expires with the result | with the save, or after it and before the call returns |
+//! | had no effect | is cleared | before the release, so that the next caller doesn't find the key in doubt |
+//! | ended without a result | records the end time, from which `settle` is measured | before the release |
+//! | has a result | is deleted, or expires with the result | together with the save, or after the save but before the call returns |
+//!
+//! The outcome of a save reaches this file along the path `LockGuard` → `CleanupTask` →
+//! `CallResult::close_mark` → `Mark::close_after_save`. The cleanup task is only involved if the
+//! watchdog saves the result. If the guard's own release saves it, as is usual, the guard calls
+//! `close_mark` directly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,8 +33,8 @@ use crate::{LostReason, events};
 const MAX_COMMIT_TIME: Duration = Duration::from_secs(600);
 
 impl MarkedAttempt {
-    /// Records that the call has returned a result, and returns what its save needs to close the
-    /// mark.
+    /// Records that the call has returned a result, and returns the data that the save needs in
+    /// order to close the mark.
     pub(crate) fn returned_result(self: &Arc<Self>) -> ResultMark {
         let result_end = Time::after(self.result_retention());
         let report = self.state().returned_result(Some(result_end));
@@ -45,7 +50,7 @@ impl MarkedAttempt {
         }
     }
 
-    /// Returns how long the store keeps the call's result.
+    /// Returns how long the store retains the call's result.
     fn result_retention(&self) -> Duration {
         let keep = self.lease.settings().idempotent;
         debug_assert!(keep.is_some(), "only an idempotent call begins an attempt");
@@ -59,11 +64,12 @@ impl MarkedAttempt {
         Some(MarkChange::new(key, text, Duration::ZERO))
     }
 
-    /// Records that the call has returned, and has saved its result in a transaction of the
-    /// application. That may be open still, so the mark is closed once it has ended.
+    /// Records that the call has returned after saving its result in one of the application's
+    /// transactions. The transaction may still be open, so the mark is only closed once it has
+    /// ended.
     ///
-    /// A commit usually deletes the mark, too. That leaves the rollback, and the transactions
-    /// for which `manager/transaction/unmark.sql` does nothing.
+    /// A commit usually deletes the mark as well. This method is needed for rollbacks, and for
+    /// transactions in which `manager/transaction/unmark.sql` does nothing.
     pub(crate) fn returned_in_transaction(self: Arc<Self>) {
         let report = self.state().returned_result(None);
         self.log(report);
@@ -78,11 +84,12 @@ impl MarkedAttempt {
             while Time::now() < until {
                 let is_open = slot.retry_until(until, || attempt.is_committing(&slot));
                 if is_open.await.is_ok_and(|is_open| !is_open) {
-                    // This deletes the mark after a commit, and records the end after a rollback.
+                    // After a commit, this deletes the mark. After a rollback, it records that the
+                    // attempt has ended.
                     return attempt.save_ended(SaveOutcome::Unknown);
                 }
 
-                // A shutdown waits for the first look, but not for the application's transaction.
+                // A shutdown waits for the first check, but not for the application's transaction.
                 drop(expected.take());
                 tokio::time::sleep(pause).await;
                 pause = (2 * pause).min(MAX_BACKGROUND_PAUSE).min(keep / 4);
@@ -90,8 +97,8 @@ impl MarkedAttempt {
         });
     }
 
-    /// Returns whether the transaction that saves the result may still commit. Until it ends, it
-    /// keeps the call's lock.
+    /// Returns whether the transaction that saves the result may still commit. The call's lock
+    /// stays held until that transaction ends.
     async fn is_committing(&self, slot: &MarkSlot) -> Result<bool, StoreError> {
         let locks = self.root().acquisition();
         let is_ours = |token: &String| locks.has_token(token);
@@ -107,19 +114,20 @@ impl MarkedAttempt {
         self.log(report);
     }
 
-    /// Names the cause if the call is dropped in its body, although a future around it would have
-    /// finished it. Without such a future, the gate has warned already.
+    /// Logs the cause if the call is dropped while its function is running, even though an
+    /// enclosing future was meant to finish it. If there is no such future, the gate has already
+    /// logged a warning.
     pub(crate) fn report_drop(&self) {
         let is_in_body = self.is_running();
         let is_in_finisher = finishers::around_caller(|finishers| !finishers.is_empty());
 
-        // A panic and a lost lock are reported by themselves.
+        // Panics and lost locks are reported separately.
         if is_in_body && is_in_finisher && self.lease.is_held() && !std::thread::panicking() {
             let _ = events::contained(|| self.lease.reporter().dropped_inside_finisher());
         }
     }
 
-    /// Closes the mark in the background, after the result was saved or given up.
+    /// Closes the mark in the background, after the save has succeeded or been abandoned.
     fn save_ended(self: Arc<Self>, outcome: SaveOutcome) {
         let is_deleted = self.deletion.get().is_some_and(|it| it.is_confirmed());
         let end = match outcome {
@@ -135,7 +143,8 @@ impl MarkedAttempt {
         }
     }
 
-    /// Returns whether the mark has to be cleared or ended before the lock is released.
+    /// Returns whether the mark has to be cleared, or record the end of the attempt, before the
+    /// lock is released.
     pub(crate) fn blocks_release(&self) -> bool {
         self.state().blocks_release()
     }
@@ -188,7 +197,7 @@ impl MarkedAttempt {
         Ok(())
     }
 
-    /// Deletes the mark of this attempt, or the earlier one that the result has made unnecessary.
+    /// Deletes this attempt's mark, or the earlier mark that the result has made unnecessary.
     async fn delete(&self, slot: &MarkSlot, deletion: Deletion) -> Result<(), StoreError> {
         let Deletion {
             known_text,
@@ -205,7 +214,7 @@ impl MarkedAttempt {
             return Ok(());
         }
 
-        // A late request of another process may have shortened the earlier mark.
+        // A late request from another process may have shortened the earlier mark's horizon.
         let is_earlier = |text: &str| earlier.as_ref().is_some_and(|it| it.is_rewritten_as(text));
         let mut stored = needless;
 
@@ -225,7 +234,7 @@ impl MarkedAttempt {
                 Swap::Found(Some(text)) if self.mark.is(&text) || is_earlier(&text) => {
                     stored = Some(text);
                 }
-                // This request may be late. It must not touch the mark of a later attempt.
+                // This request may itself be late, so it must not touch a later attempt's mark.
                 Swap::Found(_) | Swap::Done => return Ok(()),
             }
         }
@@ -233,21 +242,21 @@ impl MarkedAttempt {
         Err(key_is_busy())
     }
 
-    /// Returns the mark of a key whose result came from another attribute, before this attempt's
-    /// gate could look for one.
+    /// Reads the key's mark if this attempt's gate never looked for one, because another attribute
+    /// supplied the result first.
     async fn unseen_mark(&self, slot: &MarkSlot) -> Result<Option<String>, StoreError> {
         let Some(text) = slot.read().await? else {
             return Ok(None);
         };
 
-        // Without the result, the mark may be that of a later attempt.
+        // If the key has no result, the mark may belong to a later attempt.
         Ok(slot.result().await?.map(|_| text))
     }
 
     /// Closes the mark on the watchdog's runtime, and then drops `guard`.
     pub(crate) fn close_in_background(self: Arc<Self>, guard: impl Send + 'static) {
-        // An outer call must not release the key before the mark is closed, either. The tuple's
-        // fields are dropped in order.
+        // Outer calls must also wait for the mark to be closed before they release the key. The
+        // tuple's fields are dropped in order.
         let outer: Vec<_> = self
             .lease
             .roots()
@@ -259,8 +268,8 @@ impl MarkedAttempt {
         self.spawn_last_write(time, (guard, outer));
     }
 
-    /// Spawns the task that closes the mark. It keeps `locks`, and delays a shutdown, for its first
-    /// try and at most for `time`.
+    /// Spawns the task that closes the mark. The task holds `locks` and delays a shutdown only
+    /// during its first round of retries, which lasts at most `time`.
     fn spawn_last_write(self: Arc<Self>, time: Duration, locks: impl Send + 'static) {
         let locks = (locks, self.slot.engine.watchdog.expect_release());
         self.spawn(|attempt| async move {
@@ -272,8 +281,9 @@ impl MarkedAttempt {
             let mut closed = close_for(time).await;
             drop(locks);
 
-            // A mark that stays "running" only delays a recovery. But one that should be gone puts
-            // the key in doubt for no reason, so keep trying without the lock.
+            // If the key is in doubt anyway, a mark that still says "running" only delays recovery.
+            // A mark that should have been removed puts the key in doubt for no reason, though, so
+            // keep trying without the lock.
             let is_in_doubt = attempt.state().is_in_doubt();
             if closed.as_ref().is_err_and(StoreError::is_transient) && !is_in_doubt {
                 closed = close_for(attempt.mark.keep).await;
@@ -300,7 +310,7 @@ impl Mark for MarkedAttempt {
     }
 
     fn awaits_result(&self) -> Reply<'_, bool> {
-        // The caller has a permit, so these reads must not wait for another one.
+        // The caller already holds a permit, so these reads must not wait for another one.
         boxed(async {
             let (engine, key) = (&self.slot.engine, self.slot.key());
             let timeout = engine.defaults.command_timeout;
@@ -329,7 +339,7 @@ impl Mark for MarkedAttempt {
         Some(boxed(async move {
             let until = Time::after(self.slot.timeout());
             let closed = when(&self.closed, is_closed);
-            // After a timeout, the caller returns, and the mark is closed in the background.
+            // If this times out, the caller returns and the mark is closed in the background.
             let _ = self.slot.engine.until(until, closed).await;
         }))
     }

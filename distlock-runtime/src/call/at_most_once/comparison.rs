@@ -1,5 +1,5 @@
-//! Compares a call with the request of an earlier attempt, so that no call gets the result of
-//! another request from `recover`.
+//! Compares a call with an earlier attempt's request, so that `recover` never gives a call the
+//! result of a different request.
 
 use super::attempt::MarkedAttempt;
 use super::format::StoredMark;
@@ -9,8 +9,8 @@ use crate::call::saved::{Difference, SavedCall};
 use crate::types::error::IN_DOUBT;
 
 impl MarkedAttempt {
-    /// Returns `true` if `mark` belongs to this call's request, and `false` if it can't be read.
-    /// Fails if it belongs to another request.
+    /// Returns `true` if `mark` belongs to this call's request, and `false` if the mark can't be
+    /// read. Fails if the mark belongs to a different request.
     pub(super) fn compare_with(&self, mark: &StoredMark) -> Result<bool, LockError> {
         let record = SavedCall::parse(&mark.text);
         let difference = record.and_then(|record| record.difference(self.lease.request()));
@@ -31,8 +31,9 @@ impl MarkedAttempt {
         })
     }
 
-    /// Makes a checked `mark` a doubt again, because `recover` has found an effect after all. So an
-    /// operator sees the key, and a call without `recover` doesn't repeat the work.
+    /// Puts the key of a checked `mark` back in doubt, because `recover` has found an effect after
+    /// all. This makes the key visible to operators, and prevents a call without `recover` from
+    /// repeating the work.
     pub(super) async fn reopen_doubt(&self, mark: &StoredMark) {
         let Some(unchecked) = mark.unchecked() else {
             return;
@@ -43,7 +44,7 @@ impl MarkedAttempt {
              missed; check the id that you pass to the look-up there",
         );
 
-        // If this fails, the mark stays checked, and the next call asks its own `recover` again.
+        // If this fails, the mark stays checked, and the next call runs its own `recover` again.
         let swap = self.slot.swap(Some(&mark.text), &unchecked, Purpose::Start);
         if let Err(error) = swap.await {
             self.lease.reporter().failed(&error);

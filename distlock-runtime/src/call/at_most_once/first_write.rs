@@ -1,7 +1,8 @@
-//! The first write of a mark, which a store may make together with the acquisition of the lock.
+//! The first write of a mark, which a store may perform as part of acquiring the lock.
 //!
-//! Only the first request of a call with one key carries it. A queue may grant the lock to a waiter
-//! that is gone, and a retry may come so late that the horizon is used up.
+//! Only the first request of a single-key call carries the mark. Later requests can't, because a
+//! queue may grant the lock to a waiter that has already left, and a retry may happen so late that
+//! the horizon has run out.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +15,12 @@ use crate::call::engine::Engine;
 use crate::request::Acquisition;
 use crate::store::MarkChange;
 
-/// The shortest first horizon. A payment ends long before its mark has to be written again.
+/// The minimum length of the first horizon. This is long enough for a payment to finish well before
+/// its mark needs to be rewritten.
 const MIN_HORIZON: Duration = Duration::from_secs(60);
 
-/// The shortest first horizon if the mark is on another shard than its lock. That shard may be down
-/// while the lock is still renewed.
+/// The minimum length of the first horizon if the mark and its lock are on different shards. The
+/// mark's shard may be down while the lock is still being renewed.
 const MIN_REMOTE_HORIZON: Duration = Duration::from_secs(3_600);
 
 /// A mark that an acquisition may have created.
@@ -27,7 +29,7 @@ pub(crate) struct FirstWrite {
     pub(super) mark: OwnMark,
     pub(crate) change: Arc<MarkChange>,
     pub(super) horizon: Duration,
-    /// A time before the request was sent. The horizon counts from it.
+    /// A time before the request was sent. The horizon is measured from here.
     pub(super) sent: Time,
 }
 
@@ -55,8 +57,8 @@ impl FirstWrite {
         }))
     }
 
-    /// Clears the mark of an acquisition that has led to no body, and then releases its lock. In
-    /// the other order, the next caller would find a doubt.
+    /// Clears the mark of an acquisition whose function never started, and then releases the lock.
+    /// If the lock were released first, the next caller would find the key in doubt.
     pub(crate) fn undo(self: Box<Self>, engine: Arc<Engine>, acquisition: Acquisition) {
         let Ok(runtime) = engine.watchdog.ensure_running().cloned() else {
             return;
@@ -78,7 +80,8 @@ impl FirstWrite {
             slot.engine.watchdog.release(acquisition);
             drop(expected);
 
-            // The lock is released by now, but a mark that stays would put the key in doubt.
+            // The lock has already been released, but keep trying, because a leftover mark would
+            // put the key in doubt.
             if cleared.is_err_and(|error| error.is_transient()) {
                 let _ = slot
                     .retry_until(start.saturating_add(self.change.keep), clear)
@@ -88,7 +91,7 @@ impl FirstWrite {
     }
 }
 
-/// Returns the horizon of the first write of the mark of `key`, whose lock has this `lease`.
+/// Returns the horizon for the first write of `key`'s mark. `lease` is the `ttl` of the key's lock.
 pub(super) fn first_horizon(
     engine: &Engine,
     key: &str,

@@ -1,4 +1,4 @@
-//! The key and the text of a mark. `docs/reference/formats.md` describes both.
+//! The format of a mark's key and text. Both are documented in `docs/reference/formats.md`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,18 +13,19 @@ use crate::request::Request;
 use crate::store::{CLEARED_MARK, MARK_SUFFIX};
 use crate::types::options::Options;
 
-/// How long a cleared mark is kept. Meanwhile, the store refuses a first write that was still in
-/// flight. One that arrives even later causes a false doubt, but no repeat.
+/// How long a cleared mark is stored. During this time, the store rejects any first write that was
+/// still in flight. A write that arrives even later wrongly puts the key in doubt, but never
+/// repeats any work.
 const CLEARED_KEEP: Duration = Duration::from_secs(60);
 
-/// The longest key that its mark's key contains in full. A longer one is truncated and gets its
-/// hash appended, so that the suffix fits.
+/// The length of the longest key that is included in full in its mark's key. A longer key is
+/// truncated and has its hash appended, so that the suffix still fits.
 const MAX_WHOLE_KEY_BYTES: usize = 900;
 
-/// The limit on the text of an error in a mark.
+/// The maximum length of the error text in a mark.
 const MAX_ERROR_BYTES: usize = 256;
 
-/// The beginning of the members that change from write to write.
+/// The start of the JSON members that change with each write.
 const TAIL: &str = r#","ttl":"#;
 
 /// Returns the key under which the mark of `key` is saved.
@@ -43,7 +44,7 @@ pub(super) fn cut(key: &str) -> &str {
     truncated(key, MAX_WHOLE_KEY_BYTES)
 }
 
-/// Truncates a text at a character boundary.
+/// Truncates a string at a character boundary.
 fn truncated(text: &str, max_bytes: usize) -> &str {
     (0..=max_bytes.min(text.len()))
         .rev()
@@ -55,7 +56,7 @@ fn truncated(text: &str, max_bytes: usize) -> &str {
 #[derive(Debug)]
 pub(super) struct Write {
     pub(super) text: String,
-    /// How long the store keeps the text. Zero deletes the mark.
+    /// How long the store retains the text. Zero deletes the mark.
     pub(super) keep: Duration,
 }
 
@@ -74,8 +75,8 @@ impl Write {
         }
     }
 
-    /// Returns a mark for the call whose result an operator has saved as `resolved`. It guards the
-    /// key while that result is replaced.
+    /// Returns a temporary mark for the call whose result an operator saved as `resolved`. The mark
+    /// protects the key while that result is being replaced.
     pub(super) fn reopened(resolved: &SavedCall<'_>, keep: Duration) -> Write {
         let mut text = resolved.identity();
         member(&mut text, "mark", Some(1));
@@ -85,7 +86,7 @@ impl Write {
         Write::of(text, keep)
     }
 
-    /// Returns the mark `text` as an ended one that the store keeps for `keep`.
+    /// Returns a write that turns the mark `text` into an ended mark that expires after `keep`.
     pub(super) fn expiring(text: &str, keep: Duration) -> Write {
         let Some((head, _)) = text.rsplit_once(TAIL) else {
             return Write {
@@ -112,22 +113,22 @@ impl Write {
     }
 }
 
-/// The mark of one attempt of this process.
+/// The mark of an attempt that runs in this process.
 #[derive(Debug)]
 pub(super) struct OwnMark {
     /// The JSON members that never change, without the closing brace.
     head: Vec<u8>,
-    /// How long the mark is kept after the end of the attempt.
+    /// How long the mark is stored after the attempt has ended.
     pub(super) keep: Duration,
     /// The sequence number of the next write.
     writes: AtomicU64,
 }
 
 impl OwnMark {
-    /// Creates the mark of a new attempt. `token` and `lease` belong to the key's lock, which in a
-    /// nested call is that of an outer call.
+    /// Creates the mark for a new attempt. `token` and `lease` describe the key's lock. In a nested
+    /// call, that lock belongs to an outer call.
     pub(super) fn new(request: &Request, token: &str, lease: Duration) -> OwnMark {
-        // Nested calls share the token of their outer call, so the token alone doesn't identify an
+        // Nested calls share their outer call's token, so the token alone doesn't identify an
         // attempt.
         static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
 
@@ -161,7 +162,7 @@ impl OwnMark {
         }
     }
 
-    /// Returns the write that promises that the attempt is over within `horizon`.
+    /// Returns a write that promises that the attempt will be over within `horizon`.
     pub(super) fn running(&self, horizon: Duration) -> Write {
         let keep = Options::MAX_KEEP.min(self.keep + horizon);
         let mut text = self.begin_write(horizon, keep);
@@ -169,7 +170,7 @@ impl OwnMark {
         Write::of(text, keep)
     }
 
-    /// Returns the write that records the end of the attempt, and its error.
+    /// Returns a write that records that the attempt has ended, along with its error.
     pub(super) fn ended(&self, error: Option<&str>) -> Write {
         let mut text = self.begin_write(Duration::ZERO, self.keep);
         member(&mut text, "state", Some("ended"));
@@ -182,7 +183,7 @@ impl OwnMark {
         Write::of(text, self.keep)
     }
 
-    /// Begins the text of the next write. Its number makes it differ from all others.
+    /// Starts building the text of the next write. A sequence number makes each text unique.
     fn begin_write(&self, horizon: Duration, keep: Duration) -> Vec<u8> {
         let mut text = Vec::with_capacity(self.head.len() + 80);
         text.extend_from_slice(&self.head);
@@ -196,16 +197,16 @@ impl OwnMark {
         text
     }
 
-    /// Returns whether `text` is a write of this mark.
+    /// Returns whether `text` is a version of this mark.
     pub(super) fn is(&self, text: &str) -> bool {
         text.as_bytes().starts_with(&self.head)
     }
 }
 
-/// Returns how long a mark is kept after the end of its attempt.
+/// Returns how long a mark is stored after its attempt has ended.
 ///
-/// It has to outlast the lock of a crashed call, plus `settle`. So a short time gets that margin on
-/// top.
+/// The mark has to survive for longer than a crashed call's lock plus `settle`. If the configured
+/// time is short, that margin is added to it.
 fn keep(request: &Request, lease: Duration) -> Duration {
     let settings = &request.settings;
     let keep = settings
@@ -221,33 +222,33 @@ fn keep(request: &Request, lease: Duration) -> Duration {
     }
 }
 
-/// A mark that was read from the store. An unreadable member gets the value that keeps the key in
-/// doubt for longest.
+/// A mark that was read from the store. If a member is unreadable, it defaults to the value that
+/// keeps the key in doubt the longest.
 #[derive(Clone, Debug)]
 pub(super) struct StoredMark {
     pub(super) text: String,
     pub(super) token: String,
-    /// The call's key, if the mark's own key has only its beginning.
+    /// The call's key, if it had to be truncated to fit in the mark's key.
     pub(super) key: Option<String>,
     pub(super) owner: String,
     /// The call's `name`, or else the path of its function.
     pub(super) name: Option<String>,
     pub(super) since: SystemTime,
-    /// How long the store keeps this write.
+    /// How long the store retains this version of the mark.
     pub(super) keep: Duration,
-    /// How long after this write the body may still have run. Zero if the attempt has ended.
+    /// How long the function may have kept running after this write. Zero if the attempt has ended.
     pub(super) horizon: Duration,
-    /// The ttl of the attempt's lock. `None` if its author rewrites the mark with each renewal, as
-    /// earlier versions do.
+    /// The `ttl` of the attempt's lock. `None` if the attempt rewrites its mark on every renewal,
+    /// as earlier versions of distlock do.
     pub(super) lease: Option<Duration>,
     /// The `settle` of the attempt's call, if it had one.
     pub(super) settle: Option<Duration>,
-    /// How long the attempt's result would have been kept.
+    /// How long the attempt's result would have been stored.
     pub(super) idempotent: Duration,
-    /// Whether `LockManager::recover` has found no effect of the attempt. Such a mark is no doubt,
-    /// but a call that has its own `recover` asks that once more.
+    /// Whether `LockManager::recover` looked for the attempt's effect and found nothing. A checked
+    /// mark doesn't put the key in doubt, but a call that has its own `recover` still runs it once.
     pub(super) is_checked: bool,
-    /// Whether the text has the members that change from write to write.
+    /// Whether the text contains the members that change with each write.
     has_tail: bool,
     ended: Option<SystemTime>,
     error: Option<String>,
@@ -255,7 +256,7 @@ pub(super) struct StoredMark {
 }
 
 impl StoredMark {
-    /// Parses a mark. Returns `None` for a cleared one.
+    /// Parses a mark. Returns `None` if the mark is cleared.
     pub(super) fn parse(text: String) -> Option<StoredMark> {
         if text == CLEARED_MARK {
             return None;
@@ -292,25 +293,25 @@ impl StoredMark {
         })
     }
 
-    /// Returns whether this mark still stands for `doubt`: it is a write of the same attempt, and
-    /// isn't checked.
+    /// Returns whether this mark still corresponds to `doubt`, meaning that it belongs to the same
+    /// attempt and isn't checked.
     pub(super) fn is_of(&self, doubt: &Doubt) -> bool {
         self.token == doubt.token && self.since == doubt.since && !self.is_checked
     }
 
-    /// Returns whether `text` is another write of this mark's attempt.
+    /// Returns whether `text` is another version of the same attempt's mark.
     pub(super) fn is_rewritten_as(&self, text: &str) -> bool {
         let head = self.text.rsplit_once(TAIL);
         head.is_some_and(|(head, _)| text.starts_with(head))
     }
 
-    /// Returns whether the text tells nothing about its attempt's times.
+    /// Returns whether the text has no usable information about the attempt's timing.
     pub(super) fn is_unreadable(&self) -> bool {
         self.keep.is_zero()
     }
 
-    /// Returns the write that shortens the horizon to one lease, or `None` if the mark doesn't
-    /// allow that. The author still recognizes the text as its own.
+    /// Returns a write that shortens the horizon to one lease, or `None` if this mark can't be
+    /// shortened. The attempt still recognizes the new text as its own mark.
     pub(super) fn shortened(&self) -> Option<Write> {
         let lease = self.lease?;
         // Quotes inside a JSON string are escaped, so this can't match within one.
@@ -328,8 +329,8 @@ impl StoredMark {
         Some(Write::of(text, keep))
     }
 
-    /// Returns the write that records that a look-up has found no effect of the attempt. It is kept
-    /// for as long as the attempt's result would have been.
+    /// Returns a write that records that a lookup found no effect of the attempt. The checked mark
+    /// is stored for as long as the attempt's result would have been.
     pub(super) fn checked(&self) -> Write {
         let keep = self.idempotent.clamp(Options::MIN_KEEP, Options::MAX_KEEP);
         let ended = self
@@ -337,9 +338,10 @@ impl StoredMark {
             .and_then(|end| end.duration_since(UNIX_EPOCH).ok());
 
         let mut text = match self.text.rsplit_once(TAIL) {
-            // The author of the mark still recognizes the text, and can write it again if it runs on.
+            // The attempt still recognizes this text as its own, and can rewrite the mark if it is
+            // still running.
             Some((head, _)) if self.has_tail => head.as_bytes().to_vec(),
-            // The identity tells which request may have the result that a later look-up finds.
+            // The identity determines which request may receive a result that a later lookup finds.
             _ => {
                 let record = SavedCall::parse(&self.text);
                 let mut head = record.map(|record| record.identity()).unwrap_or_default();
@@ -372,8 +374,8 @@ impl StoredMark {
         ))
     }
 
-    /// Estimates by the wall clock how long it takes until `settle` has passed. The store deletes
-    /// the mark at `expires`.
+    /// Uses the wall clock to estimate how much longer it will take for `settle` to pass. `expires`
+    /// is the time at which the store deletes the mark.
     pub(super) fn until_settled(&self, expires: Option<SystemTime>) -> Duration {
         let written = expires.and_then(|expires| expires.checked_sub(self.keep));
         let age = wall_time().duration_since(self.ended.or(written).unwrap_or(self.since));
@@ -382,8 +384,8 @@ impl StoredMark {
             .saturating_sub(age.unwrap_or_default())
     }
 
-    /// Describes the doubt about `key` that this mark stands for. The store deletes the mark at
-    /// `expires`.
+    /// Returns the `Doubt` that describes this mark's attempt on `key`. `expires` is the time at
+    /// which the store deletes the mark.
     pub(super) fn doubt(&self, key: &str, expires: Option<SystemTime>) -> Doubt {
         let latest_end = || {
             let written = expires?.checked_sub(self.keep)?;

@@ -1,4 +1,4 @@
-//! Entry points for `fuzz/`. A function panics if its check fails.
+//! Entry points for the fuzzers in `fuzz/`. Each function panics if its check fails.
 
 #![allow(clippy::missing_panics_doc, reason = "a panic reports a finding")]
 
@@ -11,8 +11,8 @@ use crate::LockError;
 use crate::call::saved::{Plain, SavedCall, to_json};
 use crate::request::{Identity, Request};
 
-/// Reads `text` as a result record. If it replays, an operator's result in its place has to replay,
-/// too.
+/// Parses `text` as a result record. If the record can be replayed, checks that it can also be
+/// replayed after an operator has replaced its result.
 pub fn result(text: &str) {
     let named = Identity {
         name: Some("pay".into()),
@@ -38,8 +38,8 @@ pub fn result(text: &str) {
     }
 }
 
-/// Reads `text` as a mark. Then checks the round trip of a mark that has `text` as its token,
-/// owner, name and fingerprint.
+/// Parses `text` as a mark, and then checks that a mark survives a round trip with `text` as its
+/// token, owner, name and fingerprint.
 pub fn mark(text: &str) {
     assert_eq!(
         StoredMark::parse(text.to_owned()).is_none(),

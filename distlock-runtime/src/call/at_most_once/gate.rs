@@ -1,7 +1,7 @@
-//! Decides whether the body of an at-most-once call may start.
+//! Decides whether the function of an at-most-once call may start.
 //!
-//! The gate stands inside the call's future, before the body, because `recover` borrows the
-//! function's parameters:
+//! Because `recover` borrows the function's parameters, the gate runs inside the call's future,
+//! just before the function's body:
 //!
 //! ```text
 //! while gate.needs_recovery().await? {
@@ -13,8 +13,8 @@
 //! BODY
 //! ```
 //!
-//! With several attributes, all gates write their marks before any of them opens. So a refusal by
-//! one leaves no doubt about the key of another.
+//! If a function has several attributes, all of their gates write their marks before any gate
+//! opens. That way, one gate can reject the call without leaving another gate's key in doubt.
 
 use std::fmt;
 use std::pin::pin;
@@ -38,18 +38,20 @@ use crate::{Lease, LockError, LostReason, events};
 /// The pause before `recover` is called again.
 const RECOVERY_PAUSE: Duration = Duration::from_secs(1);
 
-/// The check that an at-most-once call makes before its body.
+/// The check that an at-most-once call must pass before its function starts.
 pub struct Gate {
-    /// The call. The cell is empty if the gate is outside of a call, and then it never opens.
+    /// The call that this gate belongs to. Outside of a call, the cell is empty and the gate never
+    /// opens.
     call: LeaseCell,
     is_blocking: bool,
     /// Set if the call has `on_drop = finish`.
     started: Option<Started>,
-    /// Whether the function borrows, and so needs a future around it that finishes after a drop.
+    /// Whether the function borrows. If so, it can only finish after a drop if an enclosing future
+    /// keeps it running.
     is_borrowing: bool,
     /// The mark for which `recover` was last called.
     asked: Option<Box<Question>>,
-    /// Whether `recover` has already run in place of an unreadable result.
+    /// Whether `recover` has already been run to stand in for an unreadable result.
     has_asked_for_unreadable: bool,
 }
 
@@ -65,12 +67,13 @@ impl fmt::Debug for Gate {
 #[derive(Debug)]
 struct Question {
     earlier: DatedMark,
-    /// The rest of `settle` before `recover` began. Only if this is zero does a `None` from
-    /// `recover` prove that nothing has happened.
+    /// How much of `settle` was left before `recover` started. A `None` from `recover` proves that
+    /// the attempt had no effect only if this is zero.
     left: Duration,
     /// When `left` was measured.
     at: Time,
-    /// Set if `recover` has found the result of another request. The call then fails with this error.
+    /// The error that the call must fail with, if `recover` found a result that belongs to a
+    /// different request.
     refusal: Option<LockError>,
 }
 
@@ -86,7 +89,7 @@ impl Gate {
         }
     }
 
-    /// Makes this the gate of a function that isn't async.
+    /// Configures the gate for a function that isn't async.
     pub(crate) fn blocking(self) -> Gate {
         Gate {
             is_blocking: true,
@@ -94,7 +97,7 @@ impl Gate {
         }
     }
 
-    /// Makes a `recover` that has begun go on if the call is dropped.
+    /// Lets `recover` keep running if the call is dropped after `recover` has started.
     #[must_use]
     pub fn finishing(self, started: &Started) -> Gate {
         Gate {
@@ -103,7 +106,8 @@ impl Gate {
         }
     }
 
-    /// Makes the gate warn if nothing would finish the function after a drop of its caller.
+    /// Makes the gate log a warning if nothing would finish the function when its caller is
+    /// dropped.
     #[must_use]
     pub fn borrowing(self) -> Gate {
         Gate {
@@ -112,12 +116,14 @@ impl Gate {
         }
     }
 
-    /// Returns `false` once the store has confirmed the mark, and `true` if the caller has to ask
-    /// `recover` and then call this again.
+    /// Returns whether the caller has to run `recover` before the function can start.
+    ///
+    /// If this returns `true`, run `recover` and then call this method again. It returns `false`
+    /// once the store has confirmed the mark.
     ///
     /// # Errors
     ///
-    /// The reason why the body must not start.
+    /// Returns an error if the function must not start.
     pub fn needs_recovery(&mut self) -> BoxFuture<'_, Result<bool, LockError>> {
         let is_marked = self.attempt().map(|attempt| attempt.state().is_marked());
         match is_marked {
@@ -142,7 +148,7 @@ impl Gate {
         Ok(true)
     }
 
-    /// Implements `needs_recovery` for an attempt without a mark.
+    /// Implements `needs_recovery` for an attempt whose mark isn't confirmed yet.
     async fn mark_or_ask(&mut self) -> Result<bool, LockError> {
         let mut answered = self.asked.take();
         let attempt = self.attempt()?;
@@ -156,8 +162,9 @@ impl Gate {
                 return Err(refusal);
             }
 
-            // After a final `None`, a call without a caller still goes on to clear the mark. An
-            // earlier `None` has proved nothing, so there is nothing to finish.
+            // If `recover` returned `None` after `settle`, continue even if the caller is gone, so
+            // that the mark gets cleared. A `None` before that proves nothing, so there is nothing
+            // to finish.
             if answered.as_ref().is_some_and(|it| !it.left.is_zero()) {
                 self.set_recovering(false);
                 self.ensure_awaited(attempt)?;
@@ -180,7 +187,7 @@ impl Gate {
         Ok(self.asked.is_some())
     }
 
-    /// Runs a step that sends requests, and that may refuse the call.
+    /// Runs a step that sends requests to the store. If the step fails, the call is rejected.
     async fn run_step<T: Send>(
         &self,
         attempt: &MarkedAttempt,
@@ -196,26 +203,30 @@ impl Gate {
         outcome.inspect_err(|_| self.refuse_call())
     }
 
-    /// Returns whether the call may return what `recover` has just found. If that belongs to another
-    /// request, this returns `false`, and the next `needs_recovery` fails.
+    /// Returns whether the call may return the result that `recover` has just found.
+    ///
+    /// If the result belongs to a different request, this returns `false`, and the next call to
+    /// `needs_recovery` fails.
     pub fn accept_found(&mut self) -> bool {
         let attempt = self.call.get().and_then(|held| held.attempt.as_deref());
         let (Some(attempt), Some(question)) = (attempt, &mut self.asked) else {
             return true;
         };
 
-        // Any other mark was compared with the call before `recover` was asked.
+        // A mark that isn't checked was already compared with the call before `recover` ran.
         if question.earlier.mark.is_checked {
             question.refusal = settle_for(attempt, &question.earlier).err();
         }
         question.refusal.is_none()
     }
 
-    /// Checks the mark of a lower attribute, after the `recover` of an upper one has found a result.
+    /// Checks the mark of a lower attribute after an upper attribute's `recover` has found a
+    /// result.
     ///
     /// # Errors
     ///
-    /// If the mark belongs to another request, whose result that may be, or if the store fails.
+    /// Returns an error if the mark belongs to a different request, because the result may then
+    /// belong to that request too. Also returns an error if the store fails.
     pub fn ensure_same_request(self) -> BoxFuture<'static, Result<(), LockError>> {
         boxed(async move {
             let Ok(attempt) = self.attempt() else {
@@ -239,18 +250,22 @@ impl Gate {
         })
     }
 
-    /// Records that the body starts now.
+    /// Records that the function is about to start.
     ///
     /// # Errors
     ///
-    /// [`LockError::Lost`] if the lock is lost. With `on_lost = finish`, nothing else checks that.
-    /// Also if the caller has left during `recover`, or if that has left too little time. The mark
-    /// is then cleared, so the next call runs the body at once.
+    /// Returns [`LockError::Lost`] if the lock has been lost. With `on_lost = finish`, this is the
+    /// only place that checks for it.
+    ///
+    /// Returns the same error if the caller went away during `recover`, or if `recover` left too
+    /// little time for the function. The mark is then cleared, so the next call runs the function
+    /// immediately.
     pub fn open(&self) -> Result<(), LockError> {
         let attempt = self.attempt()?;
 
-        // The state changes before the lease is checked. A loss after that check must find a running
-        // attempt, so that the mark outlives the lease.
+        // Change the state before checking the lease. If the lock is lost after the check, the
+        // attempt must already be running, so that its mark is still rewritten after the lease has
+        // ended.
         let start = attempt.state().start_body();
         if start.is_none() {
             self.refuse_call();
@@ -277,28 +292,28 @@ impl Gate {
         Ok(())
     }
 
-    /// Records that the body has returned a `definite` error.
+    /// Records that the function has returned a `definite` error.
     pub fn had_no_effect(&self) {
         if let Ok(attempt) = self.attempt() {
             attempt.state().had_no_effect();
         }
     }
 
-    /// Records the text of the error that the body has returned, for the mark.
+    /// Records the text of the function's error, so that it can be stored in the mark.
     pub fn failed(&self, error: Option<String>) {
         if let Ok(attempt) = self.attempt() {
             attempt.state().failed(error);
         }
     }
 
-    /// Records that the body won't be polled, although this gate may already have opened. Only the code
-    /// before the body may call this.
+    /// Records that the function won't be polled, even though this gate may already have opened.
+    /// This may only be called by code that runs before the function's body.
     pub(crate) fn refuse_function(&self) {
         self.had_no_effect();
         self.refuse_call();
     }
 
-    /// Keeps the call from saving a result, whatever its future returns.
+    /// Prevents the call from saving a result, whatever its future returns.
     fn refuse_call(&self) {
         if let Some(held) = self.call.get() {
             held.set_verdict(Verdict::Refused);
@@ -311,7 +326,7 @@ impl Gate {
         }
     }
 
-    /// Tells each future of `finish_on_drop` around the call that the body or `recover` begins.
+    /// Notifies each enclosing `finish_on_drop` future that the function or `recover` is starting.
     fn tell_finishers(&self) {
         let Some(held) = self.call.get() else { return };
         let request = held.lease.request();
@@ -325,13 +340,14 @@ impl Gate {
             !finishers.is_empty()
         });
 
-        // A dropped search for an unreadable result leaves no doubt.
+        // Dropping a `recover` that stands in for an unreadable result doesn't leave the key in
+        // doubt, so that case needs no warning.
         if self.is_borrowing && held.attempt.is_some() && !has_finisher {
             events::nothing_would_finish(function);
         }
     }
 
-    /// Fails if the caller has left. No further work begins for it.
+    /// Fails if the caller has dropped the call, because no new work may start after that.
     fn ensure_awaited(&self, attempt: &MarkedAttempt) -> Result<(), LockError> {
         if self.started.as_ref().is_some_and(Started::is_detached) {
             return Err(attempt.lease.lost_error(LostReason::Released));
@@ -349,9 +365,10 @@ fn outside_of_call() -> LockError {
     invalid("at_most_once", "the function runs outside of its call")
 }
 
-/// Gives a rerun its whole `max_hold`, of which `recover` has used a part. The limit of an outer
-/// call can't be moved, nor can a `ttl` without renewals. Fails if this call has used up more of
-/// such a limit than is left.
+/// Restarts `max_hold` for a rerun, because `recover` has used up part of it.
+///
+/// Two limits can't be restarted: an outer call's limit, and a `ttl` that isn't renewed. This
+/// function fails if the call has already used more of such a limit than remains.
 fn make_time_for_rerun(attempt: &MarkedAttempt) -> Result<(), LockError> {
     let lease = &attempt.lease;
     if !lease.is_nested() && lease.settings().watchdog {
@@ -381,7 +398,7 @@ fn make_time_for_rerun(attempt: &MarkedAttempt) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Returns the longest time for which a lock is held, if there is one.
+/// Returns the maximum time for which a lock can be held, if there is a limit.
 fn hold_limit(settings: &Settings) -> Option<Duration> {
     if settings.watchdog {
         settings.max_hold
@@ -390,8 +407,10 @@ fn hold_limit(settings: &Settings) -> Option<Duration> {
     }
 }
 
-/// Writes the mark, and returns `None` if the body may start. Otherwise returns the next question
-/// for `recover`. `answered` is the previous question, for which `recover` has found nothing.
+/// Tries to write the mark. Returns `None` if the function may start, and otherwise the next
+/// question for `recover`.
+///
+/// `answered` is the previous question, for which `recover` found nothing.
 async fn decide(
     attempt: &MarkedAttempt,
     answered: Option<Box<Question>>,
@@ -405,7 +424,8 @@ async fn decide(
         None => None,
     };
 
-    // `recover` may have taken long. With `on_lost = finish`, nothing else checks the lease.
+    // `recover` may have taken a long time, and with `on_lost = finish`, nothing else checks the
+    // lease.
     attempt.lease.ensure_held()?;
     let earlier = with_retries(attempt, || attempt.write_mark(replaceable.as_deref())).await?;
     attempt.lease.ensure_held()?;
@@ -416,16 +436,17 @@ async fn decide(
     }
 }
 
-/// Prepares a call of `recover`. Unless the mark is checked, this fails if the call has no
-/// `recover`, or if the mark belongs to another request.
+/// Prepares to run `recover`. Unless the mark is checked, this fails if the call has no `recover`
+/// or if the mark belongs to a different request.
 async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Question>, LockError> {
     let earlier = with_retries(attempt, || attempt.slot.date(mark.clone(), Purpose::Start)).await?;
     let at = Time::now();
     attempt.state().found_earlier(earlier.mark.clone());
 
     let left = if earlier.mark.is_checked {
-        // `settle` has passed. The attempt is believed to have had no effect, so a call with other
-        // parameters may go on, too. `accept_found` refuses it if that belief turns out wrong.
+        // `settle` has already passed. The attempt is believed to have had no effect, so even a
+        // call with different parameters may continue. If that belief turns out to be wrong,
+        // `accept_found` rejects such a call.
         Duration::ZERO
     } else {
         earlier.until_over_for(settle_for(attempt, &earlier)?)
@@ -443,7 +464,7 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Quest
     }))
 }
 
-/// Returns the call's `settle`. Fails if the call can't end the doubt that `earlier` stands for.
+/// Returns the call's `settle`. Fails if this call can't recover the attempt that wrote `earlier`.
 fn settle_for(attempt: &MarkedAttempt, earlier: &DatedMark) -> Result<Duration, LockError> {
     let is_same_request = attempt.compare_with(&earlier.mark)?;
 
@@ -458,8 +479,8 @@ fn settle_for(attempt: &MarkedAttempt, earlier: &DatedMark) -> Result<Duration, 
     Ok(settle)
 }
 
-/// Waits until `recover` is to be called again. Fails if the call's `wait` ends before `settle` has
-/// passed.
+/// Waits until it is time to run `recover` again. Fails if the call's `wait` runs out before
+/// `settle` has passed.
 async fn pause(
     attempt: &MarkedAttempt,
     Question {
@@ -498,8 +519,10 @@ async fn pause(
     }
 }
 
-/// Returns the end of the call's `wait`. If the hold time is limited, the gate pauses only within
-/// its first half, so that the last call of `recover` isn't cut off.
+/// Returns the time at which the call's `wait` runs out.
+///
+/// If the hold time is limited, the gate only pauses during the first half of it, so that the last
+/// run of `recover` isn't cut short.
 fn deadline(attempt: &MarkedAttempt) -> Time {
     let request = attempt.lease.request();
     let settings = &request.settings;
@@ -515,8 +538,10 @@ fn deadline(attempt: &MarkedAttempt) -> Time {
     end_of_wait.min(Time::after(spare))
 }
 
-/// Retries a request with the call's backoff after transient errors, within its `wait`, and for at
-/// least one command timeout. A call without `wait` then retries as often as its `retry` says.
+/// Sends a request, and retries it with the call's backoff after transient errors.
+///
+/// Retries continue until the call's `wait` runs out, and for at least one command timeout. After
+/// that, a call without `wait` makes as many additional retries as its `retry` option allows.
 async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
     attempt: &MarkedAttempt,
     request: impl Fn() -> F,
@@ -541,7 +566,7 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
         attempt.lease.reporter().failed(&source);
 
         let end = deadline(attempt).max(start.saturating_add(slot.timeout()));
-        // A long backoff must leave time for the retry while the lock is still held.
+        // Cap a long backoff, so that there is time to retry while the lock is still held.
         let hold_left = hold_limit(settings).map_or(Duration::MAX, |limit| {
             limit.saturating_sub(attempt.lease.held_for())
         });

@@ -1,7 +1,8 @@
 //! Keeps the horizon of a running attempt's mark ahead of its lease.
 //!
-//! A successor assumes that the attempt is over once the horizon has passed. The mark is therefore written
-//! again well before that time, and the lease is never renewed beyond the last confirmed horizon.
+//! Once the horizon has passed, a successor assumes that the attempt is over. The mark is therefore
+//! rewritten well before that time, and the lease is never renewed beyond the last confirmed
+//! horizon.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,11 +18,11 @@ use crate::store::StoreError;
 use crate::types::options::Options;
 
 impl MarkedAttempt {
-    /// Implements [`Mark::check_horizon`](crate::request::Mark::check_horizon). The horizon is moved once
-    /// a third of it has passed.
+    /// Implements [`Mark::check_horizon`](crate::request::Mark::check_horizon). The horizon is
+    /// extended once a third of it has passed.
     pub(super) fn keep_horizon_ahead(self: Arc<Self>, now: Time, ttl: Duration) -> Option<Time> {
         let Some(horizon) = self.state().horizon() else {
-            // The mark may still be written, so the next renewal has to check again.
+            // The mark may be written later, so the next renewal has to check again.
             return Some(now);
         };
 
@@ -32,10 +33,11 @@ impl MarkedAttempt {
         }
 
         let last_renewal = deadline(horizon.from, horizon.length).saturating_sub(ttl);
-        // After `postgres::save`, the work is done, and the open transaction may lock the mark.
+        // After `postgres::save`, the horizon no longer limits the lease. The work is done, and the
+        // open transaction may hold a database lock on the mark.
         let may_renew = now <= last_renewal || self.lease.is_saved_in_transaction();
-        // While the lease is held, the horizon only ever moves forward. No check is needed before
-        // this time, whatever happens to the mark meanwhile.
+        // While the lease is held, the horizon only ever moves forward, so no check is needed
+        // before this time, whatever happens to the mark in the meantime.
         may_renew.then(|| next_move.min(last_renewal))
     }
 
@@ -49,9 +51,10 @@ impl MarkedAttempt {
             .retry_until(until, || self.rewrite(&slot, length))
             .await;
         match moved {
-            // The function's transaction has deleted the mark, or keeps it locked.
+            // The function's transaction has either deleted the mark or is holding a database lock
+            // on it.
             _ if self.lease.is_saved_in_transaction() => {}
-            // Only a holder of the lock replaces a mark.
+            // Only a lock holder can replace a mark, so this call must have lost the lock.
             Ok(false) if self.is_running() => self.root().lose(LostReason::Gone, 0),
             Ok(_) => {}
             Err(error) => self.lease.reporter().failed(&error),
@@ -60,20 +63,22 @@ impl MarkedAttempt {
         self.is_moving_horizon.store(false, Ordering::SeqCst);
     }
 
-    /// Shows successors that the function is still running, although it has lost its lock.
+    /// Keeps rewriting the mark after the lock is lost, so that successors can see that the
+    /// function is still running.
     pub(super) async fn rewrite_while_running(&self) {
         let lease = self.root().settings().ttl;
-        // Most functions are cancelled within this pause, and then nothing is sent.
+        // Most functions are cancelled during this pause, in which case nothing needs to be sent.
         tokio::time::sleep(Duration::from_millis(10)).await;
 
-        // These writes keep the call's timeout, because a lost one has to be repeated within a lease.
+        // These writes use the call's own timeout, because a lost write has to be retried within
+        // one lease.
         while self.is_running() && !matches!(self.rewrite(&self.slot, lease).await, Ok(false)) {
             tokio::time::sleep(lease / 3).await;
         }
     }
 
-    /// Writes the mark again with a new horizon. Returns `false` if it needs no more writes, because the
-    /// attempt is over or the mark belongs to another attempt.
+    /// Rewrites the mark with a new horizon. Returns `false` if no more rewrites are needed,
+    /// because the attempt is over or the mark belongs to another attempt.
     async fn rewrite(&self, slot: &MarkSlot, length: Duration) -> Result<bool, StoreError> {
         let from = Time::now();
         let own_text = self.state().own_text();

@@ -1,4 +1,4 @@
-//! The operator's API for at-most-once calls: lists the keys in doubt, and resolves or clears them.
+//! The operator's API for at-most-once calls, which lists, resolves and clears in-doubt keys.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -26,27 +26,28 @@ use crate::{Doubt, LockError};
 /// How many keys a listing checks concurrently.
 const CONCURRENCY: usize = 32;
 
-/// The longest time that `forget` waits for the horizon of an attempt.
+/// The maximum time that `forget` waits for an attempt's horizon to pass.
 const MAX_FORGET_WAIT: Duration = Duration::from_secs(60);
 
-/// The longest time that `forget_doubt` and `recover` watch a mark whose age the store doesn't
-/// report.
+/// The maximum time that `forget_doubt` and `recover` spend watching a mark whose age the store
+/// doesn't report.
 pub(super) const MAX_SETTLE_WAIT: Duration = Duration::from_secs(15 * 60);
 
-/// The interval at which `forget` reads the mark meanwhile, to notice an attempt that runs on.
+/// How often `forget` reads the mark while it waits, in order to notice an attempt that is still
+/// running.
 const FORGET_PAUSE: Duration = Duration::from_millis(500);
 
 /// What an operator wants to delete.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Forget<'a> {
-    /// The key's result and its doubt.
+    /// Both the key's result and its mark.
     All,
-    /// Only this doubt, and only after its `settle`.
+    /// Only this attempt's mark, and only after its `settle` has passed.
     Doubt(&'a Doubt),
 }
 
 impl Engine {
-    /// Lists the keys in doubt that begin with `prefix`, oldest first.
+    /// Lists the in-doubt keys that start with `prefix`, oldest first.
     pub(crate) async fn doubts(
         &self,
         prefix: &str,
@@ -64,7 +65,7 @@ impl Engine {
             .try_filter_map(|doubt| std::future::ready(Ok(doubt)));
         let mut doubts: Vec<Doubt> = found.try_collect().await?;
 
-        // The store was asked for a prefix that may have been truncated.
+        // Filter again, because the prefix that was sent to the store may have been truncated.
         doubts.retain(|doubt| doubt.key.starts_with(prefix));
         sort_by(&mut doubts, |a, b| {
             (a.since, &a.key).cmp(&(b.since, &b.key))
@@ -72,7 +73,7 @@ impl Engine {
         Ok(doubts)
     }
 
-    /// Returns the doubt about `key`, if it is in doubt.
+    /// Returns the `Doubt` for `key`, if the key is in doubt.
     pub(crate) async fn doubt(
         &self,
         key: &Key,
@@ -81,8 +82,8 @@ impl Engine {
         self.doubt_at(&mark_key(key.as_str()), timeout).await
     }
 
-    /// Returns the doubt that a mark stands for. There is none if the key has a result, if the mark
-    /// is checked, or if its attempt is running under the lock.
+    /// Returns the `Doubt` for the mark at `mark_key`. Returns `None` if the key has a result, if
+    /// the mark is checked, or if its attempt is still running and holds the lock.
     async fn doubt_at(
         &self,
         mark_key: &str,
@@ -128,8 +129,8 @@ impl Engine {
         Ok(text.and_then(StoredMark::parse))
     }
 
-    /// Returns whether `key` has a mark. A permanent error counts as `false`: then the store saves
-    /// no results, or this user may not read marks.
+    /// Returns whether `key` has a mark. A permanent error is treated as `false`, because it means
+    /// that the store doesn't save results or that this user isn't allowed to read marks.
     pub(crate) async fn has_mark(&self, key: &Key) -> Result<bool, StoreError> {
         match self
             .mark_at(&mark_key(key.as_str()), self.defaults.command_timeout)
@@ -140,8 +141,11 @@ impl Engine {
         }
     }
 
-    /// Clears the mark of `key`, and deletes its result. Returns `false` if it has neither, or not
-    /// the doubt that `what` names. `lease` is the key's lock, if the store has granted it.
+    /// Clears the mark of `key` and deletes its result. `lease` is the key's lock, if the store
+    /// granted it.
+    ///
+    /// Returns `false` if the key has neither a mark nor a result, or if it isn't in doubt because
+    /// of the attempt that `what` specifies.
     pub(crate) async fn forget_marked(
         self: Arc<Self>,
         key: &Key,
@@ -164,7 +168,7 @@ impl Engine {
             return Ok(false);
         }
 
-        // The write of the mark that this call has been watching.
+        // The version of the mark that this call has been watching.
         let mut watched = None;
         let mut is_cleared = false;
         while !is_cleared {
@@ -180,8 +184,8 @@ impl Engine {
                 return Ok(false);
             }
 
-            // An attempt whose result is saved is over. No wait would tell more about an unreadable
-            // mark, so the key's lock has to be enough.
+            // If the result is saved, the attempt is over. If the mark is unreadable, waiting
+            // wouldn't reveal anything more, so holding the key's lock has to be enough.
             let is_over = has_result || mark.is_unreadable() && lease.is_some();
             if !is_over {
                 if slot.is_held_by(&mark).await.map_err(failed)? {
@@ -205,10 +209,12 @@ impl Engine {
             }
 
             lease.map_or(Ok(()), Lease::ensure_held)?;
-            // Clear the mark first. A mark without a result would put the key in doubt.
+            // Clear the mark before deleting the result, because a mark without a result would put
+            // the key in doubt.
             let old = Some(mark.text.as_str());
             let mut swap = slot.swap(old, &Write::cleared(), Purpose::Operator).await;
-            // A store that grants no lock may be full, and have no room for a cleared mark.
+            // If the store didn't grant the lock, it may be full and have no room for a cleared
+            // mark.
             if swap.is_err() && lease.is_none() {
                 swap = slot.swap(old, &Write::deleted(), Purpose::Operator).await;
             }
@@ -224,8 +230,11 @@ impl Engine {
         Ok(has_result || is_cleared)
     }
 
-    /// Saves `result` for the key that `lease` holds, as its attempt would have, and deletes the
-    /// mark. Returns `false` if there is no doubt to resolve, and no operator's result to correct.
+    /// Saves `result` for the key that `lease` holds, just as the attempt would have done, and
+    /// deletes the mark.
+    ///
+    /// Returns `false` if there is neither an attempt to resolve nor an operator's earlier result
+    /// to correct.
     pub(crate) async fn resolve(
         self: Arc<Self>,
         lease: &Lease,
@@ -251,7 +260,8 @@ impl Engine {
     }
 }
 
-/// Saves `result` as the attempt of `mark` would have, and ends the mark. `lease` holds the key.
+/// Saves `result` just as the attempt that wrote `mark` would have done, and then deletes the mark
+/// or sets it to expire. `lease` must hold the key.
 pub(super) async fn save_resolved(
     slot: &MarkSlot,
     lease: &Lease,
@@ -278,8 +288,8 @@ pub(super) async fn save_resolved(
     with_retries(slot, || end_mark(slot, mark, result_end)).await
 }
 
-/// Repeats a request that may have timed out. A key with a result is no longer listed as a doubt,
-/// so nobody would come back to end its mark.
+/// Retries a request that may have timed out. Once a key has a result, it is no longer listed as in
+/// doubt, so nobody would come back to remove its mark.
 async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
     slot: &MarkSlot,
     send: impl Fn() -> F,
@@ -291,7 +301,8 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
         .await
 }
 
-/// Ends `mark` with the key's result, which the store keeps until `result_end`.
+/// Deletes `mark`, or sets it to expire with the key's result, which the store holds until
+/// `result_end`.
 async fn end_mark(slot: &MarkSlot, mark: &StoredMark, result_end: Time) -> Result<(), StoreError> {
     let mut stored = mark.text.clone();
 
@@ -299,7 +310,7 @@ async fn end_mark(slot: &MarkSlot, mark: &StoredMark, result_end: Time) -> Resul
         let expiring = slot.expiring_with_result(&stored, Some(result_end));
         let write = expiring.await?.unwrap_or_else(Write::deleted);
         match slot.swap(Some(&stored), &write, Purpose::Operator).await? {
-            // A late request may have shortened the mark since it was read.
+            // A late request may have shortened the mark's horizon since it was read.
             Swap::Found(Some(text)) if mark.is_rewritten_as(&text) => stored = text,
             Swap::Found(_) | Swap::Done => return Ok(()),
         }
@@ -308,12 +319,13 @@ async fn end_mark(slot: &MarkSlot, mark: &StoredMark, result_end: Time) -> Resul
     Err(key_is_busy())
 }
 
-/// Returns how long `forget` has to wait until the attempt of a mark is certainly over. `watched`
-/// is the text that the mark had before.
+/// Returns how long `forget` has to wait until a mark's attempt is certain to be over. `watched` is
+/// the text that the mark had when it was last read.
 ///
 /// # Errors
 ///
-/// If the attempt runs on, if the wait would be long, or if `what` asks for `settle` to have passed.
+/// Returns an error if the attempt is still running, if the wait would be too long, or if `what`
+/// requires `settle` to have passed and it hasn't.
 fn time_to_wait(
     key: &Key,
     dated: &DatedMark,
@@ -327,8 +339,9 @@ fn time_to_wait(
     let settle = mark.settle.unwrap_or_default();
     let until_settled = dated.until_over_for(settle);
     if matches!(what, Forget::Doubt(_)) && !settle.is_zero() && !until_settled.is_zero() {
-        // Without an age from the store, a new process has to watch the mark for `settle`. The wall
-        // clock only tells whether the operator can have looked for the effect late enough.
+        // If the store doesn't report the mark's age, a new process has to watch the mark for the
+        // whole of `settle`. The wall clock is only used to decide whether the operator could have
+        // looked for the effect after `settle` had passed.
         let by_wall_clock = if dated.is_dated_by_store {
             None
         } else {
@@ -341,14 +354,15 @@ fn time_to_wait(
         (left, max_wait) = (until_settled, MAX_SETTLE_WAIT);
     }
 
-    // An attempt that has ended only now may have had an effect that the operator doesn't know of.
+    // An attempt that has only just ended may have had an effect that the operator doesn't know
+    // about.
     if left > max_wait || watched.is_some_and(|watched| watched != mark.text) {
         return Err(may_still_run(key.as_str(), mark, left));
     }
     Ok(left)
 }
 
-/// Returns the error for a mark whose attempt may run for another `remaining`.
+/// Returns the error for a mark whose attempt may keep running for up to `remaining`.
 pub(super) fn may_still_run(key: &str, mark: &StoredMark, remaining: Duration) -> LockError {
     LockError::Busy {
         key: key.to_string(),
@@ -362,8 +376,10 @@ pub(super) fn may_still_run(key: &str, mark: &StoredMark, remaining: Duration) -
     }
 }
 
-/// Returns the mark of a key in doubt, or a checked one. If an operator has resolved the key before,
-/// deletes that result, and puts the key in doubt again. The result of a function is never replaced.
+/// Returns the key's mark if the key is in doubt or the mark is checked.
+///
+/// If an operator has already resolved the key, this deletes the operator's result and puts the key
+/// back in doubt. A result that the function saved is never replaced.
 async fn mark_to_resolve(slot: &MarkSlot) -> Result<Option<StoredMark>, StoreError> {
     let stored = slot.read().await?;
     let mut mark = stored.clone().and_then(StoredMark::parse);
@@ -378,7 +394,7 @@ async fn mark_to_resolve(slot: &MarkSlot) -> Result<Option<StoredMark>, StoreErr
         return Ok(None);
     };
 
-    // Without a mark, a crash after the deletion would let the work run again.
+    // Without a mark, a crash after deleting the result would let the work run again.
     if mark.is_none() {
         let keep = saved
             .get("keep")

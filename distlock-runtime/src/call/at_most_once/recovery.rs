@@ -1,16 +1,18 @@
-//! Applies the rules of `recover` to one doubt, outside of a call. No function can run here.
+//! Applies the rules of `recover` to one in-doubt key, outside of a call. The locked function can
+//! never run here.
 //!
-//! 1. [`PendingRecovery::begin`] finds the doubt's mark under the key's lock, and measures how much
-//!    of `settle` is left.
+//! 1. [`PendingRecovery::begin`] reads the attempt's mark while holding the key's lock, and
+//!    measures how much of `settle` is left.
 //! 2. The application looks for the attempt's effect.
-//! 3. [`PendingRecovery::found`] saves its result. [`PendingRecovery::found_nothing`] records
-//!    the mark as checked, but only if nothing of `settle` was left in step 1.
+//! 3. If it finds the effect, [`PendingRecovery::found`] saves the result. Otherwise,
+//!    [`PendingRecovery::found_nothing`] records that the mark is checked, but only if `settle` had
+//!    already passed in step 1.
 //!
-//! The mark isn't cleared, because the application has taken the look-up's parameters from the key,
-//! and may have searched for the wrong thing. Only a retry has the true parameters.
+//! The mark isn't cleared, because the application derived the lookup's parameters from the key and
+//! may have searched for the wrong thing. Only a retry of the call has the real parameters.
 //!
-//! The futures of the store's requests are boxed as `dyn Future`. Inside a job, their nested types
-//! would take the compiler past its recursion limit when it checks `Send`.
+//! The futures for store requests are boxed as `dyn Future`. Otherwise, their deeply nested types
+//! would exceed the compiler's recursion limit when it checks a job for `Send`.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -31,20 +33,20 @@ use crate::types::error::invalid;
 use crate::types::options::Options;
 use crate::{Doubt, Lease, LockError, Recovery};
 
-/// A doubt whose key is locked, and whose look-up may begin.
+/// An in-doubt key that has been locked, so that the application's lookup can start.
 pub(crate) struct PendingRecovery {
     lease: Lease,
     slot: MarkSlot,
     mark: StoredMark,
-    /// The rest of `settle` before the look-up began.
+    /// How much of `settle` was left before the lookup started.
     left: Duration,
     /// When `left` was measured.
     at: Time,
 }
 
 impl PendingRecovery {
-    /// Prepares the look-up for `doubt`, whose key `lease` holds. Returns `None` if the key is no
-    /// longer in doubt about that attempt.
+    /// Prepares the lookup for `doubt`, whose key must be held by `lease`. Returns `None` if the
+    /// key is no longer in doubt because of that attempt.
     pub(crate) async fn begin(
         engine: Arc<Engine>,
         lease: Lease,
@@ -55,8 +57,8 @@ impl PendingRecovery {
             return Ok(None);
         };
 
-        // Without an age from the store, a process has to watch the mark for `settle` itself. The
-        // wall clock only tells whether that wait is worth it.
+        // If the store doesn't report the mark's age, this process has to watch the mark for the
+        // whole of `settle`. The wall clock is only used to decide whether that wait is worthwhile.
         let left = dated.until_over_for(settle(&dated.mark));
         let seems_settled = dated.mark.until_settled(dated.expires).is_zero();
         if !dated.is_dated_by_store && seems_settled && left <= MAX_SETTLE_WAIT {
@@ -81,7 +83,7 @@ impl PendingRecovery {
         }))
     }
 
-    /// Saves the result that the look-up has found.
+    /// Saves the result that the lookup found.
     pub(crate) async fn found<T: Serialize>(self, result: T) -> Result<Recovery<T>, LockError> {
         let max_bytes = self.lease.request().max_result_bytes;
         let json = to_json(&result, max_bytes).map_err(|why| invalid("result", why))?;
@@ -94,15 +96,16 @@ impl PendingRecovery {
         Ok(Recovery::Found(result))
     }
 
-    /// Ends the doubt if the look-up, which has found nothing, began after `settle`.
+    /// Handles a lookup that found nothing. If the lookup started after `settle` had passed, the
+    /// key is no longer in doubt.
     pub(crate) async fn found_nothing<T>(self) -> Result<Recovery<T>, LockError> {
         if !self.left.is_zero() {
             let retry_after = self.at.saturating_add(self.left).remaining();
             return Ok(Recovery::TooEarly { retry_after });
         }
 
-        // An attempt that runs on without its lock may have written the mark during the look-up.
-        // The compare-and-swap then fails.
+        // An attempt that is still running without its lock may have rewritten the mark during the
+        // lookup. In that case, the compare-and-swap fails.
         self.lease.ensure_held()?;
         let (old, checked) = (Some(self.mark.text.as_str()), self.mark.checked());
         let swap = self.slot.swap(old, &checked, Purpose::Operator);
@@ -119,8 +122,8 @@ impl PendingRecovery {
     }
 }
 
-/// Reads the mark of `doubt` with its age. Returns `None` if the key has a result, no mark, or that
-/// of another attempt.
+/// Reads the mark for `doubt` together with its age. Returns `None` if the key has a result, has no
+/// mark, or has another attempt's mark.
 async fn mark_of(slot: &MarkSlot, doubt: &Doubt) -> Result<Option<DatedMark>, LockError> {
     let failed = |source| failed(slot, source);
     if slot.result().await.map_err(failed)?.is_some() {
@@ -139,13 +142,13 @@ async fn mark_of(slot: &MarkSlot, doubt: &Doubt) -> Result<Option<DatedMark>, Lo
         return Err(may_still_run(slot.key(), &mark, remaining));
     }
 
-    // Dating a mark may find a newer one.
+    // Determining the mark's age may turn up a newer mark.
     let dated = slot.date(mark, Purpose::Operator).await.map_err(failed)?;
     Ok(dated.mark.is_of(doubt).then_some(dated))
 }
 
-/// Returns how long the effect of a mark's attempt can take to appear. If its call had no `settle`,
-/// nobody has said that, so the longest time that a call can set is assumed.
+/// Returns how long the effect of a mark's attempt can take to become visible. If the call had no
+/// `settle`, that time is unknown, so this assumes the largest value that a call can set.
 fn settle(mark: &StoredMark) -> Duration {
     mark.settle.unwrap_or(Options::MAX_WAIT)
 }

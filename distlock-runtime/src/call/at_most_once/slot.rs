@@ -1,4 +1,5 @@
-//! The requests for one key's mark: read, compare-and-swap, and finding out its age.
+//! The store requests for one key's mark: reading it, changing it by compare-and-swap, and
+//! determining its age.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
@@ -13,35 +14,37 @@ use crate::store::{LockStatus, Replacement, StoreError, key_is_busy};
 use crate::types::key::Key;
 use crate::types::options::{Options, Settings};
 
-/// The limit on the compare-and-swaps of one change. Only few requests can race for a mark.
+/// The maximum number of compare-and-swaps for one change. Only a few requests can race for the
+/// same mark.
 pub(super) const MAX_SWAPS: usize = 4;
 
 /// The maximum size of `Engine::seen_marks`.
 const MAX_SEEN_MARKS: usize = 10_000;
 
-/// The place of one key's mark in the store.
+/// The location of one key's mark in the store.
 #[derive(Debug)]
 pub(super) struct MarkSlot {
     pub(super) engine: Arc<Engine>,
-    /// The request whose first key has the mark.
+    /// The call's request. The mark belongs to its first key.
     call: Arc<Request>,
     /// The request for the mark's own key. Most attempts never need it.
     request: OnceLock<Arc<Request>>,
 }
 
-/// A mark, with its times by the store's clock.
+/// A mark, together with its age and expiry time according to the store's clock.
 #[derive(Debug)]
 pub(super) struct DatedMark {
     pub(super) mark: StoredMark,
     /// A lower bound for the time since the mark was written.
     age: Duration,
     pub(super) expires: Option<SystemTime>,
-    /// Whether the store has reported the age. Otherwise it counts from this process's first read.
+    /// Whether the store reported the age. If it didn't, the age is measured from when this process
+    /// first read the mark.
     pub(super) is_dated_by_store: bool,
 }
 
 impl DatedMark {
-    /// Returns how long it takes until the attempt has certainly been over for `time`.
+    /// Returns how long to wait until the attempt is certain to have been over for at least `time`.
     pub(super) fn until_over_for(&self, time: Duration) -> Duration {
         self.mark
             .horizon
@@ -49,7 +52,7 @@ impl DatedMark {
             .saturating_sub(self.age)
     }
 
-    /// Returns the error for a caller that this mark of `key` keeps from going on.
+    /// Returns the error for a caller that can't proceed because this mark puts `key` in doubt.
     pub(super) fn in_doubt(&self, key: &str, retry_after: Option<Duration>) -> LockError {
         LockError::InDoubt {
             key: key.to_owned(),
@@ -71,8 +74,10 @@ impl MarkSlot {
         }
     }
 
-    /// Returns this slot for requests in the background. They have the lock manager's command
-    /// timeout, because with the call's shorter one, a slow store would get them again and again.
+    /// Returns a copy of this slot for background requests.
+    ///
+    /// The copy uses the lock manager's command timeout. With the call's shorter timeout, the same
+    /// requests would be sent to a slow store over and over.
     pub(super) fn in_background(&self) -> MarkSlot {
         let settings = Settings {
             command_timeout: self.engine.defaults.command_timeout,
@@ -87,7 +92,7 @@ impl MarkSlot {
         self.call.keys.given_first().as_str()
     }
 
-    /// Returns the request for the mark's own key, which may be on another shard than the lock.
+    /// Returns the request for the mark's own key, which may be on a different shard from the lock.
     pub(super) fn request(&self) -> &Arc<Request> {
         self.request.get_or_init(|| {
             let key = Key::of_own_record(mark_key(self.key()));
@@ -133,11 +138,13 @@ impl MarkSlot {
             .await
     }
 
-    /// Returns the write that ends the mark `text` with the key's result, or `None` if the mark can
-    /// be deleted. `result_end` is a time until which the store keeps that result, if one is known.
+    /// Returns the write that makes the mark `text` expire with the key's result, or `None` if the
+    /// mark can be deleted instead. `result_end` is a time until which the store holds that result,
+    /// if one is known.
     ///
-    /// On another shard than the result, a failover could keep the deletion and lose the result. So
-    /// there the mark stays, and expires just before the result.
+    /// If the mark and the result are on different shards, a failover could preserve the deletion
+    /// but lose the result. In that case, the mark stays in place and expires just before the
+    /// result.
     pub(super) async fn expiring_with_result(
         &self,
         text: &str,
@@ -156,7 +163,8 @@ impl MarkSlot {
             None => self.key_status().await?.and_then(|it| it.result?.remaining),
         };
 
-        // The write takes time to arrive, and the clocks of two shards may differ in speed.
+        // Leave a margin, because the write takes time to arrive and the two shards' clocks may run
+        // at different speeds.
         let keep = left.map(|left| left.saturating_sub(self.timeout() + left / 1_000));
         Ok(keep
             .filter(|keep| *keep >= Options::MIN_KEEP)
@@ -181,18 +189,24 @@ impl MarkSlot {
         let swap = replacing.await?;
 
         if let Some(old) = old.filter(|old| *old != new.text) {
-            // Whoever has replaced it, that text is gone for good.
+            // No matter which request replaced the old text, it is gone for good.
             self.engine.seen_marks.lock().remove(old);
         }
 
         Ok(swap)
     }
 
-    /// Replaces an attempt's own mark by the write that `next` returns. `stored` is the text that
-    /// the mark is believed to have. Returns the new text, or `None` if the mark is another
-    /// attempt's by now, or if `next` has returned `None`.
+    /// Replaces an attempt's own mark with the write that `next` returns.
     ///
-    /// A missing mark is written, too, unless the key has a result: the store may have lost it.
+    /// Returns the new text. Returns `None` without changing anything if the mark now belongs to
+    /// another attempt, or if `next` returns `None`.
+    ///
+    /// `stored` is the text that the mark is believed to have. `None` means that the key is
+    /// believed to have no mark, usually because the store hasn't confirmed any write by this
+    /// attempt. A wrong guess is harmless, because the failed swap returns the actual text.
+    ///
+    /// A missing mark is treated as the attempt's own and is written too, because the store may
+    /// have lost it. The exception is a key that has a result.
     pub(super) async fn replace_own(
         &self,
         mark: &OwnMark,
@@ -214,8 +228,8 @@ impl MarkSlot {
             let swap = self.swap(stored.as_deref(), &write, Purpose::Progress);
             match swap.await? {
                 Swap::Done => return Ok(Some(write.text)),
-                // An earlier write of this attempt may have arrived without a reply, so another
-                // text can still be this attempt's own.
+                // A different text may still be this attempt's own, because one of its earlier
+                // writes may have succeeded without a reply.
                 Swap::Found(found) => stored = found,
             }
         }
@@ -223,8 +237,8 @@ impl MarkSlot {
         Err(key_is_busy())
     }
 
-    /// Retries a change of a mark with backoff, until it succeeds, fails for good, or `until` has
-    /// passed. During an outage, it sends nothing. Only for the watchdog's runtime.
+    /// Retries a change to a mark with backoff until it succeeds, fails permanently, or `until` has
+    /// passed. Sends nothing during an outage. This may only be called on the watchdog's runtime.
     pub(super) async fn retry_until<T, F: Future<Output = Result<T, StoreError>>>(
         &self,
         until: Time,
@@ -235,9 +249,11 @@ impl MarkSlot {
             .await
     }
 
-    /// Finds out the age of another attempt's mark. If its author no longer has the lock, also
-    /// shortens its horizon to one lease: within that time, the author stops or writes the mark
-    /// again. All later callers then count from this write.
+    /// Determines the age of another attempt's mark.
+    ///
+    /// If that attempt no longer holds the lock, this also shortens the mark's horizon to one
+    /// lease, because the attempt will either stop or rewrite its mark within that time. All later
+    /// callers then measure from the write that shortened the horizon.
     pub(super) async fn date(
         &self,
         mark: StoredMark,
@@ -256,7 +272,7 @@ impl MarkSlot {
             return Ok(dated);
         };
 
-        // An author that holds the lock may run for its whole horizon.
+        // An attempt that still holds the lock may run until the end of its horizon.
         if self.is_held_by(&dated.mark).await? {
             return Ok(dated);
         }
@@ -264,7 +280,7 @@ impl MarkSlot {
         let old = Some(dated.mark.text.as_str());
         let text = match self.swap(old, &write, purpose).await? {
             Swap::Done => Some(write.text),
-            // The author or another caller has written first, and the newer horizon counts.
+            // The attempt itself or another caller wrote first, so use that newer horizon.
             Swap::Found(found) => found,
         };
 
@@ -274,18 +290,18 @@ impl MarkSlot {
         }
     }
 
-    /// Returns whether the author of a mark holds the key's lock. A caller can't conclude the
-    /// opposite from its own lease, because the store may have lost that lock.
+    /// Returns whether the attempt that wrote `mark` holds the key's lock. A caller can't rule this
+    /// out just because it has a lease itself, since the store may have lost the caller's lock.
     pub(super) async fn is_held_by(&self, mark: &StoredMark) -> Result<bool, StoreError> {
         let status = self.key_status().await?;
         Ok(status.is_some_and(|status| is_running(mark, &status)))
     }
 
-    /// Adds the age and the expiry to a mark.
+    /// Reads a mark's age and expiry time.
     ///
-    /// The age is the mark's `keep` minus its remaining time in the store. A store may round that
-    /// time up, or not report it. So the age is at least the time for which this lock manager has
-    /// seen the mark unchanged.
+    /// The age is the mark's `keep` minus its remaining time in the store. A store may round the
+    /// remaining time up, or not report it at all. To make up for this, the age is never less than
+    /// the time for which this lock manager has seen the mark unchanged.
     async fn read_age(&self, mark: StoredMark) -> Result<DatedMark, StoreError> {
         let status = self
             .engine
@@ -304,7 +320,7 @@ impl MarkSlot {
 
     /// Returns the purpose of this slot's reads.
     fn read_purpose(&self) -> Purpose {
-        // Only the slot of an operator has no at-most-once call.
+        // A slot that doesn't belong to an at-most-once call can only be an operator's.
         if self.call.settings.at_most_once {
             Purpose::Progress
         } else {
@@ -312,12 +328,12 @@ impl MarkSlot {
         }
     }
 
-    /// Returns the time since this lock manager first saw exactly this write of the mark.
+    /// Returns the time since this lock manager first saw this exact version of the mark.
     fn seen_for(&self, mark: &StoredMark) -> Duration {
         let now = Time::now();
         let mut seen = self.engine.seen_marks.lock();
         if seen.len() >= MAX_SEEN_MARKS {
-            // Forgetting only makes marks seem younger, which is safe.
+            // Dropping the entries only makes marks look younger, which is safe.
             seen.clear();
         }
 
@@ -325,8 +341,10 @@ impl MarkSlot {
     }
 }
 
-/// Returns whether a mark's attempt is running under one of the holders in `status`. The token
-/// alone doesn't tell: an outer call keeps it after the attempt, and hands it over.
+/// Returns whether a mark's attempt is running under one of the holders in `status`.
+///
+/// A matching token isn't enough, because an outer call keeps the same token after the attempt has
+/// ended, and may hand it over to another call.
 pub(super) fn is_running(mark: &StoredMark, status: &LockStatus) -> bool {
     !mark.horizon.is_zero()
         && status

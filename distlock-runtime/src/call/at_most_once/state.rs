@@ -1,5 +1,7 @@
-//! The state machine of an at-most-once attempt. This file decides when the function may start and what
-//! happens to its mark. It reads no clock, sends no request and logs nothing.
+//! The state machine of an at-most-once attempt, which decides when the function may start and what
+//! happens to its mark.
+//!
+//! This file never reads a clock, sends a request or logs anything.
 //!
 //! Most attempts follow the top line:
 //!
@@ -10,8 +12,8 @@
 //! Recovering                                └─▶ NoEffect ─▶ Clearing ─┘
 //! ```
 //!
-//! These are all the transitions. In any other phase, an event leaves the phase unchanged. A test checks
-//! this list against the code.
+//! The following list contains every transition, and a test checks it against the code. If an event
+//! occurs in a phase that isn't listed for it, the phase doesn't change.
 //!
 //! ```text
 //! recovery_started    Unmarked                                              ─▶ Recovering
@@ -31,19 +33,31 @@
 //! last_write_done     Clearing Ended Saved                                  ─▶ Closed
 //! ```
 //!
-//! A call that is dropped at any point before `Saving` causes `work_ended`. In `Clearing`, `Ended` and
-//! `Saved`, the mark needs one [`LastWrite`], which the watchdog makes if the call is gone.
+//! Dropping a call causes `work_ended` only in the phases for which `blocks_release` is true. In
+//! `Unmarked` and `Recovering`, the attempt has no mark to close, and from `Saving` on, the save is
+//! responsible for the mark. In `Clearing`, `Ended` and `Saved`, the mark needs one [`LastWrite`],
+//! which the watchdog performs if the call is gone.
+//!
+//! A `State` is only created once the lock has been acquired. If the acquisition carried the mark,
+//! the new state starts in `Marking` or `Marked`. If that acquisition is abandoned instead,
+//! `FirstWrite::undo` clears the mark. Apart from the acquisition itself, this is the only write
+//! that happens before a `State` exists.
+//!
+//! A `definite` error is the application's promise that the whole attempt had no effect. This
+//! includes work that has retained the lease (`Lease::spawn_blocking`) and may still be running:
+//! the mark is cleared regardless of what that work does.
 //!
 //! # Invariants
 //!
 //! The tests check these for every possible sequence of events:
 //!
 //! 1. The function starts at most once, and only after the store has confirmed the mark.
-//! 2. A mark is never cleared after the function may have had an effect. From `Running`, the only way to
-//!    `Clearing` is through `had_no_effect`.
+//! 2. A mark is never cleared after the function may have had an effect. From `Running`, the only
+//!    way to reach `Clearing` is through `had_no_effect`.
 //! 3. A mark is deleted only if its key has a result.
-//! 4. While the function may be running, the mark has a horizon to extend, and no last write.
-//! 5. Once the work and the save have ended, a mark that the store may have gets its last write.
+//! 4. While the function may be running, the mark has a horizon to extend, and no last write is
+//!    due.
+//! 5. Once the work and the save have ended, any mark that may be in the store gets its last write.
 
 #[cfg(test)]
 mod tests;
@@ -58,17 +72,17 @@ use crate::base::clock::Time;
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     phase: Phase,
-    /// The last text of this attempt's mark that the store has confirmed.
+    /// The most recent text of this attempt's mark that the store has confirmed.
     own_text: Option<String>,
     /// The mark of an earlier attempt, if this call has found one.
     earlier: Option<StoredMark>,
-    /// Whether a first write has had no reply, and may still arrive.
+    /// Whether a first write went unanswered, and may therefore still reach the store.
     has_unanswered_write: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 enum Phase {
-    /// The store has no mark of this attempt.
+    /// The store has no mark for this attempt.
     #[default]
     Unmarked,
     /// The application's `recover` is looking for the effect of an earlier attempt.
@@ -117,11 +131,11 @@ pub(super) struct Horizon {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Start {
     First,
-    /// An earlier attempt has left a mark, but `recover` has found no effect.
+    /// An earlier attempt left a mark, but `recover` found no effect.
     Rerun,
 }
 
-/// How the save of the call's result has ended.
+/// The outcome of saving the call's result.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SaveEnd {
     /// The store has saved the result and deleted the mark.
@@ -131,8 +145,8 @@ pub(super) enum SaveEnd {
     Unknown,
 }
 
-/// Something that the attempt has to log. `was_checked` says that `LockManager::recover` had already found
-/// no effect of the earlier attempt.
+/// An event that the attempt has to log. `was_checked` means that `LockManager::recover` had
+/// already looked for the earlier attempt's effect and found nothing.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Report {
     Recovered { was_checked: bool },
@@ -143,11 +157,13 @@ pub(super) enum Report {
 /// The write that closes the mark. `own_text` is the text that the mark is believed to have.
 #[derive(Debug)]
 pub(super) enum LastWrite {
-    /// Replace this attempt's mark with a tombstone, so that the next call runs the function.
+    /// Replace this attempt's mark with a tombstone, so that the next call runs the function. If
+    /// the key has another attempt's mark, leave it untouched (see `MarkSlot::replace_own`).
     Clear {
         own_text: Option<String>,
     },
-    /// Record the end in this attempt's mark. If the key turns out to have a result, delete the mark instead.
+    /// Record in this attempt's mark that the attempt has ended. If the key turns out to have a
+    /// result, delete the mark instead.
     End {
         own_text: Option<String>,
         error: Option<String>,
@@ -156,13 +172,13 @@ pub(super) enum LastWrite {
     Delete(Deletion),
 }
 
-/// The facts that are needed to delete the mark of a key that has a result.
+/// The information needed to delete the mark of a key that has a result.
 #[derive(Debug)]
 pub(super) struct Deletion {
     /// The text that the key's mark had when this attempt last wrote or read it.
     pub(super) known_text: Option<String>,
     pub(super) earlier: Option<StoredMark>,
-    /// Whether a delayed write could create the mark again, unless a tombstone blocks it.
+    /// Whether a delayed write could recreate the mark unless a tombstone blocks it.
     pub(super) needs_tombstone: bool,
     /// A time until which the store holds the result, if one is known.
     pub(super) result_end: Option<Time>,
@@ -192,12 +208,13 @@ impl State {
         }
     }
 
-    /// Records that a first write has had no reply.
+    /// Records that a first write went unanswered.
     pub(super) fn mark_unanswered(&mut self) {
         self.has_unanswered_write = true;
     }
 
-    /// Records an earlier attempt's mark. A key has only one mark, so this attempt has written none.
+    /// Records an earlier attempt's mark. A key has only one mark, so this attempt's own mark can't
+    /// have been written.
     pub(super) fn found_earlier(&mut self, earlier: StoredMark) {
         if let Phase::Unmarked | Phase::Marking = self.phase {
             self.phase = Phase::Unmarked;
@@ -246,8 +263,8 @@ impl State {
         }
     }
 
-    /// Records that the function has returned a `definite` error, or was refused after `start_body` and
-    /// before its first poll.
+    /// Records that the function has returned a `definite` error, or that the call was rejected
+    /// between `start_body` and the function's first poll.
     pub(super) fn had_no_effect(&mut self) {
         if let Phase::Running { horizon, .. } = self.phase {
             self.phase = Phase::NoEffect(horizon);
@@ -264,13 +281,13 @@ impl State {
 
 /// # Events after the function
 impl State {
-    /// Records that the call has a result. It comes from the function, from `recover`, or from the
-    /// `recover` of another attribute on the same function.
+    /// Records that the call has a result. The result may come from the function, from `recover`,
+    /// or from the `recover` of another attribute on the same function.
     #[must_use]
     pub(super) fn returned_result(&mut self, result_end: Option<Time>) -> Option<Report> {
         let was_checked = self.was_checked();
         let (error, report) = match &mut self.phase {
-            // A transaction may still roll back, and then the mark records this error.
+            // Keep the error, because the mark has to record it if a transaction rolls back.
             Phase::Running { error, .. } => (error.take(), None),
             Phase::Recovering => (None, Some(Report::Recovered { was_checked })),
             Phase::Unmarked | Phase::Marking | Phase::Marked(_) | Phase::NoEffect(_) => {
@@ -302,7 +319,7 @@ impl State {
     }
 
     /// Records that neither the function nor any work that has retained its lease is still running.
-    /// `interruption` is the error to record if the call has never returned.
+    /// `interruption` is the error to record if the call never returned.
     #[must_use]
     pub(super) fn work_ended(&mut self, interruption: String) -> Option<Report> {
         let in_doubt = |error| (Phase::Ended { error }, Some(Report::LeftInDoubt));
@@ -317,8 +334,8 @@ impl State {
         report
     }
 
-    /// Records the end of the save, and returns whether the caller has to make the last write. The call
-    /// and the watchdog may both report the end, and only the first report counts.
+    /// Records the outcome of the save, and returns whether the caller has to make the last write.
+    /// Both the call and the watchdog may report an outcome, in which case the second is ignored.
     #[must_use]
     pub(super) fn save_ended(&mut self, end: SaveEnd) -> bool {
         let Phase::Saving { result_end, error } = &mut self.phase else {
@@ -382,7 +399,8 @@ impl State {
         matches!(self.phase, Phase::Running { .. } | Phase::Returned { .. })
     }
 
-    /// Returns the horizon that limits the lease, from the mark's confirmation until the attempt is over.
+    /// Returns the horizon that limits the lease. There is one from the time the store confirms the
+    /// mark until the attempt is over.
     pub(super) fn horizon(&self) -> Option<Horizon> {
         match self.phase {
             Phase::Marked(horizon)
@@ -393,8 +411,9 @@ impl State {
         }
     }
 
-    /// Returns whether the lock must stay held until the mark is cleared or ended. Otherwise the next
-    /// caller would find a running mark.
+    /// Returns whether the lock must stay held until the mark has been cleared or records the end
+    /// of the attempt. If the lock were released earlier, the next caller would find a running
+    /// mark.
     pub(super) fn blocks_release(&self) -> bool {
         self.horizon().is_some()
             || matches!(
@@ -413,9 +432,10 @@ impl State {
         matches!(self.phase, Phase::Ended { .. })
     }
 
-    /// Returns the text of the mark that the request that saves the result may delete.
+    /// Returns the mark's text, if the request that saves the result may also delete the mark.
     pub(super) fn deletable_text(&self) -> Option<String> {
-        // A delayed write could create the mark again, so that case needs a tombstone instead.
+        // An unanswered write could still recreate the mark, so that case needs a tombstone
+        // instead.
         self.known_text()
             .filter(|_| !self.has_unanswered_write)
             .cloned()

@@ -1,7 +1,7 @@
-//! Stands in for `at_most_once.rs` without the feature `idempotent`, so that the steps of a call
-//! read the same with and without marks.
+//! Replaces `at_most_once.rs` when the `idempotent` feature is disabled, so that the code for a
+//! call's steps is the same with and without marks.
 //!
-//! Each constructor returns `None`, and no value of these types can exist.
+//! Every constructor returns `None`, and no value of these types can exist.
 
 #![allow(
     clippy::unused_async,

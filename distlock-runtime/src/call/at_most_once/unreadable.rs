@@ -1,8 +1,8 @@
 //! Lets `recover` stand in for a saved result that can't be read.
 //!
-//! An error would make the caller retry until the result has expired, and then the work would run
-//! again. So the call takes a plain lock, and its gate asks `recover` once. The record stays as it
-//! is, and the function never starts.
+//! If the call simply returned an error, the caller would retry until the result expired, and the
+//! work would then run again. To avoid this, the call acquires a plain lock and its gate runs
+//! `recover` once. The saved record is left unchanged, and the function never starts.
 
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -14,18 +14,18 @@ use crate::request::{Acquisition, Request, key_only};
 use crate::types::options::Settings;
 use crate::{Doubt, Lease, LockError};
 
-/// A record of the call's own request whose result can't be replayed.
+/// A saved record that matches the call's request, but whose result can't be replayed.
 pub(crate) struct UnreadableResult {
     pub(crate) engine: Arc<Engine>,
     request: Arc<Request>,
     reason: String,
-    /// The token of the call that has saved the record.
+    /// The token of the call that saved the record.
     token: String,
 }
 
 impl UnreadableResult {
-    /// Returns `None` if the call has no `recover`, if it can replay `saved`, or if that record
-    /// belongs to another request.
+    /// Checks whether `recover` has to stand in for `saved`. Returns `None` if the call has no
+    /// `recover`, if it can replay the record, or if the record belongs to a different request.
     pub(crate) fn of(saved: &str, acquisition: &Acquisition) -> Option<UnreadableResult> {
         let request = &acquisition.request;
         request.settings.settle?;
@@ -41,7 +41,7 @@ impl UnreadableResult {
         })
     }
 
-    /// Returns the call's locks without its result and its mark.
+    /// Returns an acquisition for the call's locks that involves neither a result nor a mark.
     pub(crate) fn plain_lock(&self) -> Acquisition {
         let settings = Settings {
             idempotent: None,
@@ -53,7 +53,7 @@ impl UnreadableResult {
         Acquisition::new(Arc::new(self.request.part(keys, &settings)))
     }
 
-    /// Tells the lease of the plain lock what `recover` has to look for.
+    /// Sets the `Doubt` on the plain lock's lease, which tells `recover` what to look for.
     pub(crate) async fn describe_to(&self, lease: &Lease) {
         let (settings, identity) = (&self.request.settings, &self.request.identity);
 
@@ -63,8 +63,9 @@ impl UnreadableResult {
 
         let keep = settings.idempotent.unwrap_or_default();
         let saved = expires.unwrap_or_else(wall_time).checked_sub(keep);
-        // A record doesn't say when its call began. The work of an earlier period under the same key
-        // had ended at least `keep` before this save, so half of that lies between the two.
+        // A record doesn't say when its call started. Any work from an earlier use of the same key
+        // finished at least `keep` before this save, so a time `keep / 2` before the save falls
+        // between the two.
         let since = saved.and_then(|saved| saved.checked_sub(keep / 2));
 
         lease.set_doubt(Doubt {
@@ -83,7 +84,7 @@ impl UnreadableResult {
         });
     }
 
-    /// Returns the error with which the call fails if `recover` finds nothing.
+    /// Returns the error that the call fails with if `recover` finds nothing.
     pub(super) fn error(&self) -> LockError {
         LockError::UnreadableResult {
             key: self.request.keys.given_first().to_string(),
