@@ -1,4 +1,6 @@
-//! Contains the types behind the crate `distlock`. Use that crate: it adds the attribute and the
+//! The implementation of the `distlock` crate.
+//!
+//! Use `distlock` instead of depending on this crate directly. It adds the attribute macros and the
 //! documentation.
 
 #![forbid(unsafe_code)]
@@ -13,7 +15,7 @@
     )
 )]
 
-// The layers, from the bottom up. Each imports only those before it.
+// The layers, from the bottom up. Each layer imports only the layers listed before it.
 //
 // Rustdoc lists a type's `impl` blocks in the order of the `mod` lines. With this order, each API
 // page shows the type's own methods before those that higher layers add.
@@ -34,7 +36,7 @@ mod operator;
 #[doc(hidden)]
 pub mod private;
 
-// These see all layers, and no layer imports them.
+// These modules may import any layer, but no layer imports them.
 mod compat;
 #[cfg(feature = "conformance")]
 pub mod conformance;

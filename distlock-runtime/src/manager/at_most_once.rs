@@ -1,4 +1,4 @@
-//! The options `at_most_once`, `keep_doubt`, `definite` and `recover`, without the attribute.
+//! The builder API for the `at_most_once`, `keep_doubt`, `definite` and `recover` options.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,8 +18,9 @@ type Definite<'a, E> = Box<dyn Fn(&E) -> bool + Send + 'a>;
 type Describe<E> = fn(&E) -> String;
 type Recover<'a, T, E> = Box<dyn FnMut() -> BoxFuture<'a, Result<Option<T>, E>> + Send + 'a>;
 
-/// Asks for a lock under which some work begins at most once, also after a crash.
-/// [`IdempotentRequest::at_most_once`] makes it.
+/// A request to run some work under a lock at most once, even if the process crashes.
+///
+/// Created by [`IdempotentRequest::at_most_once`], which explains when a key is *in doubt*.
 ///
 /// # Examples
 ///
@@ -63,11 +64,14 @@ pub struct AtMostOnceRequest<'a, T, E> {
 
 /// # Run at most once
 impl IdempotentRequest {
-    /// Has the store confirm a mark before the work starts. If the work then ends without a result,
-    /// by a crash, a lost lock, a drop or an `Err`, the key is in doubt: later calls fail with
-    /// [`LockError::InDoubt`], and don't run.
+    /// Prevents the work from running again after an attempt that left no result.
     ///
-    /// Set the fingerprint and the name before this.
+    /// Before the work starts, distlock writes a *mark* to record the attempt, and waits for the
+    /// store to confirm it. If the work then crashes, loses its lock, is dropped or returns an
+    /// `Err`, it leaves no result, and the key is *in doubt*. Later calls fail with
+    /// [`LockError::InDoubt`] instead of running the work.
+    ///
+    /// Set the fingerprint and the name before you call this method.
     pub fn at_most_once<'a, T, E>(mut self) -> AtMostOnceRequest<'a, T, E> {
         self.request.options = self.request.options.at_most_once();
         AtMostOnceRequest {
@@ -82,17 +86,20 @@ impl IdempotentRequest {
 
 /// # Run the work
 impl<T, E> AtMostOnceRequest<'_, T, E> {
-    /// Returns the saved result of the key. If there is none and the key isn't in doubt, this runs
-    /// `future`, and saves what it returns in an `Ok`.
+    /// Returns the key's saved result, or runs `future` if there is none and the key isn't in
+    /// doubt.
+    ///
+    /// If `future` returns `Ok`, its value is saved.
     ///
     /// # Errors
     ///
-    /// Those of [`IdempotentRequest::run`] and of `recover`, and [`LockError::InDoubt`].
+    /// Returns any error from [`IdempotentRequest::run`] or from `recover`, or
+    /// [`LockError::InDoubt`] if the key is in doubt.
     ///
     /// # Cancel safety
     ///
-    /// If the returned future is dropped while `future` runs, the key is in doubt.
-    /// [`on_drop`](Self::on_drop) prevents that.
+    /// Dropping the returned future while `future` is running leaves the key in doubt. Use
+    /// [`on_drop`](Self::on_drop) to prevent this.
     pub async fn run<F>(self, future: F) -> Result<T, E>
     where
         F: Future<Output = Result<T, E>>,
@@ -102,13 +109,14 @@ impl<T, E> AtMostOnceRequest<'_, T, E> {
         self.run_or_else(future, |error| Err(error.into())).await
     }
 
-    /// Does what [`run`](Self::run) does, and converts a [`LockError`] as
-    /// [`LockRequest::run_or_else`](crate::LockRequest::run_or_else) does. What `or_else` returns
-    /// isn't saved.
+    /// Runs `future` like [`run`](Self::run), but passes any [`LockError`] to `or_else`.
+    ///
+    /// See [`LockRequest::run_or_else`](crate::LockRequest::run_or_else) for details. The value
+    /// that `or_else` returns isn't saved.
     ///
     /// # Errors
     ///
-    /// Those of `future`, of `recover` and of `or_else`.
+    /// Returns any error from `future`, `recover` or `or_else`.
     pub async fn run_or_else<F, G>(self, future: F, or_else: G) -> Result<T, E>
     where
         F: Future<Output = Result<T, E>>,
@@ -118,7 +126,7 @@ impl<T, E> AtMostOnceRequest<'_, T, E> {
         converted(self.run_gated(future), or_else).await
     }
 
-    /// Implements `run`, and keeps a lock error apart from those of the work.
+    /// Implements `run`, keeping lock errors separate from the work's own errors.
     async fn run_gated<F>(mut self, future: F) -> Result<T, Failed<E>>
     where
         F: Future<Output = Result<T, E>>,
@@ -162,18 +170,23 @@ impl<T, E> AtMostOnceRequest<'_, T, E> {
 
 /// # Options
 impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
-    /// Sets how to find out what has become of an attempt in doubt. `recover` runs under the lease,
-    /// and may run several times. [`Lease::doubt`](crate::Lease::doubt) tells it when the attempt
-    /// began. If it finds a result, no part of the work runs.
+    /// Sets a callback that checks whether an interrupted attempt did the work.
     ///
-    /// `Some` is saved and returned. `None` lets the work run, but only once `settle` has passed
-    /// since the earlier attempt could last have been running. Until then the call asks again
-    /// within its `wait`, and then fails with a transient [`LockError::InDoubt`]. An `Err` is
-    /// returned, and keeps the doubt. `recover` is also asked in place of a saved result that can't
-    /// be read.
+    /// `recover` runs while the lock is held, and may run several times. It can call
+    /// [`Lease::doubt`](crate::Lease::doubt) to find out when the attempt started. What happens
+    /// next depends on what it returns:
     ///
-    /// `settle` is the longest time from a request until `recover` can find its effect. Range: up
-    /// to 24 h.
+    /// - `Some` is saved and returned as the result. No part of the work runs.
+    /// - `None` lets the work run, but only once `settle` has passed since the last moment at which
+    ///   the earlier attempt could have been running. Until then, the call keeps retrying
+    ///   `recover`. If `wait` runs out first, the call fails with a transient
+    ///   [`LockError::InDoubt`].
+    /// - An `Err` is returned to the caller, and the key stays in doubt.
+    ///
+    /// `recover` is also called if the key has a saved result that can't be read.
+    ///
+    /// `settle` is the longest time that can pass between the work sending a request and `recover`
+    /// being able to find its effect. The maximum is 24 h.
     pub fn recover<F>(
         mut self,
         settle: Duration,
@@ -189,8 +202,9 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
         }
     }
 
-    /// Sets which errors prove that the work has had no effect, such as a declined card. They leave
-    /// no doubt, so the next call runs.
+    /// Sets which errors prove that the work had no effect, such as a declined card.
+    ///
+    /// These errors don't leave the key in doubt, so the next call runs the work.
     pub fn definite(self, is_definite: impl Fn(&E) -> bool + Send + 'a) -> Self {
         AtMostOnceRequest {
             definite: Some(Box::new(is_definite)),
@@ -198,8 +212,10 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
         }
     }
 
-    /// Saves the text of an error that leaves a doubt, for [`Doubt::error`](crate::Doubt::error).
-    /// The attribute does that by itself.
+    /// Saves the message of an error that leaves the key in doubt.
+    ///
+    /// You can read the message from [`Doubt::error`](crate::Doubt::error). The attribute saves it
+    /// automatically.
     pub fn save_error(self) -> Self
     where
         E: fmt::Display,
@@ -210,19 +226,23 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
         }
     }
 
-    /// Sets how long a doubt lasts if nobody decides it. After that time, the next call runs the
-    /// work again. Default: the time of [`idempotent`](crate::LockRequest::idempotent). Range: 1 s
-    /// to 365 days.
+    /// Sets how long the key stays in doubt if nobody resolves it.
+    ///
+    /// After this time, the next call runs the work again. The default is the duration that you
+    /// passed to [`idempotent`](crate::LockRequest::idempotent). The value must be between 1 s and
+    /// 365 days.
     pub fn keep_doubt(mut self, keep: Duration) -> Self {
         self.request.request.options = self.request.request.options.keep_doubt(keep);
         self
     }
 
-    /// Checks the keys and options, and that the store supports them. It sends nothing.
+    /// Checks that the keys and options are valid, and that the store supports them.
+    ///
+    /// This method doesn't send any requests.
     ///
     /// # Errors
     ///
-    /// Those of [`IdempotentRequest::check`].
+    /// Returns the same errors as [`IdempotentRequest::check`].
     pub fn check(self) -> Result<(), LockError> {
         self.request.check()
     }
@@ -230,8 +250,9 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
 
 /// # Cancellation
 impl<T, E> AtMostOnceRequest<'static, T, E> {
-    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it
-    /// last, right before `run`.
+    /// Sets what happens to the work if the call is dropped.
+    ///
+    /// The default is [`OnDrop::Cancel`]. Call this method last, just before `run`.
     pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<Self> {
         let mut detachable = DetachableRequest::new(self, on_drop);
         detachable.request.started = detachable.started.clone();
@@ -245,7 +266,7 @@ impl<T, E> DetachableRequest<AtMostOnceRequest<'static, T, E>> {
     ///
     /// # Errors
     ///
-    /// Those of [`AtMostOnceRequest::run`].
+    /// Returns the same errors as [`AtMostOnceRequest::run`].
     ///
     /// # Cancel safety
     ///
@@ -259,13 +280,14 @@ impl<T, E> DetachableRequest<AtMostOnceRequest<'static, T, E>> {
         self.run_by(future, AtMostOnceRequest::run)
     }
 
-    /// Does what `run` does, and converts a [`LockError`] as
-    /// [`LockRequest::run_or_else`](crate::LockRequest::run_or_else) does. What `or_else` returns
-    /// isn't saved.
+    /// Runs `future` like `run`, but passes any [`LockError`] to `or_else`.
+    ///
+    /// See [`LockRequest::run_or_else`](crate::LockRequest::run_or_else) for details. The value
+    /// that `or_else` returns isn't saved.
     ///
     /// # Errors
     ///
-    /// Those of `future`, of `recover` and of `or_else`.
+    /// Returns any error from `future`, `recover` or `or_else`.
     pub fn run_or_else<F, G>(self, future: F, or_else: G) -> impl Future<Output = Result<T, E>>
     where
         F: Future<Output = Result<T, E>> + Send + 'static,

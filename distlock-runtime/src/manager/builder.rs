@@ -1,7 +1,7 @@
-//! `LockManagerBuilder`: merges the settings, validates them, and opens the store.
+//! `LockManagerBuilder`, which merges and validates the settings and then opens the store.
 //!
-//! A setting comes from the first of these that has it: a method of the builder, the environment
-//! (with `env`), the configuration file (with `config`), the default.
+//! In order of precedence, a setting comes from a builder method, the environment (with `env`), the
+//! configuration file (with `config`), or the default.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,8 +18,9 @@ use crate::types::error::invalid;
 use crate::types::options::{Defaults, Release, check_timeout, check_ttl, check_wait};
 use crate::{Backoff, LockError, LockManager};
 
-/// Sets up a [`LockManager`]. Say where the locks are, most often with [`url`](Self::url).
-/// Everything else has a default.
+/// A builder for configuring a [`LockManager`].
+///
+/// You must choose a store, usually with [`url`](Self::url). Every other setting has a default.
 ///
 /// # Examples
 ///
@@ -69,106 +70,117 @@ impl LockManagerBuilder {
         }
     }
 
-    /// Sets which store keeps the locks.
+    /// Sets the URL of the store that holds the locks.
     ///
-    /// | URL | Locks are in |
+    /// | URL | Store |
     /// |---|---|
-    /// | `redis://[user:password@]host[:port][/db]` | one server |
-    /// | `redis+unix:///path/to/socket` | one server on this machine |
-    /// | `redis-sentinel://[user:password@]host[:port],..[/db]#service` | the primary of a service; the hosts are its sentinels |
-    /// | `redis-cluster://[user:password@]host[:port],..` | a cluster; the hosts are some of its nodes |
-    /// | `redlock://[user:password@]host[:port],..[/db]` | several independent servers: see [`redlock`](Self::redlock) |
-    /// | `postgres://[user:password@]host[:port][/database]` | a PostgreSQL: see below |
-    /// | `mysql://[user:password@]host[:port],../database` | MySQL or MariaDB. Cargo feature `mysql` |
-    /// | `etcd://[user:password@]host[:port],..` | an etcd cluster. Cargo feature `etcd` |
-    /// | `zookeeper://[user:password@]host[:port],..[/root]` | a ZooKeeper ensemble. Cargo feature `zookeeper` |
-    /// | `kubernetes://namespace` | Leases in the pod's cluster. Cargo feature `kubernetes` |
-    /// | `file:///var/lib/shop/locks` | a folder, for the processes of one machine. Cargo feature `file`, on by default |
-    /// | `memory://` | this process, for tests |
+    /// | `redis://[user:password@]host[:port][/db]` | A single Redis server |
+    /// | `redis+unix:///path/to/socket` | A single Redis server on this machine |
+    /// | `redis-sentinel://[user:password@]host[:port],..[/db]#service` | The primary of a Redis Sentinel service. The hosts are its sentinels |
+    /// | `redis-cluster://[user:password@]host[:port],..` | A Redis Cluster. The hosts are some of its nodes |
+    /// | `redlock://[user:password@]host[:port],..[/db]` | Several independent Redis servers. See [`redlock`](Self::redlock) |
+    /// | `postgres://[user:password@]host[:port][/database]` | PostgreSQL. See below |
+    /// | `mysql://[user:password@]host[:port],../database` | MySQL or MariaDB. Requires the `mysql` feature |
+    /// | `etcd://[user:password@]host[:port],..` | An etcd cluster. Requires the `etcd` feature |
+    /// | `zookeeper://[user:password@]host[:port],..[/root]` | A ZooKeeper ensemble. Requires the `zookeeper` feature |
+    /// | `kubernetes://namespace` | Leases in the pod's cluster. Requires the `kubernetes` feature |
+    /// | `file:///var/lib/shop/locks` | A directory, for processes on the same machine. Requires the `file` feature, which is enabled by default |
+    /// | `memory://` | The memory of this process, for tests |
     ///
-    /// Every store takes `?prefix=`: it keeps the locks of services apart. With TLS, `?cacert=`,
-    /// `cert` and `key` name PEM files.
+    /// Every store accepts `?prefix=`, which keeps the locks of different services separate. With
+    /// TLS, the `?cacert=`, `cert` and `key` parameters give the paths of PEM files. The pages in
+    /// `docs/stores/` list all parameters and environment variables.
     ///
-    /// Redis's default port is 6379, and 26379 for sentinels. The pages in `docs/stores/` have all
-    /// parameters and variables. If your sentinels have a password, write `?sentinel_password=..`
-    /// before the `#`, and if they have users, `?sentinel_user=..&sentinel_password=..`. Add
-    /// `?protocol=resp2` if your Redis doesn't speak RESP3, and `?keys=bare` to
-    /// [share locks with existing code](Self::keys).
+    /// The default port is 6379 for Redis, and 26379 for sentinels. If your sentinels require a
+    /// password, add `?sentinel_password=..` before the `#`. If they also require a user name, add
+    /// `?sentinel_user=..&sentinel_password=..`. Add `?protocol=resp2` if your Redis server doesn't
+    /// support RESP3, and `?keys=bare` to [share locks with existing code](Self::keys).
     ///
-    /// `postgres://` needs the Cargo feature `postgres`. It takes several hosts, and parameters
-    /// such as `?sslmode=verify-full`. [`migrate`](Self::migrate) creates the tables.
-    /// `docs/stores/postgres.md` says more.
+    /// `postgres://` requires the `postgres` feature. The URL can list several hosts, and accepts
+    /// parameters such as `?sslmode=verify-full`. Use [`migrate`](Self::migrate) to create the
+    /// tables. See `docs/stores/postgres.md` for details.
     ///
-    /// For TLS to Redis, turn on the Cargo feature `tls` and write `rediss://`,
+    /// To connect to Redis over TLS, enable the `tls` feature and use `rediss://`,
     /// `rediss-sentinel://` or `rediss-cluster://`.
     ///
-    /// On each store, TLS needs a rustls `CryptoProvider`. If your application has one of its own,
-    /// install it before you call [`build`](Self::build). Otherwise the first connection with TLS
-    /// installs `ring`, or fails if you have chosen the features `*-no-provider`.
+    /// With any store, TLS requires a rustls `CryptoProvider`. If your application has its own
+    /// provider, install it before you call [`build`](Self::build). Otherwise, the first TLS
+    /// connection installs `ring`, or fails if you chose the `*-no-provider` features.
     ///
-    /// Case doesn't matter in the scheme, and white space or quotes around the URL are ignored.
+    /// The scheme is case-insensitive. Whitespace and quotes around the URL are ignored.
     ///
     /// # PostgreSQL
     ///
     /// | `sslmode` | Encryption | Verifies |
     /// |---|---|---|
-    /// | `disable` | none | |
-    /// | `prefer` (default), `allow` | if the server offers it | the authority, if you give a root certificate |
-    /// | `require` (default with certificates in the URL or the builder) | enforced | the same |
-    /// | `verify-ca` | enforced | the authority. Without a root certificate, it equals `verify-full` |
-    /// | `verify-full` | enforced | the authority and the host name |
+    /// | `disable` | None | |
+    /// | `prefer` (default), `allow` | If the server offers it | The certificate authority, if you provide a root certificate |
+    /// | `require` (default if the URL or the builder provides certificates) | Required | The certificate authority, if you provide a root certificate |
+    /// | `verify-ca` | Required | The certificate authority. Without a root certificate, this mode is the same as `verify-full` |
+    /// | `verify-full` | Required | The certificate authority and the host name |
     ///
-    /// `sslmode` doesn't apply to a Unix socket. `sslrootcert=system` implies `verify-full`.
-    /// `ssl=true`, `requiressl=1` and `PGREQUIRESSL` mean at least `require`. Files named by
-    /// variables apply only with `require` or a stricter mode. `ssl-mode`, `ssl-root-cert`,
-    /// `ssl-ca`, `ssl-cert`, `ssl-key` and `options[name]` work as in sqlx. `gssencmode=require` is
-    /// refused.
+    /// - `sslmode` doesn't apply to Unix sockets.
+    /// - `sslrootcert=system` implies `verify-full`.
+    /// - `ssl=true`, `requiressl=1` and `PGREQUIRESSL` imply at least `require`.
+    /// - Certificate and key files from environment variables apply only with `require` or a stricter
+    ///   mode.
+    /// - `ssl-mode`, `ssl-root-cert`, `ssl-ca`, `ssl-cert`, `ssl-key` and `options[name]` work as
+    ///   they do in sqlx.
+    /// - `gssencmode=require` is rejected.
     ///
-    /// The defaults are `localhost:5432` and the `application_name` `distlock`. `connect_timeout`
-    /// is in seconds, also bounds the wait for a busy pool, and `0` means the default. The
-    /// builder's `schema` and `connect_timeout` override the URL's.
+    /// The default address is `localhost:5432`, and the default `application_name` is `distlock`.
+    /// `connect_timeout` is in seconds, and `0` selects the default. It also limits how long a
+    /// request waits for a busy connection pool. The builder's `schema` and `connect_timeout`
+    /// settings override the values in the URL.
     ///
-    /// Ignored: `client_encoding`, `connection_limit`, `fallback_application_name`, `keepalives`,
-    /// `keepalives_*`, `load_balance_hosts`, `pgbouncer`, `pool_max_conns`, `pool_min_conns`,
-    /// `pool_timeout`, `socket_timeout`, `sslcompression`, `sslsni`, `statement-cache-capacity`,
-    /// `statement_cache_size`, `supa`, `target_session_attrs`, `tcp_user_timeout`.
+    /// These parameters are ignored: `client_encoding`, `connection_limit`,
+    /// `fallback_application_name`, `keepalives`, `keepalives_*`, `load_balance_hosts`,
+    /// `pgbouncer`, `pool_max_conns`, `pool_min_conns`, `pool_timeout`, `socket_timeout`,
+    /// `sslcompression`, `sslsni`, `statement-cache-capacity`, `statement_cache_size`, `supa`,
+    /// `target_session_attrs` and `tcp_user_timeout`.
     pub fn url(mut self, url: impl Into<String>) -> Self {
         self.source = Some(Source::Url(url.into()));
         self
     }
 
-    /// Connects to the server, and returns the lock manager.
+    /// Connects to the store and returns the lock manager.
     ///
     /// # Errors
     ///
-    /// - [`LockError::InvalidOption`] if an option has a value that can't be used.
-    /// - [`LockError::Store`] if the store can't be reached within the connect timeout. The text
-    ///   names the address and the reason.
+    /// - [`LockError::InvalidOption`] if an option has an invalid value.
+    /// - [`LockError::Store`] if the store can't be reached within the connect timeout. The message
+    ///   includes the address and the reason.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, everything that it has started ends by itself.
+    /// If the future is dropped, any work that it started stops automatically.
     pub async fn build(self) -> Result<LockManager, LockError> {
         let locks = self.open()?;
         locks.engine.connect().await?;
         Ok(locks)
     }
 
-    /// Reads the environment variables of the command `distlock`, for settings that no other method
-    /// sets. So a service and its scripts share their locks.
+    /// Reads settings from the environment variables that the `distlock` command uses.
     ///
-    /// These are `DISTLOCK_URL`, `DISTLOCK_STORE_PREFIX`, `DISTLOCK_OWNER`,
-    /// `DISTLOCK_REPLICA_ACKS`, `DISTLOCK_TIMEOUT` for both timeouts, and the paths
-    /// `DISTLOCK_CACERT`, `DISTLOCK_CERT` and `DISTLOCK_CERT_KEY`. White space and quotes around a
-    /// value are ignored, and an empty variable counts as unset. [`build`](Self::build) reads the
-    /// variables.
+    /// This lets a service share locks with its scripts. Options that you set with the builder's
+    /// setters take precedence over the variables.
+    ///
+    /// The variables are `DISTLOCK_URL`, `DISTLOCK_STORE_PREFIX`, `DISTLOCK_OWNER`,
+    /// `DISTLOCK_REPLICA_ACKS`, `DISTLOCK_TIMEOUT`, `DISTLOCK_CACERT`, `DISTLOCK_CERT` and
+    /// `DISTLOCK_CERT_KEY`. The last three are file paths. `DISTLOCK_TIMEOUT` sets both the connect
+    /// timeout and the command timeout.
+    ///
+    /// The variables are read when you call [`build`](Self::build). Whitespace and quotes around a
+    /// value are ignored, and an empty variable is treated as unset.
     pub fn env(mut self) -> Self {
         self.reads_env = true;
         self
     }
 
-    /// Applies the settings of your configuration file. Other methods and [`env`](Self::env) take
-    /// precedence, whatever the order of the calls.
+    /// Applies the settings from your configuration file.
+    ///
+    /// The other builder methods and [`env`](Self::env) take precedence, regardless of the order in
+    /// which you call them.
     ///
     /// # Examples
     ///
@@ -187,34 +199,41 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets whether the lock manager creates its tables when it connects, as
-    /// [`LockManager::migrate`] does. Default: `false`. On a store without tables, this has no effect.
+    /// Sets whether the lock manager creates its tables when it connects.
     ///
-    /// Replicas may start at the same time. After [`build_lazy`](Self::build_lazy), the tables are
-    /// created as soon as the store answers, and calls and jobs wait for that.
+    /// This has the same effect as calling [`LockManager::migrate`], and does nothing on a store
+    /// without tables. The default is `false`.
+    ///
+    /// It is safe for several replicas to start at the same time. With
+    /// [`build_lazy`](Self::build_lazy), the tables are created as soon as the store responds, and
+    /// calls and jobs wait for the migration.
     pub fn migrate(mut self, migrate: bool) -> Self {
         self.given.migrate = Some(migrate);
         self
     }
 
-    /// Returns the lock manager at once, and connects in the background. So a service can start
-    /// while its store is down. Until the store answers, calls behave as in any outage.
-    /// [`LockManager::ping`] tells when it does.
+    /// Returns the lock manager immediately, and connects in the background.
+    ///
+    /// This lets a service start while its store is down. Until the store responds, calls behave as
+    /// they would during any other outage. Use [`LockManager::ping`] to check whether the store is
+    /// available.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if an option has a value that can't be used.
+    /// Returns [`LockError::InvalidOption`] if an option has an invalid value.
     pub fn build_lazy(self) -> Result<LockManager, LockError> {
         let locks = self.open()?;
         locks.connect_in_background()?;
         Ok(locks)
     }
 
-    /// Connects as [`build`](Self::build) does, from synchronous code. It needs no Tokio runtime.
+    /// Connects to the store from synchronous code, and returns the lock manager.
+    ///
+    /// This is the blocking version of [`build`](Self::build). It doesn't need a Tokio runtime.
     ///
     /// # Errors
     ///
-    /// Those of `build`.
+    /// Returns the same errors as `build`.
     pub fn build_blocking(self) -> Result<LockManager, LockError> {
         let locks = self.open()?;
         locks.engine.block_on(locks.engine.connect())??;
@@ -290,32 +309,41 @@ impl LockManagerBuilder {
 
 /// # Defaults for all locks
 impl LockManagerBuilder {
-    /// Sets `ttl` for locks that don't set it themselves. Default: 30 s. Range: 100 ms to 24 h.
+    /// Sets the lease duration for locks that don't set their own `ttl`.
+    ///
+    /// The default is 30 s. The value must be between 100 ms and 24 h.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.given.ttl = Some(ttl);
         self
     }
 
-    /// Sets `wait` for locks that set neither `wait` nor `retry` themselves. Default: zero, so they
-    /// don't wait. Range: up to 24 h.
+    /// Sets the maximum wait for locks that don't set their own `wait` or `retry`.
+    ///
+    /// The default is zero, which means that calls don't wait. The maximum is 24 h.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.given.wait = Some(wait);
         self
     }
 
-    /// Sets `retry` for locks that don't set it themselves. Default: 0.
+    /// Sets the number of retries for locks that don't set their own `retry`.
+    ///
+    /// The default is 0.
     pub fn retry(mut self, retry: u32) -> Self {
         self.given.retry = Some(retry);
         self
     }
 
-    /// Sets `backoff` for locks that don't set it themselves. Default: 50 ms, doubling to 800 ms.
+    /// Sets the delays between retries for locks that don't set their own `backoff`.
+    ///
+    /// By default, the delay starts at 50 ms and doubles until it reaches 800 ms.
     pub fn backoff(mut self, backoff: Backoff) -> Self {
         self.defaults.backoff = backoff;
         self
     }
 
-    /// Sets `release` for locks that don't set it themselves. Default: [`Release::Confirmed`].
+    /// Sets the release behavior for locks that don't set their own `release`.
+    ///
+    /// The default is [`Release::Confirmed`].
     pub fn release(mut self, release: Release) -> Self {
         self.defaults.release = release;
         self
@@ -324,28 +352,35 @@ impl LockManagerBuilder {
 
 /// # Timeouts and load
 impl LockManagerBuilder {
-    /// Sets how long to wait for an answer from the server. Default: 3 s. It is never more than a
-    /// third of the lock's `ttl`. A renewal waits longer, because it has the rest of its lease.
+    /// Sets how long to wait for a response from the store.
+    ///
+    /// The default is 3 s. The timeout is capped at a third of the lock's `ttl`. Renewals wait
+    /// longer, because they can use the rest of the lease.
     pub fn command_timeout(mut self, timeout: Duration) -> Self {
         self.given.command_timeout = Some(timeout);
         self
     }
 
-    /// Sets how many calls may wait at the same time, for a lock or for the store. Default:
-    /// 250,000. A further call that would have to wait fails at once with
-    /// [`LockError::Overloaded`]. Calls that get their lock without waiting aren't affected.
+    /// Sets the maximum number of calls that can wait for a lock or for the store at the same time.
+    ///
+    /// The default is 250,000. Once the limit is reached, any other call that would have to wait
+    /// fails immediately with [`LockError::Overloaded`]. Calls that acquire their lock without
+    /// waiting aren't affected.
     pub fn max_waiters(mut self, max_waiters: usize) -> Self {
         self.given.max_waiters = Some(max_waiters);
         self
     }
 
-    /// Sets how often [scheduled jobs](crate::LockRequest::schedule) ask the store for
-    /// [triggers](LockManager::trigger_job). All jobs share that one request. Default: 1 s. Range:
-    /// whole seconds, from 1 s to 30 minutes.
+    /// Sets how often [scheduled jobs](crate::LockRequest::schedule) poll the store for
+    /// [triggers](LockManager::trigger_job).
     ///
-    /// A longer interval saves requests on a store that bills them, and a trigger then takes up to
-    /// that long. With `None`, the jobs send nothing between their due times, and can't be
-    /// triggered. Pauses work either way. Give all replicas of a job the same interval.
+    /// A single request covers all jobs. The default interval is 1 s. It must be a whole number of
+    /// seconds, between 1 s and 30 minutes.
+    ///
+    /// A longer interval is cheaper on a store that charges per request, but a trigger can take up
+    /// to one interval to be noticed. With `None`, jobs send no requests between their due times,
+    /// and can't be triggered. Pausing a job works either way. Use the same interval on all
+    /// replicas of a job.
     #[cfg(feature = "idempotent")]
     pub fn trigger_poll(mut self, interval: Option<Duration>) -> Self {
         self.given.trigger_poll = Some(interval.unwrap_or(NEVER));
@@ -355,19 +390,22 @@ impl LockManagerBuilder {
 
 /// # Logs and events
 impl LockManagerBuilder {
-    /// Sets the name that others see when this process holds a lock. Default: `host/pid`. Range: 1
-    /// to 256 bytes.
+    /// Sets the name that others see when this process holds a lock.
+    ///
+    /// The default is `host/pid`. The name must be between 1 and 256 bytes long.
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
         self.given.owner = Some(owner.into());
         self
     }
 
-    /// Calls `listener` for everything that happens to locks. Use it to react to events in your own
-    /// code.
+    /// Registers a callback that receives every lock event.
     ///
-    /// The listener runs on a thread of its own, so no lock waits for it. While it is slow, up to
-    /// 4,096 events wait. Further events are left out, and [`LockEvent::missed`] counts them. If
-    /// the listener panics, distlock logs one warning and goes on with the next event.
+    /// Use a listener to react to events in your own code.
+    ///
+    /// The listener runs on a dedicated thread, so it never delays a lock. If it falls behind, up
+    /// to 4,096 events are queued. Additional events are dropped, and counted in
+    /// [`LockEvent::missed`]. If the listener panics, distlock logs one warning and continues with
+    /// the next event.
     ///
     /// # Examples
     ///
@@ -389,21 +427,25 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets whether the span of a call contains the key. Default: `false`. Keys are made of
-    /// arguments, which may be personal data.
+    /// Sets whether a call's tracing span includes the key.
     ///
-    /// For the events of the log, use [`keys_in_events`](Self::keys_in_events).
+    /// The default is `false`, because keys are built from function arguments, which may contain
+    /// personal data.
+    ///
+    /// To control keys in log events, use [`keys_in_events`](Self::keys_in_events).
     pub fn keys_in_spans(mut self, keys_in_spans: bool) -> Self {
         self.shown_keys.in_spans = keys_in_spans;
         self
     }
 
-    /// Sets whether the events of the log contain the key. Default: `true`. A key such as
-    /// `subscriber:<email>` is personal data.
+    /// Sets whether log events include the key.
     ///
-    /// With `false`, the log shows a hash in place of the key. The hash hides the key from readers
-    /// of the log, but not from somebody who guesses keys and hashes them. A [`LockError`] still
-    /// names its key.
+    /// The default is `true`. Keep in mind that a key such as `subscriber:<email>` is personal
+    /// data.
+    ///
+    /// With `false`, the log shows a hash instead of the key. Readers of the log can't see the key,
+    /// but they can still identify it by hashing keys that they guess. A [`LockError`] still
+    /// includes its key.
     ///
     /// # Examples
     ///
@@ -423,39 +465,46 @@ impl LockManagerBuilder {
 
 /// # Your own client or store, and Redlock
 impl LockManagerBuilder {
-    /// Connects with the settings of a client of the `redis` crate. Use this for settings that a
-    /// URL can't express.
+    /// Connects to Redis using the settings of a client from the `redis` crate.
     ///
-    /// Give the client's URL `?protocol=resp3`. With that crate's default, RESP2, distlock can't
-    /// tell the server from a sharding proxy. It then sends no batches, and each successful
-    /// at-most-once call keeps its mark for as long as its result.
+    /// Use this method for settings that a URL can't express.
     ///
-    /// `rediss://` needs a TLS feature of the crate `redis`. If the client has its own
-    /// certificates, that must be one for Tokio, such as `tokio-rustls-comp`. distlock changes some
-    /// of the client's TCP settings, so that it notices a broken connection early.
+    /// Add `?protocol=resp3` to the client's URL. The `redis` crate defaults to RESP2, with which
+    /// distlock can't distinguish a Redis server from a sharding proxy. In that case, distlock
+    /// doesn't batch requests, and each successful at-most-once call keeps its mark for as long as
+    /// its result.
+    ///
+    /// `rediss://` requires one of the `redis` crate's TLS features. If the client has its own
+    /// certificates, choose a feature for Tokio, such as `tokio-rustls-comp`.
+    ///
+    /// distlock overrides some of the client's TCP settings so that it can detect a broken
+    /// connection early.
     pub fn redis_client(mut self, client: ::redis::Client) -> Self {
         self.source = Some(Source::RedisClient(Box::new(client)));
         self
     }
 
-    /// Keeps locks on several independent servers. Each has a URL of its own, such as
-    /// `redis://10.0.0.1` or `rediss://10.0.0.1`. A lock is held if a majority of them has granted
-    /// it. So it survives the loss of a minority.
+    /// Stores locks on several independent Redis servers, using the Redlock algorithm.
     ///
-    /// Use from 3 to 64 servers, and an odd number of them. The servers must share nothing: they
-    /// are no replicas of each other, and no cluster. A server that comes back takes part again. If
-    /// it has lost its data, keep it away for the longest `ttl`. Otherwise it may grant a lock that
-    /// somebody holds.
+    /// Pass one URL for each server, such as `redis://10.0.0.1` or `rediss://10.0.0.1`. A lock is
+    /// held once a majority of the servers have granted it, so it survives the loss of a minority.
     ///
-    /// There is no queue over several servers. With `wait`, callers ask again after random pauses.
-    /// [`build`](Self::build) needs a majority, and then waits at most half a second more for the
-    /// other servers.
+    /// Use an odd number of servers, at least 3 and at most 64. They must be fully independent, so
+    /// they can't be replicas of each other or form a cluster.
+    ///
+    /// A server that comes back after an outage is used again. If it has lost its data, keep it
+    /// offline for the longest `ttl` that you use. Otherwise, it may grant a lock that is already
+    /// held.
+    ///
+    /// Redlock has no queue, so callers that use `wait` retry after random delays.
+    /// [`build`](Self::build) must reach a majority of the servers, and then waits up to half a
+    /// second for the rest.
     pub fn redlock<U: Into<String>>(mut self, urls: impl IntoIterator<Item = U>) -> Self {
         self.source = Some(Source::Redlock(urls.into_iter().map(Into::into).collect()));
         self
     }
 
-    /// Keeps locks in a [store](crate::store) of your own.
+    /// Stores locks in a custom [store](crate::store).
     pub fn store(mut self, store: impl Store) -> Self {
         self.source = Some(Source::Store(Arc::new(store)));
         self
@@ -531,7 +580,7 @@ impl Config {
     }
 }
 
-/// The longest interval is half of the time in which a triggered run may start.
+/// Validates `trigger_poll`. The maximum is half of the window in which a triggered run may start.
 fn check_trigger_poll(interval: Option<Duration>) -> Result<(), LockError> {
     match interval {
         Some(interval)

@@ -1,4 +1,4 @@
-//! `Config`: settings that are parsed from text, in a configuration file or in the environment.
+//! `Config`, the settings that are parsed from a configuration file or from environment variables.
 
 mod misspelling;
 
@@ -10,7 +10,7 @@ use crate::LockError;
 use crate::builtin::{EmptyPrefix, KeyLayout, Pem, paste, unquoted};
 use crate::types::error::invalid;
 
-/// The environment variables of the command `distlock`, each with the setting that it fills.
+/// The environment variables of the `distlock` command, each paired with the setting that it fills.
 const VARIABLES: [(&str, &str); 9] = [
     ("DISTLOCK_URL", "url"),
     ("DISTLOCK_STORE_PREFIX", "prefix"),
@@ -23,7 +23,7 @@ const VARIABLES: [(&str, &str); 9] = [
     ("DISTLOCK_CERT_KEY", "cert_key"),
 ];
 
-/// The interval of something that is turned off.
+/// The interval that represents "off".
 pub(super) const NEVER: Duration = Duration::MAX;
 
 /// Generates `Config` and its methods from a list of `name: type = parser`.
@@ -33,7 +33,8 @@ macro_rules! config {
         #[derive(Clone, Default)]
         pub struct Config {
             $(pub(super) $name: Option<$ty>,)*
-            /// Where an empty prefix was given. That counts as none, except with bare keys.
+            /// Where an empty prefix came from. An empty prefix is treated as unset, except with
+            /// bare keys.
             pub(super) empty_prefix: Option<EmptyPrefix>,
         }
 
@@ -59,7 +60,7 @@ macro_rules! config {
                 $((name == stringify!($name) && self.$name.is_some()))||*
             }
 
-            /// Takes the settings that aren't set from `other`.
+            /// Fills in any unset settings from `other`.
             pub(super) fn or(self, other: Config) -> Config {
                 Config {
                     $($name: self.$name.or(other.$name),)*
@@ -71,22 +72,23 @@ macro_rules! config {
 }
 
 config! {
-    /// The settings of a lock manager in your configuration file, for
-    /// [`LockManagerBuilder::config`](crate::LockManagerBuilder::config). It implements
-    /// `Deserialize`, with the Cargo feature `idempotent`.
+    /// Lock manager settings that you can load from a configuration file.
     ///
-    /// Each setting is optional, and means what the builder's method of that name means. An unknown
-    /// name is an error.
+    /// Pass a `Config` to [`LockManagerBuilder::config`](crate::LockManagerBuilder::config). It
+    /// implements `Deserialize` when the `idempotent` feature is enabled.
+    ///
+    /// Each setting is optional, and has the same meaning as the builder method with the same name.
+    /// An unknown name is an error.
     ///
     /// | Names | Values |
     /// |---|---|
-    /// | `url`, `prefix`, `schema`, `owner` | texts |
-    /// | `keys` | `"tagged"` or `"bare"`. Only with `"bare"` does an empty `prefix` mean none, and not the default |
-    /// | `ttl`, `wait`, `connect_timeout`, `command_timeout` | durations as in the attribute, such as `"1m 30s"` |
-    /// | `trigger_poll` | a duration, or `"off"` |
+    /// | `url`, `prefix`, `schema`, `owner` | Strings |
+    /// | `keys` | `"tagged"` or `"bare"`. With `"bare"`, an empty `prefix` means no prefix. Otherwise, it selects the default prefix |
+    /// | `ttl`, `wait`, `connect_timeout`, `command_timeout` | Durations in the same format as in the attribute, such as `"1m 30s"` |
+    /// | `trigger_poll` | A duration, or `"off"` |
     /// | `migrate` | `true` or `false` |
-    /// | `retry`, `replica_acks`, `pool_size`, `max_waiters` | numbers |
-    /// | `cacert`, `cert`, `cert_key` | the paths of PEM files, which may be rotated |
+    /// | `retry`, `replica_acks`, `pool_size`, `max_waiters` | Numbers |
+    /// | `cacert`, `cert`, `cert_key` | Paths to PEM files, which you can rotate |
     url: String = Value::text,
     prefix: String = |value: Value<'_>| value.place("prefix"),
     keys: KeyLayout = |value: Value<'_>| KeyLayout::parse(&value.text()?),
@@ -129,7 +131,8 @@ impl Config {
         Ok(self)
     }
 
-    /// Warns of a doubtful prefix or schema, unless it comes only from the application's `code`.
+    /// Warns about a suspicious prefix or schema, unless it comes only from the application's
+    /// `code`.
     pub(super) fn warn_of_doubtful_names(&self, code: &Config, file: &Config) {
         for (name, value, in_code, in_file) in [
             ("prefix", &self.prefix, &code.prefix, &file.prefix),
@@ -143,8 +146,8 @@ impl Config {
         }
     }
 
-    /// Warns of each environment variable that resembles one of ours whose setting is missing.
-    /// `url` is empty if the store is given in another way.
+    /// Warns about each environment variable that looks like a misspelling of one of ours, if the
+    /// corresponding setting is missing. `url` is empty if the store was chosen without a URL.
     pub(super) fn warn_of_misspellings(&self, url: Option<&str>) {
         let (has_store, url) = (url.is_some(), url.unwrap_or_default());
         let is_in_url = |name: &str| {
@@ -177,7 +180,7 @@ fn cleaned(value: OsString) -> Option<OsString> {
     (!value.is_empty()).then_some(value)
 }
 
-/// The raw text of a setting. No error quotes it, because it may be a secret in the wrong place.
+/// The raw value of a setting. Errors never quote it, because it may be a misplaced secret.
 #[derive(Clone, Copy)]
 struct Value<'a> {
     /// The name of the environment variable, or of the setting in a file.

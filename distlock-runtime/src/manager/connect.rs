@@ -1,4 +1,4 @@
-//! Creates a lock manager, and makes it the one that the attributes use.
+//! The methods that create a lock manager and make it available to annotated functions.
 
 use std::sync::Arc;
 
@@ -11,49 +11,54 @@ use crate::{LockError, events};
 
 /// # Connect and install
 impl LockManager {
-    /// Connects to the store that `url` names, with the default options.
-    /// [`LockManagerBuilder::url`] lists the forms of a URL.
+    /// Connects to the store at `url`, using the default options.
+    ///
+    /// See [`LockManagerBuilder::url`] for the supported URL formats.
     ///
     /// # Errors
     ///
-    /// - [`LockError::InvalidOption`] if the URL can't be used.
-    /// - [`LockError::Store`] if the store can't be reached within the connect timeout, by default
-    ///   three seconds.
+    /// - [`LockError::InvalidOption`] if the URL is invalid or unsupported.
+    /// - [`LockError::Store`] if the store can't be reached within the connect timeout, which is
+    ///   three seconds by default.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, everything that it has started ends by itself.
+    /// If the future is dropped, any work that it started stops automatically.
     pub async fn connect(url: impl Into<String>) -> Result<LockManager, LockError> {
         LockManager::builder().url(url).build().await
     }
 
-    /// Makes all annotated functions of this process use this lock manager, unless they name
-    /// another one.
+    /// Installs this lock manager as the default for all annotated functions in this process.
+    ///
+    /// A function that names another lock manager uses that one instead.
     ///
     /// # Errors
     ///
-    /// [`LockError::AlreadyInstalled`] if a lock manager is already installed. It stays installed.
-    /// A forked child may replace the lock manager of its parent.
+    /// Returns [`LockError::AlreadyInstalled`] if a lock manager is already installed, and leaves
+    /// that one in place. As an exception, a forked child process can replace its parent's lock
+    /// manager.
     pub fn install(&self) -> Result<(), LockError> {
         scope::install(self)?;
         self.engine.store.warn_if_in_memory();
         Ok(())
     }
 
-    /// Connects to the URL in the environment variable `DISTLOCK_URL`, with the default options.
+    /// Connects to the URL in the `DISTLOCK_URL` environment variable, using the default options.
     ///
-    /// It reads no other variable of the command `distlock`. If `DISTLOCK_STORE_PREFIX` names
-    /// another prefix, it logs a warning: the command's locks then don't exclude this lock
-    /// manager's. [`LockManagerBuilder::env`] reads all of them.
+    /// This method doesn't apply the other variables that the `distlock` command uses. To apply all
+    /// of them, use [`LockManagerBuilder::env`].
+    ///
+    /// If `DISTLOCK_STORE_PREFIX` is set to a different prefix, this method logs a warning, because
+    /// the command and this lock manager then wouldn't exclude each other.
     ///
     /// # Errors
     ///
-    /// Those of [`connect`](Self::connect), and [`LockError::InvalidOption`] if the variable isn't
-    /// set.
+    /// Returns the same errors as [`connect`](Self::connect). Also returns
+    /// [`LockError::InvalidOption`] if `DISTLOCK_URL` isn't set.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, everything that it has started ends by itself.
+    /// If the future is dropped, any work that it started stops automatically.
     pub async fn from_env() -> Result<LockManager, LockError> {
         let url = std::env::var("DISTLOCK_URL")
             .ok()
@@ -67,7 +72,7 @@ impl LockManager {
         };
         let of_url = url.as_ref().and_then(config_of).unwrap_or_default();
 
-        // With bare keys, an empty variable probably asks for no prefix.
+        // With bare keys, an empty variable probably means that the user wants no prefix.
         let is_ignored = |prefix: String| {
             let is_unset = unquoted(&prefix).is_empty() && of_url.keys != Some(KeyLayout::Bare);
             !is_unset && unquoted(&prefix) != of_url.prefix().unwrap_or(PREFIX)
@@ -86,39 +91,45 @@ impl LockManager {
     }
 
     /// Returns the key prefix that a built-in store applies, given its URL and the builder's
-    /// `prefix`. This method exists for the `distlock` command, and isn't part of the stable API.
+    /// `prefix`.
+    ///
+    /// This method exists for the `distlock` command, and isn't part of the stable API.
     #[doc(hidden)]
     pub fn prefix_in_use(url: &str, setting: Option<&str>) -> Option<String> {
         registry::prefix_in_use(url, setting)
     }
 
-    /// Returns a builder, to set options before you connect.
+    /// Returns a builder for configuring a lock manager before it connects.
     pub fn builder() -> LockManagerBuilder {
         LockManagerBuilder::new()
     }
 
-    /// Returns a lock manager for `url` at once, and connects in the background. See
-    /// [`LockManagerBuilder::build_lazy`].
+    /// Creates a lock manager for `url` immediately, and connects in the background.
+    ///
+    /// See [`LockManagerBuilder::build_lazy`] for details.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if the URL can't be used.
+    /// Returns [`LockError::InvalidOption`] if the URL is invalid or unsupported.
     pub fn connect_lazy(url: impl Into<String>) -> Result<LockManager, LockError> {
         LockManager::builder().url(url).build_lazy()
     }
 
-    /// Connects as [`connect`](Self::connect) does, from synchronous code. It needs no Tokio
-    /// runtime.
+    /// Connects to the store at `url` from synchronous code.
+    ///
+    /// This is the blocking version of [`connect`](Self::connect). It doesn't need a Tokio runtime.
     ///
     /// # Errors
     ///
-    /// Those of `connect`.
+    /// Returns the same errors as `connect`.
     pub fn connect_blocking(url: impl Into<String>) -> Result<LockManager, LockError> {
         LockManager::builder().url(url).build_blocking()
     }
 
-    /// Creates a lock manager that keeps its locks in memory, for tests. These locks exclude no
-    /// other process, so [`install`](Self::install) logs a warning. Use [`scope`](Self::scope) in a test.
+    /// Creates a lock manager that stores its locks in memory, for use in tests.
+    ///
+    /// These locks don't exclude other processes, so [`install`](Self::install) logs a warning. In
+    /// a test, use [`scope`](Self::scope) instead.
     pub fn in_memory() -> LockManager {
         LockManager::on_store(MemoryStore::new(), &default_owner())
     }
@@ -130,12 +141,14 @@ impl LockManager {
         LockManager { engine }
     }
 
-    /// Makes annotated functions inside `future` use this lock manager, and not the installed one.
-    /// Tasks that `future` spawns don't inherit it.
+    /// Makes annotated functions inside `future` use this lock manager instead of the installed
+    /// one.
+    ///
+    /// Tasks that `future` spawns don't inherit the lock manager.
     ///
     /// # Cancel safety
     ///
-    /// If the returned future is dropped, `future` is dropped, too.
+    /// Dropping the returned future also drops `future`.
     pub fn scope<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
         scope::scope(self.clone(), future)
     }

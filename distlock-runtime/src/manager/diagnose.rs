@@ -1,9 +1,9 @@
-//! `LockManager::diagnose`: checks whether a store is set up for locks.
+//! `LockManager::diagnose`, which checks whether a store is configured correctly for locking.
 //!
 //! 1. The store checks its own settings (`Store::diagnose`).
-//! 2. A plain lock is acquired, renewed and released, to test the basic permissions.
-//! 3. If that works, each optional feature is proved by doing it, and the latency is measured. What
-//!    a probe saves is read back, because a store may drop a write without an error.
+//! 2. We acquire, renew and release a plain lock to test the basic permissions.
+//! 3. If that works, we test each optional feature by using it, and measure the latency. Each probe
+//!    reads back what it saves, because a store may drop a write without returning an error.
 
 mod saved;
 
@@ -34,22 +34,24 @@ type Probed = (&'static str, Result<(), StoreError>);
 
 /// # Diagnose the store
 impl LockManager {
-    /// Checks whether the store is set up for locks, and says what to change: version, permissions,
-    /// fencing tokens, eviction, persistence, replicas, pooler, compaction, TLS and latency, as far
-    /// as the store has them. Locks aren't safe if a finding has [`Severity::Error`]. Locks in
-    /// memory always get one.
+    /// Checks whether the store is configured correctly for locking, and reports what to change.
     ///
-    /// To prove each feature, this writes locks, a result, a mark and a job's state, under keys that
-    /// begin with `distlock-doctor:`. It removes them, and changes nothing else.
+    /// Depending on the store, the checks cover its version, permissions, fencing tokens, eviction,
+    /// persistence, replicas, connection pooler, compaction, TLS and latency. If any finding has
+    /// [`Severity::Error`], locks aren't safe. The in-memory store always produces such a finding.
+    ///
+    /// To test each feature, this method writes locks, a result, a mark and a job's state under
+    /// keys that start with `distlock-doctor:`. It removes them afterwards, and changes nothing
+    /// else.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, these may stay for 20 seconds.
+    /// If the future is dropped, the test keys may remain in the store for 20 seconds.
     pub async fn diagnose(&self) -> Vec<Finding> {
         let store = &*self.engine.store;
         let timeout = self.operator_timeout();
 
-        // These are the checks by which `build` would refuse the store.
+        // Run the same checks that would make `build` reject the store.
         let checked = match self.engine.watchdog.connect() {
             Ok(checked) => store.connect().await.and(checked.await),
             Err(error) => Err(StoreError::permanent(error.to_string())),
@@ -93,7 +95,7 @@ impl LockManager {
     }
 }
 
-/// Probes each feature that the store has, each on a key of its own.
+/// Probes each feature that the store supports, using a separate key for each.
 async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut results = Vec::new();

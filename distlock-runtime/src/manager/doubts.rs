@@ -1,5 +1,6 @@
-//! The API for operators to find and resolve keys in doubt. A key is in doubt if a call with
-//! `at_most_once` has started its work, and has saved no result.
+//! The API that operators use to find and resolve keys that are in doubt.
+//!
+//! A key is in doubt if a call with `at_most_once` started its work but didn't save a result.
 
 use serde::Serialize;
 
@@ -10,14 +11,18 @@ use crate::{Doubt, Lease, LockError, LockManager, Recovery};
 
 /// # Resolve calls in doubt
 impl LockManager {
-    /// Lists the keys in doubt that begin with `prefix`, the oldest first.
+    /// Lists the in-doubt keys that start with `prefix`, oldest first.
     ///
-    /// This sends a few requests for each doubt and each running call. To find them, most stores
-    /// scan the names of all their keys. So call it from a job or by hand, and not in each request.
+    /// A key is *in doubt* when an at-most-once attempt started but ended without a result, so the
+    /// work may or may not have been done.
+    ///
+    /// This method sends a few requests for each in-doubt key and each running call. To find them,
+    /// most stores scan the names of all their keys. Call it from a job or manually, rather than on
+    /// every request.
     ///
     /// # Errors
     ///
-    /// [`LockError::Store`] if the store can't be reached, or refuses the request.
+    /// Returns [`LockError::Store`] if the store is unreachable or rejects the request.
     ///
     /// # Examples
     ///
@@ -32,7 +37,7 @@ impl LockManager {
     ///     pay().run(async { Err("no answer".into()) }).await;
     ///
     /// assert_eq!(locks.doubts("order:").await?[0].key, "order:42");
-    /// locks.resolve("order:42", &7).await?; // the provider says that it has charged
+    /// locks.resolve("order:42", &7).await?; // the provider confirms the charge
     /// assert_eq!(pay().run(async { Ok::<_, Box<dyn std::error::Error>>(8) }).await.ok(), Some(7));
     /// # Ok(()) }
     /// ```
@@ -44,13 +49,15 @@ impl LockManager {
             .map_err(|source| self.engine.store_error("list the keys in doubt", 1, source))
     }
 
-    /// Tells who has left `key` in doubt, and when. Returns `None` if the key has a result, if its
-    /// call still runs, or if none has begun.
+    /// Returns who left `key` in doubt, and when.
+    ///
+    /// Returns `None` if the key has a result, if its call is still running, or if no call has
+    /// started.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidKey`] if the key is empty or too long, and those of
-    /// [`doubts`](Self::doubts).
+    /// Returns the same errors as [`doubts`](Self::doubts). Also returns [`LockError::InvalidKey`]
+    /// if the key is empty or too long.
     pub async fn doubt(&self, key: impl Into<String>) -> Result<Option<Doubt>, LockError> {
         let key = self.engine.key(key.into())?;
         self.engine.migrated().await?;
@@ -63,35 +70,41 @@ impl LockManager {
             })
     }
 
-    /// Ends a doubt as the function's `recover` would, but never runs the function. Use it for work
-    /// that nobody retries.
+    /// Resolves an in-doubt key as the function's own `recover` would, but never runs the function.
     ///
-    /// `lookup` searches for the effect of the interrupted attempt. It runs under the key's lock, so
-    /// give it a timeout. [`Lease::doubt`] tells it when the attempt began. If several functions
-    /// share a key, choose the look-up by [`Doubt::name`].
+    /// Use this method for work that no client retries.
     ///
-    /// - `Some` is saved as the function's result, so it must have the type of that `Ok` value.
-    /// - `None` ends the doubt only if `lookup` began after the attempt's `settle` had passed. If the
-    ///   attempt's call had no `settle`, that time is 24 hours. In case `lookup` has searched for the
-    ///   wrong id, a retry still asks its own `recover` once, for as long as a result would be kept.
-    /// - An `Err` is returned, and keeps the doubt.
+    /// `lookup` searches for the effect of the interrupted attempt. It runs while the key's lock is
+    /// held, so give it a timeout. It can call [`Lease::doubt`] to find out when the attempt
+    /// started. If several functions share a key, use [`Doubt::name`] to choose the right lookup.
+    /// What happens next depends on what `lookup` returns:
     ///
-    /// If the key is no longer in doubt about this very attempt, `lookup` isn't polled. Don't start
-    /// its request before this call, as by spawning it: an earlier `None` proves nothing.
+    /// - `Some` is saved as the function's result, so it must have the same type as the function's
+    ///   `Ok` value.
+    /// - `None` clears the in-doubt key, but only if `lookup` started after the attempt's `settle`
+    ///   had passed. If the attempt had no `settle`, distlock uses 24 hours. In case `lookup`
+    ///   searched for the wrong ID, a retry still calls its own `recover` once. This safeguard
+    ///   lasts for as long as a result would have been stored.
+    /// - An `Err` is returned to the caller, and the key stays in doubt.
     ///
-    /// Kubernetes doesn't report a mark's age. So there a lock manager first watches the mark for
-    /// `settle`, for up to 15 minutes.
+    /// If the key is no longer in doubt because of this particular attempt, `lookup` is never
+    /// polled. Don't start the lookup's request before you call this method, for example by
+    /// spawning it. A `None` that was obtained earlier proves nothing.
     ///
-    /// `docs/recipes/reconcile.md` has a complete job.
+    /// Kubernetes doesn't report the age of a mark, which is the record that an attempt has
+    /// started. On that store, the lock manager first watches the mark for `settle`, up to a limit
+    /// of 15 minutes.
+    ///
+    /// See `docs/recipes/reconcile.md` for a complete job.
     ///
     /// # Errors
     ///
-    /// Returns the error of `lookup`, or any error of [`resolve`](Self::resolve).
+    /// Returns any error from `lookup`, and the same errors as [`resolve`](Self::resolve).
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, `lookup` is dropped, too. If that had ended, the doubt may be ended
-    /// or not.
+    /// Dropping the future also drops `lookup`. If `lookup` had already finished, the key may or
+    /// may not still be in doubt.
     ///
     /// # Examples
     ///
@@ -104,7 +117,7 @@ impl LockManager {
     /// # let pay = locks.lock("order:42").idempotent(Duration::from_secs(86_400)).at_most_once();
     /// # let _: Result<u32, Box<dyn std::error::Error>> = pay.run(async { Err("".into()) }).await;
     /// # async fn find_charge(id: u64) -> Result<Option<u32>, LockError> { Ok((id == 42).then_some(7)) }
-    /// // The payments have `key = "order:<id>"`, with a number as the id.
+    /// // Payments use `key = "order:<id>"`, where the ID is a number.
     /// for doubt in locks.doubts("order:").await? {
     ///     let Some(id) = doubt.key_part("order:<id>", "id") else {
     ///         println!("{} is no payment's key", doubt.key);
@@ -145,25 +158,28 @@ impl LockManager {
         self.lock(doubt.key.as_str()).run(locked).await
     }
 
-    /// Ends a doubt with the result that you have found out. Later calls get `result` as if their
-    /// function had returned it in an `Ok`. Returns `false`, and saves nothing, if the key isn't in
-    /// doubt. If the work wasn't done, call [`forget_doubt`](Self::forget_doubt) instead.
+    /// Resolves an in-doubt key by saving the result that you provide.
     ///
-    /// This also corrects a [`recover`](Self::recover) that has missed the result, unless a call has
-    /// run since.
+    /// Later calls return `result` as if their function had returned it in an `Ok`. If the key
+    /// isn't in doubt, this method saves nothing and returns `false`. If the work never happened,
+    /// call [`forget_doubt`](Self::forget_doubt) instead.
     ///
-    /// Nothing checks that `result` has the function's type. If it doesn't, calls ask
-    /// `recover`, or get [`LockError::UnreadableResult`]. Call this again to correct it.
+    /// You can also use this method to correct a [`recover`](Self::recover) that failed to find the
+    /// result, as long as no call has run since.
+    ///
+    /// distlock doesn't check that `result` has the function's result type. If the type is wrong,
+    /// later calls run `recover` or fail with [`LockError::UnreadableResult`]. Call this method
+    /// again to correct the result.
     ///
     /// # Errors
     ///
-    /// - [`LockError::Busy`] while a call holds the key.
-    /// - [`LockError::InvalidOption`] if `result` can't become JSON, or is too large.
-    /// - Those of [`doubt`](Self::doubt).
+    /// - [`LockError::Busy`] if a call holds the key's lock.
+    /// - [`LockError::InvalidOption`] if `result` can't be serialized as JSON, or is too large.
+    /// - Any error that [`doubt`](Self::doubt) can return.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the result may be saved or not.
+    /// If the future is dropped, the result may or may not have been saved.
     pub async fn resolve(
         &self,
         key: impl Into<String>,
@@ -179,23 +195,28 @@ impl LockManager {
             .await
     }
 
-    /// Ends a doubt whose work you know wasn't done, so that the next call runs the function.
-    /// Returns `false`, and deletes nothing, if the key isn't in doubt about this very attempt: it
-    /// has a result by now, or another attempt has begun.
+    /// Clears an in-doubt key, so that the next call runs the function.
     ///
-    /// Unlike [`forget`](Self::forget), this refuses while the attempt's effect may still appear.
-    /// Like it, this may wait for one `ttl` after a crash. Kubernetes doesn't report a mark's age,
-    /// so there this also watches the mark for `settle`, for up to 15 minutes.
+    /// Use this method when you know that the work never happened. It deletes nothing and returns
+    /// `false` if the key is no longer in doubt because of this particular attempt. That is the
+    /// case if the key now has a result, or if another attempt has started.
+    ///
+    /// Unlike [`forget`](Self::forget), this method fails while the attempt's effect may still
+    /// appear. Like `forget`, it may wait for one `ttl` after a crash.
+    ///
+    /// Kubernetes doesn't report the age of a mark, which is the record that an attempt has
+    /// started. On that store, this method also watches the mark for `settle`, up to a limit of 15
+    /// minutes.
     ///
     /// # Errors
     ///
-    /// - [`LockError::InDoubt`] with a `retry_after`, until the `settle` of the attempt's call has
-    ///   passed. Look for its effect again after that time.
-    /// - Those of [`forget`](Self::forget).
+    /// - [`LockError::InDoubt`] with a `retry_after` if the attempt's `settle` hasn't passed yet.
+    ///   Look for the attempt's effect again after that time.
+    /// - Any error that [`forget`](Self::forget) can return.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the doubt may be ended or not.
+    /// If the future is dropped, the key may or may not still be in doubt.
     ///
     /// # Examples
     ///
@@ -210,7 +231,7 @@ impl LockManager {
     ///     pay().run(async { Err("no answer".into()) }).await;
     ///
     /// let doubt = locks.doubt("order:42").await?.unwrap();
-    /// assert!(locks.forget_doubt(&doubt).await?); // the provider says that it hasn't charged
+    /// assert!(locks.forget_doubt(&doubt).await?); // the provider has no record of a charge
     /// assert!(!locks.forget_doubt(&doubt).await?);
     /// # Ok(()) }
     /// ```
@@ -237,14 +258,14 @@ impl LockManager {
         };
 
         let request = match what {
-            // A call that waited would delete the result of the very call that it has waited for.
+            // If we waited for the lock, we would delete the result of the call we waited for.
             Forget::All => self.lock(key.clone()).retry(0),
             Forget::Doubt(_) => self.lock(key.clone()),
         };
 
         match request.run(locked).await {
-            // A full store grants no lock, but still deletes. Without the lock, only the key's
-            // status shows whether the mark's call is running.
+            // A full store can't grant locks, but can still delete. Without the lock, only the
+            // key's status shows whether the call that wrote the mark is still running.
             Err(error) if is_refusal(&error) && self.status(key.clone()).await.is_ok() => {
                 engine.clone().forget_marked(key, what, None).await
             }
@@ -253,7 +274,7 @@ impl LockManager {
     }
 }
 
-/// Returns whether the store has answered with this error.
+/// Returns whether the store itself responded with `error`.
 fn is_refusal(error: &LockError) -> bool {
     matches!(error, LockError::Store { source, .. } if !source.is_unanswered())
 }

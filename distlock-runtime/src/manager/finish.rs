@@ -1,16 +1,17 @@
-//! Lets a future survive its drop: a call with `on_drop = finish`, or any future in
-//! `finish_on_drop`.
+//! Keeps a future running after its caller drops it.
 //!
-//! The future is boxed and polled in its caller's task, so one that isn't dropped spawns nothing.
+//! This applies to calls with `on_drop = finish`, and to any future wrapped in `finish_on_drop`.
 //!
-//! 1. A shared flag says that work has begun. In a call, `Tracked` sets it at the function's first
-//!    poll, when the lock is held, and the gate sets it while `recover` runs. In `finish_on_drop`,
-//!    the gate of any at-most-once call sets it for good.
+//! The future is boxed and polled in its caller's task, so nothing is spawned unless it is dropped.
+//!
+//! 1. A shared flag records that the work has started. In a call, `Tracked` sets the flag when the
+//!    function is first polled, by which time the lock is held. The gate also sets it while
+//!    `recover` runs. In `finish_on_drop`, the gate of any at-most-once call sets it permanently.
 //! 2. When the future is pending and the flag is set, `Detachable` captures the caller's context:
-//!    runtime, span, subscriber, lock manager and held locks.
+//!    its runtime, span, subscriber, lock manager and held locks.
 //! 3. If `Detachable` is dropped while the flag is set, it spawns the future in that context.
-//!    Otherwise the future is cancelled.
-//! 4. If that runtime ends before the work does, `Interruption` logs an error.
+//!    Otherwise, the future is cancelled.
+//! 4. If that runtime shuts down before the work finishes, `Interruption` logs an error.
 
 use std::future::poll_fn;
 use std::marker::PhantomData;
@@ -30,7 +31,7 @@ use crate::base::task;
 use crate::call::{HeldLocks, Started, finishers};
 use crate::events;
 
-/// Lets `call` run to its end if it is dropped after its function has `started`.
+/// Lets `call` run to completion if it is dropped after its function has `started`.
 pub fn finish_on_drop<F>(started: Started, call: F) -> Finishing<F, F::Output>
 where
     // The compiler quotes the line of a bound that fails, so that line has the advice.
@@ -42,8 +43,9 @@ where
     }
 }
 
-/// The future of [`finish_on_drop`]. It has no bounds, so that the compiler reports a missing one
-/// once.
+/// The future returned by [`finish_on_drop`].
+///
+/// The type has no trait bounds, so that the compiler reports an unsatisfied bound only once.
 pub struct Finishing<F, T> {
     detachable: AssertUnwindSafe<Detachable<T>>,
     /// Makes this future as unwind-safe as the call.
@@ -58,8 +60,9 @@ impl<F, T> Future for Finishing<F, T> {
     }
 }
 
-/// A future that moves to a task if it is dropped after its work has begun. It has only the type of
-/// the output, so that all functions with the same return type share one copy of the code.
+/// A future that moves to a new task if it is dropped after its work has started. It is generic
+/// only over the output, so that all functions with the same return type share one copy of the
+/// code.
 pub(super) struct Detachable<T> {
     /// `None` after the call has ended, and during a poll.
     call: Option<BoxFuture<'static, T>>,
@@ -101,9 +104,9 @@ impl<T> Detachable<T> {
     }
 }
 
-/// Polls `call` with `started` on the stack of finishers, and also drops it there when it is ready.
-/// A timeout's future keeps the function that it has cut off until that drop, and the function's
-/// warning depends on the stack.
+/// Polls `call` with `started` on the stack of finishers. Once `call` is ready, it is also dropped
+/// with that stack in place. This matters because a timeout's future owns the function that timed
+/// out until that drop, and the function's warning depends on the stack.
 fn poll_as_finisher<T>(
     started: &Started,
     call: &mut Option<BoxFuture<'static, T>>,
@@ -215,8 +218,8 @@ impl Drop for Interruption {
 
 /// Runs `work` with `subscriber` as the default of this thread.
 fn with_subscriber<T>(subscriber: &Dispatch, work: impl FnOnce() -> T) -> T {
-    // `tracing` forwards its events to the crate `log` only until any thread sets a default, even
-    // an empty one. So a program without a subscriber must never get one from here.
+    // `tracing` stops forwarding its events to the `log` crate as soon as any thread sets a default
+    // subscriber, even an empty one. We must therefore never set one in a program that has none.
     if subscriber.is::<NoSubscriber>() && get_default(Dispatch::is::<NoSubscriber>) {
         return work();
     }

@@ -1,4 +1,4 @@
-//! `finish_on_drop`: a future survives its drop once an at-most-once call has begun inside it.
+//! `finish_on_drop`, which keeps a dropped future running once its at-most-once work has started.
 
 use std::fmt;
 use std::pin::Pin;
@@ -7,27 +7,31 @@ use std::task::{Context, Poll};
 use super::finish::Detachable;
 use crate::call::Started;
 
-/// Lets `future` run to its end if it is dropped after a `#[once]` function has begun inside it.
+/// Lets `future` run to completion if it is dropped after a `#[once]` function has started in it.
 ///
-/// A function that borrows can't outlive its caller. Wrap the future that owns what it borrows,
-/// such as the handling of one message. For an HTTP or gRPC server, `http::FinishLayer` wraps each
-/// request.
+/// A function that borrows data can't outlive its caller. To let such a function finish, wrap the
+/// future that owns the data, such as the handler for one message. In an HTTP or gRPC server, use
+/// `http::FinishLayer` to wrap each request.
 ///
-/// `future` is polled in the caller's task, so nothing is spawned unless it is dropped. It has
-/// *begun* once the body of a call with `at_most_once` has started in it, or that call's `recover`.
-/// A replay, a wait for a lock, and a call in a spawned task don't count.
+/// `future` is polled in the caller's task, so nothing is spawned unless it is dropped.
 ///
-/// Once it has begun, [`shutdown`](crate::LockManager::shutdown) waits for its end, and grants it
-/// further locks. So wrap one unit of work, and not an endless loop.
+/// The work has *started* once a call with `at_most_once` inside `future` begins running its body
+/// or its `recover`. Replaying a saved result or waiting for a lock doesn't count, and neither does
+/// a call in a spawned task.
+///
+/// Once the work has started, [`shutdown`](crate::LockManager::shutdown) waits for `future` to
+/// finish, and lets it acquire more locks. For this reason, wrap a single unit of work rather than
+/// an endless loop.
 ///
 /// # Cancel safety
 ///
-/// Before `future` has begun, a drop cancels it. Afterwards, a drop moves it to a new task, where
-/// it goes on as if its caller had stayed. It keeps the caller's span, lock manager and locks, but
-/// no other task-local values. Its output is discarded.
+/// If `future` is dropped before the work has started, it is cancelled. After that, dropping it
+/// moves it to a new task, where it continues as if its caller were still waiting. It keeps the
+/// caller's span, lock manager and locks, but no other task-local values. Its output is discarded.
 ///
-/// A timeout, a `select!` or a `try_join!` inside `future` still drops what it wraps. A timeout outside
-/// doesn't limit the new task, so give `future` a long one of its own if it may hang.
+/// A timeout, `select!` or `try_join!` inside `future` still drops the futures that it wraps. A
+/// timeout outside `future` doesn't apply to the new task, so if `future` might hang, give it its
+/// own generous timeout.
 ///
 /// # Examples
 ///
@@ -48,7 +52,7 @@ use crate::call::Started;
 /// let handling = finish_on_drop(async move { pay(&message).await });
 /// let _ = timeout(Duration::from_millis(10), handling).await;
 ///
-/// // The payment went on after the timeout, so a retry gets its result.
+/// // The payment continued after the timeout, so a retry returns its result.
 /// assert_eq!(pay("42").await?, 7);
 /// # Ok(()) }
 /// ```
@@ -59,7 +63,7 @@ where
     FinishOnDrop(Detachable::new(Started::of_whole_future(), future))
 }
 
-/// The future of [`finish_on_drop`], with the output `T`.
+/// The future returned by [`finish_on_drop`], which resolves to `T`.
 #[must_use = "nothing runs until this is awaited"]
 pub struct FinishOnDrop<T>(Detachable<T>);
 

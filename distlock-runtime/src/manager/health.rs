@@ -1,4 +1,4 @@
-//! The health check `LockManager::ping`, and the background connection of `build_lazy`.
+//! The `LockManager::ping` health check, and the background connection for `build_lazy`.
 
 use std::collections::BTreeMap;
 
@@ -14,21 +14,23 @@ const SAMPLES: u32 = 16;
 
 /// # Health check
 impl LockManager {
-    /// Checks with a request that the store answers and takes writes, for a health check. It
-    /// takes no lock, and at most the connect timeout plus the command timeout. It also waits for a
-    /// pending [migration](crate::LockManagerBuilder::migrate).
+    /// Sends a request to check that the store is responding and accepts writes.
     ///
-    /// All replicas share the store. So as a readiness probe, this would take them all out of service
-    /// in an outage, also for routes without locks.
+    /// Use this method for health checks. It doesn't acquire a lock, and takes at most the connect
+    /// timeout plus the command timeout. It also waits for a pending
+    /// [migration](crate::LockManagerBuilder::migrate).
     ///
-    /// A cluster needs one node that answers, and Redlock a majority. PostgreSQL needs its
-    /// [tables](Self::migrate). A Redis that is out of memory, or lacks the replicas for
-    /// `replica_acks`, passes.
+    /// Take care when using it as a readiness probe. All replicas of your service share the store,
+    /// so an outage would take them all out of service, even for routes that don't use locks.
+    ///
+    /// On a cluster, the check passes if one node responds. Redlock needs a majority of its
+    /// servers, and PostgreSQL needs its [tables](Self::migrate). Redis passes the check even if it
+    /// is out of memory, or has too few replicas for `replica_acks`.
     ///
     /// # Errors
     ///
-    /// - [`LockError::Store`] with the reason.
-    /// - [`LockError::ShuttingDown`] after [`shutdown`](Self::shutdown) has begun.
+    /// - [`LockError::Store`] if the check fails. The error includes the reason.
+    /// - [`LockError::ShuttingDown`] if [`shutdown`](Self::shutdown) has started.
     ///
     /// # Cancel safety
     ///

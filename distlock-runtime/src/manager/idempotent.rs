@@ -1,4 +1,4 @@
-//! The option `idempotent`, without the attribute.
+//! The builder API for the `idempotent` option.
 
 use std::time::Duration;
 
@@ -10,8 +10,9 @@ use crate::LockError;
 use crate::call::{LeaseCell, Prepared, Returned, by_outcome, of_prepared, run};
 use crate::request::Identity;
 
-/// Asks for a lock under which some work is done once. [`LockRequest::idempotent`] makes it. Set
-/// the other options before that.
+/// A request to run some work under a lock and save its result for later calls.
+///
+/// Created by [`LockRequest::idempotent`]. Set the other lock options before you call that method.
 #[derive(Debug)]
 #[must_use = "nothing runs until `run` is awaited"]
 pub struct IdempotentRequest {
@@ -22,11 +23,12 @@ pub struct IdempotentRequest {
 
 /// # Save and replay the result
 impl LockRequest {
-    /// Makes the call idempotent: if the work succeeds, its result is kept for this time. Until
-    /// then, every call with the same key gets that result, and the work isn't done again. Range: 1
-    /// s to 365 days.
+    /// Makes the call idempotent by saving the result if the work succeeds.
     ///
-    /// With several keys, the result belongs to the key that is given first.
+    /// The result is stored for `keep`, which must be between 1 s and 365 days. Until it expires,
+    /// every call with the same key returns the saved result instead of doing the work again.
+    ///
+    /// If the request has several keys, the result is saved under the first key that you passed.
     ///
     /// # Examples
     ///
@@ -56,22 +58,21 @@ impl LockRequest {
 
 /// # Run the work
 impl IdempotentRequest {
-    /// Returns the saved result of the key. If there is none, this runs `future` while the lock is
-    /// held, and saves what it returns in an `Ok`.
+    /// Returns the key's saved result, or runs `future` under the lock if there is none.
     ///
-    /// An `Err` isn't saved, so the next call runs its `future`.
-    /// [`at_most_once`](Self::at_most_once) prevents that.
+    /// If `future` returns `Ok`, its value is saved. An `Err` isn't saved, so the next call runs
+    /// its own `future`. Use [`at_most_once`](Self::at_most_once) to prevent this.
     ///
     /// # Errors
     ///
-    /// Those of [`LockRequest::run`], and [`LockError::DifferentRequest`] and
-    /// [`LockError::UnreadableResult`].
+    /// Returns the same errors as [`LockRequest::run`], as well as [`LockError::DifferentRequest`]
+    /// and [`LockError::UnreadableResult`].
     ///
     /// # Cancel safety
     ///
-    /// If the returned future is dropped, `future` is dropped, too, and the lock is freed. If
-    /// `future` has ended by then, its result is saved. Otherwise the next call repeats the work:
-    /// [`on_drop`](Self::on_drop) prevents that.
+    /// Dropping the returned future also drops `future` and releases the lock. If `future` has
+    /// already finished, its result is still saved. Otherwise, the next call repeats the work. Use
+    /// [`on_drop`](Self::on_drop) to prevent this.
     pub fn run<T, E, F>(self, future: F) -> impl Future<Output = Result<T, E>>
     where
         F: Future<Output = Result<T, E>>,
@@ -112,12 +113,14 @@ impl IdempotentRequest {
 
 /// # Options
 impl IdempotentRequest {
-    /// Sets what makes two calls with the same key the same request: the amount of a payment, for
-    /// example. If the saved result has another fingerprint, the call fails with
+    /// Sets the value that a retry must match to receive the saved result, such as a payment's
+    /// amount.
+    ///
+    /// If the key's saved result has a different fingerprint, the call fails with
     /// [`LockError::DifferentRequest`].
     ///
-    /// The order of fields, map entries and set elements doesn't count, and a null member equals an
-    /// absent one. Only a hash is stored.
+    /// The order of fields, map entries and set elements doesn't matter, and a null member is
+    /// treated the same as a missing one. Only a hash of the value is stored.
     pub fn fingerprint<T: Serialize + ?Sized>(self, of: &T) -> IdempotentRequest {
         IdempotentRequest {
             identity: self
@@ -127,9 +130,11 @@ impl IdempotentRequest {
         }
     }
 
-    /// Names the work, in 1 to 1,024 bytes. Requests and annotated functions with the same name
-    /// share their results. If the saved result has another name, the call fails with
-    /// [`LockError::DifferentRequest`].
+    /// Sets a name that identifies the work.
+    ///
+    /// Requests and annotated functions with the same name share their results. If the saved result
+    /// has a different name, the call fails with [`LockError::DifferentRequest`]. The name must be
+    /// between 1 and 1,024 bytes long.
     pub fn name(self, name: impl Into<String>) -> IdempotentRequest {
         IdempotentRequest {
             identity: self
@@ -139,19 +144,21 @@ impl IdempotentRequest {
         }
     }
 
-    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it
-    /// last, right before `run`.
+    /// Sets what happens to the work if the call is dropped.
+    ///
+    /// The default is [`OnDrop::Cancel`]. Call this method last, just before `run`.
     pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<IdempotentRequest> {
         DetachableRequest::new(self, on_drop)
     }
 
-    /// Checks the keys and options, and that the store supports them. It sends nothing, so a
-    /// program can call it when it starts.
+    /// Checks that the keys and options are valid, and that the store supports them.
+    ///
+    /// This method doesn't send any requests, so you can call it when your program starts.
     ///
     /// # Errors
     ///
-    /// The [`LockError::InvalidKey`] or [`LockError::InvalidOption`] that [`run`](Self::run) would
-    /// return.
+    /// Returns the [`LockError::InvalidKey`] or [`LockError::InvalidOption`] error that
+    /// [`run`](Self::run) would return.
     pub fn check(self) -> Result<(), LockError> {
         self.request.prepare(self.identity?).map(drop)
     }
@@ -159,11 +166,11 @@ impl IdempotentRequest {
 
 /// # Run idempotent work
 impl DetachableRequest<IdempotentRequest> {
-    /// Returns the saved result, or runs `future` while the lock is held.
+    /// Returns the key's saved result, or runs `future` under the lock if there is none.
     ///
     /// # Errors
     ///
-    /// Those of [`IdempotentRequest::run`].
+    /// Returns the same errors as [`IdempotentRequest::run`].
     ///
     /// # Cancel safety
     ///

@@ -1,8 +1,9 @@
-//! Leader election: the leader is the holder of a lock.
+//! Leader election, in which the leader is the process that holds a lock.
 //!
 //! A campaign is a call that waits for the lock as a standby, without a deadline, and runs the task
-//! while it holds the lock. After a lost lock or a store error, the candidate pauses and campaigns
-//! again. The loop ends when the task returns with its lease intact, or at a shutdown.
+//! while it holds the lock. If the lock is lost or the store returns an error, the candidate pauses
+//! and then campaigns again. The loop exits when the task returns with its lease still valid, or
+//! when the lock manager shuts down.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -19,38 +20,45 @@ use crate::{Lease, LockError, LostReason};
 /// limits the load on a store that returns errors.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The pause between a term and a new call of `lead`. It covers the release, and a standby's next read.
+/// The pause between the end of a term and the first campaign of a new `lead` call. It allows time
+/// for the release and for a standby's next poll.
 const STEP_DOWN_PAUSE: Duration = Duration::from_millis(1_500);
 
 /// # Leader election
 impl LockRequest {
-    /// Campaigns for leadership, and runs `task` for each term. Of all processes that call this
-    /// with the same key, one leads.
+    /// Campaigns for leadership, and runs `task` each time this process becomes the leader.
     ///
-    /// On Redis, PostgreSQL, MySQL and files, the first campaign starts after one second. This lets
-    /// a standby take over before a failed leader's restarted process can.
+    /// Of all the processes that call this method with the same key, one is the leader. The others
+    /// wait without a deadline, even through store outages.
     ///
-    /// This waits without a deadline, also through outages of the store. When the lock is lost or
-    /// revoked, the task is stopped at its next `.await`, and this campaigns again. With
-    /// [`OnLost::Finish`](crate::OnLost::Finish), the task has to return first. It then runs
-    /// **without the lock**, also after the deadline of a shutdown. [`Lease::stopping`] returns on
-    /// the loss, and the output of that term is dropped.
+    /// When the task returns, even with an `Err`, this method returns its output. The next
+    /// candidate acquires the lock within about a second. If you call this method again
+    /// immediately, it gives the other candidates a head start of 1.5 seconds.
     ///
-    /// When the task returns, also with an `Err`, the next candidate gets the lock within about a
-    /// second, and this returns the output. If you call this again at once, it lets the others go first for
-    /// 1.5 seconds. Have the task return after [`Lease::stopping`], so that it can
-    /// clean up during a [shutdown](crate::LockManager::shutdown), also under further locks. A
-    /// shutdown that finds no task running, or has to stop it at its deadline, gives `None`.
+    /// If the lock is lost or revoked, the task is cancelled at its next `.await`, and this method
+    /// campaigns again. With [`OnLost::Finish`](crate::OnLost::Finish), it first waits for the task
+    /// to return. In the meantime, the task runs **without the lock**, even past a shutdown
+    /// deadline. [`Lease::stopping`] completes when the lock is lost, and the output of that term
+    /// is discarded.
+    ///
+    /// Make the task return once [`Lease::stopping`] completes, so that it can clean up during a
+    /// [shutdown](crate::LockManager::shutdown). It can acquire other locks while it does so. This
+    /// method returns `None` if a shutdown finds no task running, or has to cancel the task at the
+    /// deadline.
+    ///
+    /// On Redis, PostgreSQL, MySQL and the file store, the first campaign starts after one second.
+    /// If a leader fails and its process restarts, this delay lets a standby take over first.
     ///
     /// # Errors
     ///
-    /// Only those that a further campaign would repeat: [`LockError::InvalidKey`],
-    /// [`LockError::InvalidOption`] (also for `wait` and `retry`), [`LockError::ForeignValue`], and
-    /// those of a nested call. Failures of the store are logged.
+    /// Store failures are logged rather than returned. This method returns only the errors that
+    /// another campaign would run into again: [`LockError::InvalidKey`],
+    /// [`LockError::InvalidOption`], [`LockError::ForeignValue`], and the errors that come from
+    /// nesting calls. Setting `wait` or `retry` is an `InvalidOption` error.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the task is dropped, too, and the lock is freed.
+    /// Dropping the future also drops the task and releases the lock.
     ///
     /// # Examples
     ///
@@ -139,8 +147,9 @@ impl LockRequest {
 /// Returns when a new call of `lead` may begin to campaign, or `None` if it needn't wait.
 ///
 /// Standbys that poll take up to a second to notice that the lock is free. A leader that has just
-/// stepped down or failed must not overtake them, even if it comes back in a new process. That process
-/// can't know its past, so on a store that doesn't queue standbys, every new candidate waits.
+/// stepped down or failed must not overtake them, even if it comes back in a new process. A new
+/// process can't know whether it was the leader, so on a store that doesn't queue standbys, every
+/// new candidate waits.
 fn first_campaign(engine: &Engine, key: &str) -> Option<Time> {
     let last_term = engine
         .ended_terms
@@ -170,8 +179,8 @@ impl Drop for Term<'_> {
 /// Runs `campaign`, and cancels it if a shutdown begins before it has won.
 ///
 /// This matters if the candidate holds another lock. A shutdown lets holders keep waiting for
-/// locks, so it would wait for this campaign until the deadline. Other candidates fail by
-/// themselves.
+/// locks, so it would wait for this campaign until the deadline. For other candidates, the campaign
+/// fails without being cancelled here.
 async fn until_shutdown<T>(
     engine: &Engine,
     won: &LeaseCell,

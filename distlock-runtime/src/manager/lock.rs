@@ -1,19 +1,24 @@
-//! Begins the request for a lock.
+//! The `LockManager` methods that create a `LockRequest`.
 
 use super::{LockManager, LockRequest, scope};
 use crate::types::options::Options;
 
 /// # Lock
 impl LockManager {
-    /// Asks for the lock on `key`. A key has 1 to 1,024 bytes.
+    /// Creates a request for the lock on `key`.
+    ///
+    /// The key must be between 1 and 1,024 bytes long.
     pub fn lock(&self, key: impl Into<String>) -> LockRequest {
         self.lock_all([key])
     }
 
-    /// Asks for several locks, from 1 to 256. You get all of them or none.
+    /// Creates a request for several locks, which acquires either all of them or none.
     ///
-    /// All callers take the locks in the same order, so that no two wait for each other. With
-    /// [`wait`](LockRequest::wait), a call holds its first locks while it waits for the rest.
+    /// You can pass between 1 and 256 keys.
+    ///
+    /// All callers acquire the locks in the same order, so two calls can't each be waiting for the
+    /// other. With [`wait`](LockRequest::wait), a call holds the locks that it has already acquired
+    /// while it waits for the rest.
     #[doc(alias("multi_lock"))]
     pub fn lock_all<K: Into<String>>(&self, keys: impl IntoIterator<Item = K>) -> LockRequest {
         LockRequest {

@@ -1,9 +1,9 @@
 //! `LockManager`, the entry point of the public API.
 //!
-//! A lock manager is a handle to a shared `Engine`, which makes the calls. The submodules have
-//! its methods, the builder, the request types and leader election.
+//! A lock manager is a handle to a shared `Engine`, which executes the calls. The submodules
+//! contain the lock manager's methods, the builder, the request types and leader election.
 
-// The API pages list the methods in the order of these lines, so what everybody needs comes first.
+// Rustdoc lists methods in the order of these lines, so the most commonly used ones come first.
 mod connect;
 mod lock;
 mod shutdown;
@@ -53,10 +53,12 @@ pub use crate::builtin::postgres::migration;
 pub(crate) use crate::builtin::postgres::{expand_sql, explain};
 use crate::call::Engine;
 
-/// Connects to a store, and acquires, renews and releases locks. Create one when your program
-/// starts, and [`install`](Self::install) it.
+/// A client that connects to a store and acquires, renews and releases locks.
 ///
-/// Clones are cheap and share everything. A forked child process needs a lock manager of its own.
+/// Create a lock manager when your program starts, and [`install`](Self::install) it.
+///
+/// Cloning is cheap, and all clones share the same state. A forked child process must create its
+/// own lock manager.
 ///
 /// # Examples
 ///
@@ -66,7 +68,7 @@ use crate::call::Engine;
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
 /// # let url = "memory://";
 /// let locks = LockManager::connect(url).await?; // such as "redis://127.0.0.1"
-/// locks.install()?; // for the functions with an attribute
+/// locks.install()?; // used by annotated functions
 ///
 /// let receipt: Result<u32, LockError> = locks.lock("order:42").run(async { Ok(7) }).await;
 /// assert_eq!(receipt?, 7);
@@ -101,6 +103,6 @@ fn host() -> String {
 
 #[cfg(not(unix))]
 fn host() -> String {
-    // The fallback shows that the name is unknown.
+    // Use a placeholder that makes it obvious that the host name is unknown.
     std::env::var("COMPUTERNAME").unwrap_or_else(|_| "unknown-host".to_owned())
 }

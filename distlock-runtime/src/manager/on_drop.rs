@@ -1,4 +1,4 @@
-//! The option `on_drop`, without the attribute.
+//! The builder API for the `on_drop` option.
 
 use futures_util::future::Either;
 
@@ -7,8 +7,10 @@ use super::finish::finish_on_drop;
 use crate::LockError;
 use crate::call::{Started, Tracked};
 
-/// Tells what happens to a running function when its call is dropped, as after a timeout or when an
-/// HTTP client disconnects. In the attribute, write `on_drop = finish`.
+/// What happens to a running function when its call is dropped.
+///
+/// A call can be dropped by a timeout, for example, or when an HTTP client disconnects. With the
+/// attribute, write `on_drop = finish` to let the function finish.
 ///
 /// # Examples
 ///
@@ -23,18 +25,22 @@ use crate::call::{Started, Tracked};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnDrop {
-    /// Drops the function at its current `.await`, and releases the lock. An idempotent call saves
-    /// nothing.
+    /// Drops the function at its current `.await`, and releases the lock.
+    ///
+    /// An idempotent call doesn't save a result.
     #[default]
     Cancel,
-    /// Moves the function to a new task, where it runs to its end under the lock. An idempotent
-    /// call saves its result. A `recover` that has begun finishes, too, and the function then
-    /// doesn't start. A call that still waits for its lock is cancelled.
+    /// Moves the function to a new task, where it runs to completion under the lock.
+    ///
+    /// An idempotent call saves its result. If `recover` is running when the call is dropped, it
+    /// also finishes, but the function doesn't start afterwards. A call that is still waiting for
+    /// its lock is cancelled.
     Finish,
 }
 
-/// A request whose work may outlive its caller, and so must be `Send` and `'static`.
-/// [`LockRequest::on_drop`] makes it.
+/// A request whose work can outlive its caller.
+///
+/// Created by [`LockRequest::on_drop`]. The work must be `Send` and `'static`.
 #[derive(Debug)]
 #[must_use = "nothing runs until `run` is awaited"]
 pub struct DetachableRequest<R> {
@@ -45,8 +51,9 @@ pub struct DetachableRequest<R> {
 
 /// # Cancellation
 impl LockRequest {
-    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it
-    /// last, right before `run`.
+    /// Sets what happens to the work if the call is dropped.
+    ///
+    /// The default is [`OnDrop::Cancel`]. Call this method last, just before `run`.
     pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<LockRequest> {
         DetachableRequest::new(self, on_drop)
     }
@@ -54,11 +61,11 @@ impl LockRequest {
 
 /// # Run work under a lock
 impl DetachableRequest<LockRequest> {
-    /// Runs `future` while the lock is held.
+    /// Runs `future` while holding the lock.
     ///
     /// # Errors
     ///
-    /// Those of [`LockRequest::run`].
+    /// Returns the same errors as [`LockRequest::run`].
     ///
     /// # Cancel safety
     ///

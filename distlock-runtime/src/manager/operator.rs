@@ -1,4 +1,4 @@
-//! The API for operators to inspect and revoke locks: `status`, `list` and `revoke`.
+//! The API that operators use to inspect and revoke locks: `status`, `list` and `revoke`.
 
 use std::fmt;
 use std::future::ready;
@@ -19,14 +19,16 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// # Inspect locks
 impl LockManager {
-    /// Tells who holds the lock on `key`, since when and for how long yet, who waits for it, and
-    /// whether it has a saved result.
+    /// Returns the current status of the lock on `key`.
+    ///
+    /// The status shows who holds the lock, since when, and how much time is left on the lease. It
+    /// also shows who is waiting, and whether the key has a saved result.
     ///
     /// # Errors
     ///
     /// - [`LockError::InvalidKey`] if the key is empty or too long.
-    /// - [`LockError::ForeignValue`] if the key contains something that isn't a lock.
-    /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
+    /// - [`LockError::ForeignValue`] if the key contains something other than a lock.
+    /// - [`LockError::Store`] if the store is unreachable or rejects the request.
     ///
     /// # Cancel safety
     ///
@@ -56,12 +58,14 @@ impl LockManager {
             .map_err(|error| failed("look at", &key, error))
     }
 
-    /// Lists the locks that are held and whose keys begin with `prefix`, each once and in no order.
-    /// Keys that only have a saved result aren't listed.
+    /// Lists the currently held locks whose keys start with `prefix`.
     ///
-    /// The list is read page by page, while you go through it, so the server goes on serving
-    /// others. It is no snapshot: it has every lock that is held all the time, and may have those
-    /// that come or go meanwhile.
+    /// Each lock appears once, in no particular order. Keys that only have a saved result aren't
+    /// listed.
+    ///
+    /// The list is fetched one page at a time as you iterate, so the store can keep serving other
+    /// clients. It isn't a snapshot. It includes every lock that is held for the whole iteration,
+    /// and may include locks that are acquired or released in the meantime.
     ///
     /// # Examples
     ///
@@ -158,8 +162,9 @@ fn failed(verb: &str, key: &Key, source: StoreError) -> LockError {
     LockError::store(format!("{verb} lock `{key}`"), source)
 }
 
-/// Yields the locks of [`LockManager::list`]. It is also a `Stream`. It ends after an error, and
-/// you can drop it at any time.
+/// A `Stream` of the locks returned by [`LockManager::list`].
+///
+/// The stream ends after an error. You can drop it at any time.
 #[must_use = "nothing is read until the list is awaited"]
 pub struct LockList<'a>(BoxStream<'a, Result<LockStatus, LockError>>);
 
@@ -168,7 +173,7 @@ impl LockList<'_> {
     ///
     /// # Errors
     ///
-    /// [`LockError::Store`] if the store can't be reached, or refuses the request.
+    /// Returns [`LockError::Store`] if the store is unreachable or rejects the request.
     ///
     /// # Cancel safety
     ///
@@ -177,11 +182,11 @@ impl LockList<'_> {
         self.0.try_next().await
     }
 
-    /// Returns all further locks.
+    /// Collects the remaining locks into a `Vec`.
     ///
     /// # Errors
     ///
-    /// As for [`next_lock`](Self::next_lock).
+    /// Returns the same errors as [`next_lock`](Self::next_lock).
     pub async fn into_vec(self) -> Result<Vec<LockStatus>, LockError> {
         self.0.try_collect().await
     }

@@ -1,4 +1,6 @@
-//! `run_or_else` for each kind of request: `run` for an error type without `From<LockError>`.
+//! Implements `run_or_else` for each kind of request.
+//!
+//! It is a variant of `run` for error types that don't implement `From<LockError>`.
 
 use futures_util::{FutureExt, TryFutureExt};
 #[cfg(feature = "idempotent")]
@@ -9,7 +11,8 @@ use super::IdempotentRequest;
 use super::{DetachableRequest, LockRequest};
 use crate::LockError;
 
-/// The error of a call, before `or_else` has converted it. It gives any `E` a `From<LockError>`.
+/// The error of a call before `or_else` converts it. This wrapper implements `From<LockError>` for
+/// any `E`.
 pub(super) enum Failed<E> {
     Work(E),
     Lock(LockError),
@@ -35,16 +38,19 @@ pub(super) fn converted<T, E>(
 
 /// # Handle lock errors
 impl LockRequest {
-    /// Does what [`run`](Self::run) does, and returns what `or_else` makes of a [`LockError`]. Use
-    /// it for the error type of another crate, for which you can't implement `From<LockError>`.
+    /// Runs `future` like [`run`](Self::run), but passes any [`LockError`] to `or_else` and returns
+    /// its result.
+    ///
+    /// Use this method when your error type comes from another crate, so you can't implement
+    /// `From<LockError>` for it.
     ///
     /// # Errors
     ///
-    /// Those of `future` and of `or_else`.
+    /// Returns any error from `future` or `or_else`.
     ///
     /// # Cancel safety
     ///
-    /// As for [`run`](Self::run).
+    /// Dropping the returned future has the same effect as for [`run`](Self::run).
     ///
     /// # Examples
     ///
@@ -73,11 +79,13 @@ impl LockRequest {
 
 /// # Handle lock errors
 impl DetachableRequest<LockRequest> {
-    /// Does what `run` does, and converts a [`LockError`] as [`LockRequest::run_or_else`] does.
+    /// Runs `future` like `run`, but passes any [`LockError`] to `or_else`.
+    ///
+    /// See [`LockRequest::run_or_else`] for details.
     ///
     /// # Errors
     ///
-    /// Those of `future` and of `or_else`.
+    /// Returns any error from `future` or `or_else`.
     pub fn run_or_else<T, E, F, G>(
         self,
         future: F,
@@ -96,12 +104,13 @@ impl DetachableRequest<LockRequest> {
 /// # Handle lock errors
 #[cfg(feature = "idempotent")]
 impl IdempotentRequest {
-    /// Does what [`run`](Self::run) does, and converts a [`LockError`] as
-    /// [`LockRequest::run_or_else`] does. What `or_else` returns isn't saved.
+    /// Runs `future` like [`run`](Self::run), but passes any [`LockError`] to `or_else`.
+    ///
+    /// See [`LockRequest::run_or_else`] for details. The value that `or_else` returns isn't saved.
     ///
     /// # Errors
     ///
-    /// Those of `future` and of `or_else`.
+    /// Returns any error from `future` or `or_else`.
     pub fn run_or_else<T, E, F, G>(
         self,
         future: F,
@@ -119,12 +128,13 @@ impl IdempotentRequest {
 /// # Handle lock errors of idempotent work
 #[cfg(feature = "idempotent")]
 impl DetachableRequest<IdempotentRequest> {
-    /// Does what `run` does, and converts a [`LockError`] as [`LockRequest::run_or_else`] does.
-    /// What `or_else` returns isn't saved.
+    /// Runs `future` like `run`, but passes any [`LockError`] to `or_else`.
+    ///
+    /// See [`LockRequest::run_or_else`] for details. The value that `or_else` returns isn't saved.
     ///
     /// # Errors
     ///
-    /// Those of `future` and of `or_else`.
+    /// Returns any error from `future` or `or_else`.
     pub fn run_or_else<T, E, F, G>(
         self,
         future: F,

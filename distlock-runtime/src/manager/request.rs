@@ -1,4 +1,4 @@
-//! `LockRequest`: the builder for one call, without the attribute.
+//! `LockRequest`, the builder for a single call that doesn't use the attribute.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -14,8 +14,10 @@ use crate::types::key::{Key, Keys};
 use crate::types::options::{Mode, OnLost, Options, Release};
 use crate::{Backoff, LockError};
 
-/// Asks for a lock without the attribute. The options have the same names as the attribute's
-/// arguments. Options that you don't set come from the lock manager.
+/// A builder for acquiring a lock without using the attribute.
+///
+/// The options have the same names as the attribute's arguments. Any option that you don't set uses
+/// the lock manager's default.
 ///
 /// # Examples
 ///
@@ -39,17 +41,20 @@ pub struct LockRequest {
 
 /// # Take the lock
 impl LockRequest {
-    /// Runs `future` while the lock is held, and then frees the lock. If the lock is lost, `future`
-    /// is stopped at its next `.await`. A release that fails doesn't change the result.
+    /// Acquires the lock, runs `future`, and then releases the lock.
+    ///
+    /// If the lock is lost, `future` is cancelled at its next `.await`. A failure to release the
+    /// lock doesn't affect the result.
     ///
     /// # Errors
     ///
-    /// Those of `future`, those of [`acquire`](Self::acquire), and [`LockError::Lost`]. If `E` is
-    /// a type of another crate without `From<LockError>`, use [`run_or_else`](Self::run_or_else).
+    /// Returns any error from `future` or from [`acquire`](Self::acquire), or [`LockError::Lost`]
+    /// if the lock is lost. If `E` comes from another crate and doesn't implement
+    /// `From<LockError>`, use [`run_or_else`](Self::run_or_else).
     ///
     /// # Cancel safety
     ///
-    /// If the returned future is dropped, `future` is dropped, too, and the lock is freed.
+    /// Dropping the returned future also drops `future` and releases the lock.
     pub fn run<T, E, F>(self, future: F) -> impl Future<Output = Result<T, E>>
     where
         F: Future<Output = Result<T, E>>,
@@ -62,25 +67,25 @@ impl LockRequest {
         )
     }
 
-    /// Takes the lock, and keeps it until the guard is released or dropped.
+    /// Acquires the lock, and returns a guard that holds it until the guard is released or dropped.
     ///
-    /// While you hold the guard, don't call a function that locks the same key. It would wait for
-    /// your own guard.
+    /// While you hold the guard, don't call a function that locks the same key, because it would
+    /// wait for your own guard.
     ///
     /// # Errors
     ///
-    /// - [`LockError::Busy`] if somebody else holds the lock.
-    /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
-    /// - [`LockError::WouldDeadlock`] inside a function that holds the same lock.
-    /// - [`LockError::UpgradeNotSupported`] inside a function that shares the same lock with
-    ///   others.
-    /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::ForeignValue`] and
-    ///   [`LockError::ShuttingDown`], as described there.
+    /// - [`LockError::Busy`] if another caller holds the lock.
+    /// - [`LockError::Store`] if the store is unreachable or rejects the request.
+    /// - [`LockError::WouldDeadlock`] if called inside a function that holds the same lock.
+    /// - [`LockError::UpgradeNotSupported`] if called inside a function that shares the same lock
+    ///   with other holders.
+    /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::ForeignValue`] or
+    ///   [`LockError::ShuttingDown`]. See each variant for its causes.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, nothing stays locked. A request that is in flight is undone when
-    /// it arrives.
+    /// If the future is dropped, nothing stays locked. If a request is already in flight, distlock
+    /// undoes it once it reaches the store.
     #[doc(alias("try_lock", "try_acquire", "obtain"))]
     pub async fn acquire(self) -> Result<LockGuard, LockError> {
         let Prepared {
@@ -94,12 +99,13 @@ impl LockRequest {
         poll_fn(|cx| spans.in_scope(|| acquiring.as_mut().poll(cx))).await
     }
 
-    /// Takes the lock as [`acquire`](Self::acquire) does, from synchronous code. It needs no Tokio
-    /// runtime.
+    /// Acquires the lock from synchronous code.
+    ///
+    /// This is the blocking version of [`acquire`](Self::acquire). It doesn't need a Tokio runtime.
     ///
     /// # Errors
     ///
-    /// Those of `acquire`.
+    /// Returns the same errors as `acquire`.
     ///
     /// # Examples
     ///
@@ -121,33 +127,36 @@ impl LockRequest {
 
 /// # Expiry, waiting and retries
 impl LockRequest {
-    /// Sets the length of the lease, which is renewed while the lock is held. After a crash, the
-    /// lock is free after about this time. Range: 100 ms to 24 h.
+    /// Sets the duration of the lease, which is renewed while the lock is held.
+    ///
+    /// If the holder crashes, the lock becomes available after about this long. The value must be
+    /// between 100 ms and 24 h.
     #[doc(alias("lease_time", "expire", "expiry"))]
     pub fn ttl(self, ttl: Duration) -> Self {
         self.with(|options| options.ttl(ttl))
     }
 
-    /// Waits in a queue for the lock, for this time at most. Callers get the lock in the order in
-    /// which they came, over all processes. Range: up to 24 h. With zero, the call doesn't wait.
+    /// Sets the maximum time to wait for the lock.
     ///
-    /// If you also set [`retry`](Self::retry), the call waits no longer than this number of
+    /// Callers wait in a queue, and acquire the lock in the order in which they arrived, across all
+    /// processes. The maximum is 24 h. With zero, the call doesn't wait.
+    ///
+    /// If you also set [`retry`](Self::retry), the call waits no longer than that number of
     /// attempts would take.
     ///
-    /// Over several independent servers
-    /// ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)) there is no queue. The
-    /// call asks again after random pauses.
+    /// Redlock ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)) has no queue,
+    /// so the call retries after random delays instead.
     #[doc(alias("timeout", "wait_time", "try_lock_for"))]
     pub fn wait(self, wait: Duration) -> Self {
         self.with(|options| options.wait(wait))
     }
 
-    /// Sets how often to ask again if the lock is busy or the store doesn't answer.
+    /// Sets how many times to retry if the lock is busy or the store doesn't respond.
     pub fn retry(self, retry: u32) -> Self {
         self.with(|options| options.retry(retry))
     }
 
-    /// Sets the pauses between these attempts.
+    /// Sets the delays between retries.
     pub fn backoff(self, backoff: Backoff) -> Self {
         self.with(|options| options.backoff(backoff))
     }
@@ -155,18 +164,20 @@ impl LockRequest {
 
 /// # Read-write locks and semaphores
 impl LockRequest {
-    /// Sets whether others may hold the lock at the same time. Default: [`Mode::Exclusive`].
+    /// Sets whether other callers can hold the lock at the same time.
     ///
-    /// Readers share the lock with readers only. While a writer waits for the lock, new readers
-    /// have to wait, too.
+    /// The default is [`Mode::Exclusive`].
     ///
-    /// Not available over several independent servers
+    /// Readers share the lock only with other readers. While a writer is waiting for the lock, new
+    /// readers must also wait.
+    ///
+    /// This option isn't supported with Redlock
     /// ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)).
     ///
-    /// A writer with `retry` keeps new readers out until its next attempt, for up to 1.5 s, and
-    /// then lets them in for a while. It keeps no other writer out. With several keys, Redis and
-    /// PostgreSQL keep readers from all of them, and the other stores only from those that are
-    /// being read.
+    /// A writer that uses `retry` blocks new readers until its next attempt, for up to 1.5 s, and
+    /// then lets them in for a while. It doesn't block other writers. If the writer requests
+    /// several keys, Redis and PostgreSQL block new readers on all of them. The other stores block
+    /// new readers only on the keys that currently have readers.
     ///
     /// # Examples
     ///
@@ -187,13 +198,14 @@ impl LockRequest {
         self.with(|options| options.mode(mode))
     }
 
-    /// Sets how many calls may hold the lock at the same time, over all processes. Range: 1 to
-    /// 10,000.
+    /// Sets how many calls can hold the lock at the same time, across all processes.
     ///
-    /// While callers ask for different numbers, the smallest one counts for all of them. So you can
-    /// change the number while the service runs.
+    /// The value must be between 1 and 10,000.
     ///
-    /// Not available over several independent servers
+    /// When callers specify different limits, the smallest limit applies to all of them. You can
+    /// therefore change the limit while your service is running.
+    ///
+    /// This option isn't supported with Redlock
     /// ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)).
     ///
     /// # Examples
@@ -218,34 +230,42 @@ impl LockRequest {
 
 /// # Hold and release the lock
 impl LockRequest {
-    /// Sets whether the lock brings a [`FencingToken`](crate::FencingToken). Default: `false`.
+    /// Sets whether acquiring the lock also returns a [`FencingToken`](crate::FencingToken).
+    ///
+    /// The default is `false`.
     pub fn fencing_token(self, fencing_token: bool) -> Self {
         self.with(|options| options.fencing_token(fencing_token))
     }
 
-    /// Sets what happens to the work when the lock is lost. Default: [`OnLost::Cancel`].
+    /// Sets what happens to the work if the lock is lost.
+    ///
+    /// The default is [`OnLost::Cancel`].
     pub fn on_lost(self, on_lost: OnLost) -> Self {
         self.with(|options| options.on_lost(on_lost))
     }
 
-    /// Stops the work after this time, even if it isn't finished. Default: no limit. Must not be
-    /// shorter than [`ttl`](Self::ttl). It counts anew for a rerun after `recover`.
+    /// Sets a time limit after which the work is stopped, even if it hasn't finished.
+    ///
+    /// By default, there is no limit. The limit must not be shorter than [`ttl`](Self::ttl). The
+    /// timer restarts if the work runs again after `recover`.
     #[doc(alias("lock_at_most_for"))]
     pub fn max_hold(self, max_hold: Duration) -> Self {
         self.with(|options| options.max_hold(max_hold))
     }
 
-    /// Keeps the lock for at least this time after the work has begun, also if that fails or is
-    /// dropped. The call returns without waiting for it. With [`permits`](Self::permits) and
-    /// [`wait`](Self::wait), this is a rate limit over all processes.
+    /// Sets the minimum time to hold the lock, measured from when the work starts.
     ///
-    /// It can be at most half of the [`ttl`](Self::ttl). Without one, the lock manager's is raised
-    /// as far as needed. An idempotent call can't have it, nor can a call inside a function that
-    /// holds the same key.
+    /// The lock stays held even if the work fails or is dropped. The call returns without waiting
+    /// for this time to pass. Combine this option with [`permits`](Self::permits) and
+    /// [`wait`](Self::wait) to enforce a rate limit across all processes.
     ///
-    /// A [shutdown](crate::LockManager::shutdown) neither waits for this time nor cuts it short. It
-    /// leaves the lock in the store, where it expires then. On etcd, ZooKeeper and Kubernetes that
-    /// can take longer, as after a crash.
+    /// `min_hold` can be at most half of the [`ttl`](Self::ttl). If you don't set `ttl`, distlock
+    /// raises the default to fit `min_hold`. You can't use this option for an idempotent call, or
+    /// inside a function that holds the same key.
+    ///
+    /// A [shutdown](crate::LockManager::shutdown) neither waits for `min_hold` nor cuts it short.
+    /// The lock stays in the store, and expires when the time is up. On etcd, ZooKeeper and
+    /// Kubernetes, it can take longer to expire, as it does after a crash.
     ///
     /// # Examples
     ///
@@ -268,22 +288,25 @@ impl LockRequest {
         self.with(|options| options.min_hold(min_hold))
     }
 
-    /// Sets whether the lock is renewed while it is held. Default: `true`. Without renewals, the
-    /// work has to end within the `ttl`.
+    /// Sets whether the lock is renewed while it is held.
+    ///
+    /// The default is `true`. Without renewals, the work must finish within the `ttl`.
     #[doc(alias("extend", "renew", "keep_alive"))]
     pub fn watchdog(self, watchdog: bool) -> Self {
         self.with(|options| options.watchdog(watchdog))
     }
 
-    /// Sets what happens if the calling function already holds the same lock. With `true`, the
-    /// default, the inner call uses the lock of the outer one. With `false`, it fails with
-    /// [`LockError::WouldDeadlock`].
+    /// Sets whether this call can reuse a lock that the calling function already holds.
+    ///
+    /// If `true`, which is the default, the inner call uses the outer call's lock. If `false`, the
+    /// inner call fails with [`LockError::WouldDeadlock`].
     pub fn reentrant(self, reentrant: bool) -> Self {
         self.with(|options| options.reentrant(reentrant))
     }
 
-    /// Sets whether [`run`](Self::run) waits until the store has confirmed that the lock is free.
-    /// Default: [`Release::Confirmed`].
+    /// Sets whether [`run`](Self::run) waits for the store to confirm that the lock was released.
+    ///
+    /// The default is [`Release::Confirmed`].
     pub fn release(self, release: Release) -> Self {
         self.with(|options| options.release(release))
     }

@@ -1,5 +1,7 @@
-//! Finds the lock manager for an annotated function that names none: the one in the task's scope,
-//! or else the installed one, or else that of the locked function that calls it.
+//! Finds the lock manager for an annotated function that doesn't name one.
+//!
+//! In order of preference, this is the lock manager in the task's scope, the installed lock
+//! manager, or the lock manager of the locked function that made the call.
 
 use std::sync::{Arc, OnceLock};
 
@@ -87,7 +89,8 @@ pub(crate) fn engine_for(named: Option<LockManager>) -> Result<Arc<Engine>, Lock
     let engine = match named {
         Some(named) => named.engine,
         None => match manager() {
-            // A real run has no such scope, and would use the caller's lock manager.
+            // In production, the test tool's scope wouldn't exist, and the call would use its
+            // caller's lock manager.
             Some(scoped) if is_of_test_tool(&scoped) => of_caller().unwrap_or(scoped.engine),
             Some(found) => found.engine,
             None => of_caller().ok_or(LockError::NotInstalled)?,

@@ -1,4 +1,4 @@
-//! The graceful shutdown of a lock manager.
+//! Graceful shutdown of a lock manager.
 
 use std::time::Duration;
 
@@ -8,60 +8,69 @@ use crate::base::clock::Time;
 
 /// # Graceful shutdown
 impl LockManager {
-    /// Ends the lock manager. Holders of its locks may go on for the time of `deadline`, and may
-    /// take and wait for further locks. Then they are stopped with
-    /// [`LostReason::Shutdown`](crate::LostReason::Shutdown), and all locks are freed.
-    /// [`Lease::stopping`](crate::Lease::stopping) tells them of the shutdown. All other calls, new
-    /// or waiting, fail at once with [`LockError::ShuttingDown`].
+    /// Shuts down the lock manager, giving lock holders up to `deadline` to finish.
     ///
-    /// In a server, let the accepted requests drain first, because they may still need locks.
-    /// `docs/recipes/graceful-shutdown.md` shows how.
+    /// Until the deadline, holders keep running, and can acquire and wait for other locks.
+    /// [`Lease::stopping`](crate::Lease::stopping) notifies them of the shutdown. At the deadline,
+    /// they are stopped with [`LostReason::Shutdown`](crate::LostReason::Shutdown), and all locks
+    /// are released.
     ///
-    /// These are holders:
+    /// All other calls, whether new or already waiting, fail with [`LockError::ShuttingDown`] as
+    /// soon as the shutdown starts.
     ///
-    /// - A locked function, a future under [`run`](crate::LockRequest::run), and a
-    ///   [leader](crate::LockRequest::lead). That includes a dropped call with `on_drop = finish`, but no
-    ///   task that they spawn.
-    /// - A request under `http::FinishLayer`, or another future in `finish_on_drop`, from the start
-    ///   of a `#[once]` function in it until its own end.
-    /// - A closure of [`Lease::spawn_blocking`](crate::Lease::spawn_blocking).
-    /// - A task that has asked for a guard before the shutdown, until that guard is dropped. A task
-    ///   to which the guard was moved can't take further locks.
+    /// In a server, drain the requests that you have already accepted first, because they may still
+    /// need locks. See `docs/recipes/graceful-shutdown.md` for an example.
+    ///
+    /// The following are treated as holders:
+    ///
+    /// - A locked function, a future passed to [`run`](crate::LockRequest::run), or a
+    ///   [leader](crate::LockRequest::lead). This includes a dropped call with `on_drop = finish`,
+    ///   but not tasks that any of these spawn.
+    /// - A request under `http::FinishLayer`, or any other future in `finish_on_drop`. It is a
+    ///   holder from when a `#[once]` function starts inside it until the whole future finishes.
+    /// - A closure passed to [`Lease::spawn_blocking`](crate::Lease::spawn_blocking).
+    /// - A task that requested a guard before the shutdown, until that guard is dropped. If you
+    ///   move the guard to another task, that task can't acquire more locks.
     /// - A task that has called [`delay_shutdown`](Self::delay_shutdown).
     ///
-    /// Guards, closures, code outside of locked functions, and functions with `on_lost = finish`
-    /// aren't stopped, but their locks are freed. If the store can't be reached, this returns at most
-    /// three seconds after the deadline, and the locks expire.
+    /// The deadline doesn't stop closures, code that holds a guard, code outside locked functions,
+    /// or functions with `on_lost = finish`. Their locks are still released.
     ///
-    /// A lock with [`min_hold`](crate::LockRequest::min_hold) stays in the store for the rest of that time,
-    /// and this doesn't wait for it.
+    /// If the store is unreachable, this method returns at most three seconds after the deadline,
+    /// and leaves the locks to expire.
     ///
-    /// This also waits up to 250 ms for the deletion of expired records. So call it in a short-lived
-    /// process, too.
+    /// A lock with [`min_hold`](crate::LockRequest::min_hold) stays in the store until that time is
+    /// up. This method doesn't wait for it.
+    ///
+    /// This method also waits up to 250 ms for expired records to be deleted, so call it even in a
+    /// short-lived process.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the lock manager stays closed. Locks that are still held are
-    /// released when their functions end.
+    /// released when their functions finish.
     #[doc(alias("close", "graceful_shutdown"))]
     pub async fn shutdown(&self, deadline: Duration) {
         self.engine.shutdown(deadline).await;
     }
 
-    /// Ends the lock manager as [`shutdown`](Self::shutdown) does, from synchronous code. At the
-    /// deadline, a `blocking` function loses its lock, but nothing can stop it.
+    /// Shuts down the lock manager from synchronous code.
+    ///
+    /// This is the blocking version of [`shutdown`](Self::shutdown). At the deadline, a `blocking`
+    /// function loses its lock but keeps running, because it can't be stopped.
     pub fn shutdown_blocking(&self, deadline: Duration) {
         // `block_on` fails if this lock manager has no thread for blocking calls. Then there are no
         // such calls to wait for.
         let _ = self.engine.block_on(self.shutdown(deadline));
     }
 
-    /// Waits for some time, unless the lock manager shuts down. It is for the pauses of a loop that
-    /// ends with the lock manager.
+    /// Waits until `time` has elapsed or the lock manager starts shutting down.
+    ///
+    /// Use this method to pause between the iterations of a loop that should exit on shutdown.
     ///
     /// # Errors
     ///
-    /// [`LockError::ShuttingDown`] as soon as a [shutdown](Self::shutdown) has begun.
+    /// Returns [`LockError::ShuttingDown`] as soon as a [shutdown](Self::shutdown) has started.
     ///
     /// # Cancel safety
     ///
@@ -78,9 +87,12 @@ impl LockManager {
         }
     }
 
-    /// Makes the calling task a holder until the returned value is dropped: a
-    /// [shutdown](Self::shutdown) waits for it until the deadline, and grants it locks. Call it
-    /// inside a locked function whose caller has more to do afterwards.
+    /// Makes a [shutdown](Self::shutdown) wait for the calling task until the returned value is
+    /// dropped.
+    ///
+    /// The task is treated as a lock holder, so a shutdown waits for it up to the deadline, and
+    /// lets it acquire locks. Call this method inside a locked function if its caller has more work
+    /// to do after the function returns.
     #[must_use = "the shutdown waits only while this value exists"]
     pub fn delay_shutdown(&self) -> impl Send + Sync + use<> {
         self.engine.delay_shutdown()

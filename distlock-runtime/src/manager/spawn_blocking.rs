@@ -1,4 +1,4 @@
-//! Blocking work under the lock of an async call.
+//! `Lease::spawn_blocking`, which runs blocking work under the lock of an async call.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -14,22 +14,23 @@ use crate::{LockError, LostReason};
 
 /// # Blocking work
 impl Lease {
-    /// Runs `work` on Tokio's blocking pool, and keeps the lock until it ends.
+    /// Runs `work` on Tokio's blocking thread pool, and holds the lock until it finishes.
     ///
-    /// A thread can't be cancelled. With `tokio::task::spawn_blocking`, a dropped call frees its
-    /// lock while the closure still runs. Here, the lock stays held and renewed, also if the call
-    /// is dropped or returns first. So do the locks of the functions around the call. A `blocking`
-    /// function that `work` calls can reenter all of them, and has the caller's lock manager.
+    /// A thread can't be cancelled, so with `tokio::task::spawn_blocking`, a dropped call releases
+    /// its lock while the closure is still running. This method keeps holding and renewing the
+    /// lock, even if the call is dropped or returns first. The same applies to the locks of any
+    /// enclosing functions. If `work` calls a `blocking` function, that function can reenter all of
+    /// these locks, and uses the caller's lock manager.
     ///
-    /// The lock can still be lost, and `max_hold` and the deadline of a shutdown still apply. None
-    /// of these stops the closure. Give long work a clone of the lease, and call
-    /// [`ensure_held`](Self::ensure_held) between its steps.
+    /// The lock can still be lost, and `max_hold` and the shutdown deadline still apply. None of
+    /// these stops the closure. If the work takes a long time, give it a clone of the lease, and
+    /// call [`ensure_held`](Self::ensure_held) between steps.
     ///
     /// # Errors
     ///
-    /// In both cases, `work` didn't run:
+    /// Returns one of these errors without running `work`:
     ///
-    /// - [`LockError::Lost`] if the lock was lost or released before.
+    /// - [`LockError::Lost`] if the lock was lost or released before `work` could start.
     /// - [`LockError::ShuttingDown`] if the Tokio runtime is shutting down.
     ///
     /// # Panics
@@ -38,7 +39,8 @@ impl Lease {
     ///
     /// # Cancel safety
     ///
-    /// `work` starts without a poll, and goes on under the lock if the future is dropped.
+    /// `work` starts even if the returned future is never polled. If the future is dropped, `work`
+    /// keeps running under the lock.
     ///
     /// # Examples
     ///

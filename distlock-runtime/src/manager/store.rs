@@ -1,4 +1,4 @@
-//! Sets up a lock manager's store, and gives access to it.
+//! The `LockManager` methods for setting up and accessing the store.
 
 use std::sync::Arc;
 
@@ -9,19 +9,23 @@ use crate::store::{Store, Unsupported};
 
 /// # Tables and custom stores
 impl LockManager {
-    /// Creates the tables of a store that needs them, such as PostgreSQL. You can call it at each
-    /// start: existing tables are kept.
+    /// Creates distlock's tables in a store that needs them, such as PostgreSQL.
+    ///
+    /// Existing tables are preserved, so you can call this method every time your program starts.
     /// [`LockManagerBuilder::migrate`](crate::LockManagerBuilder::migrate) does that for you.
     ///
-    /// On PostgreSQL, it also adds missing tables, columns and keys, and replaces functions that
-    /// differ. It blocks only a table that lacks a column or its primary key. If a repair could
-    /// lose data, the error names the table. It drops `NOT NULL` from columns that you have added,
-    /// and warns of an `UNLOGGED` table. It never deletes a row, or changes what a newer version
-    /// has created.
+    /// On PostgreSQL, this method also repairs an existing installation:
+    ///
+    /// - It adds missing tables, columns and keys, and replaces functions whose definitions differ.
+    /// - It blocks access to a table only if a column or the primary key is missing.
+    /// - If a repair could lose data, it returns an error that names the table.
+    /// - It drops `NOT NULL` from columns that you have added, and warns about `UNLOGGED` tables.
+    /// - It never deletes a row, or changes anything that a newer version of distlock created.
     ///
     /// # Errors
     ///
-    /// [`LockError::Store`] if the database can't be reached, or if its user may not create tables.
+    /// Returns [`LockError::Store`] if the database is unreachable, or if the database user doesn't
+    /// have permission to create tables.
     pub async fn migrate(&self) -> Result<(), LockError> {
         self.engine
             .store
@@ -30,21 +34,24 @@ impl LockManager {
             .map_err(|source| LockError::store("create the tables", source))
     }
 
-    /// Returns the store that keeps the locks, for tests and for lock managers that share it.
+    /// Returns the store that holds the locks.
+    ///
+    /// Use this method in tests, or to share the store with another lock manager.
     pub fn store(&self) -> Arc<dyn Store> {
         self.engine.store.clone()
     }
 
-    /// Lets all lock managers of this process open a [store of your own](crate::store) by a URL
-    /// that begins with `scheme://`.
+    /// Registers a [custom store](crate::store) for URLs that start with `scheme://`.
     ///
-    /// `open` creates the store, and sends nothing: [`Store::connect`] follows.
-    /// `examples/own_store.rs` is a complete example.
+    /// The registration applies to all lock managers in this process.
+    ///
+    /// `open` should create the store without sending any requests, because distlock calls
+    /// [`Store::connect`] afterwards. See `examples/own_store.rs` for a complete example.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if the scheme is taken or invalid. If `open` fails, `connect`
-    /// returns an `InvalidOption`, too.
+    /// Returns [`LockError::InvalidOption`] if the scheme is invalid or already registered. If
+    /// `open` fails later, `connect` also returns `InvalidOption`.
     pub fn register_store<S: Store>(
         scheme: &str,
         open: impl Fn(&StoreConfig) -> Result<S, Unsupported> + Send + Sync + 'static,

@@ -1,5 +1,6 @@
 //! Ties a lock, and the result of an idempotent call, to the application's PostgreSQL transaction.
-//! `distlock::postgres` has the user documentation.
+//!
+//! See `distlock::postgres` for the user documentation.
 
 mod statement;
 
@@ -14,40 +15,46 @@ use crate::lease::Lease;
 use crate::manager::explain;
 pub use crate::manager::migration;
 
-/// Holds on to the locks of `lease` until the transaction ends. Nobody else gets them before, even
-/// if the lease is lost meanwhile.
+/// Holds the locks of `lease` until the transaction ends.
 ///
-/// Call this first in your transaction. If the lock isn't held any more, this fails, and so does
-/// the transaction. If you roll back to a savepoint before this call, call it again.
+/// Until then, no other caller can acquire them, even if the lease is lost.
+///
+/// Call this function first in your transaction. If the lock is no longer held, the call fails, and
+/// so does the transaction. If you roll back to a savepoint that was created before this call, call
+/// the function again.
 ///
 /// # Errors
 ///
-/// - [`LockError::Lost`] if the lock isn't held any more.
-/// - [`LockError::InvalidOption`] if the lease is from another store than PostgreSQL.
-/// - [`LockError::Store`] if the database doesn't answer, or isn't the one that keeps the locks. In
-///   a transaction with a stricter isolation level than `READ COMMITTED`, also if its first query
-///   came before the lock was acquired, or if somebody else has got the lock.
+/// - [`LockError::Lost`] if the lock is no longer held.
+/// - [`LockError::InvalidOption`] if the lease comes from a store other than PostgreSQL.
+/// - [`LockError::Store`] if the database doesn't respond, or isn't the one that stores the locks.
+///   At isolation levels stricter than `READ COMMITTED`, this error is also returned if the
+///   transaction's first query ran before the lock was acquired, or if another caller has acquired
+///   the lock.
 ///
 /// # Cancel safety
 ///
-/// If the future is dropped, the transaction may hold on to the locks or not. Roll it back.
+/// If the future is dropped, the transaction may or may not hold the locks, so roll it back.
 pub async fn hold(transaction: &Transaction<'_>, lease: &Lease) -> Result<(), LockError> {
     run(transaction, hold_statement(lease)?).await
 }
 
-/// Saves the result of an idempotent call when the transaction commits, and holds on to its locks
-/// until then. So work and result are both there, or neither.
+/// Saves the result of an idempotent call when the transaction commits, and holds the call's locks
+/// until then.
 ///
-/// `result` is what the function then returns in its `Ok`.
+/// Either both your work and the result are committed, or neither is.
+///
+/// `result` should be the `Ok` value that your function will return.
 ///
 /// # Errors
 ///
-/// Those of [`hold`], [`LockError::Store`] if the key already has a result, and
-/// [`LockError::InvalidOption`] if the call isn't [idempotent](crate::LockRequest::idempotent).
+/// - [`LockError::Store`] if the key already has a result.
+/// - [`LockError::InvalidOption`] if the call isn't [idempotent](crate::LockRequest::idempotent).
+/// - Any error that [`hold`] can return.
 ///
 /// # Cancel safety
 ///
-/// As for [`hold`].
+/// Dropping the future has the same effect as for [`hold`].
 #[cfg(feature = "idempotent")]
 pub async fn save<T: serde::Serialize + Sync>(
     transaction: &Transaction<'_>,

@@ -1,4 +1,6 @@
-//! `LockManager::forget`. It stands above the jobs, because a forgotten key may be a job's.
+//! Implements `LockManager::forget`.
+//!
+//! This module sits above the `jobs` layer because the key may belong to a job.
 
 #[cfg(feature = "idempotent")]
 use crate::base::erased::boxed;
@@ -6,31 +8,33 @@ use crate::{LockError, LockManager};
 
 /// # Delete a saved result
 impl LockManager {
-    /// Removes the saved result of an idempotent call, and clears the mark of one with
-    /// `at_most_once`. So the next call does the work again. Returns whether there was a result, a
-    /// mark or a job.
+    /// Deletes the saved result for `key`, so that the next idempotent call does the work again.
     ///
-    /// This never clears the mark of work that may still run. After a crash, it may wait for one
-    /// `ttl` to be sure. It ignores `settle`, so end a doubt with `forget_doubt` instead.
+    /// For a call with `at_most_once`, this method also clears the mark, which records that an
+    /// attempt has started. Returns `true` if there was a result, a mark or a job.
     ///
-    /// **A second payment needs a new key.** A process that has had no reply to its save repeats
-    /// it, so a forgotten result can come back. The next call then gets that result, and doesn't
-    /// run.
+    /// A mark is never cleared while its work may still be running. After a crash, this method may
+    /// wait for one `ttl` to be sure that the work has stopped. It ignores `settle`, so use
+    /// `forget_doubt` instead to clear a key that is in doubt.
     ///
-    /// If `key` is that of a [scheduled job](crate::LockRequest::schedule), this removes the job from
-    /// [`jobs`](Self::jobs). If it is deployed again, it catches up no missed run. A replica that
-    /// still has the job goes on running it, until that replica calls `stop_job`.
-    /// In both cases, a pause stays in force.
+    /// **Use a new key for a second payment.** A process that gets no reply when it saves a result
+    /// sends the request again, so a deleted result can reappear. The next call then returns that
+    /// result instead of running.
     ///
-    /// The attribute percent-encodes some characters of its arguments.
-    /// `distlock::key!("order:<id>")` makes the same key.
+    /// If `key` belongs to a [scheduled job](crate::LockRequest::schedule), this method removes the
+    /// job from [`jobs`](Self::jobs). If you deploy the job again, it doesn't catch up on missed
+    /// runs. A replica that still has the job keeps running it until that replica calls `stop_job`.
+    /// In both cases, a paused job stays paused.
+    ///
+    /// The attribute percent-encodes some characters when it puts a function's arguments into a
+    /// key. Use `distlock::key!("order:<id>")` to build the same key.
     ///
     /// # Errors
     ///
     /// - [`LockError::InvalidKey`] if the key is empty, too long or reserved.
-    /// - [`LockError::Busy`] if the key has a mark, and a call holds it or may still be running,
-    ///   or if the wait would exceed a minute.
-    /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
+    /// - [`LockError::Busy`] if the key has a mark and a call holds the lock or may still be
+    ///   running, or if this method would have to wait for more than a minute.
+    /// - [`LockError::Store`] if the store is unreachable or rejects the request.
     ///
     /// # Examples
     ///
@@ -49,7 +53,8 @@ impl LockManager {
     pub async fn forget(&self, key: impl Into<String>) -> Result<bool, LockError> {
         let key = self.engine.key(key.into())?;
 
-        // A key such as `report:acme@status` may hold the state of another job, which has to stay.
+        // A key such as `report:acme@status` may hold another job's state, which must not be
+        // deleted.
         #[cfg(feature = "idempotent")]
         if boxed(self.has_job_record(&key)).await? {
             return boxed(self.forget_job(key.as_str())).await;

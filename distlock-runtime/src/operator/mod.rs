@@ -1,4 +1,4 @@
-//! The operator's commands that take any key, and so have to know whether that is a job's.
+//! Operator commands that accept any key, and therefore need to know whether it belongs to a job.
 
 mod revoke;
 mod forget;

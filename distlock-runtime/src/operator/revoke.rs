@@ -1,4 +1,6 @@
-//! `LockManager::revoke`. It stands above the jobs, because a revoked key may be a job's.
+//! Implements `LockManager::revoke`.
+//!
+//! This module sits above the `jobs` layer because the key may belong to a job.
 
 #[cfg(feature = "idempotent")]
 use crate::base::erased::boxed;
@@ -7,29 +9,35 @@ use crate::{LockError, LockManager};
 
 /// # Revoke a lock
 impl LockManager {
-    /// Revokes the lock on `key` from all its holders, without breaking mutual exclusion. Returns
-    /// these holders, or none if the lock is free.
+    /// Revokes the lock on `key` from all its holders, without breaking mutual exclusion.
     ///
-    /// A holder's next renewal fails, so within a third of its `ttl` its function stops with
-    /// [`LostReason::Revoked`](crate::LostReason::Revoked). The next caller gets the lock when the
-    /// holder has released it, or when its lease has run out. This method doesn't wait for that.
+    /// Returns the revoked holders, or an empty list if the lock is free.
     ///
-    /// A function that finishes before that renewal succeeds, and its result is saved. If it has
-    /// handed the lock to the next call of its process, that call is stopped. A holder with an
-    /// older version of distlock stops with [`LostReason::Gone`](crate::LostReason::Gone), saves no
-    /// result, and leaves its lease to run out.
+    /// Each holder's next renewal fails, so its function stops with
+    /// [`LostReason::Revoked`](crate::LostReason::Revoked) within a third of its `ttl`. The next
+    /// caller can acquire the lock once the holder has released it or the lease has expired. This
+    /// method doesn't wait for that to happen.
     ///
-    /// A revoked run of a scheduled job is repeated only if its next due time hasn't come, it
-    /// wasn't triggered, and the job isn't paused.
+    /// If a function finishes before its next renewal, the call succeeds and its result is saved.
+    /// If that call has handed the lock over to the next call in its process, the next call is
+    /// stopped.
+    ///
+    /// A holder that runs an older version of distlock stops with
+    /// [`LostReason::Gone`](crate::LostReason::Gone) instead. It doesn't save a result, and leaves
+    /// its lease to expire.
+    ///
+    /// A revoked run of a scheduled job is repeated only if the job isn't due again yet, the run
+    /// wasn't triggered manually, and the job isn't paused.
     ///
     /// # Errors
     ///
-    /// Those of [`status`](Self::status). [`LockError::Store`] also if another client than distlock
-    /// holds the lock, or a PostgreSQL transaction keeps it.
+    /// Returns the same errors as [`status`](Self::status). Also returns [`LockError::Store`] if
+    /// the lock is held by a client other than distlock, or by a PostgreSQL transaction.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, or the store doesn't answer, any of the holders may be revoked.
+    /// If the future is dropped or the store doesn't respond, some or all of the holders may still
+    /// have been revoked.
     ///
     /// # Examples
     ///

@@ -1,4 +1,4 @@
-//! The builder's settings for its store.
+//! The builder methods that configure the store and the connections to it.
 
 use std::error::Error;
 #[cfg(feature = "tls-no-provider")]
@@ -16,23 +16,27 @@ use crate::{LockError, LockManager};
 
 /// # Key prefix and schema
 impl LockManagerBuilder {
-    /// Sets the prefix of the keys on Redis, etcd, MySQL and files. Services that share a server
-    /// need different prefixes, or they share their locks.
+    /// Sets the key prefix for Redis, etcd, MySQL and the file store.
     ///
-    /// On Redis and etcd, the default is `lock:`. In Redis, the lock `order:42` then is the key
-    /// `lock:{order:42}`, and braces aren't allowed. PostgreSQL, ZooKeeper and Kubernetes refuse
-    /// this setting: write `?prefix=` in their URL.
+    /// Give each service on a server its own prefix, unless you want the services to share locks.
+    ///
+    /// On Redis and etcd, the default is `lock:`. For example, Redis stores the lock `order:42`
+    /// under the key `lock:{order:42}`. A Redis prefix can't contain braces.
+    ///
+    /// PostgreSQL, ZooKeeper and Kubernetes reject this setting. Add `?prefix=` to the URL instead.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.given.prefix = Some(prefix.into());
         self
     }
 
-    /// Sets the names of locks in Redis. Default: [`KeyLayout::Tagged`]. In a URL, write
-    /// `?keys=bare`.
+    /// Sets how lock keys are named in Redis.
     ///
-    /// With [`KeyLayout::Bare`], a lock is at exactly `<prefix><key>`. So distlock can share it with
-    /// code that uses `SET NX`, also during a rolling deployment. The [`prefix`](Self::prefix) still
-    /// defaults to `lock:`, so set it to that of your keys, or to an empty text.
+    /// The default is [`KeyLayout::Tagged`]. To select bare keys in a URL, add `?keys=bare`.
+    ///
+    /// With [`KeyLayout::Bare`], a lock is stored at exactly `<prefix><key>`. This lets distlock
+    /// share the lock with code that uses `SET NX`, even during a rolling deployment. The
+    /// [`prefix`](Self::prefix) still defaults to `lock:`, so set it to match your existing keys,
+    /// or to an empty string.
     ///
     /// # Examples
     ///
@@ -50,9 +54,12 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets the schema of the tables in PostgreSQL. Default: `public`. Services that share a
-    /// database need different schemas, or they share their locks. [`LockManager::migrate`] creates
-    /// the schema, if there is none. Needs the Cargo feature `postgres`.
+    /// Sets the PostgreSQL schema that contains distlock's tables.
+    ///
+    /// The default is `public`. Give each service in a database its own schema, unless you want the
+    /// services to share locks. [`LockManager::migrate`] creates the schema if it doesn't exist.
+    ///
+    /// Requires the `postgres` feature.
     #[cfg(feature = "postgres")]
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.given.schema = Some(schema.into());
@@ -62,36 +69,47 @@ impl LockManagerBuilder {
 
 /// # Connections and credentials
 impl LockManagerBuilder {
-    /// Sets how long to wait for each answer while connecting. Default: the `connect_timeout` of a
-    /// PostgreSQL URL, or 3 s.
+    /// Sets how long to wait for each response while connecting.
+    ///
+    /// The default is 3 s, unless a PostgreSQL URL specifies a `connect_timeout`.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.given.connect_timeout = Some(timeout);
         self
     }
 
-    /// Sets how many PostgreSQL connections the calls of one Tokio runtime may use. Default: 2.
-    /// Range: 1 to 1,000. Needs the Cargo feature `postgres`.
+    /// Sets how many PostgreSQL connections the calls on one Tokio runtime can use.
     ///
-    /// Concurrent calls share statements, so they need few. Two runtimes get a pool of this size,
-    /// and all further ones share a pool of twice the size. Renewals and other background work use
-    /// half the size, but at least two, and notifications use one. So the default allows 5
-    /// connections with one runtime, and 11 with any number.
+    /// The default is 2. The value must be between 1 and 1,000. Requires the `postgres` feature.
     ///
-    /// Idle connections are closed. If the server refuses a further connection, requests queue for
-    /// the open ones.
+    /// Concurrent calls share statements, so they need only a few connections. The total number of
+    /// connections is made up as follows:
+    ///
+    /// - The first two runtimes each get a pool of this size.
+    /// - All other runtimes share a pool of twice this size.
+    /// - Renewals and other background work use half this size, but at least two connections.
+    /// - Notifications use one connection.
+    ///
+    /// The default therefore allows 5 connections with one runtime, and 11 with any number of
+    /// runtimes.
+    ///
+    /// Idle connections are closed. If the server rejects an additional connection, requests queue
+    /// for the connections that are already open.
     #[cfg(feature = "postgres")]
     pub fn pool_size(mut self, connections: usize) -> Self {
         self.given.pool_size = Some(connections);
         self
     }
 
-    /// Asks `callback` for the login before each new connection, for passwords that rotate: AWS
-    /// IAM, Microsoft Entra, Vault. Open connections stay. Sentinels keep the login of the URL.
+    /// Sets a callback that provides the credentials for each new connection.
     ///
-    /// The callback also runs on the watchdog's runtime, so it must not block its thread. It has
-    /// three quarters of the [connect timeout](Self::connect_timeout). During an outage it runs
-    /// several times a second, so cache what is costly. Its error counts as an outage of the store,
-    /// and its text appears in the log.
+    /// Use this method for passwords that rotate, such as those from AWS IAM, Microsoft Entra or
+    /// Vault. Open connections aren't affected. Connections to sentinels still use the credentials
+    /// in the URL.
+    ///
+    /// The callback must not block its thread, because it also runs on the watchdog's runtime. It
+    /// must finish within three quarters of the [connect timeout](Self::connect_timeout). During an
+    /// outage, it runs several times a second, so cache anything expensive. If it returns an error,
+    /// distlock treats that as a store outage and logs the error message.
     ///
     /// # Examples
     ///
@@ -118,15 +136,17 @@ impl LockManagerBuilder {
 
 /// # TLS
 impl LockManagerBuilder {
-    /// Sets the certificate authorities that distlock trusts, as a PEM text. They replace those of
-    /// your system. Needs the Cargo feature `tls`.
+    /// Sets the certificate authorities that distlock trusts, in PEM format.
     ///
-    /// They are for URLs with TLS, such as `rediss://`, and count for sentinels and servers.
+    /// These certificates replace your system's root certificates. They are used for TLS URLs such
+    /// as `rediss://`, and apply to both sentinels and servers.
+    ///
+    /// Requires the `tls` feature.
     ///
     /// # Errors
     ///
-    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] if the text has no
-    /// certificate, if one can't be used, or if the URL asks for no TLS.
+    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] if `pem` contains no
+    /// certificate, if one of the certificates is unusable, or if the URL doesn't use TLS.
     ///
     /// # Examples
     ///
@@ -146,17 +166,18 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets the certificate and the private key by which the store recognises your service, both as
-    /// PEM texts. Needs the Cargo feature `tls`.
+    /// Sets the certificate and private key that identify your service to the store, in PEM format.
     ///
-    /// Redis asks for them if it has `tls-auth-clients yes`. Put intermediate certificates behind
-    /// your own one. They are for URLs with TLS, such as `rediss://`, and count for sentinels and
-    /// servers.
+    /// Redis requires a client certificate if it is configured with `tls-auth-clients yes`. Put any
+    /// intermediate certificates after your own. The certificate is used for TLS URLs such as
+    /// `rediss://`, and applies to both sentinels and servers.
+    ///
+    /// Requires the `tls` feature.
     ///
     /// # Errors
     ///
-    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] if the texts can't be used or
-    /// don't belong together, or if the URL asks for no TLS.
+    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] if the certificate or the key
+    /// is unusable, if they don't match, or if the URL doesn't use TLS.
     ///
     /// # Examples
     ///
@@ -183,17 +204,21 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Does the same as [`root_certificates`](Self::root_certificates) with a file of up to 4 MiB.
-    /// Each new connection reads it again, so you can rotate it. While it can't be used, the old
-    /// certificates stay.
+    /// Reads the certificate authorities that distlock trusts from a PEM file.
+    ///
+    /// This method works like [`root_certificates`](Self::root_certificates). The file can be up to
+    /// 4 MiB. It is read again for each new connection, so you can rotate the certificates. While
+    /// the file is unusable, distlock keeps using the previous certificates.
     #[cfg(feature = "tls-no-provider")]
     pub fn root_certificates_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.given.cacert = Some(Pem::file("root_certificates", "root_certificates", path));
         self
     }
 
-    /// Does the same as [`client_certificate`](Self::client_certificate) with files, which you can
-    /// rotate in the same way.
+    /// Reads the client certificate and its private key from PEM files.
+    ///
+    /// This method works like [`client_certificate`](Self::client_certificate). You can rotate the
+    /// files in the same way as with `root_certificates_file`.
     #[cfg(feature = "tls-no-provider")]
     pub fn client_certificate_files(
         mut self,
@@ -212,26 +237,29 @@ impl LockManagerBuilder {
 
 /// # Replication and server checks
 impl LockManagerBuilder {
-    /// Sets how many replicas must have a lock before it counts as held, so that a failover loses
-    /// fewer locks. Default: 0.
+    /// Sets how many Redis replicas must confirm a lock before it is considered held.
     ///
-    /// The replicas have the [command timeout](Self::command_timeout) to confirm the lock. If too
-    /// few of them do, distlock gives the lock back, and the attempt has failed. With `retry` or
-    /// `wait`, the call goes on. Each lock costs one more round trip, and the Redis user needs the
-    /// right `+wait`.
+    /// Waiting for replicas reduces the number of locks that a failover can lose. The default is 0.
+    ///
+    /// The replicas must confirm the lock within the [command timeout](Self::command_timeout). If
+    /// too few do, distlock releases the lock and the attempt fails. A call with `retry` or `wait`
+    /// then keeps trying. Each acquisition costs one extra round trip, and the Redis user needs the
+    /// `+wait` permission.
     ///
     /// A failover can still lose a lock:
     ///
-    /// - A replica that doesn't have the lock can be promoted, unless you ask for all replicas.
-    /// - Renewals normally aren't confirmed, so a lock may expire early on a replica that lags behind.
-    ///   With Sentinel, they are confirmed while most sentinels don't answer, which stops a holder
-    ///   that is cut off together with the old primary.
-    /// - A replica confirms what it has in memory, and not what it has on its disk.
+    /// - A replica that doesn't have the lock can be promoted, unless you require all replicas to
+    ///   confirm it.
+    /// - Replicas don't normally confirm renewals, so a lock may expire early on a replica that
+    ///   lags behind. With Sentinel, renewals do need confirmation while a majority of the
+    ///   sentinels aren't responding. This stops a holder that is cut off from the network together
+    ///   with the old primary.
+    /// - A replica confirms that it has the lock in memory, not that it has written it to disk.
     ///
     /// # Errors
     ///
-    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] for `memory://`, for several
-    /// independent servers, and for a store of your own.
+    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] if you require replicas with
+    /// Redlock or with a store other than Redis, including `memory://` and custom stores.
     ///
     /// # Examples
     ///
@@ -250,14 +278,16 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Turns off one warning about the settings of Redis. Call it again for each further one.
+    /// Disables one of the warnings about the Redis server's settings.
+    ///
+    /// Call this method once for each warning that you want to disable.
     ///
     /// # Examples
     ///
     /// ```
     /// use distlock::{LockManager, ServerCheck};
     ///
-    /// // This Redis saves no data on purpose, so there is no need for a warning at each start.
+    /// // Persistence is deliberately off on this server, so don't warn about it on every start.
     /// let builder = LockManager::builder()
     ///     .url("redis://127.0.0.1")
     ///     .skip_check(ServerCheck::Persistence);

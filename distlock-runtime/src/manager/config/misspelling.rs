@@ -1,6 +1,6 @@
-//! Finds the environment variable that somebody has probably meant.
+//! Detects misspelled environment variables, and finds the name that the user probably meant.
 
-/// The variables that the command sets for its program.
+/// The variables that the `distlock` command sets for the program that it runs.
 const OUTPUTS: [&str; 3] = ["DISTLOCK_KEY", "DISTLOCK_FENCING_TOKEN", "DISTLOCK_DUE"];
 
 /// Returns the `known` variable that `given` resembles, unless `given` is known itself.

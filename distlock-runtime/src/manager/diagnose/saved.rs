@@ -1,4 +1,4 @@
-//! The probes of what a store saves: a result, a mark and a job's state.
+//! Probes that check whether a store can save results, marks and job state.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub(super) struct Saved {
 }
 
 pub(super) async fn features(store: &dyn Store, lock: Lock<'_>) -> Saved {
-    // The keys end as real ones do, because an ACL may name these ends.
+    // Use the same suffixes as real keys, because an ACL may match on them.
     let keys = [":result", MARK_SUFFIX, "@status"].map(|end| format!("{}{end}", lock.key));
     let [result, mark, state] = keys.each_ref().map(|key| Lock { key, ..lock });
     let result = Lock {
@@ -55,7 +55,7 @@ pub(super) async fn features(store: &dyn Store, lock: Lock<'_>) -> Saved {
     }
 
     for (feature, lock, texts) in [
-        // A concurrent `status` would report any other mark as a doubt.
+        // With any other mark, a concurrent `status` would report the key as in doubt.
         ("at-most-once calls", mark, [CLEARED_MARK; 2]),
         ("scheduled jobs", state, ["{}", "[]"]),
     ] {

@@ -1,4 +1,4 @@
-//! `hold` and `save` as SQL, for any driver.
+//! SQL statements that perform `hold` and `save` with any database driver.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,11 +20,13 @@ use crate::store::StoreError;
 use crate::types::error::invalid;
 use crate::{LockError, LostReason};
 
-/// The SQL of [`hold`](super::hold) or `save`, for libraries such as Diesel. It has one parameter
-/// of type `text`.
+/// An SQL statement that performs [`hold`](super::hold) or `save`, for use with libraries such as
+/// Diesel.
 ///
-/// Send it within your transaction. On a pool or a bare connection it succeeds, and protects
-/// nothing.
+/// The statement has one parameter, of type `text`.
+///
+/// Execute it inside your transaction. If you execute it on a pool, or on a connection outside a
+/// transaction, it succeeds but doesn't protect anything.
 #[must_use = "nothing is held or saved until the statement is sent"]
 pub struct Statement {
     sql: &'static str,
@@ -32,12 +34,12 @@ pub struct Statement {
     lease: Lease,
 }
 
-/// Returns the statement that does what [`hold`](super::hold) does.
+/// Returns a statement that has the same effect as [`hold`](super::hold).
 ///
 /// # Errors
 ///
-/// [`LockError::Lost`] if the lease has ended, and [`LockError::InvalidOption`] if it is from
-/// another store than PostgreSQL.
+/// - [`LockError::Lost`] if the lease is no longer valid.
+/// - [`LockError::InvalidOption`] if the lease comes from a store other than PostgreSQL.
 pub fn hold_statement(lease: &Lease) -> Result<Statement, LockError> {
     Ok(Statement {
         sql: sql(Function::Hold, lease)?,
@@ -46,13 +48,15 @@ pub fn hold_statement(lease: &Lease) -> Result<Statement, LockError> {
     })
 }
 
-/// Returns the statement that does what [`save`](super::save) does. From now on, the call saves its
-/// result in no other way.
+/// Returns a statement that has the same effect as [`save`](super::save).
+///
+/// Once you have called this function, the statement is the only way for the call to save its
+/// result.
 ///
 /// # Errors
 ///
-/// Those of [`hold_statement`], and [`LockError::InvalidOption`] if the call isn't
-/// [idempotent](crate::LockRequest::idempotent).
+/// Returns the same errors as [`hold_statement`]. Also returns [`LockError::InvalidOption`] if the
+/// call isn't [idempotent](crate::LockRequest::idempotent).
 #[cfg(feature = "idempotent")]
 pub fn save_statement<T: serde::Serialize>(
     lease: &Lease,
@@ -81,7 +85,7 @@ pub fn save_statement<T: serde::Serialize>(
 }
 
 impl Statement {
-    /// Returns the SQL, which names the lock manager's schema.
+    /// Returns the SQL, which refers to the lock manager's schema.
     pub fn sql(&self) -> &'static str {
         self.sql
     }
@@ -91,9 +95,12 @@ impl Statement {
         &self.parameter
     }
 
-    /// Converts your library's error for this statement. If the lock isn't held any more, this ends
-    /// the lease, and returns [`LockError::Lost`]. Any other error becomes the source of a
-    /// [`LockError::Store`], also if the transaction's snapshot is older than the lock.
+    /// Converts the error that your database library returned for this statement into a
+    /// `LockError`.
+    ///
+    /// If the lock is no longer held, this method marks the lease as lost and returns
+    /// [`LockError::Lost`]. Any other failure becomes a [`LockError::Store`], with the cause as its
+    /// source. This includes the case where the transaction's snapshot is older than the lock.
     pub fn explain(&self, error: impl Into<Box<dyn Error + Send + Sync>>) -> LockError {
         let error = error.into();
 
@@ -220,18 +227,22 @@ fn sql(function: Function, lease: &Lease) -> Result<&'static str, LockError> {
     Ok(text)
 }
 
-/// Returns the parameter for `SELECT distlock_hold($1)`. Prefer [`hold_statement`], which knows the
-/// schema and the errors.
+/// Returns the parameter for `SELECT distlock_hold($1)`.
+///
+/// Prefer [`hold_statement`], which fills in the schema and can interpret errors for you.
 pub fn hold_parameter(lease: &Lease) -> String {
     locks(lease).to_string()
 }
 
-/// Returns the parameter for `SELECT distlock_save($1)`. Prefer [`save_statement`], which knows the
-/// schema and the errors, and deletes the call's mark in the same transaction.
+/// Returns the parameter for `SELECT distlock_save($1)`.
+///
+/// Prefer [`save_statement`], which fills in the schema and can interpret errors for you. It also
+/// deletes the call's mark in the same transaction.
 ///
 /// # Errors
 ///
-/// [`LockError::InvalidOption`] if the call isn't [idempotent](crate::LockRequest::idempotent).
+/// Returns [`LockError::InvalidOption`] if the call isn't
+/// [idempotent](crate::LockRequest::idempotent).
 #[cfg(feature = "idempotent")]
 pub fn save_parameter<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<String, LockError> {
     Ok(saving_call(lease, result)?.to_string())
