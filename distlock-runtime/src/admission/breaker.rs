@@ -6,15 +6,18 @@
 //!  └───────────────────────────┴─────────────────────────────────────────────────┘
 //! ```
 //!
-//! A shard that is up has no state. A transient error opens an [`Incident`], and starts one
-//! [`Probe`] that pings the shard. Requests still pass while the shard is suspect. If pings still
-//! fail after [`GRACE`], the shard is down: requests fail at once or wait for the end of the
-//! incident, so their retries don't overload a server that is recovering.
+//! No state is stored for a shard that is up. A transient error opens an [`Incident`] and starts a
+//! single [`Probe`], which pings the shard. Requests are still admitted while the shard is suspect.
+//! If pings are still failing after [`GRACE`], the shard is considered down. Requests then either
+//! fail immediately or wait for the incident to end, so that their retries don't overload a
+//! recovering server.
 //!
-//! While the store is down, each attempt of a call with `retry` waits as long as the last ping
-//! took, and then counts as failed. After an outage of more than a third of their `ttl`, delayed
-//! idempotent calls wait another 0.5 s for pending saves. That doesn't cover requests that a paused
-//! server had already received.
+//! While the store is down, each attempt of a call with `retry` waits for as long as the last ping
+//! took, and is then treated as failed.
+//!
+//! If an outage lasts more than a third of an idempotent call's `ttl`, the delayed call waits an
+//! extra 0.5 s so that pending saves can complete. This delay doesn't apply to requests that a
+//! paused server had already received.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +36,8 @@ use crate::store::{Released, Store, StoreError};
 use crate::types::key::{Key, Keys};
 use crate::types::options::Settings;
 
-/// How long a shard must fail before it counts as down. Replacing a closed connection takes less.
+/// How long a shard must keep failing before it is considered down. This is longer than it takes to
+/// replace a closed connection.
 const GRACE: Duration = Duration::from_millis(300);
 
 /// The pause before each ping, in milliseconds. The jitter keeps all processes from returning to
@@ -71,8 +75,8 @@ struct Incident {
 
 /// The mutable part of an [`Incident`].
 struct Health {
-    /// The key of the next ping. Each call replaces it, so one broken key can't keep its shard
-    /// down.
+    /// The key to use for the next ping. Each call replaces it, so a single broken key can't keep
+    /// the whole shard down.
     key: Key,
     /// Whether a request has had a reply since the incident began.
     has_answered: bool,
@@ -91,9 +95,9 @@ pub(crate) struct Outage {
 impl Outage {
     /// Waits until the outage is over.
     ///
-    /// During a long outage, a call in another process may have finished, and lost its lock before
-    /// it could save its result. So an idempotent acquisition waits for [`HEAD_START`] more.
-    /// Otherwise it could overtake that save, and repeat the work.
+    /// During a long outage, a call in another process may have finished and then lost its lock
+    /// before it could save its result. An idempotent acquisition therefore waits for an extra
+    /// [`HEAD_START`]. Otherwise it could overtake that save and repeat the work.
     pub(crate) async fn ended(&self, settings: &Settings, lane: Lane) {
         let _closed = self.incident.end.acquire().await;
 
@@ -136,8 +140,8 @@ impl Breaker {
         }
     }
 
-    /// Records the outcome of a release. The reply "not held" doesn't count as a success, because a
-    /// store may give it without a request.
+    /// Records the outcome of a release. A "not held" reply isn't treated as a success, because a
+    /// store may return it without sending a request.
     pub(crate) fn record_release(
         self: &Arc<Self>,
         keys: &Keys,
@@ -200,7 +204,7 @@ impl Breaker {
         !incidents.is_empty()
     }
 
-    /// Opens an incident for the key's shard and starts its probe, unless there is one.
+    /// Opens an incident for the key's shard and starts its probe, unless one is already open.
     fn suspect(self: &Arc<Self>, key: &Key) {
         let (Some(shard), Some(runtime)) = (self.shard(key), self.lanes.runtime.get()) else {
             return;
@@ -294,7 +298,7 @@ impl Probe {
         let Probe { breaker, incident } = &self;
         let mut log: Option<OutageLog<'_>> = None;
         while let Some((error, latency)) = self.next_failure().await {
-            // Calls must see a permanent error, and waiting won't fix it.
+            // Waiting won't fix a permanent error, so end the incident and let calls see the error.
             if !error.is_transient() {
                 if let Some(log) = log {
                     log.back_but_refusing();
@@ -327,7 +331,7 @@ impl Probe {
 
         let key = incident.health.lock().key.clone();
         let sent = Time::now();
-        // After a failover, another shard has the key.
+        // After a failover, the key belongs to a different shard.
         if incident.is_over() || breaker.shard(&key) != Some(incident.shard) {
             return None;
         }

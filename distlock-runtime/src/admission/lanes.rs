@@ -1,12 +1,13 @@
-//! Limits the requests in flight. Each kind of request has a lane with its own limit, so that no
-//! kind queues behind another.
+//! Limits the number of requests in flight.
 //!
-//! A lane is a FIFO semaphore ([`Limiter`]). There is one for each shard, [`Lane`] and Tokio
-//! runtime, and it lives only while a request holds or awaits one of its slots.
+//! Each kind of request has a lane with its own limit, so that one kind never queues behind
+//! another. A lane is a FIFO semaphore ([`Limiter`]). There is one for each combination of shard,
+//! [`Lane`] and Tokio runtime, and it only exists while a request is holding or waiting for one of
+//! its slots.
 //!
-//! A lane is *reset* by closing its semaphore: the waiters wake up, and queue again in a new
-//! limiter. That happens when the shard goes down, and when no slot has been freed for longer than
-//! a request can take.
+//! A lane is *reset* by closing its semaphore, which makes the waiters wake up and queue again in a
+//! new limiter. This happens when the shard goes down, or when no slot has been freed for longer
+//! than a request can take.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -36,13 +37,13 @@ pub(crate) enum Lane {
     Save,
     /// Releases with a long result, of this many bytes. The limit of this lane is in bytes.
     Upload(u32),
-    /// A second slot that acquisitions need while the watchdog's releases queue. Otherwise,
-    /// acquisitions would outrun the releases.
+    /// A second slot that acquisitions need while the watchdog's releases are queued. Without it,
+    /// acquisitions would outpace the releases.
     Yielding,
 }
 
-/// The limit on bytes of long results in flight. Other requests on the connection may have to wait
-/// behind this many.
+/// The maximum total size of the large results in flight. Other requests on the connection may have
+/// to wait behind this many bytes.
 const MAX_UPLOAD_BYTES: u32 = 1 << 20;
 
 impl Lane {
@@ -98,8 +99,8 @@ pub(super) struct Lanes {
     pub(super) runtime: OnceLock<Handle>,
 }
 
-/// The key of a limiter. Each runtime has its own lanes, as it has its own connections. So a
-/// blocked runtime delays no other.
+/// The key of a limiter. Each runtime has its own lanes, just as it has its own connections, so a
+/// blocked runtime can't delay the others.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct LaneId {
     shard: u64,
@@ -130,8 +131,8 @@ impl Lanes {
         }
     }
 
-    /// Returns whether a request also needs a slot in [`Lane::Yielding`], because releases queue
-    /// and one of their lanes on this shard is full.
+    /// Returns whether a request also needs a slot in [`Lane::Yielding`]. This is the case when
+    /// releases are queued and one of their lanes on this shard is full.
     pub(super) fn must_yield(&self, shard: Shard, lane: Lane) -> bool {
         let is_full = |limiter: &Weak<Limiter>| {
             limiter
@@ -247,7 +248,7 @@ async fn reset_if_stuck(limiter: Weak<Limiter>, timeout: Duration) {
             quarters + 1
         };
 
-        // Only five quarters without a freed slot are longer than `timeout`.
+        // It takes five quarters without a freed slot to exceed `timeout`.
         if quarters > 4 {
             return limiter.slots.close();
         }

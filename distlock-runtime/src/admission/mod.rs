@@ -1,9 +1,9 @@
-//! Admission control: decides when a request may go to the store.
+//! Admission control, which decides when a request may be sent to the store.
 //!
-//! Each shard has a circuit breaker (`breaker.rs`), and limits on its requests in flight
+//! Each shard has a circuit breaker (`breaker.rs`) and limits on the number of requests in flight
 //! (`lanes.rs`). Renewals and the releases of running calls bypass both, so they never queue behind
-//! more than a few acquisitions. The exception is a release with a long result, which waits for a
-//! slot. If the store has no shards, every request is admitted at once.
+//! more than a few acquisitions. The exception is a release that carries a large result, which has
+//! to wait for a slot. If the store has no shards, every request is admitted immediately.
 
 mod waiter;
 mod breaker;
@@ -29,7 +29,7 @@ use crate::types::key::Keys;
 pub(crate) struct Admission {
     pub(crate) preflight: Arc<Preflight>,
     pub(crate) breaker: Arc<Breaker>,
-    /// The lock manager's command timeout. That of a call with a short ttl is shorter.
+    /// The lock manager's command timeout. A call with a short `ttl` uses a shorter timeout.
     pub(crate) timeout: Duration,
     lanes: Arc<Lanes>,
     store: Arc<dyn Store>,
@@ -103,8 +103,8 @@ impl Admission {
         }
     }
 
-    /// Waits for a free slot, and also for the end of each outage. Calls `on_outage` before it
-    /// waits one out.
+    /// Waits for a free slot, waiting out any outages along the way. Calls `on_outage` before
+    /// waiting for each outage to end.
     pub(crate) async fn admit_when_up(
         &self,
         request: &Request,

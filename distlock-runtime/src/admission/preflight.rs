@@ -1,10 +1,13 @@
-//! Keeps a lock manager from acquiring locks until `Store::connect` has succeeded on the watchdog's
-//! runtime. That is where a store proves that it can renew, save and release.
+//! Prevents a lock manager from acquiring locks until the store has connected.
 //!
-//! `build` waits for that proof. After `build_lazy`, the calls do, and share each attempt.
+//! `Store::connect` must succeed on the watchdog's runtime, because that is where the store has to
+//! prove that it can renew, save and release.
 //!
-//! With the builder's `migrate`, an attempt also creates the tables. Then reads and pings wait for
-//! it, too, because they would fail without the tables.
+//! `build` waits for this check. With `build_lazy`, the calls wait for it instead, and share each
+//! connection attempt.
+//!
+//! If the builder's `migrate` option is set, each attempt also creates the tables. Reads and pings
+//! then wait for the attempt too, because they would fail without the tables.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -61,14 +64,15 @@ impl Preflight {
         self.has_passed.store(true, Ordering::Release);
     }
 
-    /// Joins the attempt in progress, or starts one on `runtime`. It goes on if the returned future
-    /// is dropped.
+    /// Joins the attempt in progress, or starts one on `runtime`. The attempt continues even if the
+    /// returned future is dropped.
     pub(crate) fn run(
         self: &Arc<Self>,
         runtime: &Handle,
     ) -> impl Future<Output = Result<(), StoreError>> + use<> {
         let mut latest = self.attempt.lock();
-        // `has_changed` fails once the sender is gone, so after the attempt has ended or panicked.
+        // `has_changed` fails once the sender is dropped, which means that the attempt has finished
+        // or panicked.
         latest.take_if(|attempt| attempt.has_changed().is_err());
 
         let mut attempt = latest
@@ -98,7 +102,7 @@ impl Preflight {
     }
 
     async fn prepare_store(&self) -> Result<(), StoreError> {
-        // The migration comes first, because the checks of `connect` refuse tables that it repairs.
+        // Migrate first, because `connect` would reject tables that the migration can repair.
         if self.migrator.get().is_some() {
             self.store.migrate().await?;
         }

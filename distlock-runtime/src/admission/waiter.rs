@@ -1,6 +1,7 @@
-//! Admission for the requests that `Store::wait` sends by itself. Its future sends only while it is
-//! polled, so it is polled only with a permit. The permit is kept while a request is in flight, and
-//! returned between requests.
+//! Admission control for the requests that `Store::wait` sends internally.
+//!
+//! The store's future only sends requests while it is being polled, so it is only polled while
+//! holding a permit. The permit is held while a request is in flight and returned between requests.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -14,8 +15,8 @@ use super::{Admission, Lane, Outage};
 use crate::request::Request;
 
 impl Admission {
-    /// Polls `waiting` to completion, each time with a permit. `is_asking` says whether it has a
-    /// request in flight.
+    /// Polls `waiting` to completion, holding a permit for each poll. `is_asking` indicates whether
+    /// the future has a request in flight.
     pub(crate) async fn drive<F: Future>(
         &self,
         request: &Request,
@@ -76,7 +77,8 @@ impl Admission {
     }
 }
 
-/// The waker of the store's future. It tells that future's wake-ups from other polls of the task.
+/// The waker for the store's future. It distinguishes that future's wake-ups from other polls of
+/// the task.
 struct Signal {
     /// Whether the future was woken since its last poll.
     is_woken: AtomicBool,

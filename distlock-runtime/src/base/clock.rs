@@ -7,15 +7,16 @@ pub(crate) mod paused;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The longest time for one timer. Before Tokio 1.54, a timer of more than about two years can keep
-/// all other timers of its runtime from firing.
+/// The maximum duration of a single timer. Before Tokio 1.54, a timer longer than about two years
+/// can prevent all other timers on its runtime from firing.
 pub(crate) const MAX_TIMER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// A point in nanoseconds on a monotonic clock that keeps running while the machine is suspended.
+/// An instant, in nanoseconds, on a monotonic clock that keeps running during a suspend.
 ///
-/// The store counts a lease down while this machine sleeps. With a clock that stops, as
-/// `CLOCK_MONOTONIC` and `std::time::Instant` do on Linux, a holder would trust a lease that has
-/// long ended. No lease depends on a wall clock, because NTP can set that back.
+/// A lease continues to run out in the store while the machine is suspended. On Linux,
+/// `CLOCK_MONOTONIC` and `std::time::Instant` stop during that time, so a holder that used them
+/// would trust a lease that expired long ago. Leases never depend on the wall clock, because NTP
+/// can move it backwards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Time(u64);
 
@@ -48,7 +49,7 @@ impl Time {
     fn of_this_machine() -> Time {
         #[cfg(any(target_os = "linux", target_os = "android"))]
         const CLOCK: rustix::time::ClockId = rustix::time::ClockId::Boottime;
-        // Apple's monotonic clock goes on during sleep; the BSDs offer nothing better.
+        // Apple's monotonic clock keeps running during sleep. The BSDs offer nothing better.
         #[cfg(not(any(target_os = "linux", target_os = "android")))]
         const CLOCK: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
 
@@ -64,7 +65,7 @@ impl Time {
         use std::time::Instant;
 
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-        // The offset keeps times clear of the small numbers that `lease::phase` uses as marks.
+        // The offset keeps times clear of the small numbers that `lease::phase` reserves.
         Time(1_000_000_000).saturating_add(START.elapsed())
     }
 

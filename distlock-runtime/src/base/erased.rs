@@ -1,12 +1,13 @@
-//! Helpers that erase a type, so that the code behind them is compiled once.
+//! Helpers that erase types, so that the code behind them is only compiled once.
 //!
-//! The compiler copies an `async fn`, with all that it awaits and with its drop glue, into each
-//! codegen unit that polls it, and combinators such as `select` and `timeout` have units of their
-//! own. So cold code passes only [`boxed`] futures to those.
+//! The compiler copies an `async fn` into each codegen unit that polls it, along with its drop
+//! glue and everything it awaits. Combinators such as `select` and `timeout` have their own
+//! codegen units, so cold code only passes [`boxed`] futures to them.
 //!
-//! The compiler also compiles a task, a `FuturesUnordered` or a sort anew for each
-//! type. So the runtime uses these helpers, and those in `task.rs`, in place of `Box::pin`,
-//! `futures_util::future::join_all` and `slice::sort`. Each costs an allocation and a virtual call.
+//! Tasks, `FuturesUnordered` and sorting are also compiled separately for each type. The runtime
+//! therefore uses these helpers, and those in `task.rs`, instead of `Box::pin`,
+//! `futures_util::future::join_all` and `slice::sort`. Each helper costs an allocation and a
+//! virtual call.
 
 use std::cmp::Ordering;
 
@@ -16,14 +17,15 @@ use futures_util::{FutureExt, StreamExt};
 
 /// Boxes a future, and erases its type.
 ///
-/// Unlike `Box::pin`, this is never inlined. So the future is compiled in this module's codegen
-/// unit, where all boxed futures share one copy of each function that they await.
+/// Unlike `Box::pin`, this is never inlined. The future is therefore compiled in this module's
+/// codegen unit, where all boxed futures share one copy of each function that they await.
 #[inline(never)]
 pub(crate) fn boxed<'a, T>(future: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
     Box::pin(future)
 }
 
-/// Runs futures concurrently, and returns their outputs in their order. They begin in that order.
+/// Runs futures concurrently. They start in the order given, and their outputs are returned in the
+/// same order.
 pub(crate) fn join_all<'a, T: Send + 'a>(
     futures: impl IntoIterator<Item = impl Future<Output = T> + Send + 'a>,
 ) -> BoxFuture<'a, Vec<T>> {
@@ -69,7 +71,7 @@ pub(crate) fn sort_by<T>(items: &mut [T], compare: impl Fn(&T, &T) -> Ordering) 
     }
 }
 
-/// Like [`sort_by`], for the order of a key.
+/// Like [`sort_by`], but compares the keys that `key` extracts.
 pub(crate) fn sort_by_key<T, K: Ord>(items: &mut [T], key: impl Fn(&T) -> K) {
     sort_by(items, |one, other| key(one).cmp(&key(other)));
 }

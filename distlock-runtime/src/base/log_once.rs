@@ -1,10 +1,11 @@
-//! Remembers which warnings the process has logged, so that each appears once.
+//! Tracks which warnings the process has logged, so that each one only appears once.
 
 use std::collections::BTreeSet;
 
 use crate::base::sync::Mutex;
 
-/// The limit on the remembered warnings of one kind. Some of their subjects come from the store.
+/// The maximum number of subjects to remember for one kind of warning. A limit is needed because
+/// some subjects come from the store.
 const MAX_SUBJECTS: usize = 1_000;
 
 /// The subjects for which one kind of warning has been logged.
@@ -15,7 +16,8 @@ impl LogOnce {
         LogOnce(Mutex::new(BTreeSet::new()))
     }
 
-    /// Returns `true` the first time that it gets the subject with these parts.
+    /// Returns `true` the first time it is called with these `parts`, which together form a
+    /// subject.
     pub(crate) fn is_new(&self, parts: &[&str]) -> bool {
         let subject = parts.join("\0");
         let mut logged = self.0.lock();

@@ -1,5 +1,6 @@
-//! What distlock needs from the standard library and Tokio, in the form in which it uses them. Nothing
-//! here knows of locks.
+//! Wrappers and helpers that adapt the standard library and Tokio to distlock's needs.
+//!
+//! Nothing in this module knows about distributed locks.
 
 // From the top down. A test checks the imports against this order.
 pub(crate) mod text;

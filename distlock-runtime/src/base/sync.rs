@@ -1,5 +1,6 @@
-//! The standard library's locks without poisoning. A panic on one thread must not cost other calls
-//! their leases.
+//! Non-poisoning wrappers around the standard library's locks.
+//!
+//! A panic on one thread must not cause other calls to lose their leases.
 //!
 //! [`when`] is an async condition variable.
 
@@ -47,7 +48,7 @@ impl<T> RwLock<T> {
 pub(crate) async fn when<T>(changed: &Notify, check: impl Fn() -> Option<T>) -> T {
     loop {
         // Create the future before the check, so that a notification between the check and the
-        // `await` isn't lost. It sees `notify_waiters` also before its first poll.
+        // `await` isn't lost. The future observes `notify_waiters` even before its first poll.
         let notified = changed.notified();
         if let Some(value) = check() {
             return value;

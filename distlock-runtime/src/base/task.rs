@@ -1,7 +1,9 @@
-//! Spawning of tasks and threads, and UUIDs. They go through this module, so that the simulation
-//! can replace them with deterministic ones.
+//! Spawns tasks and threads, and generates UUIDs.
 //!
-//! Each task is a boxed future without an output, so that Tokio's code for tasks is compiled once.
+//! These operations go through this module so that the simulation can replace them with
+//! deterministic versions.
+//!
+//! Each task is a boxed future with no output, so that Tokio's task code is only compiled once.
 
 use std::collections::VecDeque;
 use std::mem::ManuallyDrop;
@@ -52,8 +54,8 @@ pub(crate) fn spawn_on(runtime: &Handle, work: impl Future<Output = ()> + Send +
     runtime.spawn(boxed(work));
 }
 
-/// Runs `work` as a task of `runtime`, and returns the receiver of its output. That gets an error if
-/// the task panics, or its runtime ends. Dropping the receiver doesn't cancel the task.
+/// Spawns `work` on `runtime` and returns a receiver for its output. The receiver returns an error
+/// if the task panics or its runtime shuts down. Dropping the receiver doesn't cancel the task.
 pub(crate) fn spawn_with_output<T: Send + 'static>(
     runtime: &Handle,
     work: impl Future<Output = T> + Send + 'static,
@@ -63,7 +65,7 @@ pub(crate) fn spawn_with_output<T: Send + 'static>(
     output
 }
 
-/// Tasks that are cancelled when this is dropped, as those of Tokio's `JoinSet` are.
+/// A set of tasks that are cancelled when the set is dropped, like Tokio's `JoinSet`.
 pub(crate) struct TaskSet<T> {
     tasks: JoinSet<()>,
     /// Each task adds its output before it ends.
@@ -102,7 +104,7 @@ impl<T: Send + 'static> TaskSet<T> {
     }
 }
 
-/// Runs `work` on a new thread with a runtime of its own. Both end when `work` does.
+/// Runs `work` on a new thread with its own runtime. Both shut down when `work` finishes.
 pub(crate) fn start(
     name: &str,
     work: impl Future<Output = ()> + Send + 'static,

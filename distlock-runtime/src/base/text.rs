@@ -1,4 +1,4 @@
-//! Escaping of untrusted text for logs and error messages.
+//! Escapes untrusted text for logs and error messages.
 
 use std::fmt::{self, Write};
 

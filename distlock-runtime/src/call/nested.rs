@@ -1,13 +1,16 @@
-//! Reentrancy: a call inside a function that holds some of its keys uses that function's lease for
-//! them.
+//! Reentrancy for calls that are nested inside a locked function.
+//!
+//! If the outer function already holds some of the call's keys, the call reuses the outer lease for
+//! those keys:
 //!
 //! 1. [`NestedCall::of`] finds the outer leases in the task's frames.
-//! 2. [`NestedCall::exclude_siblings`] checks that the modes are compatible. Then it takes an
-//!    in-process lock for each held key, because the outer function may poll several nested calls
-//!    concurrently, as with `join!`.
+//! 2. [`NestedCall::exclude_siblings`] checks that the lock modes are compatible. It then acquires
+//!    an in-process lock for each held key, because the outer function may poll several nested
+//!    calls concurrently, for example with `join!`.
 //! 3. The caller acquires the [`missing`](NestedCall::missing) keys from the store.
-//! 4. [`NestedCall::enter`] joins all leases into one. The store sees no acquisition of the held
-//!    keys, so this step looks up the saved result and gets the fencing token itself.
+//! 4. [`NestedCall::enter`] combines all the leases into one. No acquisition is sent to the store
+//!    for the held keys, so this step has to look up the saved result and request the fencing token
+//!    itself.
 
 pub(super) mod frames;
 pub(super) mod order;
@@ -32,11 +35,12 @@ use crate::types::options::Settings;
 /// A call whose task already holds at least one of its keys.
 pub(super) struct NestedCall<'a> {
     request: &'a Arc<Request>,
-    /// Each key that the task holds, with the innermost lease that has it.
+    /// Each key that the task already holds, with the innermost lease that covers it.
     held: Vec<(&'a Key, Lease)>,
-    /// The innermost lease that has all keys of the call. If there is one, its mode counts.
+    /// The innermost lease that covers all of the call's keys. If there is one, the reentry check
+    /// uses its mode.
     covering: Option<Lease>,
-    /// The permits that exclude the siblings.
+    /// The permits that lock out sibling calls.
     locks: Vec<OwnedSemaphorePermit>,
     started: Time,
     /// The deadline for all waiting and retrying in this call.
@@ -76,7 +80,7 @@ impl<'a> NestedCall<'a> {
         })
     }
 
-    /// Returns the error for a request for a guard, which can't reenter a lock.
+    /// Returns the error for a call that requests a guard, because guards can't reenter a lock.
     pub(super) fn refusal_of_guard(&self) -> LockError {
         let key = self
             .held
@@ -96,8 +100,8 @@ impl<'a> NestedCall<'a> {
         })
     }
 
-    /// Waits until no other nested call of the same function uses the keys in a conflicting mode.
-    /// Waits as long as the call would for any other holder.
+    /// Waits until no other call nested in the same function is using the keys in a conflicting
+    /// mode. The call waits as long as it would for any other holder.
     pub(super) async fn exclude_siblings(&mut self, engine: &Engine) -> Result<(), NoLock> {
         self.check()?;
 
@@ -137,7 +141,7 @@ impl<'a> NestedCall<'a> {
         Ok(())
     }
 
-    /// Returns the locks that the call still needs from the store, if any.
+    /// Returns the locks that the call still has to acquire from the store, if any.
     pub(super) fn missing(&self) -> Option<Acquisition> {
         let Request { keys, settings, .. } = &**self.request;
         let missing = keys
@@ -149,7 +153,7 @@ impl<'a> NestedCall<'a> {
         let wait = settings.wait.map(|_| self.until.remaining());
         let settings = Settings {
             wait,
-            // `enter` gets one token for all keys, old and new.
+            // `enter` requests a single fencing token for both the held keys and the new ones.
             fencing_token: false,
             ..*settings
         };
@@ -159,9 +163,9 @@ impl<'a> NestedCall<'a> {
         )))
     }
 
-    /// Joins the outer leases and the `added` locks into one guard.
+    /// Combines the outer leases and the `added` locks into one guard.
     ///
-    /// The lock manager doesn't count this as a new call, so a shutdown doesn't refuse it.
+    /// The lock manager doesn't treat this as a new call, so it isn't rejected during a shutdown.
     pub(super) async fn enter(
         self,
         engine: Arc<Engine>,
@@ -169,7 +173,7 @@ impl<'a> NestedCall<'a> {
     ) -> Result<LockGuard, NoLock> {
         let request = self.request;
         let lease = Lease::nested(request.clone(), self.outer_leases(added.as_ref()));
-        // While this call waited, an outer function may have ended or lost its lock.
+        // An outer function may have finished or lost its lock while this call was waiting.
         lease.ensure_held()?;
 
         self.look_for_result(&engine).await?;
@@ -186,7 +190,7 @@ impl<'a> NestedCall<'a> {
         ))
     }
 
-    /// Returns the leases that hold the call's keys, each once.
+    /// Returns the leases that hold the call's keys, without duplicates.
     fn outer_leases(&self, added: Option<&LockGuard>) -> Vec<Lease> {
         let mut leases: Vec<Lease> = added
             .map(|guard| guard.lease().clone())
@@ -201,15 +205,16 @@ impl<'a> NestedCall<'a> {
         leases
     }
 
-    /// Looks up the saved result of an idempotent call, and returns it as [`NoLock::Done`]. One
-    /// lookup is enough: while the outer function has the lock, nobody else saves a result.
+    /// Looks up the saved result of an idempotent call and returns it as [`NoLock::Done`]. One
+    /// lookup is enough, because nobody else can save a result while the outer function holds the
+    /// lock.
     async fn look_for_result(&self, engine: &Engine) -> Result<(), NoLock> {
         let request = self.request;
         let Some(key) = request.result_key() else {
             return Ok(());
         };
 
-        // An earlier call of this process may have a result that the store doesn't have yet.
+        // An earlier call in this process may have a result that hasn't reached the store yet.
         if let Some(result) = engine.watchdog.unsaved.find(key) {
             return Err(NoLock::Done(result));
         }
@@ -237,12 +242,12 @@ impl<'a> NestedCall<'a> {
     }
 }
 
-/// Fails if a call can't reenter the lease that holds `key`. Waiting for the lock is no
-/// alternative, because the task would wait for itself.
+/// Checks that a call can reenter the lease that holds `key`. If it can't, the call must fail
+/// rather than wait for the lock, because the task would be waiting for itself.
 fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), LockError> {
     let suits = match (outer.settings().mode, request.settings.mode) {
         (LockMode::Exclusive, _) | (LockMode::Read, LockMode::Read) => true,
-        // Others may already hold their permits, so a nested call can't demand a lower limit.
+        // Other callers may already hold permits, so a nested call can't require a lower limit.
         (LockMode::Permits(held), LockMode::Permits(wanted)) => held <= wanted,
         (_, LockMode::Exclusive) => {
             return Err(LockError::UpgradeNotSupported {

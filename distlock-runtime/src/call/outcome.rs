@@ -17,11 +17,12 @@ use crate::request::{Request, ResultType};
             what to return instead"
 )]
 pub trait Outcome {
-    /// Converts the error of a lock.
+    /// Converts a lock error into this type.
     fn lock_failed(error: LockError) -> Self;
 
-    /// Returns whether the body itself has failed. Its own error then takes precedence over the
-    /// loss of its lock.
+    /// Returns whether the function body itself failed.
+    ///
+    /// If it did, its error takes precedence over the loss of the lock.
     fn is_failure(&self) -> bool;
 }
 
@@ -36,7 +37,7 @@ pub trait Outcome {
             thiserror)"
 )]
 pub trait Failure {
-    /// Converts the error of a lock.
+    /// Converts a lock error into this type.
     fn lock_failed(error: LockError) -> Self;
 }
 
@@ -57,7 +58,7 @@ impl<T, E: Failure> Outcome for Result<T, E> {
     }
 }
 
-/// The closure of the option `or_else`.
+/// A closure that can be passed to the `or_else` option.
 #[diagnostic::on_unimplemented(
     message = "`or_else` must be a closure of one argument that returns what the function returns",
     label = "this takes no `LockError`, or returns something else",
@@ -67,10 +68,9 @@ pub trait OrElse<R>: FnOnce(LockError) -> R {}
 
 impl<R, G: FnOnce(LockError) -> R> OrElse<R> for G {}
 
-/// The functions that produce a call's return value if its lock fails, or if it finds a saved
-/// result.
+/// The functions that produce a call's return value when locking fails or a saved result is found.
 pub struct Fallback<R, G> {
-    /// The closure of `or_else`, or `()`.
+    /// The `or_else` closure, or `()` if there isn't one.
     given: G,
     failed: fn(G, LockError) -> R,
     lost: fn(G, R, LockError) -> R,
@@ -78,7 +78,7 @@ pub struct Fallback<R, G> {
     saving: Option<Saving<R>>,
 }
 
-/// The functions with which an idempotent call serializes its return value, and replays it.
+/// The functions that an idempotent call uses to serialize and replay its return value.
 pub struct Saving<R> {
     pub(super) is_failure: fn(&R) -> bool,
     pub(super) write: fn(&R, &Lease) -> Option<String>,
@@ -87,11 +87,13 @@ pub struct Saving<R> {
 }
 
 impl<R> Saving<R> {
-    /// Serializes a result. Returns `None` for a failure, if a transaction has saved the result, and
-    /// if the call has only asked `recover` in place of an unreadable result.
+    /// Serializes a result.
+    ///
+    /// Returns `None` if `returned` is a failure, if a transaction has already saved the result, or
+    /// if the call only ran `recover` to stand in for an unreadable result.
     pub(crate) fn serialize(&self, returned: &R, lease: &Lease) -> Option<String> {
         if (self.is_failure)(returned) {
-            // A transaction that was to save the result has probably been rolled back.
+            // If a transaction was going to save the result, it has probably been rolled back.
             lease.set_saved_in_transaction(false);
         }
 
@@ -103,7 +105,7 @@ impl<R> Saving<R> {
     }
 }
 
-/// Returns the fallback of a function without `or_else`, which converts errors through [`Outcome`].
+/// Returns the fallback for a function without `or_else`, which converts errors using [`Outcome`].
 pub fn by_outcome<R: Outcome>() -> Fallback<R, ()> {
     let lost = |(), returned: R, error| {
         if returned.is_failure() {
@@ -121,7 +123,7 @@ pub fn by_outcome<R: Outcome>() -> Fallback<R, ()> {
     }
 }
 
-/// A body, paired with the fallback that its `or_else` closure defines.
+/// A function body paired with the fallback that its `or_else` closure defines.
 pub struct BodyOrElse<F: Future, G>(pub(crate) F, pub(crate) Fallback<F::Output, G>);
 
 impl<F: Future, G> BodyOrElse<F, G> {
@@ -132,8 +134,9 @@ impl<F: Future, G> BodyOrElse<F, G> {
     }
 }
 
-/// Pairs a body with its `or_else` closure. The body comes first, so that the compiler knows the
-/// return type when it checks the closure.
+/// Pairs a function body with its `or_else` closure.
+///
+/// The body comes first so that the compiler knows the return type when it checks the closure.
 pub fn or_else<F: Future, G: OrElse<F::Output>>(body: F, or_else: G) -> BodyOrElse<F, G> {
     let fallback = Fallback {
         given: or_else,
@@ -144,8 +147,9 @@ pub fn or_else<F: Future, G: OrElse<F::Output>>(body: F, or_else: G) -> BodyOrEl
     BodyOrElse(body, fallback)
 }
 
-/// The closure of `or_else`, shared between a call and its gate. The gate has to turn a refusal into
-/// the function's return value.
+/// An `or_else` closure that is shared between a call and its gate.
+///
+/// The gate needs the closure to produce the function's return value when it refuses the call.
 pub struct SharedOrElse<G>(Arc<Mutex<Option<G>>>);
 
 impl<G> SharedOrElse<G> {
@@ -156,7 +160,7 @@ impl<G> SharedOrElse<G> {
         (SharedOrElse(shared.clone()), SharedOrElse(shared))
     }
 
-    /// Does what [`or_else`] does, and shares the closure.
+    /// Like [`or_else`], but shares the closure with the other handle.
     pub fn or_else<F: Future>(self, body: F, or_else: G) -> BodyOrElse<F, SharedOrElse<G>>
     where
         G: OrElse<F::Output>,
@@ -165,7 +169,8 @@ impl<G> SharedOrElse<G> {
         let fallback = Fallback {
             given: self,
             failed: |shared: SharedOrElse<G>, error| shared.refuse(error),
-            // After a refusal, the call returns that, and not the loss of its lock.
+            // If the gate has already refused the call, return that refusal rather than the loss of
+            // the lock.
             lost: |shared, returned, error| match shared.take() {
                 Some(or_else) => or_else(error),
                 None => returned,
@@ -175,12 +180,13 @@ impl<G> SharedOrElse<G> {
         BodyOrElse(body, fallback)
     }
 
-    /// Calls the closure.
+    /// Calls the `or_else` closure with `error`.
     pub fn refuse<R>(self, error: LockError) -> R
     where
         G: FnOnce(LockError) -> R,
     {
-        // A refused call isn't stopped any more (`Held::has_verdict`), so it can't fail again.
+        // Once a call has been refused, it is no longer cancelled (see `Held::has_verdict`), so it
+        // can't fail a second time.
         let or_else = self
             .take()
             .unwrap_or_else(|| unreachable!("a call fails once"));
@@ -202,13 +208,13 @@ impl<R, G> Fallback<R, G> {
         }
     }
 
-    /// Returns the value of a call whose function didn't run, or was stopped.
+    /// Produces the return value for a call whose function didn't run or was cancelled.
     pub(super) fn failed(self, error: LockError) -> R {
         (self.failed)(self.given, error)
     }
 
-    /// Returns the value of a call whose function has completed, but whose lock was lost before the
-    /// release.
+    /// Produces the return value for a call whose function completed, but whose lock was lost
+    /// before it could be released.
     pub(super) fn lost(self, returned: R, error: LockError) -> R {
         (self.lost)(self.given, returned, error)
     }
@@ -222,20 +228,20 @@ impl<R, G> Fallback<R, G> {
         self.saving.as_ref().map(|saving| saving.result_type)
     }
 
-    /// Returns whether the call is idempotent, and `returned` is a value that it doesn't save.
+    /// Returns whether the call is idempotent and `returned` is a failure, which isn't saved.
     pub(super) fn is_failure(&self, returned: &R) -> bool {
         let saving = self.saving.as_ref();
         saving.is_some_and(|saving| (saving.is_failure)(returned))
     }
 
-    /// Tells `track_replay` whether this call was a replay, if it is idempotent.
+    /// If the call is idempotent, tells `track_replay` whether it was a replay.
     pub(super) fn note_replay(&self, replayed: bool) {
         if self.saving.is_some() {
             replay::note(replayed);
         }
     }
 
-    /// Deserializes the result that an earlier call with the same key has saved.
+    /// Deserializes the result that an earlier call with the same key saved.
     pub(super) fn replay(&self, saved: &str, request: &Request) -> Result<R, LockError> {
         match &self.saving {
             Some(saving) => (saving.read)(saved, request),

@@ -1,5 +1,6 @@
-//! Chooses which part of a function's return value an idempotent call saves. The submodules have
-//! the record's format, and the checks before a replay.
+//! Selects the part of a function's return value that an idempotent call saves.
+//!
+//! The submodules implement the record format and the checks that run before a replay.
 
 mod format;
 mod function;
@@ -43,15 +44,15 @@ pub trait Savable: Serialize + DeserializeOwned {}
 #[diagnostic::do_not_recommend]
 impl<T: Serialize + DeserializeOwned> Savable for T {}
 
-/// Selects what is saved of the return type `R`: the `Ok` value of a `Result`, and the whole value
-/// of any other type.
+/// Selects which part of the return type `R` is saved: the `Ok` value of a `Result`, or the whole
+/// value of any other type.
 ///
-/// This is specialization by auto-deref. The compiler first looks for [`saving`](Self::saving)
-/// here, where only a `Result` has it, and then in [`Plain`].
+/// This uses autoderef specialization. The compiler first looks for [`saving`](Self::saving) on
+/// this type, where it is only defined for a `Result`, and then falls back to [`Plain`].
 #[derive(Debug)]
 pub struct Returned<R>(Plain<R>);
 
-/// Selects that the whole value of the return type `R` is saved.
+/// A selector that saves the whole value of the return type `R`.
 #[derive(Debug)]
 pub struct Plain<R>(PhantomData<fn() -> R>);
 
@@ -64,8 +65,10 @@ impl<R> Returned<R> {
 }
 
 impl<R> Plain<R> {
-    /// Creates the selector for `R`. Used directly for an `impl Trait`, which can't be named, and
-    /// is no `Result`.
+    /// Creates the selector for `R`.
+    ///
+    /// Generated code calls this directly for an `impl Trait` return type, which can't be named and
+    /// isn't a `Result`.
     #[allow(clippy::new_without_default, reason = "only generated code calls this")]
     pub fn new() -> Plain<R> {
         Plain(PhantomData)
@@ -81,7 +84,9 @@ impl<R> Deref for Returned<R> {
 }
 
 impl<T, E> Returned<Result<T, E>> {
-    /// Saves the `Ok` value. After an `Err`, the next call runs the function again.
+    /// Returns the functions that save and replay the `Ok` value.
+    ///
+    /// An `Err` isn't saved, so the next call runs the function again.
     pub fn saving(&self) -> Saving<Result<T, E>>
     where
         T: Savable,
@@ -96,8 +101,8 @@ impl<T, E> Returned<Result<T, E>> {
 }
 
 impl<R> Plain<R> {
-    /// Saves whatever the function returns.
-    #[allow(clippy::unused_self)] // The compiler finds it by the value.
+    /// Returns the functions that save and replay the whole return value.
+    #[allow(clippy::unused_self)] // Method resolution needs the receiver.
     pub fn saving(&self) -> Saving<R>
     where
         R: Savable,

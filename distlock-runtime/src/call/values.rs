@@ -1,8 +1,9 @@
-//! The requests for small values that distlock keeps as saved results, and replaces by
-//! compare-and-swap: the marks of at-most-once calls, and the state of jobs.
+//! Reads and writes small internal values: the marks of at-most-once calls and the state of jobs.
 //!
-//! Each request first gets a permit for its [`Purpose`], and is sent once. [`Engine::retry`]
-//! repeats requests after transient errors.
+//! distlock stores these values as saved results and updates them by compare-and-swap.
+//!
+//! Each request first acquires a permit for its [`Purpose`] and is then sent once. Use
+//! [`Engine::retry`] to retry a request after transient errors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,43 +15,44 @@ use crate::base::erased::boxed;
 use crate::request::{Acquisition, Request, key_only};
 use crate::store::{Cause, Lock, LockStatus, Replacement, StoreError, key_is_busy};
 
-/// The shortest backoff between two tries of a request, apart from an immediate retry.
+/// The minimum backoff between two attempts, except for an immediate retry.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 
-/// The longest backoff of [`Retry::Foreground`].
+/// The maximum backoff for [`Retry::Foreground`].
 const MAX_FOREGROUND_PAUSE: Duration = Duration::from_secs(1);
 
-/// The longest backoff of [`Retry::Background`].
+/// The maximum backoff for [`Retry::Background`].
 pub(super) const MAX_BACKGROUND_PAUSE: Duration = Duration::from_secs(5);
 
-/// The reason for a request, which decides how it waits.
+/// The reason for a request, which determines what the request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Work waits for the write. Replicas confirm it, as they confirm a lock.
+    /// The work can't start until this write completes. Replicas must confirm the write, just as
+    /// they confirm a lock.
     Start,
-    /// The work is running or has ended. Like a renewal, the write doesn't wait for replicas.
+    /// The work is running or has finished. Like a renewal, the write doesn't wait for replicas.
     Progress,
-    /// The key has its result, so nobody waits for the write.
+    /// The key already has a result, so nobody is waiting for this write.
     Deletion,
     /// An operator's request, which bypasses admission control.
     Operator,
 }
 
-/// Where a request is retried, which decides how it backs off.
+/// The context in which a request is retried, which determines how it backs off.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Retry {
-    /// A caller waits for the answer. A shutdown that refuses the caller ends the retries.
+    /// A caller is waiting for the reply. The retries stop if a shutdown rejects that caller.
     Foreground,
-    /// A task on the watchdog's runtime sends the request, and goes on during a shutdown.
+    /// A task on the watchdog's runtime sends the request, and keeps retrying during a shutdown.
     Background,
 }
 
 /// The outcome of a compare-and-swap.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Swap {
-    /// The store had the expected value, and has replaced it.
+    /// The store had the expected value and replaced it.
     Done,
-    /// The store has this other value, or none, and has changed nothing.
+    /// The store had this value instead, or no value at all, and changed nothing.
     Found(Option<String>),
 }
 
@@ -96,7 +98,8 @@ impl Engine {
         self.status(call, result_lock(call), purpose).await
     }
 
-    /// Reads the value or the result under `key`, for a caller that has a permit or needs none.
+    /// Reads the value or result stored under `key`. The caller must either hold a permit already
+    /// or not need one.
     pub(super) async fn read_without_permit(
         &self,
         key: &str,
@@ -105,8 +108,10 @@ impl Engine {
         self.store.result(key_only(key, timeout)).await
     }
 
-    /// Replaces the value under the first key of `request`, if it is the expected one.
-    /// `old_tail` is that value's tail, if no other value of the key can end with it.
+    /// Replaces the value under the first key of `request` if it matches the expected value.
+    ///
+    /// `old_tail` is the tail of the expected value. Pass it only if no other value for this key
+    /// can have the same tail.
     pub(crate) async fn replace_value(
         &self,
         request: &Arc<Request>,
@@ -118,8 +123,8 @@ impl Engine {
 
         let mut acquisition = Acquisition::new(request.clone());
         acquisition.note_time();
-        // The guard is armed before the request is sent, because this future may be dropped while
-        // the store has the lock.
+        // Arm the guard before sending the request, because this future may be dropped while the
+        // lock is set in the store.
         let mut guard = ReleaseOnDrop {
             engine: self,
             acquisition: &acquisition,
@@ -143,8 +148,8 @@ impl Engine {
         }
     }
 
-    /// Repeats `send` after transient errors, until `until` has passed. During an outage of the
-    /// shard of `request`, it sends nothing.
+    /// Retries `send` after transient errors until the `until` deadline has passed. No retries are
+    /// sent while the shard of `request` is down.
     pub(crate) async fn retry<T, F: Future<Output = Result<T, StoreError>>>(
         &self,
         request: &Request,
@@ -163,7 +168,7 @@ impl Engine {
                 answer => return answer,
             };
 
-            // Most requests never fail, so the box keeps the timers out of their futures.
+            // Most requests never fail, so box the backoff to keep its timers out of their futures.
             if !boxed(self.back_off(request, retry, until, pause, &error)).await {
                 return Err(error);
             }
@@ -171,7 +176,7 @@ impl Engine {
         }
     }
 
-    /// Waits for `pause`, and for the end of an outage. Returns whether another try follows.
+    /// Waits for `pause` and for any outage to end. Returns whether to try again.
     async fn back_off(
         &self,
         request: &Request,
@@ -181,7 +186,7 @@ impl Engine {
         error: &StoreError,
     ) -> bool {
         match retry {
-            // The deadline comes first, so that a caller without time left gets its error at once.
+            // Check the deadline first, so that a caller with no time left fails immediately.
             Retry::Foreground => {
                 Time::now() < until
                     && self
@@ -191,8 +196,8 @@ impl Engine {
                     && self.pause(pause).await.is_ok()
             }
             Retry::Background => {
-                // A shutdown cuts the engine's pauses short. Without a sleep of its own, this task
-                // would then retry in a busy loop.
+                // A shutdown cuts the engine's pauses short. Without its own sleep, this task would
+                // then retry in a busy loop.
                 tokio::time::sleep(pause).await;
                 let _ = self.pause_after(error, request, RETRY_PAUSE, until).await;
                 Time::now() < until
@@ -213,10 +218,10 @@ impl Engine {
         }
     }
 
-    /// Waits for a permit, for at most one command timeout.
+    /// Waits up to one command timeout for a permit.
     ///
-    /// These requests share the lanes of releases. Acquisitions yield to those, so calls can't
-    /// start faster than their values are written and deleted.
+    /// These requests use the same lanes as releases. Acquisitions yield to those lanes, so calls
+    /// can't start faster than their values are written and deleted.
     async fn admit(&self, request: &Request, purpose: Purpose) -> Result<Permit, StoreError> {
         let lane = match purpose {
             Purpose::Start | Purpose::Progress => Lane::Save,
@@ -240,18 +245,19 @@ impl Engine {
     }
 }
 
-/// Describes the key of a value to the store, for a read.
+/// Builds the `Lock` that identifies a value's key in a read request.
 fn value_lock(request: &Request) -> Lock<'_> {
     request.lock(request.keys.first(), "", request.settings.command_timeout)
 }
 
-/// Describes the result key of a call to the store, for a read.
+/// Builds the `Lock` that identifies a call's result key in a read request.
 fn result_lock(call: &Request) -> Lock<'_> {
     let key = call.keys.given_first().as_str();
     key_only(key, call.settings.command_timeout)
 }
 
-/// Has the watchdog release the lock that the default of `Store::replace_result` may have left.
+/// A guard that tells the watchdog to release any lock that the default implementation of
+/// `Store::replace_result` may have left behind.
 struct ReleaseOnDrop<'a> {
     engine: &'a Engine,
     acquisition: &'a Acquisition,

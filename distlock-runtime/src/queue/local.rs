@@ -1,41 +1,45 @@
-//! A FIFO semaphore for the callers of this process that wait for one key, with lock hand-over.
+//! A FIFO semaphore for the local callers that are waiting for one key, with lock hand-over.
 //!
 //! # Data
 //!
-//! A [`LocalQueue`] is a fair Tokio semaphore with [`PERMITS`] permits, and a slot for one
-//! [`HandOver`]. A caller joins as a [`LocalWaiter`]. Once it has its permits, it is *at the
-//! front*, and owns a [`Front`]. An exclusive caller takes all permits. Callers of a shared lock
-//! take fewer ([`weight`]), so several of them can be at the front together.
+//! A [`LocalQueue`] consists of a fair Tokio semaphore with [`PERMITS`] permits and a slot for one
+//! [`HandOver`]. A caller joins as a [`LocalWaiter`]. Once it has acquired its permits, it is *at
+//! the front* and owns a [`Front`]. An exclusive caller takes all the permits. Callers that want a
+//! shared lock take fewer (see [`weight`]), so several of them can be at the front together.
 //!
-//! The registry, [`LocalQueues`], has only weak references. A queue lives as long as its callers.
+//! The registry, [`LocalQueues`], holds only weak references, so a queue lives as long as its
+//! callers.
 //!
 //! # Steps
 //!
-//! 1. A caller joins the queue, and waits for its permits.
-//! 2. At the front, it takes its predecessor's hand-over, if there is one. Otherwise it asks the
-//!    store, and records each reply, so that a waiter that times out can name the holder.
-//! 3. The holder of an exclusive lock keeps the front while its function runs. The holder of a
-//!    shared lock leaves at once, because the next caller needs a share of its own.
-//! 4. When the caller leaves, it may put its lock into the slot, or, if it gave up, its place in
-//!    the store's queue. Then its permits go to the next waiter.
+//! 1. A caller joins the queue and waits for its permits.
+//! 2. At the front, it takes its predecessor's hand-over if there is one. Otherwise it requests the
+//!    lock from the store. It records each reply, so that a waiter that times out can report who
+//!    holds the lock.
+//! 3. The holder of an exclusive lock stays at the front while its function runs. The holder of a
+//!    shared lock leaves immediately, because the next caller needs its own share.
+//! 4. When the caller leaves, it may put its lock into the slot. If it gave up waiting, it may put
+//!    its place in the store's queue there instead. Its permits then go to the next waiter.
 //!
 //! # Invariants
 //!
-//! - The queue never decides who holds a lock. The store does, and a handed-over lock keeps its
-//!   token and its lease deadline. So two queues for one key cost fairness, not mutual exclusion.
-//! - Only a caller with all permits fills the slot, and it does so before it returns them. So its
-//!   successor always finds the hand-over.
-//! - The slot's content is [`Parked`] with the watchdog, which releases it after a second. So a
-//!   successor that nobody polls doesn't keep the lock.
-//! - [`HandOvers`] bounds a chain of hand-overs in number and time. So other processes don't
-//!   starve, and the fencing tokens stay below the store's next one.
+//! - Only the store decides who holds a lock, not the queue. A lock keeps its token and lease
+//!   deadline when it is handed over. Having two queues for one key therefore affects fairness, but
+//!   not mutual exclusion.
+//! - Only a caller that holds all the permits fills the slot, and it does so before returning them.
+//!   This ensures that its successor always finds the hand-over.
+//! - Whatever is in the slot is [`Parked`] with the watchdog, which releases it after one second.
+//!   This stops a successor that is never polled from keeping the lock.
+//! - [`HandOvers`] limits both the length and the duration of a chain of hand-overs. This prevents
+//!   other processes from starving, and keeps the fencing tokens below the next one that the store
+//!   will issue.
 //!
 //! # Callers that nobody polls
 //!
-//! A future that is neither polled nor dropped keeps its permits. So the caller at the front
-//! announces by when it will act next ([`LocalQueue::expect_within`]). If it misses that time, a
-//! waiter closes the semaphore ([`LocalQueue::abandon`]), and all waiters that are still polled
-//! join a new queue.
+//! A future that is neither polled nor dropped keeps its permits. To detect this, the caller at the
+//! front announces a deadline for its next action ([`LocalQueue::expect_within`]). If it misses the
+//! deadline, a waiter closes the semaphore ([`LocalQueue::abandon`]), and all the waiters that are
+//! still being polled join a new queue.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -57,20 +61,21 @@ use crate::types::key::Key;
 /// polls it, and move to a new queue.
 pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(1);
 
-/// The permits of a queue's semaphore. So this many readers can be at the front together.
+/// The number of permits in a queue's semaphore, and therefore the number of readers that can be at
+/// the front together.
 const PERMITS: u32 = 64;
 
-/// The maximum number of hand-overs in a row. Each uses up one of the numbers between two fencing
-/// tokens of the store.
+/// The maximum number of consecutive hand-overs. Each one uses up a number in the gap between two
+/// fencing tokens issued by the store.
 const MAX_HAND_OVERS: u64 = FencingToken::STEP - 1;
 
-/// How long after its grant a lock may be handed over. Then it goes back to the store, where other
-/// processes may wait.
+/// How long a lock can be handed over after the store granted it. After that, it is released to the
+/// store, where other processes may be waiting.
 const MAX_HAND_OVER_TIME: Duration = Duration::from_millis(250);
 
 /// The registry of a lock manager's queues: one for each key that callers wait for.
 ///
-/// Each Tokio runtime has its own queues, so a blocked runtime delays no caller of another one.
+/// Each Tokio runtime has its own queues, so a blocked runtime can't delay callers on another.
 #[derive(Default)]
 pub(crate) struct LocalQueues {
     by_id: Mutex<HashMap<QueueId, Weak<LocalQueue>>>,
@@ -85,7 +90,7 @@ pub(crate) struct LocalQueue {
     id: QueueId,
     /// The semaphore whose permits admit a caller to the front. Closed if the queue is abandoned.
     front: Arc<Semaphore>,
-    /// The slot for what the last caller at the front has left to its successor.
+    /// The slot for the hand-over from the previous caller at the front to its successor.
     hand_over: Mutex<Option<HandOver>>,
     /// Broadcasts the result of an idempotent call to the callers that wait at that moment. Created
     /// when the first caller waits for a result.
@@ -110,7 +115,7 @@ pub(crate) enum HandOver {
     StoreWait(StoreWait, Parked),
 }
 
-/// A held lock between two callers of this process.
+/// A held lock that is being passed from one caller in this process to the next.
 pub(crate) struct PassedLock {
     pub(crate) parked: Parked,
     /// The lease's deadline and renewal time, with which the next caller continues.
@@ -129,7 +134,7 @@ pub(crate) struct HandOvers {
     left: u64,
 }
 
-/// The latest news about the lock, from the caller at the front.
+/// The latest state of the lock, as reported by the caller at the front.
 #[derive(Default)]
 enum LastReply {
     /// No caller has had a reply yet.
@@ -163,7 +168,8 @@ impl LocalQueues {
             queue
         });
 
-        // `abandon` unregisters a queue before it closes it. So this holds only under the mutex.
+        // `abandon` unregisters a queue before closing it, so this assertion is only guaranteed to
+        // hold while the mutex is locked.
         debug_assert!(
             !queue.front.is_closed(),
             "no caller joins an abandoned queue"
@@ -238,8 +244,8 @@ impl LocalQueue {
             .store(Time::after(time).as_nanos(), Ordering::Relaxed);
     }
 
-    /// Returns whether the caller at the front has missed its announced time, or keeps the front
-    /// although its lock is lost.
+    /// Returns whether the caller at the front has missed its announced deadline, or is still at
+    /// the front even though it has lost its lock.
     pub(crate) fn is_stuck(&self) -> bool {
         let due = self.due.load(Ordering::Relaxed);
         if due < u64::MAX {
@@ -253,8 +259,8 @@ impl LocalQueue {
             .is_some_and(|lease| lease.lost_for() > MAX_SILENCE)
     }
 
-    /// Records that the caller at the front holds the lock. Clears the due time, because its
-    /// function may run for any time.
+    /// Records that the caller at the front holds the lock. Clears the due time, because the
+    /// caller's function may run indefinitely.
     pub(crate) fn held_by(&self, lease: &Lease) {
         // Another caller at the front would lose its due time, and could get stuck unnoticed.
         debug_assert_eq!(
@@ -292,8 +298,8 @@ impl LocalQueue {
         *self.last_reply.lock() = LastReply::Failed(error.to_string());
     }
 
-    /// Returns the holder or the error that keeps this queue's waiters from the lock, or `None` if
-    /// there was no reply yet. `owner` is this lock manager's name.
+    /// Returns the holder or error that is blocking this queue's waiters, or `None` if there has
+    /// been no reply yet. `owner` is this lock manager's name.
     pub(crate) fn refusal(&self, owner: &str) -> Option<Result<Refusal, StoreError>> {
         Some(Ok(match &*self.last_reply.lock() {
             LastReply::None => return None,
@@ -392,9 +398,10 @@ impl Front {
         self.queue.hand_over.lock().take()
     }
 
-    /// Leaves the front, and hands a place in the store's queue over to the next waiter. Gives the
-    /// place up if nobody waits, or if this caller shares the front: then the next waiter might not
-    /// get there at once.
+    /// Leaves the front and hands a place in the store's queue over to the next waiter.
+    ///
+    /// The place is given up instead if nobody is waiting. It is also given up if this caller
+    /// shares the front, because the next waiter might not reach the front immediately.
     pub(crate) fn leave_place(self, place: StoreWait) {
         if self.is_alone()
             && self.queue.waiting() > 0
@@ -416,7 +423,7 @@ impl Front {
         // This caller emptied the slot when it reached the front, and has been alone there since.
         debug_assert!(earlier.is_none(), "no hand-over replaces another one");
 
-        // Dropped outside of the mutex, because that locks the watchdog's schedule.
+        // Drop this outside the mutex, because its destructor locks the watchdog's schedule.
         drop(earlier);
     }
 
@@ -428,15 +435,15 @@ impl Front {
 
 impl Drop for Front {
     fn drop(&mut self) {
-        // The next waiter gets the permits even if nobody polls it. This lets the others notice
-        // that.
+        // The next waiter receives the permits even if nobody is polling it. Setting a deadline
+        // lets the other waiters detect that.
         self.queue.expect_within(MAX_SILENCE);
     }
 }
 
 impl HandOvers {
-    /// Returns the budget of a lock that the store has just granted. If other processes may wait
-    /// (`contended`), it covers only as many callers as are `waiting` here now.
+    /// Returns the budget for a lock that the store has just granted. If other processes may be
+    /// waiting (`contended`), the budget only covers the number of local callers `waiting` now.
     pub(crate) fn new(contended: bool, waiting: usize) -> HandOvers {
         let mut budget = HandOvers::uncontended();
         if contended {

@@ -1,8 +1,9 @@
-//! The local FIFO queues: the callers of this process that wait for the same key.
+//! Local FIFO queues for the callers in this process that are waiting for the same key.
 //!
-//! Only the caller at the front sends requests to the store. When it has finished, it may hand its
-//! lock over to the next caller without a request. `local.rs` has the queue, and `store_wait.rs`
-//! the front's place in the store's own queue. `call/acquire/wait.rs` drives both.
+//! Only the caller at the front sends requests to the store. When it finishes, it may hand its lock
+//! over to the next caller without contacting the store. `local.rs` implements the queue, and
+//! `store_wait.rs` tracks the front caller's place in the store's own queue. `call/acquire/wait.rs`
+//! drives both.
 
 mod local;
 mod store_wait;

@@ -1,8 +1,8 @@
 //! A place in the store's queue that can outlive its caller.
 //!
-//! [`StoreWait`] owns the future of `Store::wait`. If its caller times out or is cancelled, the
-//! next local caller can continue to poll the same future. So the process keeps its position among
-//! the other processes.
+//! [`StoreWait`] owns the future returned by `Store::wait`. If its caller times out or is
+//! cancelled, the next local caller can continue polling the same future, so the process doesn't
+//! lose its position relative to other processes.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,13 +27,13 @@ const NOT_ADMITTED: u64 = 0;
 
 /// A place in the store's queue, with the future that resolves to the lock.
 ///
-/// Dropping it cancels the future, and has the watchdog release the place or the lock.
+/// Dropping it cancels the future and tells the watchdog to release the place or the lock.
 pub(crate) struct StoreWait {
     /// The future. `None` once there is nothing to release.
     waiting: Option<Boxed<'static, Waited>>,
     acquisition: Acquisition,
-    /// The [`Time`] at which the last request was sent, in nanoseconds. The lease of a grant counts
-    /// from then.
+    /// The [`Time`] at which the last request was sent, in nanoseconds. If the lock is granted, its
+    /// lease is measured from this time.
     asked: Arc<AtomicU64>,
     watchdog: Arc<Watchdog>,
 }
@@ -87,8 +87,8 @@ impl StoreWait {
         asks_for(&self.acquisition.request.settings) == asks_for(&request.settings)
     }
 
-    /// Ends the wait after a grant. Returns the lock on behalf of `request`, and the time from
-    /// which its lease counts.
+    /// Finishes the wait after the lock has been granted. Returns the lock on behalf of `request`,
+    /// and the time from which its lease is measured.
     pub(crate) fn granted(self, request: Arc<Request>) -> (Acquisition, Time) {
         let asked = self.asked.load(Ordering::Acquire);
         debug_assert_ne!(asked, NOT_ADMITTED, "only an admitted wait gets a grant");
@@ -98,15 +98,15 @@ impl StoreWait {
         (acquisition, Time::from_nanos(asked))
     }
 
-    /// Ends the wait without a release: the store has nothing, or the caller is now responsible for
-    /// it.
+    /// Finishes the wait without sending a release. Use this when the store has nothing to release,
+    /// or when the caller has become responsible for releasing it.
     pub(crate) fn forget(mut self) {
         self.waiting = None;
     }
 
-    /// Has the watchdog release the place unless another local caller takes it in time. That also
-    /// covers a lock that a request in flight has acquired. Returns `None` if the watchdog's
-    /// schedule is full.
+    /// Tells the watchdog to release the place unless another local caller takes it over in time.
+    /// The release also covers any lock that an in-flight request has acquired. Returns `None` if
+    /// the watchdog's schedule is full.
     pub(super) fn park(&self) -> Option<Parked> {
         self.watchdog.park(&self.acquisition)
     }

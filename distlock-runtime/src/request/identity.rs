@@ -1,4 +1,6 @@
-//! The identity of an idempotent call: a saved result is replayed only to a call that matches it.
+//! The identity of an idempotent call.
+//!
+//! A saved result is only replayed to a call with a matching identity.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -6,13 +8,13 @@ use std::fmt;
 use crate::LockError;
 use crate::types::error::invalid;
 
-/// The maximum length of the option `name`.
+/// The maximum length of the `name` option.
 const MAX_NAME_BYTES: usize = 1_024;
 
 /// The values that distinguish an idempotent call from other calls with the same key.
 #[derive(Debug, Default)]
 pub(crate) struct Identity {
-    /// The option `name`, which replaces the function's path in comparisons.
+    /// The `name` option, which replaces the function's path in comparisons.
     pub(crate) name: Option<Cow<'static, str>>,
     /// The path of the function. `None` for a call without the attribute.
     pub(crate) function: Option<&'static str>,
@@ -43,7 +45,8 @@ impl Identity {
 pub(crate) struct Fingerprint {
     /// The SHA-256 of the canonical form.
     pub(crate) digest: [u8; 32],
-    /// The same value as a record of format 1 stores it. Only compared, never written.
+    /// The same value in the form that a format 1 record stores. It is only compared, never
+    /// written.
     pub(crate) in_format_1: Option<String>,
 }
 
@@ -64,26 +67,28 @@ pub(crate) struct Parameter {
     pub(crate) digest: Option<[u8; 32]>,
 }
 
-/// The part that a parameter has in the default fingerprint.
+/// The role of a parameter in the default fingerprint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "idempotent"), allow(unreachable_pub))]
 pub enum Role {
-    /// A retry must have the same value.
+    /// A retry must pass the same value.
     Compared,
-    /// The key shows the value, or a part of it. It is compared if both calls could serialize it.
+    /// The value, or part of it, appears in the key.
+    ///
+    /// The value is compared if both calls were able to serialize it.
     InKey,
-    /// A retry may have another value.
+    /// A retry may pass a different value.
     Skipped,
 }
 
-/// Prints no field, as for a [`Fingerprint`].
+/// Omits all fields, for the same reason as [`Fingerprint`].
 impl fmt::Debug for Parameters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Parameters").finish_non_exhaustive()
     }
 }
 
-/// Prints no field, because a fingerprint may contain a card number.
+/// Omits all fields, because a fingerprint may contain a card number.
 impl fmt::Debug for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Fingerprint").finish_non_exhaustive()

@@ -1,4 +1,4 @@
-//! The interface through which leases and the watchdog reach the mark of an at-most-once call.
+//! The interface that leases and the watchdog use to access the mark of an at-most-once call.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,40 +10,43 @@ use crate::types::key::Key;
 
 /// The mark of a call with `at_most_once`. `call/at_most_once/closing.rs` implements it.
 pub(crate) trait Mark: fmt::Debug + Send + Sync {
-    /// Checks that the mark's horizon lets the body run for a lease of `ttl` from `now`, and starts
-    /// to move the horizon in the background if that is due. Returns the time before which no
-    /// renewal has to check again, or `None` if the horizon is too near.
+    /// Checks that the mark's horizon allows the body to run for a lease of `ttl` starting at
+    /// `now`. If the horizon is due to be extended, starts extending it in the background.
+    ///
+    /// Returns the time until which renewals can skip this check, or `None` if the horizon is too
+    /// close.
     fn check_horizon(self: Arc<Self>, now: Time, ttl: Duration) -> Option<Time>;
 
-    /// Keeps rewriting the mark for as long as the body runs, although its lease is lost.
+    /// Keeps rewriting the mark for as long as the body runs, even though its lease has been lost.
     fn outlive_lease(self: Arc<Self>);
 
-    /// Returns whether the key still has this mark and no result. Then no other attempt has begun,
-    /// and the call's result is still the right one to save.
+    /// Returns whether the key still has this mark and no result. If so, no other attempt has
+    /// started, and the call's result is still the right one to save.
     fn awaits_result(&self) -> Reply<'_, bool>;
 
-    /// Returns a record that says that this very request is done. Only then may `recover` supply the
-    /// result for a retry.
+    /// Returns a record stating that this specific request has completed. `recover` may only supply
+    /// the result for a retry if the record identifies the request.
     fn tombstone(&self) -> String;
 
-    /// Closes the mark after the store has saved the call's result, or that was given up.
+    /// Closes the mark once the call's result has been saved or the save has been abandoned.
     fn close_after_save(self: Arc<Self>, outcome: SaveOutcome);
 
     /// Returns a future that waits until the mark of a saved result is closed, for at most one
     /// command timeout. Returns `None` if there is nothing to wait for.
     fn closing(&self) -> Option<Boxed<'_, ()>>;
 
-    /// Returns the deletion of the mark, if it belongs to `key` and has a known text.
+    /// Returns the change that deletes the mark, if the mark belongs to `key` and its contents are
+    /// known.
     #[cfg_attr(not(feature = "postgres"), allow(dead_code))]
     fn deletion(&self, key: &Key) -> Option<MarkChange>;
 }
 
-/// What is known about the save of a call's result when its mark is closed.
+/// Whether a call's result is known to be saved at the time its mark is closed.
 #[derive(Clone, Copy)]
 pub(crate) enum SaveOutcome {
     /// The store has confirmed the save.
     Saved,
-    /// The save was given up, or was part of a transaction that may have been rolled back. Only a
+    /// The save was abandoned, or was part of a transaction that may have been rolled back. Only a
     /// read can tell whether the key has a result.
     Unknown,
 }
@@ -58,7 +61,7 @@ impl SaveOutcome {
     }
 }
 
-/// The mark that a call's result makes needless.
+/// A mark that is no longer needed once the call's result is saved.
 #[derive(Debug)]
 pub(crate) struct ResultMark {
     pub(crate) attempt: Arc<dyn Mark>,

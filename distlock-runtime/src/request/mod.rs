@@ -1,4 +1,4 @@
-//! What a call asks for ([`Request`]), and the tokens under which the store knows its locks
+//! The description of a call ([`Request`]) and the tokens that identify its locks in the store
 //! ([`Acquisition`]).
 
 #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
@@ -28,12 +28,13 @@ use crate::store::{Lock, Save};
 use crate::types::key::{Key, Keys};
 use crate::types::options::Settings;
 
-/// The keys and resolved options of one call. Immutable, except for `context`, which counts the
-/// attempts.
+/// The keys and resolved options of one call. Immutable, except for `context`, `attempts` and
+/// `left_until`.
 pub(crate) struct Request {
     /// The number of the lock manager's engine. Only calls of the same engine are reentrant.
     pub(crate) engine: u64,
-    /// That engine itself, for nested calls. Its type belongs to a higher layer.
+    /// The engine itself, for nested calls. The type is erased because it belongs to a higher
+    /// layer.
     pub(crate) origin: AssertUnwindSafe<Weak<dyn Any + Send + Sync>>,
     /// The annotated function. `None` for a call without the attribute.
     pub(crate) site: Option<&'static Site>,
@@ -49,8 +50,8 @@ pub(crate) struct Request {
     pub(crate) context: CallContext,
     /// How many times the call has tried to acquire its locks.
     pub(crate) attempts: AtomicU32,
-    /// The end of `min_hold`, if a shutdown has begun before it. The locks then expire at this time,
-    /// and aren't released.
+    /// The time at which `min_hold` ends, set if a shutdown began before then. The locks are then
+    /// left to expire at this time instead of being released.
     pub(crate) left_until: OnceLock<Time>,
 }
 
@@ -78,8 +79,8 @@ impl Request {
         self.settings.idempotent.map(|_| self.keys.given_first())
     }
 
-    /// Returns a request for one of the keys, to hold until the call has all of them. No function
-    /// runs under that lock alone, so it is always renewed and has no `max_hold`.
+    /// Returns a request for a single key, which the call holds until it has acquired all of its
+    /// keys. No function runs under this lock alone, so it is always renewed and has no `max_hold`.
     pub(crate) fn for_key(&self, key: &Key) -> Request {
         self.part(
             key.clone().into(),
@@ -91,8 +92,8 @@ impl Request {
         )
     }
 
-    /// Returns a request for other `keys` on behalf of the same call. It is idempotent only if it
-    /// has the call's result key.
+    /// Returns a request for different `keys` on behalf of the same call. The new request is only
+    /// idempotent if it has the call's result key.
     pub(crate) fn part(&self, keys: Keys, settings: &Settings) -> Request {
         let has_result_key = self.result_key() == Some(keys.given_first());
         let idempotent = if has_result_key {
@@ -108,7 +109,7 @@ impl Request {
             keys,
             settings: Settings {
                 idempotent,
-                // The part lacks the identity that a mark needs.
+                // A mark needs the call's identity, which this partial request doesn't have.
                 marks_with_lock: false,
                 ..*settings
             },
@@ -172,8 +173,9 @@ impl fmt::Debug for Request {
 pub struct Site {
     /// The function's path.
     pub function: &'static str,
-    /// The template of each key in the given order, with `*` for the placeholders. A computed key
-    /// has its expression and its line instead.
+    /// The template of each key, in the order given, with `*` in place of each placeholder.
+    ///
+    /// A computed key is represented by its expression and line number instead.
     pub classes: &'static [&'static str],
 }
 
@@ -201,10 +203,11 @@ pub(crate) struct CallResult {
     pub(crate) keep: Duration,
     /// Set for a call with `at_most_once`.
     pub(crate) mark: Option<ResultMark>,
-    /// Whether the watchdog has finished with the result: the store has saved or refused it.
+    /// Whether the watchdog has finished with the result, because the store either saved or
+    /// rejected it.
     pub(crate) is_final: AtomicBool,
-    /// Whether the caller may keep the result: the watchdog has saved it, or has given it up while
-    /// the lock was still ours.
+    /// Whether the caller may keep the result. This is set if the watchdog saved the result, or
+    /// abandoned the save while the lock was still held.
     pub(crate) is_saved: AtomicBool,
 }
 
@@ -226,15 +229,17 @@ impl CallResult {
         })
     }
 
-    /// Tells the call's mark, if it has one, that the store has saved the result or won't.
+    /// Tells the call's mark, if it has one, that the result has been saved or the save has been
+    /// abandoned.
     pub(crate) fn close_mark(&self, outcome: SaveOutcome) {
         if let Some(mark) = &self.mark {
             mark.attempt.clone().close_after_save(outcome);
         }
     }
 
-    /// Waits for the last write of the call's mark, if the result is saved. The process may exit as
-    /// soon as a caller has the result, and the mark would then outlast it.
+    /// If the result was saved, waits for the final write to the call's mark. The process may exit
+    /// as soon as a caller has the result, and without that write the mark would outlive the
+    /// result.
     pub(crate) async fn mark_closed(&self) {
         if let Some(closing) = self.mark.as_ref().and_then(|mark| mark.attempt.closing()) {
             closing.await;
@@ -242,7 +247,7 @@ impl CallResult {
     }
 }
 
-/// Leaves out the text, which may have secrets.
+/// Omits the text, which may contain secrets.
 impl fmt::Debug for CallResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CallResult")
@@ -253,8 +258,8 @@ impl fmt::Debug for CallResult {
     }
 }
 
-/// The locks of a request as the store knows them: each key with a token. The locks may be held, or
-/// only asked for.
+/// The locks of a request as the store sees them: a token for each key. The locks may be held
+/// already, or only requested.
 #[derive(Clone)]
 pub(crate) struct Acquisition {
     pub(crate) request: Arc<Request>,
@@ -285,8 +290,8 @@ impl Acquisition {
         acquisition
     }
 
-    /// Sets `Lock::asked_at` to now. Call this only while no request can have set the lock. Does
-    /// nothing for locks that were acquired one after the other, which are already held.
+    /// Sets `Lock::asked_at` to the current time. Only call this when no request could have set the
+    /// lock. Does nothing for locks that were acquired one after the other, which are already held.
     pub(crate) fn note_time(&mut self) {
         if self.others.is_empty() {
             self.token.asked_at = unix_millis();
@@ -305,7 +310,7 @@ impl Acquisition {
         self.result.as_ref()
     }
 
-    /// Returns the same tokens on behalf of another call of this process.
+    /// Transfers the same tokens to another call in this process.
     pub(crate) fn taken_over(self, request: Arc<Request>) -> Acquisition {
         Acquisition { request, ..self }
     }

@@ -1,4 +1,4 @@
-//! Lets the clocks of a Tokio runtime follow its paused time, in tests of applications.
+//! Makes distlock's clocks follow a Tokio runtime's paused time, for use in application tests.
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,8 +16,8 @@ static IS_USED: AtomicBool = AtomicBool::new(false);
 /// wall clock at that instant.
 static RUNTIMES: Mutex<Vec<(Id, Instant, Duration)>> = Mutex::new(Vec::new());
 
-/// Makes distlock follow Tokio's clock on the current runtime, until that shuts down. `start` is
-/// the wall clock now, as the time since 1970.
+/// Makes distlock follow Tokio's clock on the current runtime until the runtime shuts down. `start`
+/// is the current wall-clock time, measured since 1970.
 pub(crate) fn follow(start: Duration) {
     let runtime = Handle::current();
     let registration = Registration(runtime.id());

@@ -1,4 +1,4 @@
-//! Issues the fencing token of a nested call, if no outer call has one for all of its keys.
+//! Issues a fencing token for a nested call when no outer call has one that covers all its keys.
 
 use crate::base::clock::Time;
 use crate::call::engine::Engine;
@@ -6,11 +6,12 @@ use crate::lease::Lease;
 use crate::store::{Lock, StoreError};
 use crate::{FencingToken, LockError, LostReason};
 
-/// Gets one token for all locks under `lease`: above each earlier token of these keys, and below
-/// each later one.
+/// Returns a single fencing token for all the locks under `lease`. It is higher than every earlier
+/// token for these keys and lower than every later one.
 ///
-/// The keys may be on different servers. So each key issues a token, and the highest one is the
-/// result. The other keys then issue a second token, which must have caught up with the result.
+/// The keys may be on different servers, so this function requests a token for each key and picks
+/// the highest. It then requests a second token for each key that was behind, and fails if that
+/// token still hasn't caught up.
 pub(super) async fn issue(
     engine: &Engine,
     lease: &Lease,
@@ -57,7 +58,8 @@ struct HeldLock<'a> {
 }
 
 impl HeldLock<'_> {
-    /// Has the store issue a new token for this lock. Retries transient errors until `until`.
+    /// Requests a new fencing token for this lock. Retries transient errors until the `until`
+    /// deadline.
     async fn next_token(&self, engine: &Engine, until: Time) -> Result<FencingToken, LockError> {
         let mut pauses = self.root.settings().backoff.pauses();
         let mut attempts = 0;

@@ -1,11 +1,12 @@
 //! Tracks which locks the calling task holds, for reentrancy.
 //!
-//! A thread-local stack has a frame for each locked function that is being polled. A nested call is
-//! polled by its outer function, so it finds that function's frame. A spawned task is polled by the
-//! runtime, so it finds none, and doesn't inherit the locks.
+//! A thread-local stack has one frame for each locked function that is being polled. A nested call
+//! is polled by its outer function, so it finds that function's frame on the stack. A spawned task
+//! is polled by the runtime instead, so it finds no frame and doesn't inherit the locks.
 //!
-//! A function may also run a runtime of its own, which polls other tasks above its frame. So each
-//! frame has a task id, and counts only for that task.
+//! A locked function may also run its own runtime, which polls other tasks while the function's
+//! frame is still on the stack. Each frame therefore records a task ID and applies only to that
+//! task.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -35,7 +36,8 @@ impl Frame {
     }
 }
 
-/// A frame on the stack. The calling task counts as the holder of its lease until this is dropped.
+/// A guard for a frame on the stack. The calling task is treated as the holder of the frame's lease
+/// until the guard is dropped.
 pub(in crate::call) struct Polling(());
 
 impl Polling {
@@ -44,7 +46,7 @@ impl Polling {
             lease: lease.clone(),
             task: task::try_id(),
         };
-        // This fails only while the thread exits. Then no call is treated as nested.
+        // This only fails while the thread is exiting, in which case no call is treated as nested.
         let _ = FRAMES.try_with(|frames| frames.borrow_mut().push(frame));
         Polling(())
     }
@@ -52,8 +54,8 @@ impl Polling {
 
 impl Drop for Polling {
     fn drop(&mut self) {
-        // The frame is dropped after the borrow has ended, because its drop may run code that reads
-        // the frames.
+        // The frame is dropped after the borrow ends, because its destructor may run code that
+        // reads the frames.
         let _ = FRAMES.try_with(|frames| frames.borrow_mut().pop());
     }
 }
@@ -66,8 +68,8 @@ impl HeldLocks {
         HeldLocks(leases())
     }
 
-    /// Adds a lease as the outermost one. A lease that is already there keeps its position, because
-    /// the innermost lease of a key counts.
+    /// Adds `lease` as the outermost lease. If it is already present, it stays where it is, because
+    /// the innermost lease for a key takes precedence.
     pub(crate) fn add(&mut self, lease: &Lease) {
         if !self.0.iter().any(|known| known.is(lease)) {
             self.0.insert(0, lease.clone());
@@ -83,15 +85,16 @@ impl HeldLocks {
             .collect()
     }
 
-    /// Keeps the locks from now until `work` ends. Calls in `work` can reenter them.
+    /// Retains the locks from now until `work` finishes, and lets calls in `work` reenter them.
     pub(crate) fn lend_to<F: Future + ?Sized>(
         mut self,
         work: Pin<Box<F>>,
     ) -> impl Future<Output = F::Output> {
-        // One value, so that the work is dropped before the locks are released.
+        // The tuple ensures that the work is dropped before the locks are released.
         let mut lent = (work, self.retain());
 
-        // A lost lease stays, so that a call for its key fails, and doesn't take the lock again.
+        // Keep lost leases, so that a call for one of their keys fails instead of acquiring the
+        // lock again.
         self.0.retain(|lease| !lease.has_ended());
 
         poll_fn(move |cx| {
@@ -117,7 +120,7 @@ pub(in crate::call) fn leases() -> Vec<Lease> {
     read(|frames| frames.iter().filter_map(Frame::own_lease).collect())
 }
 
-/// Calls `look` with this thread's frames. Returns the default while the thread exits.
+/// Calls `look` with this thread's frames. Returns the default value if the thread is exiting.
 fn read<T: Default>(look: impl FnOnce(&[Frame]) -> T) -> T {
     FRAMES
         .try_with(|frames| look(&frames.borrow()))
@@ -139,8 +142,11 @@ pub(in crate::call) fn find(engine: u64, is_wanted: impl Fn(&Lease) -> bool) -> 
 
 /// # Get the current lease
 impl Lease {
-    /// Returns the lease of the innermost locked function or [`run`](crate::LockRequest::run) that
-    /// calls this. Returns `None` outside of one, and in a task that it has spawned.
+    /// Returns the lease of the innermost enclosing locked function or
+    /// [`run`](crate::LockRequest::run) call.
+    ///
+    /// Returns `None` if the current task isn't inside such a function or call. A spawned task
+    /// doesn't inherit the lease of the code that spawned it.
     ///
     /// # Examples
     ///
@@ -161,7 +167,8 @@ impl Lease {
     }
 }
 
-/// Returns the locks that the calling task holds, each once, from the outermost to the innermost.
+/// Returns the locks that the calling task holds, from outermost to innermost and without
+/// duplicates.
 pub(crate) fn held() -> Vec<(String, LockMode)> {
     let mut held: Vec<(String, LockMode)> = Vec::new();
     for lease in leases().iter().filter(|lease| lease.check().is_ok()) {

@@ -1,12 +1,12 @@
-//! Finds nested calls that can deadlock, before they do. Like Linux's lockdep, it records in which
-//! order classes of keys are taken.
+//! Detects nested calls that could deadlock, before they actually do.
 //!
-//! The nodes of the graph are key classes, such as `order:*`. An edge says that some call waits for
-//! one class while it holds another. A cycle with a nested call in it is a possible deadlock, and
-//! is logged once. Only annotated functions with `wait` add edges.
+//! Like Linux's lockdep, this module records the order in which classes of keys are acquired. The
+//! nodes of the graph are key classes, such as `order:*`. An edge means that some call waits for
+//! one class while holding another. A cycle that includes a nested call is a potential deadlock and
+//! is logged once. Only annotated functions that use `wait` add edges.
 //!
-//! Replicas run the same code, so one process that has run both paths also finds a deadlock between
-//! processes.
+//! Replicas run the same code, so a single process that has run both code paths also detects
+//! deadlocks between processes.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -16,8 +16,8 @@ use crate::events;
 use crate::request::Request;
 use crate::types::key::Key;
 
-/// A class that is held, and a class that is awaited meanwhile. Classes come from the source code,
-/// so their number is bounded.
+/// A class that is held, followed by a class that a call waits for while holding it. Classes come
+/// from the source code, so their number is bounded.
 type Pair = (&'static str, &'static str);
 
 /// The lock order graph of one lock manager.
@@ -27,17 +27,17 @@ pub(crate) struct LockOrder(RwLock<Graph>);
 #[derive(Default)]
 struct Graph {
     edges: BTreeMap<Pair, Edge>,
-    /// The text of each cycle found so far.
+    /// The warning for each cycle found so far.
     warnings: Vec<String>,
 }
 
-/// The reason why one class is taken before another.
+/// The reason why one class is acquired before another.
 #[derive(Clone, Copy)]
 enum Edge {
-    /// One call of this function takes both keys. Such calls sort their keys, so they can't
-    /// deadlock among themselves.
+    /// A single call to this function acquires both keys. Such calls sort their keys, so they can't
+    /// deadlock with each other.
     Sorted(&'static str),
-    /// The function `inner` waits for a key while `outer` holds one.
+    /// The `inner` function waits for a key while `outer` holds another.
     Nested {
         outer: &'static str,
         inner: &'static str,
@@ -46,8 +46,8 @@ enum Edge {
 }
 
 impl LockOrder {
-    /// Records the order in which a call with `wait` takes its keys, after those that its task
-    /// holds.
+    /// Records the order in which a call with `wait` acquires its keys. They come after the keys
+    /// that its task already holds.
     pub(in crate::call) fn record(&self, request: &Request) {
         if request.settings.wait.is_none() {
             return;
@@ -90,13 +90,14 @@ impl LockOrder {
         }
     }
 
-    /// Adds an edge, and logs the cycles that it completes. A known edge needs only the read lock.
+    /// Adds an edge and logs any cycles that it completes. If the edge is already known, this only
+    /// takes the read lock.
     fn add(&self, pair: Pair, edge: Edge) {
         if self.0.read().has(pair, edge) {
             return;
         }
 
-        // The application's log must not run under the lock.
+        // The application's logger must not run while the lock is held.
         let warnings = self.0.write().add(pair, edge);
         for warning in &warnings {
             events::lock_order(warning);
@@ -110,8 +111,8 @@ impl LockOrder {
 }
 
 impl Graph {
-    /// Returns whether adding `edge` would change nothing. A nested edge replaces a sorted one,
-    /// because only a nested edge makes a cycle a deadlock.
+    /// Returns whether adding `edge` would leave the graph unchanged. A nested edge replaces a
+    /// sorted one, because a cycle can only deadlock if it includes a nested edge.
     fn has(&self, pair: Pair, edge: Edge) -> bool {
         matches!(
             (self.edges.get(&pair), edge),
@@ -141,7 +142,7 @@ impl Graph {
         self.warnings.iter().skip(known).cloned().collect()
     }
 
-    /// Returns a cycle through a nested edge that no warning has named yet.
+    /// Returns a cycle through a nested edge that hasn't been reported yet.
     fn unreported_cycle(&self) -> Option<Vec<Pair>> {
         let mut unreported = self.edges.iter().filter(|(_, edge)| {
             matches!(
@@ -160,8 +161,8 @@ impl Graph {
         })
     }
 
-    /// Searches depth-first for a path from `from` to `goal`, and appends its edges. Returns
-    /// whether there is one.
+    /// Searches depth-first for a path from `from` to `goal`, and appends its edges to `path`.
+    /// Returns whether a path was found.
     fn extend_path(
         &self,
         path: &mut Vec<Pair>,
@@ -184,7 +185,7 @@ impl Graph {
         false
     }
 
-    /// Marks an edge as reported, and describes it.
+    /// Marks an edge as reported and returns its description.
     fn report(&mut self, pair @ (from, to): Pair) -> Option<String> {
         Some(match self.edges.get_mut(&pair)? {
             Edge::Sorted(function) => format!("`{function}` takes `{from}` before `{to}`"),

@@ -7,18 +7,21 @@ tokio::task_local! {
     static REPLAYED: Cell<Option<bool>>;
 }
 
-/// Awaits `future`, and also returns whether its idempotent call replayed a saved result.
+/// Awaits `future` and returns its output, along with whether it replayed a saved result.
 ///
-/// The flag is `false` if the function ran, if `recover` has found the result of an interrupted
-/// attempt, or if the call failed. It is `true` if `recover` has stood in for a saved result that
-/// can't be read.
+/// The flag is `true` if the idempotent call in `future` returned a saved result, and `false` if
+/// the function ran or the call failed.
 ///
-/// `future` may be the call itself, or a whole request handler. If it makes several idempotent calls,
-/// the one that ends last counts. Calls in tasks that it spawns don't count.
+/// When `recover` supplies the result, the flag depends on why it was called. The flag is `false`
+/// if `recover` found the result of an interrupted attempt, and `true` if it stood in for a saved
+/// result that couldn't be read.
+///
+/// `future` can be the call itself or a whole request handler. If it makes several idempotent
+/// calls, the flag describes the one that finishes last. Calls in spawned tasks are ignored.
 ///
 /// # Cancel safety
 ///
-/// If the returned future is dropped, `future` is dropped, too.
+/// Dropping the returned future also drops `future`.
 ///
 /// # Examples
 ///
@@ -42,7 +45,7 @@ pub async fn track_replay<F: Future>(future: F) -> (F::Output, bool) {
         })
         .await;
 
-    // A middleware around the caller may track the same call.
+    // Middleware around the caller may be tracking the same call.
     if let Some(replayed) = replayed {
         note(replayed);
     }
@@ -50,7 +53,7 @@ pub async fn track_replay<F: Future>(future: F) -> (F::Output, bool) {
     (output, replayed == Some(true))
 }
 
-/// Records whether an idempotent call was a replay, if it runs inside `track_replay`.
+/// Records whether an idempotent call was a replay. Does nothing outside `track_replay`.
 pub(in crate::call) fn note(replayed: bool) {
     let _ = REPLAYED.try_with(|last| last.set(Some(replayed)));
 }

@@ -1,11 +1,13 @@
-//! A canonical encoding: equal values give equal bytes. Fingerprints hash it, and the round-trip
-//! check compares it.
+//! A canonical encoding, in which equal values produce identical bytes.
 //!
-//! The encoder writes JSON-like text into one buffer. For a map or a set, it remembers the byte
-//! range of each entry, and sorts the entries by their bytes when the container ends.
+//! Fingerprints hash this encoding, and the round-trip check uses it to compare values.
 //!
-//! `serde_json::Value` isn't suitable: its order depends on a Cargo feature, it has one `null` for
-//! NaN, infinity, `None` and `Some(())`, and it can't tell a set from a list.
+//! The encoder writes JSON-like text into a single buffer. For a map or a set, it records the byte
+//! range of each entry and sorts the entries bytewise when it closes the container.
+//!
+//! `serde_json::Value` isn't suitable for this. Its field order depends on a Cargo feature, it uses
+//! the same `null` for NaN, infinity, `None` and `Some(())`, and it can't distinguish a set from a
+//! list.
 
 mod serializer;
 
@@ -19,20 +21,20 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use serde_json::{Error, Result};
 
-/// The depth from which raw JSON is copied unchanged, so that it can't overflow the stack.
+/// The nesting depth at which raw JSON is copied unchanged, to avoid a stack overflow.
 const MAX_DEPTH: usize = 128;
 
 /// The variant of the encoding.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
-    /// JSON with sorted members and sets, and without null members. Saved records depend on this
-    /// form, so it must never change.
+    /// JSON in which fields and sets are sorted and null fields are omitted. Saved records depend
+    /// on this form, so it must never change.
     Fingerprint,
-    /// The same, and a decimal that serializes as text has no trailing zeros. Saved records depend
-    /// on this form, too.
+    /// Like `Fingerprint`, but also strips trailing zeros from decimals that serialize as strings.
+    /// Saved records depend on this form too.
     Parameter,
-    /// A form that also has nulls, each `Some`, and the names of types. All sequences are sorted,
-    /// because any of them may come from a hash table.
+    /// A form that also preserves nulls, every `Some`, and type names. All sequences are sorted,
+    /// because any of them could come from a hash table.
     Exact,
 }
 
@@ -56,7 +58,8 @@ impl Encoder {
         self
     }
 
-    /// Writes a value. serde has no decimals, so only the type's name tells them from other texts.
+    /// Writes a value. serde has no decimal type, so the type name is the only way to distinguish a
+    /// decimal from any other string.
     fn value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
         let start = self.out.len();
         value.serialize(&mut *self)?;
@@ -71,7 +74,7 @@ impl Encoder {
         Ok(())
     }
 
-    /// Writes type information that JSON doesn't have, in the exact form only.
+    /// Writes type information that JSON would omit. Only the exact form includes these tags.
     fn tag(&mut self, name: &str) -> &mut Encoder {
         if self.form == Form::Exact {
             self.push(name).push(" ")
@@ -84,8 +87,8 @@ impl Encoder {
         serde_json::to_writer(&mut self.out, &value)
     }
 
-    /// Writes a float with `Display`, which prints 1.0 as 1 and uses no exponent. The exponent
-    /// notation of `serde_json` differs between its versions.
+    /// Writes a float using `Display`, which prints 1.0 as 1 and never uses an exponent. The
+    /// exponent notation of `serde_json` varies between versions.
     fn float<F: Display + Default + PartialEq>(&mut self, value: F) -> Result<()> {
         let without_negative_zero = if value == F::default() {
             F::default()
@@ -107,7 +110,7 @@ impl Encoder {
         }
     }
 
-    /// Encodes JSON text like the value that it stands for.
+    /// Encodes raw JSON in the same way as the value that it represents.
     fn raw(&mut self, json: &str, depth: usize) -> Result<()> {
         if depth < MAX_DEPTH && json.starts_with('{') {
             let mut entries = self.begin("{", "}", Order::Sorted);
@@ -134,7 +137,8 @@ impl Encoder {
     }
 }
 
-/// Returns the length of the `"12.5` in `"12.50"`, or `None` if `json` is no such fraction.
+/// Returns the length of a quoted decimal up to its trailing zeros. For `"12.50"`, this is the
+/// length of `"12.5`. Returns `None` if `json` isn't a quoted decimal fraction.
 fn without_trailing_zeros(json: &[u8]) -> Option<usize> {
     let text = str::from_utf8(json).ok()?.strip_suffix('"')?;
     let (_, fraction) = text.split_once('.')?;
@@ -142,7 +146,7 @@ fn without_trailing_zeros(json: &[u8]) -> Option<usize> {
     is_plain.then(|| text.trim_end_matches('0').trim_end_matches('.').len())
 }
 
-/// Parses a JSON number, if it has few enough digits for an `f64` to keep them all.
+/// Parses a JSON number if it has few enough digits for an `f64` to preserve all of them.
 fn lossless_float(json: &str) -> Option<f64> {
     let float = json.parse().ok().filter(|float: &f64| float.is_finite())?;
     (json.bytes().filter(u8::is_ascii_digit).count() <= f64::DIGITS as usize).then_some(float)
@@ -173,8 +177,8 @@ struct Entries<'a> {
     start: usize,
     /// The offset of the current entry.
     entry: usize,
-    /// The byte ranges of the finished entries, relative to `start`. `None` if they keep their
-    /// order.
+    /// The byte ranges of the finished entries, relative to `start`. `None` if the entries don't
+    /// need sorting.
     to_sort: Option<Vec<Range<usize>>>,
 }
 
@@ -188,7 +192,7 @@ impl Entries<'_> {
     fn key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<()> {
         key.serialize(&mut *self.encoder)?;
 
-        // JSON puts numbers in quotes when they are keys.
+        // JSON quotes numbers that are used as keys.
         if self.encoder.out.get(self.entry) != Some(&b'"') {
             self.encoder.out.insert(self.entry, b'"');
             self.encoder.push("\"");
@@ -197,7 +201,7 @@ impl Entries<'_> {
         Ok(())
     }
 
-    /// Writes the value after a key. In a fingerprint, a null removes the whole member.
+    /// Writes the value that follows a key. In a fingerprint, a null value removes the whole field.
     fn member(&mut self, write_value: impl FnOnce(&mut Encoder) -> Result<()>) -> Result<()> {
         let value = self.encoder.out.len();
         write_value(self.encoder)?;

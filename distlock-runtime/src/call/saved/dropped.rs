@@ -1,16 +1,19 @@
-//! Finds a member of a saved result that a replay doesn't read, as after a field was renamed.
+//! Detects when a replay ignores a field of the saved result, for example after a rename.
 //!
-//! The result type needs only `Serialize` and `Deserialize`. So the replayed value is serialized
-//! again, and compared with the saved one. A member that is missing then may still have been read
-//! under an alias. It counts as dropped only if the value stays the same without it.
+//! The result type only has to implement `Serialize` and `Deserialize`, so the check serializes the
+//! replayed value again and compares it with the saved JSON. A field that is missing from the new
+//! JSON may still have been read under an alias. It is therefore only treated as dropped if
+//! removing it from the saved JSON doesn't change the replayed value.
 
 use serde_json::Value;
 
-/// The limit on the members that one replay tries to leave out.
+/// The maximum number of fields that one replay tests by removing them.
 const MAX_CANDIDATES: usize = 8;
 
-/// Returns the path of a dropped member, such as `/charge/id`. `replayed` is the JSON of the value
-/// that `saved` was parsed into, and `replay` does the same for any JSON.
+/// Returns the path of a dropped field, such as `/charge/id`.
+///
+/// `replayed` is the result of deserializing `saved` and serializing it again. `replay` performs
+/// the same round trip on any JSON.
 pub(super) fn member(
     saved: &str,
     replayed: &str,
@@ -33,8 +36,8 @@ pub(super) fn member(
     })
 }
 
-/// Collects the members that have a value in `saved`, and that `replayed` lacks. Each comes with
-/// the JSON pointer of its object.
+/// Collects the fields that have a value in `saved` but are missing from `replayed`. Each field is
+/// paired with the JSON pointer of its parent object.
 fn missing<'a>(saved: &'a Value, replayed: &Value, path: &str, found: &mut Vec<(String, &'a str)>) {
     match (saved, replayed) {
         _ if saved == replayed => {}

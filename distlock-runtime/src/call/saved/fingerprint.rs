@@ -1,5 +1,7 @@
-//! Hashes the option `fingerprint`: the arguments that must be equal for two calls with the same
-//! key to be the same request.
+//! Hashing for the `fingerprint` option.
+//!
+//! Two calls with the same key are only the same request if the arguments in their fingerprints are
+//! equal.
 
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -11,7 +13,7 @@ use crate::LockError;
 use crate::request::{Fingerprint, Identity};
 use crate::types::error::invalid;
 
-/// The longest fingerprint that format 1 stores as plain JSON. It hashes longer ones.
+/// The maximum length of a fingerprint that format 1 stores as plain JSON. Longer ones are hashed.
 const MAX_CLEAR_BYTES: usize = 100;
 
 impl Identity {
@@ -31,7 +33,8 @@ impl Identity {
 }
 
 impl Fingerprint {
-    /// Hashes a value's canonical form. `json` is the value as JSON, if that can express it.
+    /// Hashes a value's canonical form. `json` is the same value as JSON, or `None` if JSON can't
+    /// represent it.
     pub(super) fn new(canonical: &[u8], json: Option<String>) -> Fingerprint {
         let in_format_1 = json.map(|json| match json.len() {
             ..=MAX_CLEAR_BYTES => json,
@@ -46,8 +49,8 @@ impl Fingerprint {
         }
     }
 
-    /// Returns the hash that a record stores, salted with the record's token. So nobody can see
-    /// that two records have the same arguments, such as a card number.
+    /// Returns the hash to store in a record, salted with the record's token. The salt hides
+    /// whether two records have the same arguments, such as a card number.
     pub(super) fn salted(&self, token: &str) -> String {
         hex(&Sha256::new()
             .chain_update(token)
@@ -55,8 +58,8 @@ impl Fingerprint {
             .finalize())
     }
 
-    /// Compares with the fingerprint of a format 1 record. Plain JSON also matches with its members
-    /// in another order. A hash can't.
+    /// Returns whether this fingerprint matches the one in a format 1 record. The order of fields
+    /// doesn't matter if the record contains plain JSON, but it does if the record contains a hash.
     pub(super) fn matches_format_1(&self, stored: &RawValue) -> bool {
         self.in_format_1.as_deref() == Some(stored.get())
             || encode(stored, Form::Fingerprint)

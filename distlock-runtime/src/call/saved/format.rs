@@ -1,5 +1,6 @@
-//! The JSON record in which a store keeps a result. `docs/reference/formats.md` describes both of
-//! its formats.
+//! The JSON record in which a result is stored.
+//!
+//! `docs/reference/formats.md` describes both versions of the format.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -25,21 +26,24 @@ use crate::store::token::Token;
 use crate::types::key::{Key, Keys};
 use crate::{LockError, events};
 
-/// The format that this version writes, and the newest one that it reads.
+/// The format version that this release writes, which is also the newest that it can read.
 const FORMAT: u32 = 2;
 
-/// The total length up to which a list of more than [`Keys::MAX`] keys is stored in full.
+/// A list of more than [`Keys::MAX`] keys is only stored in full if its total length is at most
+/// this many bytes.
 const MAX_REPEATED_BYTES: usize = 16 * 1_024;
 
-/// Returns the record to save. If the value can't be replayed, the record says why, and is still
-/// saved, because the work is done and must not be repeated.
+/// Builds the record to save for `value`.
+///
+/// If the value can't be replayed, the record contains the reason. It is saved anyway, because the
+/// work has been done and must not be repeated.
 pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     let request = lease.request();
     let token = lease.token();
     let identity = &request.identity;
 
     let (error, result) = match to_json(value, request.max_result_bytes) {
-        // A result that fails the check stays in the record, for the operator.
+        // A result that fails the check stays in the record so that an operator can inspect it.
         Ok(json) => (
             identity
                 .result_type
@@ -58,15 +62,15 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     member(&mut record, "error", error);
     identity_members(&mut record, request, token);
     member(&mut record, "result", result);
-    // The token makes the text unique, so a retried release recognizes its own record. It comes
-    // last, because a deletion names a record by its end.
+    // The token makes the record unique, which lets a retried release recognize its own record. It
+    // must come last, because a deletion identifies a record by its final bytes.
     member(&mut record, "token", Some(token));
 
     record.push(b'}');
     into_text(record)
 }
 
-/// Returns the record that stands in for a result that the store has refused.
+/// Builds the record that is saved in place of a result that the store has rejected.
 pub(crate) fn tombstone(lease: &Lease) -> String {
     let mut record = Vec::new();
     member(&mut record, "error", Some("the store refused to save it"));
@@ -76,14 +80,15 @@ pub(crate) fn tombstone(lease: &Lease) -> String {
     into_text(record)
 }
 
-/// Converts a finished record to its text.
+/// Converts a finished record to a string.
 fn into_text(record: Vec<u8>) -> String {
     let text = String::from_utf8(record);
     debug_assert!(text.is_ok(), "a record consists of UTF-8 texts and JSON");
     text.unwrap_or_default()
 }
 
-/// Adds the members that tell a call from others with the same key. `token` salts the fingerprint.
+/// Appends the fields that distinguish a call from other calls with the same key. `token` is the
+/// salt for the fingerprint.
 pub(crate) fn identity_members(record: &mut Vec<u8>, request: &Request, token: &str) {
     let identity = &request.identity;
     member(
@@ -107,8 +112,8 @@ pub(crate) fn identity_members(record: &mut Vec<u8>, request: &Request, token: &
     }
 }
 
-/// Serializes a result. Fails if it is longer than `max_bytes`, or if its `Serialize` fails or
-/// panics.
+/// Serializes a result. Fails if the JSON is longer than `max_bytes`, or if the `Serialize`
+/// implementation fails or panics.
 pub(crate) fn to_json<T: Serialize>(value: &T, max_bytes: usize) -> Result<Box<RawValue>, String> {
     match catch_unwind(AssertUnwindSafe(|| to_raw_value(value))) {
         Ok(Ok(json)) if json.get().len() > max_bytes => Err(format!(
@@ -121,8 +126,8 @@ pub(crate) fn to_json<T: Serialize>(value: &T, max_bytes: usize) -> Result<Box<R
     }
 }
 
-/// Appends a member to a JSON object, unless `value` is `None`. The first member also opens the
-/// object.
+/// Appends a field to a JSON object, unless `value` is `None`. The first field also writes the
+/// opening brace.
 #[inline]
 pub(crate) fn member(object: &mut Vec<u8>, name: &str, value: Option<impl Serialize>) {
     let Some(value) = value else { return };
@@ -130,20 +135,21 @@ pub(crate) fn member(object: &mut Vec<u8>, name: &str, value: Option<impl Serial
     object.extend_from_slice(if object.is_empty() { b"{\"" } else { b",\"" });
     object.extend_from_slice(name.as_bytes());
     object.extend_from_slice(b"\":");
-    // Texts, numbers and JSON can always be written to memory.
+    // Writing strings, numbers and raw JSON to memory can't fail.
     let _ = serde_json::to_writer(object, &value);
 }
 
-/// Returns the keys of a call that has several, in the given order: a transfer from A to B isn't
-/// the same request as one from B to A.
+/// Returns the keys of a multi-key call in the order in which they were given. The order matters
+/// because a transfer from A to B is a different request from a transfer from B to A.
 fn keys(request: &Request) -> Vec<&str> {
     request.keys.given().iter().map(Key::as_str).collect()
 }
 
-/// Returns the value of a record's `keys` member.
+/// Returns the value of a record's `keys` field.
 ///
-/// The limit on a call's keys doesn't count repeats, so a list can have any length. A long one is
-/// therefore replaced by its first key and a hash, which still tells it from every other list.
+/// Duplicates don't count toward the limit on a call's keys, so the list can be arbitrarily long. A
+/// long list is therefore replaced by its first key and a hash, which still distinguishes it from
+/// every other list.
 fn stored_keys(request: &Request) -> Vec<Cow<'_, str>> {
     let keys = keys(request);
     let bytes: usize = keys.iter().map(|key| key.len()).sum();
@@ -162,14 +168,14 @@ fn stored_keys(request: &Request) -> Vec<Cow<'_, str>> {
     ]
 }
 
-/// Returns whether a record's `keys` member is that of `request`. Earlier versions stored every list
-/// in full.
+/// Returns whether a record's `keys` field matches `request`. Earlier versions stored every list in
+/// full.
 fn has_same_keys(stored: &[String], request: &Request) -> bool {
     stored == keys(request) || stored == stored_keys(request)
 }
 
-/// Returns the value that an earlier call has saved. Fails if the record belongs to a different
-/// request, or can't be read.
+/// Returns the value that an earlier call saved. Fails if the record belongs to a different request
+/// or can't be read.
 pub(super) fn read<T: Serialize + DeserializeOwned>(
     saved: &str,
     request: &Request,
@@ -178,7 +184,7 @@ pub(super) fn read<T: Serialize + DeserializeOwned>(
     let unreadable = |reason: String| LockError::UnreadableResult { key: key(), reason };
 
     let record = SavedCall::parse(saved).map_err(unreadable)?;
-    // This tombstone has no identity to compare.
+    // The plain tombstone doesn't identify its call, so there is nothing to compare.
     if saved != TOMBSTONE
         && let Some(difference) = record.difference(request).map_err(unreadable)?
     {
@@ -198,7 +204,8 @@ pub(super) fn read<T: Serialize + DeserializeOwned>(
     Ok(value)
 }
 
-/// Returns why the result of this very request can't be replayed, if that is so.
+/// Returns the reason why the record can't be replayed, if it belongs to `request` and its result
+/// is unreadable.
 pub(crate) fn why_unreadable(saved: &str, request: &Request) -> Option<String> {
     let record = SavedCall::parse(saved).ok()?;
     if saved == TOMBSTONE || record.difference(request) != Ok(None) {
@@ -215,15 +222,16 @@ fn json_of<T: Serialize>(value: &T) -> Option<String> {
     Some(json.into())
 }
 
-/// How a call differs from the one that has saved a record.
+/// Describes how a call differs from the call that saved a record.
 #[derive(PartialEq)]
 pub(crate) struct Difference {
     pub(crate) reason: String,
-    /// Whether the function or its name differs. That is the program's mistake, and not its client's.
+    /// Whether the function or its name differs. This indicates a mistake in the program rather
+    /// than in its client.
     pub(crate) is_other_function: bool,
 }
 
-/// The members of a record or a mark, each still as raw JSON.
+/// The fields of a record or a mark, with each value still as raw JSON.
 pub(crate) struct SavedCall<'a>(BTreeMap<&'a str, &'a RawValue>);
 
 impl SavedCall<'_> {
@@ -233,20 +241,22 @@ impl SavedCall<'_> {
             .map_err(|error| error.to_string())
     }
 
-    /// Returns the record that this mark's call would have saved for `result`, flagged as resolved
-    /// by an operator. A correction needs to know for how long it is kept.
+    /// Builds the record that this mark's call would have saved for `result`, flagged as resolved
+    /// by an operator. The record includes `keep`, because a later correction needs to know how
+    /// long the record is retained.
     pub(crate) fn resolved(&self, result: &RawValue, keep: Duration) -> String {
         let mut record = self.identity();
         member(&mut record, "keep", Some(keep.as_millis()));
         member(&mut record, "resolved", Some(true));
         member(&mut record, "result", Some(result));
-        // A deletion names a record by its end, and an operator may save the same result twice.
+        // A deletion identifies a record by its final bytes. They must be unique even if an
+        // operator saves the same result twice.
         member(&mut record, "revision", Some(Token::new().as_str()));
         record.push(b'}');
         into_text(record)
     }
 
-    /// Begins a JSON object with the members that identify this record's call.
+    /// Starts a JSON object with the fields that identify this record's call.
     pub(crate) fn identity(&self) -> Vec<u8> {
         let mut object = Vec::new();
         for name in [
@@ -263,7 +273,7 @@ impl SavedCall<'_> {
         object
     }
 
-    /// Returns how `request` differs from the call that has saved this record, if it does.
+    /// Returns how `request` differs from the call that saved this record, or `None` if they match.
     pub(crate) fn difference(&self, request: &Request) -> Result<Option<Difference>, String> {
         let format = self.get("format")?.unwrap_or(1);
         if format > FORMAT {
@@ -297,7 +307,8 @@ impl SavedCall<'_> {
         }))
     }
 
-    /// Returns how the fingerprint of `request` differs from this record's, if it does.
+    /// Returns how the fingerprint of `request` differs from this record's, or `None` if they
+    /// match.
     fn other_fingerprint(&self, request: &Request, format: u32) -> Result<Option<String>, String> {
         let identity = &request.identity;
         let parameters = identity.parameters.as_deref();
@@ -333,8 +344,8 @@ impl SavedCall<'_> {
         }))
     }
 
-    /// Warns if the record matches the call only by its `name`. A name that is the other function's
-    /// path says that it was moved.
+    /// Logs a warning if a different function with the same `name` saved this record. If the name
+    /// is that function's path, the function was simply moved, so there is no warning.
     fn warn_of_other_function(&self, request: &Request) {
         let identity = &request.identity;
         if let (Some(name), Some(ours)) = (identity.name.as_deref(), identity.function)
@@ -382,13 +393,14 @@ impl SavedCall<'_> {
         }
     }
 
-    /// Parses one member. Returns `None` if it is absent.
+    /// Parses one field. Returns `None` if the field is absent.
     pub(crate) fn get<T: DeserializeOwned>(&self, member: &str) -> Result<Option<T>, String> {
         self.0.get(member).map(|json| parse(json.get())).transpose()
     }
 }
 
-/// Describes a difference in a parameter, or in one of the secrets that `names` joins with `+`.
+/// Describes a parameter whose value differs. `names` is either one parameter name or the names of
+/// several secrets joined with `+`.
 fn other_parameter(names: &str) -> String {
     format!(
         "it has another `{}`; a retry must repeat the first call's value; `skip` a parameter only if \

@@ -4,11 +4,11 @@ use std::borrow::Cow;
 
 use crate::request::Identity;
 
-/// Compares a call with the `name` and the `function` of a record.
+/// Returns whether a call matches the `name` and `function` fields of a record.
 ///
-/// If both have a name, only the names count. Otherwise the paths are compared, so that a name can
-/// be added in a rolling deployment. A name also matches an equal path, so that a function can keep
-/// its old path as its name after a move.
+/// If both sides have a name, only the names are compared. Otherwise the paths are compared, which
+/// makes it possible to add a name in a rolling deployment. A name also matches an identical path,
+/// so a function that has moved can use its old path as its name.
 pub(super) fn is_same_function(
     call: &Identity,
     name: Option<&str>,
@@ -28,7 +28,7 @@ pub(super) fn is_same_function(
     }
 }
 
-/// Explains to a call that a record was saved by the function with this `path`.
+/// Builds the message that tells a call that the record was saved by the function at `path`.
 pub(super) fn describe_other_function(call: &Identity, path: &str) -> String {
     match call.function {
         Some(own) if is_same_source(own, path) => format!(
@@ -43,13 +43,14 @@ pub(super) fn describe_other_function(call: &Identity, path: &str) -> String {
     }
 }
 
-/// Compares two paths of functions, which different compilers may have written.
+/// Returns whether two function paths match, even if different compiler versions produced them.
 pub(super) fn is_same_path(one: &str, other: &str) -> bool {
     one == other || without_ownership(&normalize(one)) == without_ownership(&normalize(other))
 }
 
-/// Removes the differences between `&T` and `T`, and between `String` and `str`, from the function's
-/// own type arguments. One caller of an `impl Into<String>` may borrow what another one owns.
+/// Rewrites the function's own type arguments so that `&T` equals `T` and `String` equals `str`.
+/// For an `impl Into<String>` parameter, one caller may pass a borrowed value and another an owned
+/// one.
 fn without_ownership(path: &str) -> String {
     let mut depth = 0_usize;
     let is_opening = |character| {
@@ -76,18 +77,19 @@ fn without_ownership(path: &str) -> String {
     [function, &arguments].concat()
 }
 
-/// Returns whether two paths are the same function, perhaps with other generic arguments.
+/// Returns whether two paths refer to the same function, ignoring generic arguments.
 pub(crate) fn is_same_source(one: &str, other: &str) -> bool {
     one == other || source_path(one) == source_path(other)
 }
 
-/// Returns a function's path without its generic arguments, in a form that no compiler changes.
+/// Returns a function's path without its generic arguments, in a form that doesn't depend on the
+/// compiler version.
 pub(crate) fn source_path(path: &str) -> String {
     without_arguments(&normalize(path))
 }
 
-/// Removes the generic arguments from a path. The brackets of `<Shop as Pay>::pay` follow no name,
-/// and stay.
+/// Removes the generic arguments from a path. The angle brackets in `<Shop as Pay>::pay` are
+/// preserved because they don't follow a name.
 fn without_arguments(path: &str) -> String {
     let mut kept = String::new();
     let mut depth = 0_usize;
@@ -102,8 +104,10 @@ fn without_arguments(path: &str) -> String {
     kept
 }
 
-/// Returns a function's path as it is stored. A type argument such as `LockError` or `Key` has one of
-/// our private modules in its name. That name is part of the format, so it doesn't follow our layout.
+/// Returns a function's path in the form in which it is stored.
+///
+/// The name of a type argument such as `LockError` or `Key` includes one of our private modules.
+/// That name is part of the stored format, so it must not change with our module layout.
 pub(super) fn stored_path(path: &str) -> Cow<'_, str> {
     if !path.contains("distlock_runtime::") {
         return Cow::Borrowed(path);
@@ -122,8 +126,8 @@ pub(super) fn stored_path(path: &str) -> Cow<'_, str> {
         .into()
 }
 
-/// Removes from a `type_name` what depends on the compiler's version: lifetimes, and the private
-/// modules of the standard library.
+/// Removes the parts of a `type_name` that depend on the compiler version: lifetimes and the
+/// standard library's private modules.
 fn normalize(path: &str) -> String {
     let path = stored_path(path)
         .replace("'_, ", "")

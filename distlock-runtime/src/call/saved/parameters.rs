@@ -2,20 +2,21 @@
 //!
 //! # Data
 //!
-//! A record has the member `parameters`, with a salted hash for each parameter that isn't null, and
-//! `null` for each skipped one. So a deployment may reorder parameters, add one that is `None`, or
-//! skip one. The record also has the `fingerprint` of the parameters' tuple, which is all that
-//! earlier versions and calls with an explicit `fingerprint` compare.
+//! A record's `parameters` field contains a salted hash for each non-null parameter, and `null` for
+//! each skipped parameter. This allows a deployment to reorder parameters, add a parameter that is
+//! `None`, or skip one. The record also contains the `fingerprint` of all compared parameters as a
+//! tuple. Earlier versions, and calls with an explicit `fingerprint`, compare only this field.
 //!
-//! The hash of a short secret can be guessed. So the parameters that look like secrets share one
-//! hash, under a name such as `card+cvc`, and an attacker has to guess all of them at once.
+//! A short secret can be guessed from its hash. Parameters that look like secrets therefore share a
+//! single hash, under a name such as `card+cvc`, so that an attacker has to guess all of them
+//! together.
 //!
 //! # Comparison
 //!
-//! 1. If a name has different values in the record and in the call, the requests differ. A missing
-//!    name counts as null, unless one side skips it.
-//! 2. If the call doesn't know a name of the record, that parameter may have been renamed. Then the
-//!    tuples decide, as they do for a record without `parameters`.
+//! 1. If a parameter has different values in the record and in the call, the requests differ. A
+//!    missing parameter is treated as null, unless either side skips it.
+//! 2. If the record has a name that the call doesn't, the parameter may have been renamed. The
+//!    comparison then falls back to the tuples, as it does for a record without `parameters`.
 
 use std::collections::BTreeMap;
 
@@ -29,17 +30,17 @@ use crate::base::erased::sort_by_key;
 use crate::request::{Fingerprint, Identity, Parameter, Parameters, Role};
 use crate::types::error::invalid;
 
-/// How many bytes of a parameter's salted hash a record has. A caller doesn't know the salt, so it
-/// can't search for a collision.
+/// The number of bytes of a parameter's salted hash that a record stores. Callers don't know the
+/// salt, so they can't search for a collision.
 const HASH_BYTES: usize = 8;
 
-/// The member `parameters` of a record.
+/// The `parameters` field of a record.
 pub(super) type StoredParameters = BTreeMap<String, Option<String>>;
 
 /// A name in [`StoredParameters`], and its hash.
 type StoredHash<'a> = (&'a str, &'a String);
 
-/// One argument of a call with `#[once]`, before it is hashed.
+/// An argument of a `#[once]` call, before it is hashed.
 pub struct Argument {
     name: &'static str,
     role: Role,
@@ -50,23 +51,23 @@ pub struct Argument {
 /// The encodings of an argument.
 struct Encoded {
     canonical: Vec<u8>,
-    /// The hash by which two values of the parameter are compared.
+    /// The hash used to compare two values of this parameter.
     digest: [u8; 32],
-    /// `None` if JSON can't express the value, such as a map whose keys are tuples.
+    /// `None` if JSON can't represent the value, such as a map whose keys are tuples.
     json: Option<String>,
 }
 
 /// The result of a comparison by name.
 pub(super) enum ByName {
     Same,
-    /// This parameter has another value.
+    /// This parameter has a different value.
     Differs(String),
     /// Only one side has this parameter, which may have been renamed.
     Unmatched(String),
 }
 
 impl Argument {
-    /// Returns an argument without a value.
+    /// Creates an argument without a value.
     #[must_use]
     pub fn new(name: &'static str, role: Role) -> Argument {
         Argument {
@@ -77,7 +78,7 @@ impl Argument {
         }
     }
 
-    /// Says that the argument may be a short secret.
+    /// Flags the argument as one that may be a short secret.
     #[must_use]
     pub fn secret(self) -> Argument {
         Argument {
@@ -88,7 +89,7 @@ impl Argument {
 
     pub(crate) fn with_value<T: Serialize>(self, value: &T) -> Argument {
         let encoded = encode(value, Form::Fingerprint).and_then(|canonical| {
-            // The two forms differ only in decimal fractions.
+            // The two forms only differ for decimal fractions.
             let digest = if canonical.contains(&b'.') {
                 Sha256::digest(encode(value, Form::Parameter)?)
             } else {
@@ -110,7 +111,8 @@ impl Argument {
 }
 
 impl Identity {
-    /// Sets the default fingerprint. Without `is_tuple`, a lone parameter stands for itself.
+    /// Sets the default fingerprint. Unless `is_tuple` is set, a single parameter is hashed on its
+    /// own rather than as a tuple.
     pub(crate) fn with_parameters(
         self,
         arguments: &mut [Argument],
@@ -161,7 +163,7 @@ impl Encoded {
     }
 }
 
-/// Returns the fingerprint that `fingerprint = (..)` has for these values.
+/// Returns the fingerprint that an explicit `fingerprint = (..)` would produce for these values.
 fn fingerprint(values: &[Encoded], is_tuple: bool) -> Option<Fingerprint> {
     match values {
         [] if is_tuple => Some(Fingerprint::new(b"null", Some("null".to_owned()))),
@@ -176,7 +178,8 @@ fn fingerprint(values: &[Encoded], is_tuple: bool) -> Option<Fingerprint> {
     }
 }
 
-/// Joins one encoding of the values to a JSON array. Returns `None` if a value lacks it.
+/// Joins the chosen encoding of each value into a JSON array. Returns `None` if any value doesn't
+/// have that encoding.
 fn array(values: &[Encoded], encoding: fn(&Encoded) -> Option<&[u8]>) -> Option<Vec<u8>> {
     let mut array = Vec::with_capacity(128);
     for value in values {
@@ -187,8 +190,9 @@ fn array(values: &[Encoded], encoding: fn(&Encoded) -> Option<&[u8]>) -> Option<
     Some(array)
 }
 
-/// Returns the fingerprints that the call would have had before its last parameters were added, if
-/// those are `None`. Without an inner one, a value could pass for that of its neighbour.
+/// Returns the fingerprints that the call would have had before its trailing `None` parameters were
+/// added. A `None` in the middle is never removed, because one parameter's value could then be
+/// mistaken for its neighbor's.
 fn earlier_fingerprints(mut values: &[Encoded]) -> Vec<Option<Fingerprint>> {
     let mut earlier = Vec::new();
     while let Some((_, rest)) = values.split_last().filter(|(last, _)| last.is_null()) {
@@ -199,8 +203,10 @@ fn earlier_fingerprints(mut values: &[Encoded]) -> Vec<Option<Fingerprint>> {
 }
 
 impl Parameters {
-    /// Appends the member `parameters` to a record with this `token`. Leaves an empty one out, unless
-    /// the record `has_fingerprint`, which a reader would then compare instead.
+    /// Appends the `parameters` field to a record that has the given `token`.
+    ///
+    /// An empty field is omitted unless `has_fingerprint` is set. In that case, omitting the field
+    /// would make readers compare the fingerprint instead.
     pub(super) fn write(&self, record: &mut Vec<u8>, token: &str, has_fingerprint: bool) {
         let start = record.len();
         record.extend_from_slice(br#","parameters":{"#);
@@ -231,7 +237,7 @@ impl Parameters {
         }
     }
 
-    /// Compares the call's parameters with those of a record with this `token`.
+    /// Compares the call's parameters with those of a record that has the given `token`.
     pub(super) fn compare(&self, stored: &StoredParameters, token: &str) -> ByName {
         let unmatched = match self.check_for_changes(stored, token) {
             Ok(unmatched) => unmatched,
@@ -252,8 +258,9 @@ impl Parameters {
         }
     }
 
-    /// Compares each hash of the record with the call's, and fails with the name of the first one
-    /// that differs. Returns the hashes for which the call lacks a parameter or its value.
+    /// Compares each hash in the record with the call's, and fails with the name of the first one
+    /// that differs. On success, returns the hashes that couldn't be compared because the call
+    /// doesn't have the parameter or its value.
     fn check_for_changes<'a>(
         &self,
         stored: &'a StoredParameters,
@@ -261,7 +268,7 @@ impl Parameters {
     ) -> Result<Vec<StoredHash<'a>>, &'a str> {
         let mut unmatched = Vec::new();
         for (names, hash) in stored {
-            // The call that wrote the record has skipped this parameter.
+            // The call that wrote the record skipped this parameter.
             let Some(hash) = hash else { continue };
 
             let ours: Option<Vec<_>> = names.split('+').map(|name| self.find(name)).collect();
@@ -282,9 +289,9 @@ impl Parameters {
         Ok(unmatched)
     }
 
-    /// Returns a parameter in the key that may have been renamed, and whose value the record has
-    /// under none of the `unmatched` names. The tuples leave such a parameter out, so they can't
-    /// decide.
+    /// Finds a parameter in the key that may have been renamed, and whose value doesn't match any
+    /// of the record's `unmatched` hashes. The tuples don't include such parameters, so comparing
+    /// the tuples wouldn't detect the change.
     fn renamed_and_changed(
         &self,
         stored: &StoredParameters,
@@ -304,7 +311,7 @@ impl Parameters {
             .find(|&one| one.role == Role::InKey && one.digest.is_some() && !has_earlier_name(one))
     }
 
-    /// Returns the parameters whose names the record doesn't have.
+    /// Returns the parameters whose names don't appear in the record.
     fn added(&self, stored: &StoredParameters) -> impl Iterator<Item = &Parameter> {
         self.each.iter().filter(move |one| {
             let mut stored_names = stored.keys().flat_map(|key| key.split('+'));
@@ -322,27 +329,27 @@ impl Parameter {
         (self.name, self.digest)
     }
 
-    /// Returns whether the call accepts any value that a record has for this parameter.
+    /// Returns whether the call accepts any stored value for this parameter.
     fn is_ignored(&self) -> bool {
         self.role == Role::Skipped || self.digest.is_none()
     }
 }
 
-/// Returns the hash of some named values in a record, or `None` if one of them is unknown.
+/// Returns the hash that a record stores for the named values, or `None` if any value is unknown.
 fn salted<'a>(
     token: &str,
     values: impl IntoIterator<Item = (&'a str, Option<[u8; 32]>)>,
 ) -> Option<[u8; HASH_BYTES]> {
     let mut hash = Sha256::new().chain_update(token);
     for (name, digest) in values {
-        // With the name, the record doesn't show that two parameters are equal.
+        // Hashing the name too prevents the record from revealing that two parameters are equal.
         hash.update(name);
         hash.update(digest?);
     }
     hash.finalize().first_chunk().copied()
 }
 
-/// Appends a member of `parameters`, and a comma. An identifier needs no escaping in JSON.
+/// Appends one entry of `parameters`, followed by a comma. Identifiers need no escaping in JSON.
 fn write_hash(record: &mut Vec<u8>, name: &str, hash: Option<[u8; HASH_BYTES]>) {
     record.push(b'"');
     record.extend_from_slice(name.as_bytes());

@@ -22,19 +22,19 @@ impl ResultType {
         }
     }
 
-    /// Fails if `json` wouldn't replay as `value`.
+    /// Checks that replaying `json` would produce `value`.
     pub(super) fn check<T: Serialize>(self, value: &T, json: &str) -> Result<(), String> {
         let replayed = (self.read_back)(json)
             .map_err(|why| format!("it can't be read back from JSON: {why}"))?;
 
-        // A transaction may save another type than the function returns, such as a `&str` for a
-        // `String`.
+        // A transaction may save a different type from the one that the function returns, such as a
+        // `&str` for a `String`.
         if (self.name)() != type_name::<T>() || replayed == exact_form(value)? {
             return Ok(());
         }
 
-        // A `Serialize` with a nonce or the current time differs each time, so a difference proves
-        // nothing.
+        // If `Serialize` includes a nonce or the current time, its output changes on every call, so
+        // a mismatch proves nothing.
         let is_deterministic = (self.read_back)(json)? == replayed;
         if is_deterministic {
             Err(CHANGES.to_owned())
@@ -44,22 +44,22 @@ impl ResultType {
     }
 }
 
-/// Deserializes JSON, and turns a panic of `Deserialize` into an error.
+/// Deserializes JSON, converting a panic in `Deserialize` into an error.
 pub(super) fn parse<T: DeserializeOwned>(json: &str) -> Result<T, String> {
     let parsed =
         catch_unwind(|| serde_json::from_str(json)).map_err(|_| "its `Deserialize` panicked")?;
     parsed.map_err(|error| error.to_string())
 }
 
-/// Returns bytes by which two results can be compared. Results needn't implement `PartialEq`, so
-/// this has everything that `Serialize` shows of them.
+/// Encodes a result so that it can be compared with another. Results don't have to implement
+/// `PartialEq`, so the encoding captures everything that `Serialize` exposes.
 fn exact_form<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
     let form = catch_unwind(AssertUnwindSafe(|| encode(value, Form::Exact)))
         .map_err(|_| "its `Serialize` panicked")?;
     let mut form = form.map_err(|error| error.to_string())?;
 
-    // Add the discriminant, because `Serialize` doesn't show the variant of an untagged enum. Not
-    // for a `Cow`, whose variant isn't part of its value.
+    // Add the discriminant, because `Serialize` doesn't expose the variant of an untagged enum.
+    // Skip this for a `Cow`, whose variant isn't part of its value.
     if !type_name::<T>()
         .split('<')
         .next()

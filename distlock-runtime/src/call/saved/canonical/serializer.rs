@@ -1,4 +1,4 @@
-//! Maps serde's data model to the encoder, as `serde_json` maps it to JSON.
+//! Maps serde's data model onto the encoder in the same way that `serde_json` maps it onto JSON.
 
 use std::any::type_name;
 
@@ -7,8 +7,8 @@ use serde_json::{Error, Result};
 
 use super::{Encoder, Entries, Form, Order};
 
-/// The prefix of the struct names under which `serde_json` passes the JSON text of a `RawValue`, or
-/// of a number of arbitrary precision.
+/// The prefix of the struct names that `serde_json` uses to pass through the JSON text of a
+/// `RawValue` or an arbitrary-precision number.
 const RAW: &str = "$serde_json::private::";
 
 macro_rules! scalars {
@@ -65,7 +65,7 @@ impl<'a> Serializer for &'a mut Encoder {
         self.tag(name).value(value)
     }
 
-    /// Writes `{variant: value}`, and keeps a null value. Otherwise `Card(None)` would equal
+    /// Writes `{variant: value}`, even if the value is null. Otherwise `Card(None)` would equal
     /// `Cash(None)`.
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
@@ -84,8 +84,8 @@ impl<'a> Serializer for &'a mut Encoder {
         Ok(self.begin("[", "]", Order::sorted_if(self.form == Form::Exact)))
     }
 
-    /// Writes a sequence, sorted if it is a set. serde has no sets, so only the type's name tells
-    /// them from lists.
+    /// Writes a sequence, sorting it if it is a set. serde has no set type, so the type name is the
+    /// only way to distinguish a set from a list.
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, values: I) -> Result<()> {
         let is_set = |path: &str| path.ends_with("::HashSet") || path.ends_with("::BTreeSet");
         let is_sorted =
@@ -144,7 +144,7 @@ impl<'a> Serializer for &'a mut Encoder {
 }
 
 impl Encoder {
-    /// Tags an enum variant by its index, because two variants may be renamed to the same text.
+    /// Tags an enum variant with its index, because two variants may be renamed to the same string.
     fn variant(&mut self, name: &str, index: u32) -> &mut Encoder {
         self.tag(name).tag(itoa::Buffer::new().format(index))
     }
