@@ -1,4 +1,4 @@
-//! The entry points for acquiring locks. They choose the strategy: reentry, retries, or a queue.
+//! The entry points for acquiring locks, which choose between reentering, retrying and queueing.
 
 mod wait_all;
 mod wait;
@@ -34,11 +34,11 @@ use crate::request::Acquisition;
 use crate::store::StoreError;
 use crate::{LockError, events};
 
-/// Acquires the locks of a function. Keys that the calling task already holds are reentered.
+/// Acquires a function's locks, reentering any that the calling task already holds.
 ///
 /// # Cancel safety
 ///
-/// If the future is dropped, the watchdog releases what a request has left in the store.
+/// If the future is dropped, the watchdog releases anything that its requests have acquired.
 #[allow(
     clippy::manual_async_fn,
     reason = "an async function would store its arguments twice"
@@ -54,15 +54,15 @@ pub(super) fn acquire(
             engine.order.record(&acquisition.request);
         }
 
-        // The rare paths are boxed trait objects. That keeps the future small, and the compiler
-        // needn't prove for each locked function that they are `Send`.
+        // Box the rare paths as trait objects. This keeps the future small, and the compiler
+        // doesn't have to prove that they are `Send` for each locked function.
         let rare = match NestedCall::of(&engine, &acquisition.request) {
             Some(call) => Some(boxed(reenter(engine.clone(), call))),
             None => (engine.kept_locks.find(&acquisition.request))
                 .map(|kept| boxed(acquire_unless_kept(engine.clone(), &acquisition, kept))),
         };
 
-        // The block keeps `acquired` out of the future.
+        // This block prevents `acquired` from being stored in the future.
         let for_recovery = {
             let acquired = match rare {
                 Some(rare) => rare.await,
@@ -84,8 +84,8 @@ pub(super) fn acquire(
     }
 }
 
-/// Returns the acquisition of a plain lock, if a call with `recover` has found a result that it
-/// can't read. Its gate then asks `recover`.
+/// Returns a future that acquires a plain lock, if a call with `recover` has received a saved
+/// result that it can't read. The call's gate then runs `recover`.
 fn lock_for_recovery(
     acquired: &Result<LockGuard, NoLock>,
     acquisition: &Acquisition,
@@ -103,15 +103,18 @@ fn lock_for_recovery(
     }))
 }
 
-/// Acquires locks for a guard that the application keeps. A guard could outlive the calling
-/// function's lock, so it never reenters that lock, and fails instead.
+/// Acquires locks and returns a guard for the application to hold.
+///
+/// This fails instead of reentering a lock that the calling function holds, because the guard could
+/// outlive that lock.
 pub(crate) async fn acquire_guard(
     engine: Arc<Engine>,
     acquisition: Acquisition,
 ) -> Result<LockGuard, LockError> {
     let report = AcquireReport::begin(acquisition.reporter());
-    // Only a guard from before the shutdown lets its task take further locks. Otherwise, a loop
-    // that hands its guards to other tasks could start new work until the deadline.
+    // A guard lets its task acquire more locks during a shutdown only if the guard was requested
+    // before the shutdown began. Otherwise, a loop that passes its guards to other tasks could keep
+    // starting new work until the deadline.
     let makes_a_holder = !engine.is_closing();
 
     let acquired = match NestedCall::of(&engine, &acquisition.request) {
@@ -130,7 +133,7 @@ pub(crate) async fn acquire_guard(
             })
         }
         Err(NoLock::Failed(error)) => Err(error),
-        // A request for a guard is never idempotent, so only a faulty store replies with a result.
+        // A request for a guard is never idempotent, so only a faulty store would return a result.
         Err(NoLock::Done(_)) => Err(LockError::store(
             "acquire a lock",
             StoreError::permanent("the store returned a saved result, for which nobody has asked"),
@@ -138,7 +141,7 @@ pub(crate) async fn acquire_guard(
     }
 }
 
-/// Reports how the acquisition has ended.
+/// Reports the outcome of an acquisition.
 fn report_end(report: AcquireReport<'_>, acquired: &Result<LockGuard, NoLock>) {
     match acquired {
         Ok(guard) => report.acquired(guard.lease().is_nested()),
@@ -147,7 +150,7 @@ fn report_end(report: AcquireReport<'_>, acquired: &Result<LockGuard, NoLock>) {
     }
 }
 
-/// Reenters the locks that the calling task holds, and acquires the other ones.
+/// Reenters the locks that the calling task already holds, and acquires the rest.
 async fn reenter(engine: Arc<Engine>, mut call: NestedCall<'_>) -> Result<LockGuard, NoLock> {
     call.exclude_siblings(&engine).await?;
 
@@ -159,7 +162,7 @@ async fn reenter(engine: Arc<Engine>, mut call: NestedCall<'_>) -> Result<LockGu
     call.enter(engine, added).await
 }
 
-/// Does what [`acquire_from_store`] does, but fails if the caller's own transaction keeps the lock `kept`.
+/// Like [`acquire_from_store`], but fails if the caller's own transaction holds the lock `kept`.
 async fn acquire_unless_kept(
     engine: Arc<Engine>,
     acquisition: &Acquisition,
@@ -178,7 +181,7 @@ async fn acquire_unless_kept(
         .0
 }
 
-/// Acquires locks from the store, or finds the saved result of an idempotent call.
+/// Acquires locks from the store. An idempotent call may receive its saved result instead.
 async fn acquire_from_store(
     engine: Arc<Engine>,
     acquisition: &Acquisition,
@@ -192,14 +195,14 @@ async fn acquire_from_store(
     }
 
     if let Some(key) = request.result_key() {
-        // An earlier call of this process has done the work, but the store doesn't have its result
-        // yet.
+        // An earlier call in this process may have done the work, even though its result hasn't
+        // reached the store yet.
         if let Some(result) = call.engine.watchdog.unsaved.find(key) {
             return Err(NoLock::Done(result));
         }
 
-        // A call with several keys looks for its result first. It could otherwise wait for another
-        // key, although its work is done.
+        // A call with several keys checks for a saved result first. Otherwise, it could wait for
+        // one of its other keys even though the work is already done.
         if request.keys.len() > 1 {
             boxed(look_for_result(&call.engine, request, call.lane)).await?;
         }
@@ -220,7 +223,7 @@ async fn acquire_from_store(
     drop(wait);
 
     let mut guard = LockGuard::new(acquiring.call, lease, front);
-    // From here on, the guard clears a mark that the acquisition has created.
+    // From here on, the guard is responsible for clearing any mark that the acquisition wrote.
     if let Some(first) = acquiring.claim.first_write.take() {
         guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), Some(first));
     }
@@ -228,7 +231,7 @@ async fn acquire_from_store(
     Ok(guard.reported()?)
 }
 
-/// Logs a long wait when it is dropped, so also if the call fails or is cancelled.
+/// Logs a long wait on drop, so that the wait is logged even if the call fails or is cancelled.
 struct Wait<'a> {
     acquisition: &'a Acquisition,
     started: Time,

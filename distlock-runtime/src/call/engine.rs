@@ -1,4 +1,4 @@
-//! The state that all calls of a lock manager share.
+//! The state shared by all calls of a lock manager.
 
 #[cfg(feature = "idempotent")]
 mod conflicts;
@@ -41,7 +41,7 @@ use crate::types::key::{self, Key, Keys};
 use crate::types::options::{Defaults, Options};
 use crate::{LockError, events};
 
-/// The pause before a failed request is retried, where the call's own backoff doesn't apply.
+/// The pause before retrying a failed request, in cases where the call's own backoff doesn't apply.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The shared state behind a `LockManager` and its clones.
@@ -54,28 +54,28 @@ pub(crate) struct Engine {
     pub(crate) watchdog: Arc<Watchdog>,
     pub(crate) queues: Arc<LocalQueues>,
     pub(crate) defaults: Defaults,
-    /// The calls that wait for a lock or for the store.
+    /// The number of calls that are waiting for a lock or for the store.
     waiters: Gauge,
-    /// The calls that poll for a saved result.
+    /// The number of calls that are polling for a saved result.
     pub(super) result_pollers: Gauge,
     failures: Arc<FailureLog>,
     listener: Option<Arc<Listener>>,
     pub(crate) shown_keys: ShownKeys,
-    /// The tasks that count as holders during a shutdown because they have a guard.
+    /// The tasks that are treated as holders during a shutdown because they have a guard.
     pub(super) guards: Arc<Guards>,
     pub(crate) order: LockOrder,
     pub(super) kept_locks: KeptLocks,
-    /// The key and the end of each leader's term that has just ended.
+    /// The key and end time of each leadership term that ended recently.
     pub(crate) ended_terms: crate::base::sync::Mutex<Vec<(String, Time)>>,
     pub(super) busy_keys: BusyKeys,
     failure_streak: FailureStreak,
     pub(super) last_request: LastRequest,
     #[cfg(feature = "idempotent")]
     conflicts: conflicts::Conflicts,
-    /// For the text of each mark in doubt, when this lock manager first read it.
+    /// When this lock manager first read each in-doubt mark, keyed by the mark's text.
     #[cfg(feature = "idempotent")]
     pub(super) seen_marks: crate::base::sync::Mutex<std::collections::HashMap<String, Time>>,
-    /// The I/O thread of blocking calls. The first such call starts it.
+    /// The I/O thread for blocking calls, which is started by the first such call.
     pub(super) blocking_thread: OnceLock<IoThread>,
     #[cfg(feature = "idempotent")]
     pub(crate) jobs: jobs::Jobs,
@@ -122,7 +122,7 @@ impl Engine {
         }
     }
 
-    /// Sets the application's event listener, and where keys are shown.
+    /// Sets the application's event listener, and the setting that controls where keys are shown.
     pub(crate) fn observed(self, listener: Option<Listener>, shown_keys: ShownKeys) -> Engine {
         Engine {
             listener: listener.map(Arc::new),
@@ -131,7 +131,7 @@ impl Engine {
         }
     }
 
-    /// Connects the caller's runtime and the watchdog's.
+    /// Connects to the store from both the caller's runtime and the watchdog's runtime.
     pub(crate) async fn connect(&self) -> Result<(), LockError> {
         self.migrated().await?;
 
@@ -148,7 +148,7 @@ impl Engine {
         migrated.map_err(|source| self.store_error("connect and migrate", 1, source))
     }
 
-    /// Returns a [`LockError::Store`] whose pause before a retry follows the age of the outage.
+    /// Returns a [`LockError::Store`] whose retry delay depends on how long the outage has lasted.
     pub(crate) fn store_error(
         &self,
         operation: impl Into<String>,
@@ -172,8 +172,9 @@ impl Engine {
         self.watchdog.admission()
     }
 
-    /// Builds a request: applies the defaults, validates the options, and checks that the store
-    /// supports them. Sends nothing.
+    /// Builds a request, without contacting the store.
+    ///
+    /// This applies the defaults, validates the options, and checks that the store supports them.
     pub(crate) fn request(
         self: &Arc<Self>,
         keys: Keys,
@@ -195,8 +196,8 @@ impl Engine {
         context.set_origin(settings.origin, options.job());
 
         if settings.at_most_once {
-            // The gate of such a call may use the rest of `wait` after the lock is acquired, so it
-            // needs the start time.
+            // After the lock is acquired, the call's gate may use the rest of `wait`, so the gate
+            // needs to know when the call started.
             context.asked = Time::now();
         }
 
@@ -227,7 +228,8 @@ impl Engine {
         Ok(Arc::new(request))
     }
 
-    /// Validates a key that an operator has given, including the store's own restrictions.
+    /// Validates a key supplied by an operator, which includes checking the store's own
+    /// restrictions.
     pub(crate) fn key(&self, text: String) -> Result<Key, LockError> {
         let key = Key::new(text)?;
         let lock = key_only(key.as_str(), self.defaults.command_timeout);
@@ -237,8 +239,8 @@ impl Engine {
         }
     }
 
-    /// Warns if other programs share the store's keys, and the template of `site` has changed a value
-    /// in one of `keys`.
+    /// Logs a warning if the store shares its keys with other programs, and the template of `site`
+    /// has escaped a value in one of `keys`.
     pub(crate) fn warn_of_escaping(&self, keys: &Keys, site: &Site) {
         if let Some(key) = &keys.escaped
             && self.store.has_bare_keys()
@@ -247,7 +249,7 @@ impl Engine {
         }
     }
 
-    /// Returns the engine that has built a request, unless it is gone.
+    /// Returns the engine that built `request`, or `None` if it has been dropped.
     pub(crate) fn of(request: &Request) -> Option<Arc<Engine>> {
         request.origin.upgrade()?.downcast().ok()
     }
@@ -264,17 +266,21 @@ impl Engine {
         };
 
         match self.store.result(lock).await {
-            // Redis reads an empty result as none, so that one is deleted here.
+            // Redis reports an empty result as missing, so treat a missing result as empty and
+            // delete it.
             Ok(seen) => self.delete_result(lock, &seen.unwrap_or_default()).await,
             Err(error) if error.is_transient() => Err(error),
-            // A result that the store can't read, or that this user may not read, has to go, too.
+            // Delete the result even if the store can't read it, or this user isn't allowed to read
+            // it.
             Err(_) => self.store.forget(lock).await,
         }
         .map_err(failed)
     }
 
-    /// Deletes the result of the lock's key if it is still `seen`, and returns whether it was. The
-    /// request may arrive late or twice, and must not delete a newer result then.
+    /// Deletes the result of the lock's key if it still equals `seen`, and returns whether it was
+    /// deleted.
+    ///
+    /// The comparison prevents a delayed or duplicated request from deleting a newer result.
     pub(super) async fn delete_result(
         &self,
         lock: Lock<'_>,
@@ -288,22 +294,23 @@ impl Engine {
             return Ok(true);
         }
 
-        // The store can't recognize a result that isn't UTF-8, or one that a wrapper has encrypted.
+        // The store can't match a result that isn't valid UTF-8, or that a wrapper has encrypted.
         let is_unchanged = self.store.result(lock).await?.as_deref() == Some(seen);
         Ok(is_unchanged && self.store.forget(lock).await?)
     }
 
-    /// Registers a new call. Fails during a shutdown, and in a forked child.
+    /// Registers a new call. Fails during a shutdown or in a forked child process.
     pub(crate) fn enter(self: Arc<Self>) -> Result<ActiveCall, LockError> {
         self.watchdog.ensure_not_forked()?;
 
-        // Count first, then check: a shutdown that begins after the check waits for this call.
+        // Count the call before checking, so that a shutdown that begins after the check waits for
+        // it.
         let entered = self.enter_again();
         entered.engine.ensure_open()?;
         Ok(entered)
     }
 
-    /// Registers work that belongs to an active call. A shutdown doesn't refuse it.
+    /// Registers work that belongs to an active call. This succeeds even during a shutdown.
     pub(crate) fn enter_again(self: Arc<Self>) -> ActiveCall {
         self.shutdown.call_started();
         ActiveCall {
@@ -313,8 +320,8 @@ impl Engine {
         }
     }
 
-    /// Makes the calling task count as a holder until the returned value is dropped. A shutdown
-    /// waits for it, and still grants it locks.
+    /// Treats the calling task as a holder until the returned value is dropped. A shutdown waits
+    /// for the task, and still allows it to acquire locks.
     pub(crate) fn delay_shutdown(self: &Arc<Self>) -> impl Send + Sync + use<> {
         (self.guards.count(), self.clone().enter_again())
     }
@@ -327,7 +334,7 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// [`LockError::ShuttingDown`] as soon as a shutdown refuses the caller.
+    /// Returns [`LockError::ShuttingDown`] as soon as a shutdown rejects the caller.
     pub(crate) async fn pause(&self, time: Duration) -> Result<(), LockError> {
         self.watchdog
             .timeout(time, self.closed())?
@@ -336,7 +343,10 @@ impl Engine {
     }
 
     /// Records a holder's failed request in the circuit breaker, and sleeps for `pause` before the
-    /// retry. During an outage, waits until the store is back instead. Neither outlasts `until`.
+    /// retry.
+    ///
+    /// During an outage, this waits for the store to recover instead. In either case, it returns by
+    /// `until` at the latest.
     pub(crate) async fn pause_after(
         &self,
         error: &StoreError,
@@ -358,7 +368,7 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// As for [`pause`](Self::pause).
+    /// Returns the same error as [`pause`](Self::pause).
     pub(crate) async fn until_or_closed<F: Future>(
         &self,
         until: Time,
@@ -377,7 +387,7 @@ impl Engine {
         self.until(until, first).await?.transpose()
     }
 
-    /// Waits like [`until_or_closed`](Self::until_or_closed), but a shutdown doesn't interrupt it.
+    /// Like [`until_or_closed`](Self::until_or_closed), but isn't interrupted by a shutdown.
     pub(crate) async fn until<F: Future>(
         &self,
         until: Time,
@@ -393,7 +403,7 @@ impl Engine {
         }
     }
 
-    /// Waits for `event` for at most `time`. Returns `false` after a timeout.
+    /// Waits up to `time` for `event`. Returns `false` if the wait times out.
     pub(super) async fn wait_for(&self, time: Duration, event: impl Future<Output = ()>) -> bool {
         match self.watchdog.timeout(time, event) {
             Ok(event) => event.await.is_ok(),
@@ -403,8 +413,9 @@ impl Engine {
     }
 }
 
-/// Returns the error for a lock that the store has rejected. A key often comes from a client's request,
-/// so it gets its own kind of error.
+/// Returns the error for a lock that the store has rejected.
+///
+/// An invalid key has its own kind of error, because keys often come from a client's request.
 fn unsupported(key: &Key, why: Unsupported) -> LockError {
     match why.option {
         "key" => key::invalid(key.to_string(), why.reason),
@@ -432,11 +443,12 @@ pub(crate) struct ActiveCall {
 }
 
 impl ActiveCall {
-    /// Counts the call against `max_waiters` until it has its lock. Fails if that exceeds the
-    /// limit.
+    /// Counts the call against `max_waiters` until it acquires its lock. Fails if the limit would
+    /// be exceeded.
     pub(super) fn begin_to_wait(&mut self, request: &Request) -> Result<(), LockError> {
         if self.waiting.is_none() {
-            // Count first, then compare, so that concurrent calls can't all pass the limit.
+            // Count the call before comparing, so that concurrent calls can't all slip past the
+            // limit.
             let counted = self.engine.waiters.count();
             let max_waiters = self.engine.defaults.max_waiters;
             if self.engine.waiters.get() > max_waiters {

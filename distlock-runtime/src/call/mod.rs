@@ -1,27 +1,28 @@
-//! One call of a locked function: acquire the locks, run the body, release the locks.
+//! Runs one call of a locked function: acquires the locks, runs the body and releases the locks.
 //!
 //! # Steps
 //!
-//! 1. [`Engine::request`] resolves and checks the options. Nothing is sent yet.
-//! 2. `acquire` gets the locks. Without `wait`, it retries with backoff. With `wait`, it queues.
-//!    `nested` reenters the keys that the task already holds. An idempotent call may get a saved
-//!    result instead, and skips steps 3 and 4.
-//! 3. `run` polls the body, and checks the lease before each poll. The watchdog renews the lease
-//!    meanwhile.
-//! 4. `release` frees the locks and saves the result, or hands the lock over to the next local
+//! 1. [`Engine::request`] resolves and validates the options, without contacting the store.
+//! 2. `acquire` acquires the locks. A call with `wait` joins a queue, and any other call retries
+//!    with backoff. `nested` reenters the locks that the task already holds. An idempotent call may
+//!    receive a saved result instead of the locks, in which case it skips steps 3 and 4.
+//! 3. `run` polls the body, checking the lease before each poll. Meanwhile, the watchdog renews the
+//!    lease.
+//! 4. `release` releases the locks and saves the result, or hands the lock over to the next local
 //!    caller.
-//! 5. `outcome` turns an error or a saved result into the function's return value.
+//! 5. `outcome` converts an error or a saved result into the function's return value.
 //!
 //! # Invariants
 //!
-//! - A call can be dropped at any `.await`. So whatever it may have in the store has an owner whose
-//!   `Drop` passes it to the watchdog: `Claim` or `StoreWait` before the grant, and [`LockGuard`]
-//!   after it.
-//! - The body starts only under a lease that is held, and is dropped before its lock is released.
-//! - Several keys are awaited in sorted order. So calls with several keys don't deadlock each
-//!   other. Nested calls that add keys can, and `nested/order.rs` warns of that.
-//! - Only `run.rs` and the conversions of the result are compiled for each locked function. The
-//!   rest sees the body as a trait object.
+//! - A call can be dropped at any `.await`. Anything that it may have written to the store
+//!   therefore has an owner whose `Drop` passes the cleanup to the watchdog. The owner is a `Claim`
+//!   or a `StoreWait` until the lock is granted, and a [`LockGuard`] afterwards.
+//! - The body starts only while the lease is held, and is dropped before the lock is released.
+//! - A call with several keys waits for them in sorted order, so such calls can't deadlock with
+//!   each other. Nested calls that acquire additional locks can deadlock, and `nested/order.rs`
+//!   warns about that.
+//! - Only `run.rs` and the result conversions are compiled for each locked function. All other code
+//!   sees the body as a trait object.
 
 mod engine;
 mod acquire;

@@ -21,8 +21,9 @@ pub(super) enum NotReleased {
     Failed(StoreError),
 }
 
-/// Passes the outcome of a release to the circuit breaker, the log and the lease. If a request for
-/// the lock may still be in flight, schedules another release.
+/// Reports the outcome of a release to the circuit breaker, the log and the lease.
+///
+/// If a request for the lock may still be in flight, this also schedules another release.
 pub(super) fn report(
     engine: &Engine,
     lease: &Lease,
@@ -53,10 +54,10 @@ pub(super) fn report(
     Err(NotReleased::Lost(LostReason::Gone))
 }
 
-/// Starts the release of a call that has ended, and lets a task wait for the reply.
+/// Starts releasing the locks of a finished call, and spawns a task to wait for the reply.
 ///
-/// The first poll happens here and not in the task. So the release is sent before the caller's next
-/// request.
+/// The first poll happens here rather than in the task, so that the release is sent before the
+/// caller's next request.
 pub(super) async fn release_in_background(
     call: ActiveCall,
     lease: Lease,
@@ -68,7 +69,7 @@ pub(super) async fn release_in_background(
         return released;
     }
 
-    // Without a runtime, no task can be spawned.
+    // We can't spawn a task without a runtime.
     if Handle::try_current().is_err() {
         return releasing.await;
     }
@@ -77,8 +78,10 @@ pub(super) async fn release_in_background(
     Ok(())
 }
 
-/// Sends the release. If this future is dropped, fails, or takes more than a second, `parked` has
-/// the watchdog release the locks.
+/// Sends the release request.
+///
+/// If this future is dropped, fails or takes more than one second, `parked` makes the watchdog
+/// release the locks.
 async fn finish(
     call: ActiveCall,
     lease: Lease,
@@ -87,8 +90,8 @@ async fn finish(
 ) -> Result<(), NotReleased> {
     let answer = release(&*call.engine.store, lease.acquisition(), timeout).await;
     if answer.is_ok() && parked.take().is_none() {
-        // The watchdog has taken over, and may have released the lock first. So "not held" wouldn't
-        // mean that the lock was lost.
+        // The watchdog has stepped in and may have released the lock first, so a reply of "not
+        // held" doesn't mean that the lock was lost.
         return Ok(());
     }
 

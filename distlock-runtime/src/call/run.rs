@@ -1,5 +1,5 @@
-//! The part of a call that is compiled for each function: it polls the body, and converts the
-//! result. `lifecycle.rs` has the rest.
+//! The part of a call that is compiled for each function, which polls the body and converts the
+//! result. Everything else is in `lifecycle.rs`.
 
 pub(super) mod lifecycle;
 pub(super) mod held;
@@ -18,15 +18,16 @@ use self::lifecycle::{Body, Ending, Lifecycle};
 use super::outcome::Fallback;
 use crate::lease::Lease;
 
-/// Runs `body` under a lock. `fallback` produces the output if the lock fails or a result is
-/// replayed.
+/// Runs `body` under a lock. `fallback` produces the output if there is a lock error or a saved
+/// result is replayed.
 pub(crate) fn run<F: Future, G, S>(
     lifecycle: Lifecycle<S>,
     body: F,
     fallback: Fallback<F::Output, G>,
 ) -> impl Future<Output = F::Output> {
-    // Each move of a future may copy it onto the stack. Without the box, a future would contain
-    // those of all its nested calls, and the stack would grow with the square of their depth.
+    // Each move of a future may copy it onto the stack. Without the box, a future would contain the
+    // futures of all its nested calls, and stack usage would grow quadratically with the nesting
+    // depth.
     Run {
         function: Function::new(Box::pin(body), fallback),
         lifecycle,
@@ -34,10 +35,13 @@ pub(crate) fn run<F: Future, G, S>(
 }
 
 pin_project! {
-    /// The future of a call. It is written by hand, because an async function would store the body
-    /// twice: as its argument, and as the future that it awaits.
+    /// The future for one call.
+    ///
+    /// It is implemented by hand because an async function would store the body twice: once as its
+    /// argument, and once as the future that it awaits.
     struct Run<F: Future, G, S> {
-        // Fields are dropped in this order, so the lock is freed after the body is gone.
+        // Fields are dropped in declaration order, so the body is dropped before the lock is
+        // released.
         #[pin]
         function: Function<F, G>,
         #[pin]
@@ -45,8 +49,8 @@ pin_project! {
     }
 }
 
-/// A panic leaves no state of distlock half updated, because unwinding releases the lock. So unwind
-/// safety depends only on the user's body and closure, as it would without the lock.
+/// A panic can't leave distlock's state half updated, because unwinding releases the lock. Unwind
+/// safety therefore depends only on the user's body and closure, just as it would without the lock.
 impl<F: Future + UnwindSafe, G: UnwindSafe, S> UnwindSafe for Run<F, G, S> {}
 
 impl<F: Future, G, S> Future for Run<F, G, S> {
@@ -62,7 +66,7 @@ impl<F: Future, G, S> Future for Run<F, G, S> {
 }
 
 pin_project! {
-    /// A body or its output, with the fallback.
+    /// A body or its output, together with the fallback.
     pub(super) struct Function<F: Future, G> {
         #[pin]
         body: MaybeDone<F>,
@@ -78,7 +82,7 @@ impl<F: Future, G> Function<F, G> {
         }
     }
 
-    /// Returns the call's output. Returns `None` if it was taken before.
+    /// Returns the call's output, or `None` if it has already been returned.
     pub(super) fn output(self: Pin<&mut Self>, ended: Ending) -> Option<F::Output> {
         let this = self.project();
         output(ended, this.body.take_output(), this.fallback)
@@ -100,8 +104,10 @@ impl<F: Future, G> Body for Function<F, G> {
     }
 }
 
-/// Combines the end of the lifecycle with what the body has `returned`. Not generic over the body,
-/// so all functions with the same return type and fallback share one copy.
+/// Computes the call's output from how the lifecycle ended and what the body `returned`.
+///
+/// This function isn't generic over the body, so all locked functions with the same return type and
+/// fallback share one copy.
 #[inline(never)]
 fn output<T, G>(
     how: Ending,

@@ -1,10 +1,12 @@
-//! The state of a call while it acquires its locks, and the steps that all strategies share:
-//! admission, one attempt, and waiting.
+//! The state of a call that is acquiring its locks, and the steps that all strategies share:
+//! passing admission control, making one attempt, and waiting.
 //!
-//! `attempts.rs`, `front.rs`, `wait.rs` and `wait_all.rs` add the strategies as methods of
-//! [`Acquiring`]. At the front of a local queue, a call has two duties to the waiters behind it. It
-//! shares each refusal with them. And before it waits, it announces when it will act next, so that
-//! they can tell whether it is still polled.
+//! `attempts.rs`, `front.rs`, `wait.rs` and `wait_all.rs` implement the strategies as methods of
+//! [`Acquiring`].
+//!
+//! A call at the front of a local queue does two things for the waiters behind it. First, it shares
+//! each refusal with them. Second, before it waits, it announces when it will next act, so that
+//! they can tell whether it is still being polled.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -21,28 +23,29 @@ use crate::queue::{LocalQueue, MAX_SILENCE};
 use crate::request::{Acquisition, Request};
 use crate::store::StoreError;
 
-/// The minimum time that a call waits for the store's reply, so that even a very short `wait` finds
-/// a free lock.
+/// The minimum time that a call waits for the store's reply, so that it can acquire an available
+/// lock even with a very short `wait`.
 pub(super) const MIN_WAIT: Duration = Duration::from_millis(100);
 
-/// How long the local waiters allow for one request of the caller at the front, including the time
-/// to connect.
+/// How much time the local waiters allow the caller at the front for one request, including the
+/// time to connect.
 const MAX_REQUEST_TIME: Duration = Duration::from_secs(5);
 
-/// How often the caller at the front shows the local waiters that it is still polled.
+/// How often the caller at the front signals to the local waiters that it is still being polled.
 const HEARTBEAT: Duration = Duration::from_millis(500);
 
-/// The number of callers by which [`stretched`] scales an interval.
+/// [`stretched`] divides the number of callers by this value to scale an interval.
 const CROWD: usize = 256;
 
 /// A call that is acquiring its locks.
 pub(super) struct Acquiring<'a> {
     pub(super) claim: Claim,
     pub(super) call: ActiveCall,
-    /// The call's original acquisition, for reports. `claim` has the token that is in use.
+    /// The call's original acquisition, which is used for reporting. The current token is in
+    /// `claim`.
     pub(super) acquisition: &'a Acquisition,
     pub(super) started: Time,
-    /// The end of the call's `wait`. Equals `started` for a call without `wait`.
+    /// When the call's `wait` runs out. For a call without `wait`, this equals `started`.
     pub(super) deadline: Time,
     /// The local queue, once the call is at its front.
     pub(super) front: Option<Arc<LocalQueue>>,
@@ -86,7 +89,7 @@ impl<'a> Acquiring<'a> {
         refused.into_no_lock(&self.call.engine, self.request(), self.started)
     }
 
-    /// Returns the deadline, or a later time that leaves room for one more reply.
+    /// Returns the deadline, extended if necessary to allow time for one more reply.
     pub(super) fn deadline_for_an_answer(&self) -> Time {
         self.deadline.max(Time::after(MIN_WAIT))
     }
@@ -107,8 +110,10 @@ impl<'a> Acquiring<'a> {
         }
     }
 
-    /// Gets a permit and sends one request. Returns `None` if `until` passes first, which says
-    /// nothing about the lock or the store. For `next_try`, see [`Lock`](crate::store::Lock).
+    /// Waits for a permit, and then sends one request.
+    ///
+    /// Returns `None` if `until` passes first, which says nothing about the state of the lock or
+    /// the store. See [`Lock`](crate::store::Lock) for the meaning of `next_try`.
     pub(super) async fn try_acquire(
         &mut self,
         until: Time,
@@ -117,7 +122,7 @@ impl<'a> Acquiring<'a> {
         let admitted = self.admit(Some(until)).await?;
         let engine = &self.call.engine;
 
-        // No permit and no outage: the time ran out in the lane's queue.
+        // If there is neither a permit nor an outage, the call timed out in the lane's queue.
         if admitted.is_err()
             && engine
                 .admission()
@@ -137,7 +142,7 @@ impl<'a> Acquiring<'a> {
             .await
     }
 
-    /// Gets the permit for one request. `until` is the deadline of a call with `wait`.
+    /// Waits for a permit to send one request. `until` is the deadline, if the call has `wait`.
     pub(super) async fn admit(&mut self, until: Option<Time>) -> Result<Admitted, LockError> {
         match self
             .call
@@ -150,16 +155,16 @@ impl<'a> Acquiring<'a> {
         }
     }
 
-    /// The slow path of [`admit`](Self::admit): waits for the end of an outage, and then for a free
-    /// slot.
+    /// The slow path of [`admit`](Self::admit), which waits for any outage to end and then for an
+    /// available slot.
     async fn wait_for_admission(&mut self, until: Option<Time>) -> Result<Admitted, LockError> {
         let engine = self.call.engine.clone();
         let admission = engine.admission();
         let request = self.request();
         let begin = Time::now();
 
-        // A first attempt may queue for a slot until this time, however short its `wait` is.
-        // Otherwise a burst of calls would fail although their locks are free.
+        // A first attempt may wait for a slot until this time, even if its `wait` is shorter.
+        // Otherwise, a burst of calls would fail even though their locks are available.
         let burst = begin.saturating_add(2 * engine.defaults.command_timeout);
 
         loop {
@@ -172,9 +177,9 @@ impl<'a> Acquiring<'a> {
                 self.call.lane = Lane::Backlog;
                 self.share(&Refused::Failed(outage.error.clone()));
 
-                // With `retry`, an attempt waits for as long as its request would have taken to
-                // fail. So the circuit breaker doesn't use up the retries faster than the outage
-                // itself would.
+                // With `retry`, each attempt waits for as long as its request would have taken to
+                // fail. This prevents the circuit breaker from using up the retries faster than the
+                // outage itself would.
                 let until = until.unwrap_or(
                     begin.saturating_add(outage.latency.min(request.settings.command_timeout)),
                 );
@@ -212,8 +217,10 @@ impl<'a> Acquiring<'a> {
         }
     }
 
-    /// Waits for `event`. Returns `None` if `until` passes first. At the front of a local queue, it
-    /// wakes regularly to show the waiters that this call is still polled.
+    /// Waits for `event`. Returns `None` if `until` passes first.
+    ///
+    /// A call at the front of a local queue wakes up regularly to signal to the waiters that it is
+    /// still being polled.
     pub(super) async fn wait_with_heartbeat<F: Future>(
         &self,
         until: Time,
@@ -224,7 +231,8 @@ impl<'a> Acquiring<'a> {
         loop {
             let mut wake_at = until;
             if let Some(queue) = &self.front {
-                // The `wait` of a store without shards may have no timer, and rely on these polls.
+                // If the store has no shards, its `wait` method may rely on these polls instead of
+                // setting a timer.
                 let has_timers = engine
                     .store
                     .shard(self.request().keys.first().as_str())
@@ -249,7 +257,7 @@ impl<'a> Acquiring<'a> {
         }
     }
 
-    /// Returns the reason to report for a call that has timed out in `queue`.
+    /// Returns the refusal to report for a call that timed out in `queue`.
     pub(super) fn last_refusal(&self, queue: &LocalQueue) -> Refused {
         match queue.refusal(&self.call.engine.owner) {
             Some(Ok(refusal)) => Refused::Held(refusal),
@@ -259,8 +267,10 @@ impl<'a> Acquiring<'a> {
     }
 }
 
-/// Multiplies a wake-up interval by the number of callers in units of [`CROWD`], from 1 to 20. That
-/// keeps the total cost of wake-ups low.
+/// Lengthens a wake-up interval when there are many callers, to keep the total cost of wake-ups
+/// low.
+///
+/// The factor is the number of callers divided by [`CROWD`], clamped to between 1 and 20.
 pub(super) fn stretched(interval: Duration, callers: usize) -> Duration {
     interval
         * u32::try_from(callers / CROWD)

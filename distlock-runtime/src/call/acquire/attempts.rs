@@ -1,6 +1,7 @@
-//! Acquisition by plain requests, without a place in the store's queue: the retries of a call
-//! without `wait`, the first attempt of a call with `wait`, and polling for a store that has no
-//! queue.
+//! Acquires locks with plain requests, without joining the store's queue.
+//!
+//! This covers the retries of a call without `wait`, the first attempt of a call with `wait`, and
+//! polling a store that has no queue.
 
 use std::time::Duration;
 
@@ -15,16 +16,16 @@ use crate::queue::{LocalQueue, MAX_SILENCE};
 use crate::request::Acquisition;
 use crate::store::WILL_QUEUE;
 
-/// The longest pause between two attempts of a call with `wait`.
+/// The maximum pause between two attempts of a call with `wait`.
 const MAX_PAUSE: Duration = Duration::from_millis(300);
 
-/// The shortest timeout of a first attempt after an idle period, however short the call's `wait` is. The
-/// store may have to log in again or rediscover its nodes.
+/// The minimum timeout for a first attempt after an idle period, even if the call's `wait` is
+/// shorter. The store's client may have to log in again or rediscover the nodes.
 const MIN_TIMEOUT_AFTER_IDLING: Duration = Duration::from_secs(1);
 
 impl Acquiring<'_> {
-    /// Retries with backoff until the locks are granted, the attempts are used up, or the refusal
-    /// is permanent.
+    /// Retries with backoff until the call acquires the locks, runs out of attempts, or receives a
+    /// permanent refusal.
     pub(super) async fn with_retries(&mut self) -> Result<Lease, NoLock> {
         let request = self.request();
         let mut pauses = None;
@@ -61,11 +62,11 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Makes one plain attempt, which costs the store much less than its queue if the locks are
-    /// free. Returns `None` if the call has to queue.
+    /// Makes one plain attempt to acquire the locks. Returns `None` if the call has to queue.
     ///
-    /// This doesn't overtake waiters, because a release gives the lock to the first of them. Only
-    /// after a holder has crashed can this attempt win against them.
+    /// When the locks are available, a plain attempt is much cheaper for the store than queueing.
+    /// It normally can't overtake waiters, because the store grants a released lock to the first
+    /// waiter. It can overtake them only after a holder has crashed.
     pub(super) async fn try_first(&mut self) -> Result<Option<Lease>, NoLock> {
         let timeout = self.first_timeout();
         let admitted = self.admit(Some(self.deadline)).await?;
@@ -80,7 +81,8 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Returns the timeout of the first attempt. It normally leaves half of the `wait` for a retry.
+    /// Returns the timeout for the first attempt, which normally reserves half of `wait` for a
+    /// retry.
     fn first_timeout(&self) -> Duration {
         let mut timeout = self.deadline.saturating_since(self.started).max(MIN_WAIT) / 2;
         if self.call.engine.last_request.is_idle_at(self.started) {
@@ -89,13 +91,16 @@ impl Acquiring<'_> {
         timeout.min(self.request().settings.command_timeout)
     }
 
-    /// Retries a failed first attempt with the same token, until the store replies. With a new
-    /// token, the call might wait for a lock that its own delayed request has set.
+    /// Retries a failed first attempt until the store replies.
+    ///
+    /// The retries use the same token. With a new token, the call could end up waiting for a lock
+    /// that its own delayed request had acquired.
     async fn repeat_until_answered(
         &mut self,
         mut failure: Refused,
     ) -> Result<Option<Lease>, NoLock> {
-        // The timeout may have been caused by a stall of this process, so retry at least once.
+        // The first attempt may have timed out because this process stalled, so retry at least
+        // once.
         let until = self.deadline_for_an_answer();
         let mut pause = Duration::ZERO;
         while !failure.is_permanent() && Time::now() < until {
@@ -129,27 +134,28 @@ impl Acquiring<'_> {
         Err(self.give_up(failure))
     }
 
-    /// Ends the first attempt after a refusal, and returns `None`. The refusal isn't reported,
-    /// because the store repeats it when the call queues.
+    /// Cleans up after a refused first attempt, and returns `None`.
+    ///
+    /// The refusal isn't reported, because the store will repeat it when the call joins the queue.
     fn must_wait(&mut self, refused: &Refused) -> Option<Lease> {
         self.claim.undo();
         self.share(refused);
         None
     }
 
-    /// Polls a store that has no queue, with backoff, until the lock is granted or the deadline has
-    /// passed.
+    /// Polls a store that has no queue, with backoff, until the call acquires the lock or the
+    /// deadline passes.
     pub(super) async fn poll_store(&mut self, queue: &LocalQueue) -> Result<Lease, NoLock> {
         let request = self.request();
         let mut pauses = request.settings.backoff.pauses();
 
         if queue.was_ours() || request.attempts() > 0 {
-            // This process has just held or asked for the lock. Give other processes a chance to
-            // ask.
+            // This process has just held the lock or tried to acquire it, so give other processes a
+            // chance first.
             self.call.engine.pause(pauses.jitter()).await?;
         }
 
-        // Use a new token: the watchdog may still be releasing the token of an earlier attempt.
+        // Use a new token, because the watchdog may still be releasing an earlier attempt's token.
         self.claim.replace(Acquisition::new(request.clone()));
 
         loop {
@@ -181,9 +187,10 @@ impl Acquiring<'_> {
     }
 }
 
-/// Returns a random part of a refusal's latency, to add to the backoff. Callers that have split the
-/// votes of a quorum would otherwise collide again, and more often the farther away the servers
-/// are.
+/// Returns a random fraction of the refused request's latency, to be added to the backoff.
+///
+/// Without this, callers that split the votes of a quorum would collide again. The farther away the
+/// servers are, the more often that would happen.
 fn jitter(refused: &Refused, asked: Time) -> Duration {
     match refused {
         Refused::Held(_) => asked.age().min(MAX_PAUSE).mul_f64(fastrand::f64()),

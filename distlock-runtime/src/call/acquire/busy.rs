@@ -1,4 +1,4 @@
-//! Builds the error of a call that has given up on a lock that somebody else holds.
+//! Builds the error for a call that failed to acquire a lock because another caller holds it.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(super) fn busy(
         key,
         holder: refusal.plain_holder(),
         remaining: refusal.remaining,
-        // A caller that has only waited in the local queue has sent no request itself.
+        // A caller that only waited in the local queue hasn't sent any requests itself.
         attempts: request.attempts().max(1),
         waited,
         held: frames::held().into_iter().map(|(key, _)| key).collect(),
@@ -44,8 +44,9 @@ fn holder_hint(engine: &Engine, refusal: &Refusal, ttl: Duration) -> HolderHint 
         return HolderHint::Revoked;
     }
 
-    // A restarted container often has the same name as its crashed predecessor. The predecessor's lease
-    // was last renewed before this lock manager existed. The margin covers the allowance for clock drift.
+    // A restarted container often has the same name as the one that crashed. We can tell them apart
+    // because the old container last renewed its lease before this lock manager was created. The
+    // margin covers the allowance for clock drift.
     let since_renewal = ttl.saturating_sub(refusal.remaining);
     let is_recent = since_renewal <= engine.busy_keys.age() + ttl / 25;
 

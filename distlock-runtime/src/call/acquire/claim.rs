@@ -1,11 +1,13 @@
-//! Sends one acquisition request, and tracks whether it may have left a lock in the store.
+//! Sends one acquisition request, and tracks whether it may have acquired a lock in the store.
 //!
-//! A [`Claim`] is *unsettled* from just before a request is sent, until a reply proves that nothing
-//! is there, or a lease takes the lock over. If it is dropped while unsettled, the watchdog
-//! releases its token. So a cancelled call or a lost reply doesn't leave a lock behind.
+//! A [`Claim`] becomes *unsettled* just before a request is sent. It stays unsettled until a reply
+//! proves that nothing was acquired, or until a lease becomes responsible for the lock. If an
+//! unsettled claim is dropped, the watchdog releases its token. This ensures that the lock is
+//! released even if the call is cancelled or the reply is lost.
 //!
-//! A retry keeps the token, so the store recognizes a lock that an earlier attempt has set. A token
-//! that was released is never used again, because a delayed release could free the new lock.
+//! A retry uses the same token, so that the store can recognize a lock that an earlier attempt
+//! acquired. Once a token has been released, it is never used again, because a delayed release
+//! request could release the new lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,37 +24,38 @@ use crate::lease::{Lease, deadline};
 use crate::request::{Acquisition, Request};
 use crate::store::{Acquired, Grant, MarkChange, Refusal, StoreError, WILL_QUEUE};
 
-/// The permit for an attempt, or the error with which the attempt fails unsent. The box keeps the
-/// futures small.
+/// The permit for an attempt, or the error that prevents the attempt from being sent. The error is
+/// boxed to keep the futures small.
 pub(in crate::call) type Admitted = Result<Permit, Box<StoreError>>;
 
-/// The locks that a call is asking for. Dropping it releases what a request may have left in the
-/// store.
+/// The locks that a call is trying to acquire.
+///
+/// Dropping a claim releases anything that its requests may have acquired in the store.
 pub(in crate::call) struct Claim {
     pub(in crate::call) engine: Arc<Engine>,
     pub(in crate::call) acquisition: Acquisition,
-    /// Whether a request may have set a lock that no lease is responsible for.
+    /// Whether a request may have acquired a lock that no lease is responsible for.
     pub(in crate::call) is_unsettled: bool,
     /// See [`Lock::expects_refusal`](crate::store::Lock).
     pub(in crate::call) expects_refusal: bool,
-    /// The mark that the first request with this token has carried.
+    /// The mark that was sent with the first request for this token.
     pub(in crate::call) first_write: Option<Box<FirstWrite>>,
 }
 
-/// The reason why one attempt didn't get the locks.
+/// The reason why an attempt didn't acquire the locks.
 pub(in crate::call) enum Refused {
-    /// Somebody else holds one of the locks.
+    /// Another caller holds one of the locks.
     Held(Refusal),
-    /// The grant arrived after its lease had already ended.
+    /// The grant arrived after its lease had already expired.
     Late,
-    /// The work was done before, and this is its saved result.
+    /// The work has already been done, and this is its saved result.
     Done(String),
     Failed(StoreError),
 }
 
-/// The final outcome of a call that doesn't get its locks.
+/// The final outcome of a call that didn't acquire its locks.
 pub(crate) enum NoLock {
-    /// The work was done before, and this is its saved result.
+    /// The work has already been done, and this is its saved result.
     Done(Arc<str>),
     Failed(LockError),
 }
@@ -64,10 +67,11 @@ impl From<LockError> for NoLock {
 }
 
 impl Claim {
-    /// Makes one attempt. `next_try` is how soon the caller retries after a refusal.
+    /// Makes one attempt to acquire the locks. `next_try` is how soon the caller will retry after a
+    /// refusal.
     ///
-    /// If the lock is refused while an earlier call of this process is releasing it in the
-    /// background, this waits for the release, and asks again.
+    /// If the store refuses while an earlier call in this process is releasing the lock in the
+    /// background, this method waits for that release and then tries again.
     ///
     /// # Cancel safety
     ///
@@ -87,15 +91,15 @@ impl Claim {
                 boxed(self.pass_preflight(timeout, next_try)).await?;
             }
 
-            // Checked before the request is sent: the release may end between the store's refusal
-            // and the arrival of that reply.
+            // Check before sending the request, because the release may finish after the store
+            // refuses the request but before the refusal reaches us.
             let mut pending = self
                 .engine
                 .watchdog
                 .pending
                 .find(&self.acquisition.request.keys);
 
-            // The request could arrive before the release, so wait first and save the refusal.
+            // The request could overtake the release, so wait first to avoid a needless refusal.
             if self.engine.store.may_overtake()
                 && let Some(last) = pending.take()
             {
@@ -108,7 +112,8 @@ impl Claim {
             }
 
             match (self.send_acquisition(timeout, next_try).await, pending) {
-                // A call that goes on to the queue gets the lock there.
+                // A call that is about to join the queue doesn't retry, because it will acquire the
+                // lock there.
                 (Err(Refused::Held(_)), Some(last)) if next_try != WILL_QUEUE => {
                     boxed(
                         self.engine
@@ -123,14 +128,15 @@ impl Claim {
         }
     }
 
-    /// Waits until a lazy lock manager has connected. A failure counts as that of the attempt.
+    /// Waits until a lazy lock manager has connected. A failure to connect is treated as a failed
+    /// attempt.
     async fn pass_preflight(
         &self,
         timeout: Duration,
         next_try: Option<Duration>,
     ) -> Result<(), Refused> {
         let engine = &self.engine;
-        // As a store does, keep a call that has a deadline from waiting for a slow connection.
+        // Like the stores, don't let a slow connection hold up a call that has a deadline.
         let until = match next_try {
             WILL_QUEUE => Time::after(timeout),
             _ => Time::FAR_FUTURE,
@@ -161,7 +167,8 @@ impl Claim {
         timeout: Duration,
         next_try: Option<Duration>,
     ) -> Result<Lease, Refused> {
-        // Set before the request is sent, because this future may be dropped at the `.await`.
+        // Set the flag before sending the request, because this future may be dropped at the
+        // `.await`.
         let was_unsettled = std::mem::replace(&mut self.is_unsettled, true);
         if !was_unsettled {
             self.acquisition.note_time();
@@ -169,7 +176,8 @@ impl Claim {
 
         let mark = self.first_mark(was_unsettled);
 
-        // The store may set the lock at once, so the lease counts from before the request.
+        // The store may grant the lock immediately, so the lease is measured from before the
+        // request is sent.
         let sent = Time::now();
         let mut locks = self.acquisition.locks(timeout);
         for lock in &mut *locks {
@@ -188,7 +196,8 @@ impl Claim {
         let refused = match granted(answer) {
             Ok(grant) => {
                 let lease = accept(&self.engine, self.acquisition.clone(), grant, sent);
-                // A grant that isn't accepted has still set the lock.
+                // Even if we can't accept the grant, the request has acquired the lock in the
+                // store.
                 self.is_unsettled = lease.is_err();
                 return lease;
             }
@@ -203,14 +212,16 @@ impl Claim {
         // This reply says nothing about an earlier request, which may still be in flight.
         self.is_unsettled = was_unsettled || is_unsettled;
 
-        // A release of this token may still be in flight, and would hit the next attempt.
+        // A release of this token may still be in flight, and could release the lock that the next
+        // attempt acquires.
         if matches!(&refused, Refused::Failed(error) if error.is_unsettled()) {
             self.replace(Acquisition::new(self.acquisition.request.clone()));
         }
         Err(refused)
     }
 
-    /// Returns the mark that the next request carries, if that is the call's first one.
+    /// Returns the mark to send with the next request. Only the call's first request carries a
+    /// mark.
     fn first_mark(&mut self, was_unsettled: bool) -> Option<Arc<MarkChange>> {
         let request = &self.acquisition.request;
         let is_first = request.attempts() <= 1 && !was_unsettled;
@@ -222,11 +233,12 @@ impl Claim {
         self.first_write.as_ref().map(|first| first.change.clone())
     }
 
-    /// Has the watchdog release what a request may have left. The token must not be used again.
+    /// Tells the watchdog to release anything that a request may have acquired. The token must not
+    /// be used again.
     pub(in crate::call) fn undo(&mut self) {
         let is_unsettled = std::mem::take(&mut self.is_unsettled);
 
-        // A mark that stayed would put the key in doubt, although no body has started.
+        // A leftover mark would put the key in doubt, even though the body never started.
         if let Some(first) = self.first_write.take()
             && is_unsettled
             && first.change.is_sent()
@@ -239,7 +251,8 @@ impl Claim {
         }
     }
 
-    /// Releases what the old token may have left, and continues with `acquisition`.
+    /// Releases anything that may have been acquired with the old token, and switches to
+    /// `acquisition`.
     pub(in crate::call) fn replace(&mut self, acquisition: Acquisition) {
         self.undo();
         self.acquisition = acquisition;
@@ -252,7 +265,7 @@ impl Drop for Claim {
     }
 }
 
-/// Splits the store's reply into a grant or a refusal.
+/// Converts the store's reply into a grant or a refusal.
 pub(in crate::call) fn granted(answer: Result<Acquired, StoreError>) -> Result<Grant, Refused> {
     Err(match answer {
         Ok(Acquired::Granted(grant)) => return Ok(grant),
@@ -262,15 +275,18 @@ pub(in crate::call) fn granted(answer: Result<Acquired, StoreError>) -> Result<G
     })
 }
 
-/// Starts the lease of locks that were granted to a request sent at `sent`. Fails if the lease is
-/// already over, or if the fencing token is missing. The caller then has to release the locks.
+/// Starts the lease for locks that the store granted to a request sent at `sent`.
+///
+/// Fails if the lease has already expired, or if the fencing token is missing. In that case, the
+/// caller must release the locks.
 pub(in crate::call) fn accept(
     engine: &Engine,
     acquisition: Acquisition,
     grant: Grant,
     sent: Time,
 ) -> Result<Lease, Refused> {
-    // An at-most-once call may still fail to write its mark, so its gate ends the streak instead.
+    // An at-most-once call may still fail to write its mark, so its gate ends the failure streak
+    // instead.
     let settings = &acquisition.request.settings;
     if !settings.at_most_once {
         engine.end_failure_streak(acquisition.request.keys.first());
@@ -292,7 +308,7 @@ pub(in crate::call) fn accept(
 }
 
 impl Refused {
-    /// Returns the refusal of a call whose `wait` has ended without any reply.
+    /// Returns the refusal for a call whose `wait` ran out before any reply arrived.
     pub(in crate::call) fn out_of_time() -> Refused {
         Refused::Failed(StoreError::unanswered(
             "the server did not answer within the time to wait",
@@ -308,7 +324,7 @@ impl Refused {
         }
     }
 
-    /// Returns the time that the other holder's lease has left, if known.
+    /// Returns the time remaining on the other holder's lease, if known.
     pub(in crate::call) fn remaining(&self) -> Option<Duration> {
         if let Refused::Held(refusal) = self {
             Some(refusal.remaining)
@@ -322,7 +338,7 @@ impl Refused {
         self.report_as(acquisition, Finality::Interim);
     }
 
-    /// Reports the refusal with which the call gives up.
+    /// Reports the refusal that makes the call stop trying.
     pub(in crate::call) fn report_last(&self, acquisition: &Acquisition) {
         self.report_as(acquisition, Finality::Last);
     }
@@ -345,7 +361,7 @@ impl Refused {
         started: Time,
     ) -> NoLock {
         let key = |index| request.keys.at(index).to_string();
-        // A caller that has only waited in the local queue has sent no request itself.
+        // A caller that only waited in the local queue hasn't sent any requests itself.
         let attempts = request.attempts().max(1);
 
         let source = match self {

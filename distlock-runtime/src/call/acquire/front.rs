@@ -1,5 +1,5 @@
-//! Waits for the front of the local queue, and replaces the queue if nobody polls the caller at its
-//! front.
+//! Waits to reach the front of the local queue, and replaces the queue if the caller at the front
+//! is no longer being polled.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -17,13 +17,15 @@ use crate::queue::{Front, LocalWaiter, MAX_SILENCE};
 use crate::request::{Request, key_only};
 use crate::store::Refusal;
 
-/// How long a queue must stay stuck before it is abandoned. After a stall of the whole runtime, the
-/// caller at the front needs a moment to run again.
+/// How long a queue must be stuck before it is abandoned. If the whole runtime has stalled, the
+/// caller at the front needs a moment to start running again.
 const GRACE: Duration = Duration::from_millis(250);
 
 impl Acquiring<'_> {
-    /// Waits until the caller is at the front of the local queue. Also ends at the deadline, on a
-    /// shutdown, and with a saved result.
+    /// Waits until the caller reaches the front of the local queue.
+    ///
+    /// Returns early if the deadline passes, a shutdown rejects the caller, or a saved result
+    /// arrives.
     pub(super) async fn reach_front(&mut self, mut waiter: LocalWaiter) -> Result<Front, NoLock> {
         let request = self.request();
         self.call.begin_to_wait(request)?;
@@ -39,7 +41,7 @@ impl Acquiring<'_> {
 
             loop {
                 let is_stuck = queue.is_stuck();
-                // Stuck at two checks that are `grace` apart.
+                // Abandon the queue only if it is stuck at two checks that are `grace` apart.
                 if is_stuck && was_stuck {
                     queue.abandon();
                 }
@@ -54,8 +56,7 @@ impl Acquiring<'_> {
                         let refused = boxed(self.with_name(self.last_refusal(&queue))).await;
                         return Err(self.give_up(refused));
                     }
-                    // The queue was abandoned, by this waiter or by another one. Join its
-                    // replacement.
+                    // This waiter or another one has abandoned the queue, so join its replacement.
                     Some(None) => break,
                     None => {}
                 }
@@ -65,8 +66,10 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Looks up the holder if a refusal doesn't name it. That happens behind a standby of this
-    /// process, whose polls only check that the lock is still held.
+    /// Looks up the holder if the refusal doesn't name it.
+    ///
+    /// This happens when the call is queued behind a standby in this process, because a standby's
+    /// polls only check that the lock is still held.
     async fn with_name(&self, refused: Refused) -> Refused {
         if !matches!(&refused, Refused::Held(refusal) if !refusal.has_name()) {
             return refused;
@@ -92,15 +95,15 @@ impl Acquiring<'_> {
     }
 }
 
-/// Waits for the front, or for a saved result. Returns `None` if the queue is abandoned.
+/// Waits to reach the front, or for a saved result. Returns `None` if the queue is abandoned.
 async fn front_or_result(
     engine: &Engine,
     request: &Request,
     waiter: LocalWaiter,
 ) -> Option<Result<Front, NoLock>> {
     let queue = waiter.queue.clone();
-    // The result is polled first: a call publishes its result and leaves the front at the same
-    // moment, so both may be ready.
+    // Poll for the result first. A call publishes its result and vacates the front at the same
+    // time, so both futures may be ready.
     match select(
         pin!(result_for_queue(engine, request, &queue)),
         pin!(waiter.front(request.settings.mode)),

@@ -1,7 +1,8 @@
-//! Keeps the application's calls away from the records of scheduled jobs.
+//! Prevents the application's calls from using the keys of scheduled jobs' records.
 //!
-//! The job `report:acme` stores its state under `report:acme@status`. A call for the tenant `acme@status`
-//! would use the same key. Its lock would block the job's writes, and its result would stop the job.
+//! For example, the job `report:acme` stores its state under `report:acme@status`. A call for the
+//! tenant `acme@status` would use the same key. The call's lock would block the job's writes, and
+//! the call's result would stop the job.
 
 use super::result_poll::read_within_wait;
 use crate::LockError;
@@ -11,14 +12,15 @@ use crate::request::Request;
 use crate::types::key::{Key, invalid};
 use crate::types::reserved::{JOB_SUFFIX, job_of};
 
-/// Returns whether one of the keys looks like a job's record. This sends nothing, and is rarely true.
+/// Returns whether any of the keys looks like a job's record, which is rare. This doesn't contact
+/// the store.
 pub(super) fn may_collide(request: &Request) -> bool {
     let is_suspect = |key: &Key| job_of(key.as_str()).is_some();
     request.keys.iter().any(is_suspect) && !request.settings.origin.uses_own_record()
 }
 
 impl Engine {
-    /// Fails if one of the request's keys belongs to a job that exists.
+    /// Fails if any of the request's keys belongs to an existing job.
     pub(crate) async fn ensure_no_job_record(&self, request: &Request) -> Result<(), LockError> {
         for key in request.keys.iter().map(Key::as_str) {
             let Some(job) = job_of(key) else { continue };
@@ -26,8 +28,8 @@ impl Engine {
                 continue;
             };
 
-            // A failed read is ignored. If it failed because of an outage, so will the acquisition,
-            // which applies the call's own retries.
+            // Ignore a failed read. If the cause is an outage, the acquisition will fail too, and
+            // will apply the call's own retry settings.
             if read_within_wait(self, request, &entry, Lane::New)
                 .await?
                 .is_some()

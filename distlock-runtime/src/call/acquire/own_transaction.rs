@@ -1,19 +1,23 @@
 //! Fails a call that would wait for its caller's own PostgreSQL transaction.
 //!
-//! After `hold`, a lock stays with the transaction until that ends. A second call for the key, which
-//! borrows the same transaction, could only wait until its `wait` is over.
+//! After `hold`, a transaction holds the lock until the transaction ends. If a second call for the
+//! same key borrows that transaction, it can never acquire the lock, and would just wait until its
+//! `wait` runs out.
 //!
-//! Only the attribute knows that a call borrows a transaction, and all that it knows of it is its
-//! address. So a call fails if all of this holds:
+//! Only the attribute knows that a call borrows a transaction, and it knows nothing about the
+//! transaction except its address. A call therefore fails if both of these conditions are true:
 //!
-//! 1. An earlier call of the same task has held on to one of its keys, in a transaction at the same
-//!    address, and has returned. Two transactions of one task, as under `join!`, have two addresses.
-//! 2. The store says that a transaction still keeps the key, with the token of that call. A new
-//!    transaction may have the address of an old one, which has normally ended by then.
+//! 1. An earlier call in the same task used `hold` for one of the call's keys, in a transaction at
+//!    the same address, and has since returned. Two concurrent transactions in one task, for
+//!    example under `join!`, have different addresses.
+//! 2. The store reports that a transaction still holds the lock with the earlier call's token. This
+//!    check is needed because a new transaction may reuse the address of an old one, which has
+//!    normally ended by then.
 //!
-//! The call also fails if that old transaction is still open: it was moved to another task, or its
-//! rollback waits behind a slow query. No driver tells transactions apart without a query in them,
-//! which would take their snapshot.
+//! If the old transaction is still open, the call fails too. This can happen if the transaction was
+//! moved to another task, or if its rollback is waiting behind a slow query. No driver can tell
+//! transactions apart without running a query in them, and that query would establish the
+//! transaction's snapshot.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -27,14 +31,16 @@ use crate::base::sync::Mutex;
 use crate::request::{Acquisition, Request};
 use crate::store::{Holder, Lock, Store};
 
-/// How long a call waits before it asks who keeps its lock. A driver rolls a dropped transaction
-/// back in the background, which takes a moment.
+/// How long a call waits before it checks who holds the lock. Drivers roll back a dropped
+/// transaction in the background, which takes a moment.
 pub(in crate::call) const GRACE: Duration = Duration::from_millis(250);
 
-/// How many calls are remembered. After so many others, a second call only waits.
+/// The maximum number of calls to remember. Once a call has been forgotten, a second call for its
+/// key waits instead of failing early.
 const MAX_CALLS: usize = 1_024;
 
-/// The latest calls that have left their locks to their caller's transaction, oldest first.
+/// The most recent calls whose locks were still held by the caller's transaction when they
+/// returned, oldest first.
 #[derive(Default)]
 pub(in crate::call) struct KeptLocks(Mutex<VecDeque<(Caller, Vec<Kept>)>>);
 
@@ -45,7 +51,7 @@ type Caller = (NonZeroUsize, Option<task::Id>);
 pub(in crate::call) type Kept = (String, String);
 
 impl KeptLocks {
-    /// Remembers the locks of a function that has returned after `hold`.
+    /// Records the locks of a function that returned after calling `hold`.
     pub(in crate::call) fn record(&self, acquisition: &Acquisition) {
         let Some(caller) = caller(&acquisition.request) else {
             return;
@@ -61,7 +67,8 @@ impl KeptLocks {
         calls.push_back((caller, kept.collect()));
     }
 
-    /// Returns the latest lock on a key of `request` that its caller's transaction may keep.
+    /// Returns the most recent lock on any key of `request` that the caller's transaction may still
+    /// hold.
     pub(in crate::call) fn find(&self, request: &Request) -> Option<Kept> {
         let caller = caller(request)?;
         let calls = self.0.lock();
@@ -76,8 +83,8 @@ fn caller(request: &Request) -> Option<Caller> {
     Some((request.settings.transaction?, task::try_id()))
 }
 
-/// Returns the error of a call whose caller's transaction still keeps the lock. Otherwise never
-/// returns.
+/// Returns a deadlock error if the caller's transaction still holds the lock. Otherwise, the future
+/// never completes.
 pub(in crate::call) async fn deadlock(
     store: &dyn Store,
     request: &Request,
@@ -92,7 +99,7 @@ pub(in crate::call) async fn deadlock(
 
     match store.status(lock).await {
         Ok(status) if status.holders.iter().any(is_ours) => LockError::WouldDeadlock { key },
-        // The acquisition reports a failure of the store.
+        // If the store has failed, the acquisition will report the error.
         _ => pending().await,
     }
 }

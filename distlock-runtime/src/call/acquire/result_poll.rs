@@ -1,7 +1,7 @@
 //! Polls the store for a saved result while an idempotent call waits.
 //!
-//! The store's queue reports a result only to a caller that waits there for the result's key. A
-//! call that waits behind other local callers, or for another one of its keys, has to poll.
+//! The store's queue reports a result only to callers that are waiting in it for the result's key.
+//! A call has to poll if it is waiting behind other local callers, or for one of its other keys.
 
 use std::future::pending;
 use std::pin::pin;
@@ -19,16 +19,18 @@ use crate::queue::LocalQueue;
 use crate::request::Request;
 use crate::types::key::Key;
 
-/// The delay of the first poll. A call that gets its lock quickly never polls.
+/// The delay before the first poll. A call that acquires its lock quickly never polls.
 const FIRST_POLL: Duration = Duration::from_millis(100);
-/// The minimum interval between two polls of one caller.
+/// The minimum interval between two polls by the same caller.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The minimum average interval between repeated polls, over all callers of a lock manager.
+/// The minimum average interval between repeated polls, across all callers of a lock manager.
 const SPACING: Duration = Duration::from_millis(20);
 
-/// Waits in a local queue for a saved result. One caller polls the store, and publishes the result
-/// to the others. Never returns for a call that isn't idempotent.
+/// Waits for a saved result while the call is in a local queue.
+///
+/// One caller polls the store and publishes the result to the others. If the call isn't idempotent,
+/// the future never completes.
 pub(super) async fn result_for_queue(
     engine: &Engine,
     request: &Request,
@@ -51,7 +53,7 @@ pub(super) async fn result_for_queue(
     select(published, polled).await.factor_first().0
 }
 
-/// Polls until there is a saved result, or until a shutdown refuses the caller.
+/// Polls until there is a saved result, or until a shutdown rejects the caller.
 pub(super) async fn poll_for_result(engine: &Engine, request: &Request) -> NoLock {
     let _counted = engine.result_pollers.count();
     let mut pause = FIRST_POLL;
@@ -80,14 +82,16 @@ pub(super) async fn look_for_result(
         return Ok(());
     };
 
-    // A failed lookup can be ignored: the store also replies with the result when the call asks for
-    // the lock.
+    // A failed lookup can be ignored, because the store also returns the result when the call tries
+    // to acquire the lock.
     let result = read_within_wait(engine, request, key, lane).await?;
     result.map_or(Ok(()), |result| Err(NoLock::Done(result.into())))
 }
 
-/// Reads the saved result of `key` for a call that hasn't acquired its locks yet. Returns `None` if there
-/// is no result, if the read fails, or if it takes longer than the call's `wait`.
+/// Reads the saved result of `key` for a call that hasn't acquired its locks yet.
+///
+/// Returns `None` if there is no result, or if the read fails or takes longer than the call's
+/// `wait`.
 pub(super) async fn read_within_wait(
     engine: &Engine,
     request: &Request,

@@ -1,9 +1,11 @@
-//! The wait of a standby: a candidate for leadership, or a replica that waits out a job's run.
+//! Waits for a lock as a standby: a candidate for leadership, or a replica that is waiting for a
+//! job's run to finish.
 //!
-//! Every idle replica is a standby, perhaps for months. A place in the store's queue would cost each of
-//! them three writes a second, and a connection for notifications. So a standby stays out of the queue.
-//! It reads about once a second whether the lock is still held, and asks for the lock when it isn't.
-//! That needs nothing of the holder, so it also works after a crash, and with any version of distlock.
+//! Every idle replica is a standby, possibly for months. A place in the store's queue would cost
+//! each replica three writes per second, plus a connection for notifications, so standbys don't
+//! join the queue. Instead, a standby checks about once per second whether the lock is still held,
+//! and tries to acquire it if it isn't. This needs no cooperation from the holder, so it works even
+//! after a crash, and with any version of distlock.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -17,29 +19,30 @@ use crate::queue::LocalQueue;
 use crate::request::Acquisition;
 use crate::types::options::Origin;
 
-/// The pause between two reads, in milliseconds. It leaves time to take over within a second.
+/// The pause between two reads, in milliseconds. It is short enough for a standby to acquire the
+/// lock within one second.
 const PAUSE_MILLIS: Range<u64> = 800..900;
 
-/// How long after the end of the holder's lease a standby asks, in milliseconds. The jitter lets one
-/// standby come first, so that the others only read.
+/// The delay between the expiry of the holder's lease and a standby's attempt to acquire the lock,
+/// in milliseconds. The jitter lets one standby go first, so that the others only have to read.
 const EXPIRY_MARGIN_MILLIS: Range<u64> = 1..50;
 
-/// The longest time for which a new candidate lets older standbys go first.
+/// The maximum time that a new candidate waits to let older standbys go first.
 const MAX_NEWCOMER_DELAY: Duration = Duration::from_millis(600);
 
 impl Acquiring<'_> {
-    /// Polls until the lock is granted, or the deadline has passed.
+    /// Polls until the call acquires the lock or the deadline passes.
     pub(super) async fn stand_by(&mut self, queue: &LocalQueue) -> Result<Lease, NoLock> {
         let request = self.request();
-        // Use a new token: the watchdog may still be releasing the token of the first attempt.
+        // Use a new token, because the watchdog may still be releasing the first attempt's token.
         self.claim.replace(Acquisition::new(request.clone()));
 
-        // When the holder's lease ends, as far as the store has told.
+        // When the holder's lease expires, according to the store's replies so far.
         let mut expiry = Time::now();
 
         loop {
-            // An earlier request may have set the lock, and a read would take that for another
-            // caller's. So its token is released.
+            // An earlier request may have acquired the lock, and a read would mistake it for
+            // another caller's lock. To avoid this, release that request's token.
             if self.claim.is_unsettled {
                 self.claim.replace(Acquisition::new(request.clone()));
             }
@@ -68,13 +71,15 @@ impl Acquiring<'_> {
                 return Err(self.give_up(refused));
             }
 
-            // A read of a shared lock may only count its holders, and so miss that one has expired.
+            // A read of a shared lock may only count the holders, without noticing that one of them
+            // has expired.
             let may_miss_expiry = request.settings.mode.is_shared() && Time::now() >= expiry;
             self.claim.expects_refusal = matches!(refused, Refused::Held(_)) && !may_miss_expiry;
         }
     }
 
-    /// Returns how long a candidate lets older standbys go first after the leader's lease has expired.
+    /// Returns how long a candidate waits after the leader's lease expires, to let older standbys
+    /// go first.
     ///
     /// A leader that crashes is often restarted before its lease expires, which makes it the newest
     /// candidate. The delay shrinks to zero within two leases.
@@ -90,8 +95,10 @@ impl Acquiring<'_> {
     }
 }
 
-/// Returns the pause before the next read. `remaining` is the rest of the holder's lease, or zero if
-/// that is unknown. If the lease ends within the usual pause, the read follows `delay` after its end.
+/// Returns the pause before the next read.
+///
+/// `remaining` is the time until the holder's lease expires, or zero if it is unknown. If the lease
+/// expires within the usual pause, the next read happens `delay` after the expiry.
 fn pause(remaining: Duration, delay: Duration) -> Duration {
     let pause = Duration::from_millis(fastrand::u64(PAUSE_MILLIS));
     if remaining.is_zero() || remaining > pause {

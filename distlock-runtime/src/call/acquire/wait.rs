@@ -1,7 +1,7 @@
-//! Waits for one lock: first in the local queue and then, from its front, in the store's queue.
+//! Waits for one lock, first in the local queue and then, once at its front, in the store's queue.
 //!
 //! ```text
-//! LocalWaiter ──▶ AtFront ─┬─ the predecessor left its lock (Parked) ─────────────────────┐
+//! LocalWaiter ──▶ AtFront ─┬─ the lock was handed over (Parked) ──────────────────────────┐
 //!                          ├─ a new local queue: one plain attempt (Claim) ── granted ────┤
 //!                          │                            │ refused                         ▼
 //!                          └─ else, or with the ──▶ StoreWait ─────────────── granted ─▶ LockGuard
@@ -9,20 +9,20 @@
 //!                                                    polling (Claim) ──────── granted ────┘
 //! ```
 //!
-//! Most stores offer a standby no queue, so it polls, too (`standby.rs`).
+//! Most stores don't queue standbys, so a standby also polls (see `standby.rs`).
 //!
-//! A timeout, a shutdown or a saved result ends the wait. If nobody polls the caller at the front,
-//! the others move to a new queue.
+//! The wait ends early on a timeout, a shutdown or a saved result. If the caller at the front is no
+//! longer being polled, the other callers move to a new queue.
 //!
-//! The call can be cancelled in every state, because each state cleans up what it owns:
+//! The call can be cancelled in any state, because each state cleans up what it owns:
 //!
 //! | State | Owns | When it is dropped |
 //! |---|---|---|
 //! | `LocalWaiter` | a place in the local queue | the place is removed |
 //! | `AtFront` | the `Front`, and the `StoreWait` | the next local waiter inherits both |
-//! | `Claim` | a request that may have set the lock | the watchdog releases the lock |
-//! | `StoreWait` | a place in the store's queue | the watchdog gives the place up |
-//! | `Parked` | a lock or a place between two callers | the watchdog releases it, as it does after a second |
+//! | `Claim` | a request that may have acquired the lock | the watchdog releases the lock |
+//! | `StoreWait` | a place in the store's queue | the watchdog releases the place |
+//! | `Parked` | a lock or a place being handed over | the watchdog releases it (even without a drop, after one second) |
 //! | `LockGuard` | the lock, and the `Front` if the lock is exclusive | the lock is handed over or released |
 
 use std::sync::Arc;
@@ -36,12 +36,15 @@ use crate::queue::{Front, HandOver, HandOvers, LocalQueue, PassedLock, StoreWait
 use crate::request::{Acquisition, Request};
 
 impl Acquiring<'_> {
-    /// Waits for one lock. For an exclusive lock, also returns the front of the local queue, which
-    /// the holder keeps until its release.
+    /// Waits for one lock and acquires it.
+    ///
+    /// For an exclusive lock, this also returns the front of the local queue, which the holder
+    /// occupies until it releases the lock.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, its place goes to the next caller of this process, or is given up.
+    /// If the future is dropped, its place in the queue is either passed to the next caller in this
+    /// process or released.
     pub(super) async fn wait_for_one(
         &mut self,
     ) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
@@ -54,8 +57,8 @@ impl Acquiring<'_> {
                 .try_admit(&request.keys, self.call.lane)
                 .is_none()
         {
-            // Refuse the call before it allocates a local queue. Under overload, the cost of
-            // refusals slows down the other calls.
+            // Reject the call before it allocates a local queue. Under overload, expensive
+            // rejections would slow down the other calls.
             self.call.begin_to_wait(request)?;
         }
 
@@ -79,14 +82,14 @@ impl Acquiring<'_> {
 
         let acquired = self.wait_at_front(&queue, &mut at_front).await;
 
-        // The local waiters get the saved result without a request of their own.
+        // Share the saved result, so that the local waiters don't have to send their own requests.
         if let Err(NoLock::Done(result)) = &acquired {
             queue.publish(result.clone());
         }
         let (lease, hand_overs) = acquired?;
 
-        // The holder of a shared lock leaves the front, so that the next caller can acquire its own
-        // share at once.
+        // The holder of a shared lock doesn't stay at the front, so that the next caller can
+        // acquire its own share immediately.
         if request.settings.mode.is_shared() {
             drop(at_front.front.take());
             return Ok((lease, None));
@@ -100,7 +103,8 @@ impl Acquiring<'_> {
         Ok((lease, front.zip(Some(hand_overs))))
     }
 
-    /// Gets the lock from the predecessor, by one plain attempt, or from the store's queue.
+    /// Acquires the lock through a hand-over from the previous caller, with one plain attempt, or
+    /// through the store's queue.
     async fn wait_at_front(
         &mut self,
         queue: &Arc<LocalQueue>,
@@ -109,13 +113,13 @@ impl Acquiring<'_> {
         let request = self.request();
         match at_front.front.as_ref().and_then(Front::take) {
             Some(HandOver::Lock(passed)) => {
-                // A lock that doesn't suit this call is dropped here, and the watchdog releases it.
+                // A lock that this call can't use is dropped here, and the watchdog releases it.
                 if let Some(taken) = take_over(&self.call.engine, request, passed) {
                     return Ok(taken);
                 }
             }
             Some(HandOver::StoreWait(waiting, parked)) => {
-                // The watchdog has given the place up if this call came too late.
+                // If this call arrived too late, the watchdog has already released the place.
                 let is_ours = parked.take().is_some();
                 if is_ours && waiting.suits(request) {
                     at_front.waiting = Some(Box::new(waiting));
@@ -124,18 +128,18 @@ impl Acquiring<'_> {
             None => {}
         }
 
-        // Even a very short `wait` has to leave time for one reply of the store.
+        // Even a very short `wait` must allow enough time for one reply from the store.
         self.deadline = self.deadline.max(self.started.saturating_add(MIN_WAIT));
 
-        // In a new queue, nothing is known about the lock, and it is usually free. The plain
-        // attempt is also the one that waits for the preflight.
+        // If the queue is new, we know nothing about the lock yet, and it is usually available. The
+        // plain attempt is also where the call waits for the preflight.
         let is_connected = self.call.engine.admission().preflight.has_passed();
         if at_front.waiting.is_none() && (queue.is_new() || !is_connected) {
             if let Some(lease) = self.try_first().await? {
                 return Ok((lease, HandOvers::uncontended()));
             }
-            // Leave the store time to name the holder, even if this call wasn't polled until after
-            // its deadline.
+            // Give the store time to report who holds the lock, even if this call wasn't polled
+            // until after its deadline.
             self.deadline = self.deadline_for_an_answer();
         }
 
@@ -144,8 +148,9 @@ impl Acquiring<'_> {
         Ok((lease, HandOvers::new(is_contended, queue.waiting())))
     }
 
-    /// Waits in the store's queue. Continues with `place`, if it is set. Also returns whether other
-    /// processes may wait for the lock.
+    /// Waits in the store's queue, resuming from `place` if it is set.
+    ///
+    /// Returns the lease, and whether other processes may be waiting for the lock.
     async fn wait_in_store(
         &mut self,
         queue: &Arc<LocalQueue>,
@@ -171,21 +176,21 @@ impl Acquiring<'_> {
                 return Err(self.give_up(self.last_refusal(queue)));
             };
 
-            // Take the place out, so that the next caller doesn't inherit a completed future.
+            // Clear `place`, so that the next caller doesn't inherit a completed future.
             let Some(ended) = place.take() else { continue };
             let grant = match answer.map(granted) {
                 Some(Ok(grant)) => grant,
                 Some(Err(Refused::Failed(error))) if error.is_unsettled() => {
                     self.acquisition.reporter().failed(&error);
-                    // A release of this token may still be in flight. Give it up, and queue again
-                    // with a new one.
+                    // A release of this token may still be in flight, so discard the token and
+                    // queue again with a new one.
                     drop(ended);
                     engine.pause(RETRY_PAUSE).await?;
                     continue;
                 }
                 Some(Err(refused)) => {
                     if let Refused::Done(_) = refused {
-                        // Nothing is left in the store.
+                        // There is nothing to clean up in the store.
                         ended.forget();
                     }
                     return Err(self.give_up(refused));
@@ -198,8 +203,8 @@ impl Acquiring<'_> {
                         boxed(self.poll_store(queue))
                     };
 
-                    // Without a queue, nobody can tell whether other processes wait. Assume that
-                    // they do.
+                    // Without a queue, we can't tell whether other processes are waiting, so assume
+                    // that they are.
                     return Ok((polling.await?, true));
                 }
             };
@@ -220,8 +225,9 @@ impl Acquiring<'_> {
     }
 }
 
-/// The front of the local queue, and the caller's place in the store's queue. Dropping it hands the
-/// place over to the next local waiter.
+/// The front of the local queue, together with the caller's place in the store's queue.
+///
+/// Dropping this value hands the place over to the next local waiter.
 struct AtFront {
     front: Option<Front>,
     waiting: Option<Box<StoreWait>>,
@@ -235,8 +241,8 @@ impl Drop for AtFront {
     }
 }
 
-/// Takes over the predecessor's lock, if it has the options that this call needs, and enough time
-/// left.
+/// Acquires the lock that the previous caller handed over, provided that it has the options that
+/// this call needs and enough time remaining.
 fn take_over(
     engine: &Engine,
     request: &Arc<Request>,
@@ -256,8 +262,8 @@ fn take_over(
     let is_alike = mode == settings.mode
         && ttl == settings.ttl
         && (fencing_token.is_some() || !settings.fencing_token);
-    // An idempotent call has to ask the store for a saved result. Without renewals, the function
-    // would get less than its ttl.
+    // An idempotent call has to check the store for a saved result. A call without renewals would
+    // have less than its full ttl to run.
     if !is_alike || settings.idempotent.is_some() || !settings.watchdog || remaining < ttl / 2 {
         return None;
     }

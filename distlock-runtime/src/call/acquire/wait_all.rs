@@ -1,12 +1,12 @@
 //! Waits for several locks.
 //!
-//! 1. One plain attempt asks for all keys at once.
-//! 2. If that is refused, the call queues for one key after the other, and keeps those that it has.
-//!    All callers use the same sorted order, so they can't deadlock.
-//! 3. With all keys held, it asks for all of them again, under the tokens that they have. That
-//!    gives them one lease and one fencing token.
+//! 1. The call makes one plain attempt to acquire all the locks together.
+//! 2. If the store refuses, the call queues for one lock at a time, while holding those that it has
+//!    already acquired. All callers use the same sorted order, so they can't deadlock.
+//! 3. Once the call holds all the locks, it acquires them again in one request, using their
+//!    existing tokens. This gives them a single lease and a single fencing token.
 //!
-//! If a key was lost before step 3, the call releases the others, and repeats from step 2.
+//! If a lock is lost before step 3, the call releases the others and starts again from step 2.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::lease::Lease;
 use crate::request::Acquisition;
 
 impl Acquiring<'_> {
-    /// Waits for several locks. Meanwhile, an idempotent call polls for its result.
+    /// Waits for several locks. An idempotent call also polls for its result while it waits.
     pub(super) async fn wait_for_several(&mut self) -> Result<Lease, NoLock> {
         let engine = self.call.engine.clone();
         let request = self.request();
@@ -44,7 +44,7 @@ impl Acquiring<'_> {
         .0
     }
 
-    /// Acquires the locks in the steps that the module describes.
+    /// Acquires the locks, following the steps in the module documentation.
     async fn wait_for_each(&mut self) -> Result<Lease, NoLock> {
         if let Some(lease) = self.try_first().await? {
             return Ok(lease);
@@ -52,23 +52,24 @@ impl Acquiring<'_> {
 
         let request = self.request();
         self.call.lane = Lane::Waiter;
-        // Each part counts against `max_waiters` by itself.
+        // Each part counts against `max_waiters` separately.
         self.call.waiting = None;
 
         loop {
             let mut parts = Vec::with_capacity(request.keys.len());
             for key in request.keys.iter() {
-                // If no time is left, a lock that is free is still acquired.
+                // Even if the deadline has passed, the call can still acquire a lock that is
+                // available.
                 let left = self.deadline.remaining().max(Duration::from_millis(1));
                 let acquisition = Acquisition::new(Arc::new(request.for_key(key)));
                 let mut part =
                     Acquiring::new(self.call.engine.clone().enter()?, &acquisition, Some(left));
                 let (lease, _front) = boxed(part.wait_for_one()).await?;
 
-                // The guard doesn't get the front, so this lock is never handed over.
+                // The guard doesn't own the front of the queue, so this lock is never handed over.
                 let part = LockGuard::new(part.call, lease, None);
 
-                // If nobody polls this call any more, its locks expire one ttl after its deadline.
+                // If this call stops being polled, its locks expire one ttl after its deadline.
                 self.call
                     .engine
                     .watchdog
@@ -87,11 +88,11 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Acquires the held `parts` again in one request. So they get one lease, which counts from
-    /// now, and one fencing token.
+    /// Reacquires the `parts` that the call already holds, in one request. This gives them a single
+    /// fencing token and a single lease, which starts now.
     ///
-    /// Returns `None` if somebody else has got one of the keys meanwhile, for example after a
-    /// failover.
+    /// Returns `None` if another caller has acquired one of the locks in the meantime, for example
+    /// after a failover.
     async fn acquire_together(&mut self, parts: &[LockGuard]) -> Result<Option<Lease>, NoLock> {
         let all = Acquisition::of_parts(
             self.request().clone(),

@@ -1,12 +1,13 @@
-//! Estimates for how long a lock has been busy, for [`LockError::retry_after`](crate::LockError::retry_after).
+//! Estimates how long a lock has been busy, for
+//! [`LockError::retry_after`](crate::LockError::retry_after).
 //!
-//! A refusal doesn't say when its holder began, and asking would double the cost of each refused
-//! call. So the estimate is the longest of these times:
+//! A refusal doesn't say when the holder acquired the lock, and querying the store for that would
+//! double the cost of each refused call. Instead, the estimate is the longest of these times:
 //!
-//! - The time that the call has waited.
-//! - The part of the holder's lease that has passed. Each replica sees that, also at its first
-//!   refusal, and it keeps growing after a crash.
-//! - The time since this lock manager first found the key with this holder.
+//! - How long the call has waited.
+//! - How much of the holder's lease has elapsed. Every replica can see this, even on its first
+//!   refusal, and it keeps growing after the holder crashes.
+//! - How long ago this lock manager first saw this holder on this key.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
@@ -16,14 +17,14 @@ use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::store::Refusal;
 
-/// The longest time between two errors that count as one problem. A client that alternates
-/// between two replicas is back after two pauses of up to 10 s.
+/// The maximum time between two errors for them to be treated as the same problem. A client that
+/// alternates between two replicas returns to each one after two pauses of up to 10 s each.
 pub(super) const MAX_GAP: Duration = Duration::from_secs(25);
 
-/// The number of busy periods that a lock manager remembers.
+/// The maximum number of busy periods that a lock manager remembers.
 const MAX_PERIODS: usize = 4_096;
 
-/// The keys on which calls have given up lately, by a hash of key and holder.
+/// The locks that calls have recently failed to acquire, indexed by a hash of the key and holder.
 pub(in crate::call) struct BusyKeys {
     periods: Mutex<HashMap<u64, BusyPeriod>>,
     created: Time,
@@ -32,7 +33,7 @@ pub(in crate::call) struct BusyKeys {
 struct BusyPeriod {
     since: Time,
     last_seen: Time,
-    /// The end of the holder's lease, as of `last_seen`.
+    /// When the holder's lease expires, as of `last_seen`.
     expiry: Time,
 }
 
@@ -49,7 +50,8 @@ impl BusyKeys {
         self.created.age()
     }
 
-    /// Records that a call with this `ttl` has given up, and returns for how long `key` has been busy.
+    /// Records that a call with this `ttl` failed to acquire `key`, and returns how long the lock
+    /// has been busy.
     pub(in crate::call) fn record(
         &self,
         key: &str,
@@ -57,13 +59,14 @@ impl BusyKeys {
         ttl: Duration,
         waited: Duration,
     ) -> Duration {
-        // A holder with less than half of our ttl left may simply have a shorter ttl.
+        // If the holder has less than half of our ttl remaining, it may simply be using a shorter
+        // ttl.
         let mut age = waited;
         if refusal.remaining > ttl / 2 {
             age = age.max(ttl.saturating_sub(refusal.remaining));
         }
 
-        // Forgetting is harmless, because it only lets the pauses begin anew.
+        // Clearing the map is harmless, because it only resets the retry delays.
         let mut periods = self.periods.lock();
         if periods.len() >= MAX_PERIODS {
             periods.clear();
@@ -93,8 +96,10 @@ impl BusyKeys {
 }
 
 impl BusyPeriod {
-    /// Returns whether the same process seems to have acquired the lock anew, as on a key with many
-    /// short holds: its lease has just begun, although no renewal was due.
+    /// Returns whether the same process appears to have acquired the lock again, which is common
+    /// for a key that is held often but briefly.
+    ///
+    /// This is assumed if the lease has only just started, even though no renewal was due.
     fn has_new_hold(&self, remaining: Duration, ttl: Duration) -> bool {
         let has_just_begun = ttl.abs_diff(remaining) < (ttl / 10).min(Duration::from_secs(1));
 

@@ -1,8 +1,9 @@
-//! Finds idempotent functions that undermine each other's protection.
+//! Detects idempotent functions that undermine each other's protection.
 //!
-//! - Functions with the same `name` replay each other's results. A refund that was copied from a
-//!   charge returns the charge's receipt, and doesn't run.
-//! - A function without marks doesn't see the doubts that another one leaves on the same keys.
+//! - Functions with the same `name` replay each other's results. For example, if a refund function
+//!   was copied from a charge function, it returns the charge's receipt instead of running.
+//! - A function that doesn't write marks doesn't notice when another function has put one of their
+//!   shared keys in doubt.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,23 +13,24 @@ use crate::call::saved::is_same_source;
 use crate::events;
 use crate::request::Request;
 
-/// The idempotent functions that have used one lock manager, by the address of their path and that
-/// of their site. They come from the source code, so their number is bounded.
+/// The idempotent functions that have used a lock manager, indexed by the addresses of their path
+/// and their site. The map is bounded, because the functions are defined in the source code.
 #[derive(Default)]
 pub(crate) struct Conflicts(RwLock<BTreeMap<(usize, usize), Function>>);
 
-/// One attribute of an idempotent function.
+/// One attribute on an idempotent function.
 #[derive(Clone)]
 struct Function {
     path: &'static str,
     name: Option<Cow<'static, str>>,
-    /// The template of the key that has the result.
+    /// The template of the key that the result is saved under.
     class: &'static str,
     has_marks: bool,
 }
 
 impl Conflicts {
-    /// Records the function of a call. On its first call, logs how it conflicts with the others.
+    /// Records the function that is being called. The first time, this logs any conflicts with
+    /// other functions.
     pub(super) fn record(&self, request: &Request) {
         let (Some(path), Some(site)) = (request.identity.function, request.site) else {
             return;
@@ -49,7 +51,7 @@ impl Conflicts {
         let mut functions = self.0.write();
         functions.insert(id, new.clone());
         let others: Vec<_> = functions.values().cloned().collect();
-        // The application's log must not run under the lock.
+        // The application's logger must not run while `functions` is locked.
         drop(functions);
 
         for other in others

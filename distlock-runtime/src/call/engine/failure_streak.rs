@@ -1,7 +1,8 @@
-//! Measures for how long calls have been failing, for [`LockError::retry_after`](crate::LockError::retry_after).
+//! Measures how long calls have been failing, for
+//! [`LockError::retry_after`](crate::LockError::retry_after).
 //!
-//! The circuit breaker doesn't know every outage. For example, a Redis that is out of memory answers
-//! pings, and a custom store may have no circuit breaker.
+//! The circuit breaker doesn't detect every outage. For example, a Redis server that is out of
+//! memory still answers pings, and a custom store may not have a circuit breaker at all.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -18,7 +19,8 @@ const NONE: u64 = 0;
 /// The calls that have failed since the store last granted a lock. A refusal or a replayed result
 /// doesn't end the streak, because a store that can't write may still answer reads.
 ///
-/// The times are atomics, because every grant ends the streak. A race can only make one pause inexact.
+/// The times are stored in atomics, because every grant ends the streak. At worst, a race makes one
+/// retry delay inaccurate.
 #[derive(Default)]
 pub(in crate::call) struct FailureStreak {
     first: AtomicU64,
@@ -28,7 +30,7 @@ pub(in crate::call) struct FailureStreak {
 }
 
 impl FailureStreak {
-    /// Records a failed call, and returns the age of the streak.
+    /// Records a failed call, and returns how long the streak has lasted.
     pub(super) fn extend(&self) -> Duration {
         *self.shard.lock() = None;
 
@@ -43,14 +45,15 @@ impl FailureStreak {
 }
 
 impl Engine {
-    /// Records that the call that has just failed needed the shard of `key`.
+    /// Attributes the most recent failure to the shard of `key`.
     pub(in crate::call) fn attribute_failure_to(&self, key: &Key) {
         *self.failure_streak.shard.lock() = self.shard_of(key);
     }
 
-    /// Records that the store has made all the writes that a call for `key` needs before it can start.
+    /// Records that the store has completed all the writes that a call for `key` needs before it
+    /// can start.
     pub(in crate::call) fn end_failure_streak(&self, key: &Key) {
-        // Reading first keeps the hot path from writing to a cache line that all threads share.
+        // Read first, so that the hot path doesn't write to a cache line that all threads share.
         let streak = &self.failure_streak;
         if streak.last.load(Relaxed) == NONE {
             return;

@@ -1,4 +1,5 @@
-//! Decides who counts as a holder during a shutdown, and may therefore take further locks.
+//! Decides which callers are treated as holders during a shutdown, and may therefore acquire more
+//! locks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,14 +12,20 @@ use crate::call::nested::frames;
 use crate::call::run::finishers;
 use crate::lease::Lease;
 
-/// The number of live guards that each task or thread has acquired. A guard can't tell when it
-/// moves to another task, so it counts for the one that acquired it.
+/// The number of live guards that each task or thread has acquired.
+///
+/// A guard can't detect that it has moved to another task, so it is always counted for the task
+/// that acquired it.
 #[derive(Default)]
 pub(in crate::call) struct Guards(Mutex<HashMap<Caller, usize>>);
 
 impl Guards {
-    /// Returns whether the caller is a function under a lock of `engine`, a closure of
-    /// `Lease::spawn_blocking`, a future of `finish_on_drop` that has begun, or a task with a guard.
+    /// Returns whether the caller is a holder, which means that it is one of these:
+    ///
+    /// - A function that is running under one of the locks of `engine`.
+    /// - A closure passed to `Lease::spawn_blocking`.
+    /// - A `finish_on_drop` future that has started.
+    /// - A task that has a guard.
     pub(in crate::call) fn is_holder(&self, engine: u64) -> bool {
         frames::find(engine, Lease::is_held).is_some()
             || finishers::around_caller(|all| all.iter().any(|it| it.delays_shutdown(engine)))
@@ -36,7 +43,7 @@ impl Guards {
     }
 }
 
-/// Counts a guard until this is dropped.
+/// Keeps a guard counted until this value is dropped.
 pub(in crate::call) struct CountedGuard {
     guards: Arc<Guards>,
     caller: Caller,
@@ -51,11 +58,11 @@ impl Drop for CountedGuard {
     }
 }
 
-/// The task or thread that has acquired a guard.
+/// The task or thread that acquired a guard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Caller {
     Task(task::Id),
-    /// A caller outside of any task, such as the future of `block_on` in `main`.
+    /// A caller outside any task, such as the future that `main` passes to `block_on`.
     Thread(ThreadId),
 }
 

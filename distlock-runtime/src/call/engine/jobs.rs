@@ -1,4 +1,4 @@
-//! The state that the scheduled jobs of one lock manager share, and that outlives each of them.
+//! The state that is shared by a lock manager's scheduled jobs, and outlives any single job.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -9,10 +9,12 @@ use crate::base::sync::Mutex;
 
 #[derive(Default)]
 pub(crate) struct Jobs {
-    /// Whether `stop_job` has stopped a job, so that a new schedule may arrive without a deployment.
+    /// Whether `stop_job` has stopped a job. If so, a schedule may change without a deployment.
     pub(crate) has_stopped_one: AtomicBool,
-    /// The functions of this lock manager's jobs, and those of other programs that it has warned about.
+    /// The functions of this lock manager's jobs, plus any functions in other programs that it has
+    /// warned about.
     pub(crate) known_functions: Mutex<BTreeSet<String>>,
-    /// A wait group: each task of `spawn_job` holds a receiver until its first poll has ended.
+    /// A wait group. Each task that `spawn_job` starts holds a receiver until its first poll
+    /// returns.
     pub(crate) starting: watch::Sender<()>,
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use crate::base::clock::Time;
 
-/// The time without requests after which a lock manager is idle. The built-in stores keep their
-/// connections for at least twice as long.
+/// How long a lock manager must go without requests to be considered idle. The built-in stores keep
+/// their connections open for at least twice as long.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
 
 /// How precisely the time is recorded.
@@ -23,10 +23,12 @@ impl LastRequest {
         LastRequest(Time::now().as_nanos().into())
     }
 
-    /// Records a request that has succeeded or failed. Requests in flight don't count, because calls
-    /// that start alongside the first one have to wait for the same connection.
+    /// Records a request that has succeeded or failed.
+    ///
+    /// Requests that are still in flight aren't recorded, because calls that start at the same time
+    /// as the first call have to wait for the same connection.
     pub(in crate::call) fn record(&self, sent: Time) {
-        // Most requests only read, so that their threads don't contend for the cache line.
+        // Skip the write for most requests, so that threads don't contend for the cache line.
         if sent.saturating_since(self.time()) > PRECISION {
             self.0.store(sent.as_nanos(), Relaxed);
         }

@@ -1,14 +1,16 @@
-//! The graceful shutdown of a lock manager.
+//! Shuts down a lock manager gracefully.
 //!
-//! 1. In [`Stage::Closing`], new and waiting calls are rejected. Holders may finish, and may acquire more
-//!    locks (`holders.rs`). This lasts until no call is active, or until the deadline.
-//! 2. In [`Stage::Closed`], all remaining leases are lost, which stops their functions.
-//! 3. The watchdog saves the remaining results and releases the remaining locks. A lock with `min_hold` is
-//!    left to expire at the end of that time.
+//! 1. In [`Stage::Closing`], new and waiting calls are rejected. Holders may finish their work, and
+//!    may acquire more locks (see `holders.rs`). This stage lasts until no calls are active or the
+//!    deadline passes.
+//! 2. In [`Stage::Closed`], all remaining leases are marked as lost, which stops their functions.
+//! 3. The watchdog saves the remaining results and releases the remaining locks. A lock with
+//!    `min_hold` isn't released, but expires once `min_hold` has elapsed.
 //! 4. The store disconnects.
 //!
-//! A call is counted before it reads the stage, and a shutdown sets the stage before it reads the count.
-//! Either the call is rejected, or the shutdown waits for it.
+//! A call increments the count of active calls before it reads the stage, and a shutdown sets the
+//! stage before it reads the count. As a result, either the call is rejected or the shutdown waits
+//! for it.
 
 use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -20,23 +22,23 @@ use crate::base::clock::Time;
 use crate::base::sync::when;
 use crate::{LockError, LostReason};
 
-/// How long a shutdown waits in each step after its deadline.
+/// How long a shutdown waits in each step once its deadline has passed.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// How far a shutdown has got. Before it begins, the stage is stored as zero.
+/// The progress of a shutdown. Until a shutdown begins, the stage is stored as zero.
 #[derive(Clone, Copy)]
 enum Stage {
     /// Only holders can acquire locks.
     Closing = 1,
-    /// Nobody can acquire a lock.
+    /// No caller can acquire locks.
     Closed = 2,
 }
 
-/// The stage of the shutdown, and the calls that it waits for.
+/// The current stage of the shutdown, and the calls that it has to wait for.
 #[derive(Default)]
 pub(super) struct Shutdown {
     stage: AtomicU8,
-    /// How many calls are acquiring, holding or releasing.
+    /// The number of calls that are acquiring, holding or releasing locks.
     calls: AtomicUsize,
     /// Notified when the stage changes and, during a shutdown, whenever a call ends.
     changed: Notify,
@@ -58,7 +60,7 @@ impl Shutdown {
         self.stage.load(Ordering::SeqCst) >= stage as u8
     }
 
-    /// Moves on to `stage`. A second shutdown can't move the stage back.
+    /// Advances to `stage`. A second shutdown can't go back to an earlier stage.
     fn reach(&self, stage: Stage) {
         self.stage.fetch_max(stage as u8, Ordering::SeqCst);
     }
@@ -89,7 +91,7 @@ impl Engine {
         self.shutdown.has_reached(Stage::Closing)
     }
 
-    /// Waits until a shutdown rejects the caller, and returns that error.
+    /// Waits until a shutdown rejects the caller, and returns the resulting error.
     pub(super) async fn closed(&self) -> LockError {
         when(&self.shutdown.changed, || self.ensure_open().err()).await
     }
@@ -99,7 +101,8 @@ impl Engine {
         when(&self.shutdown.changed, || self.is_closing().then_some(())).await;
     }
 
-    /// Shuts down in the steps that the module describes. Holders get `deadline` to finish.
+    /// Shuts down, following the steps in the module documentation. Holders have up to `deadline`
+    /// to finish.
     pub(crate) async fn shutdown(&self, deadline: Duration) {
         self.shutdown.reach(Stage::Closing);
         self.watchdog.begin_shutdown();
@@ -108,21 +111,21 @@ impl Engine {
         let until = Time::after(deadline);
         self.wait_for(deadline, self.shutdown.idle()).await;
 
-        // Set before `lose_all`: a call whose lease is added after that sees the stage in
-        // `LockGuard::reported`, and releases its lock.
+        // Set the stage before calling `lose_all`. If a call adds its lease after `lose_all`, it
+        // will see the stage in `LockGuard::reported` and release its lock.
         self.shutdown.reach(Stage::Closed);
         let stopped = self.watchdog.lose_all(LostReason::Shutdown);
         self.shutdown.changed.notify_waiters();
 
-        // A stopped call releases its own locks when it is polled. Release those of calls that
-        // nobody polls.
+        // A stopped call releases its own locks the next time it is polled. If a call isn't being
+        // polled, we have to release its locks here.
         if !self.wait_for(GRACE, self.shutdown.idle()).await {
             for lease in stopped.iter().filter(|lease| !lease.has_ended()) {
                 self.watchdog.release(lease.acquisition().clone());
             }
         }
 
-        // Saving results may use what is left of the deadline.
+        // Saving results may use all the time that remains until the deadline.
         self.wait_for(until.remaining().max(GRACE), self.watchdog.idle())
             .await;
         self.watchdog.unsaved.report();

@@ -1,20 +1,22 @@
-//! [`LockGuard`], the owner of acquired locks, and their release.
+//! Defines [`LockGuard`], which owns acquired locks and releases them.
 //!
-//! In the plain case, [`LockGuard::release_as`] ends the lease, and releases the locks in the store with
-//! one request. These cases differ:
+//! Normally, [`LockGuard::release_as`] ends the lease and releases the locks in the store with one
+//! request. There are three special cases:
 //!
-//! - A local caller waits, and may have the lock. It gets the lock without a request (`hand_over`).
-//! - The call has a result, which the release saves. Or it has an at-most-once mark and no result,
-//!   and the mark's last write is sent before anything else (`result`).
+//! - A local caller is waiting and is eligible for the lock. It acquires the lock without a request
+//!   (see `hand_over`).
+//! - The call has a result, which is saved as part of the release. If it has an at-most-once mark
+//!   but no result, the final write to the mark is sent before anything else (see `result`).
 //! - The call is nested, its lease is retained, or it has a result but has lost its lock. The
-//!   watchdog saves the result, and the locks are left to the outer call or to `Drop`.
+//!   watchdog saves the result, and the outer call or `Drop` releases the locks.
 //!
-//! `Drop` does whatever `release_as` hasn't done, without blocking: it passes the work to the last
-//! retention, to the next local caller, or to the watchdog. So `release_as` may fail or be cancelled at
-//! any point.
+//! `Drop` finishes whatever `release_as` hasn't done, so `release_as` can safely fail or be
+//! cancelled at any point. To avoid blocking, `Drop` passes the work to the last retention, the
+//! next local caller or the watchdog.
 //!
-//! Invariant: the lease ends before the lock is released or handed over. So `Lease::is_held` is
-//! already false when this guard lets the next holder in.
+//! Invariant: the lease ends before the lock is released or handed over. This means that
+//! `Lease::is_held` already returns `false` by the time this guard lets the next holder acquire the
+//! lock.
 
 mod hand_over;
 mod result;
@@ -37,12 +39,13 @@ use crate::request::{Acquisition, CallResult};
 use crate::store::StoreError;
 use crate::{LockError, Release};
 
-/// Holds a lock until you release or drop the guard. Dropping it never blocks, and works on any
-/// thread and outside of a runtime.
+/// A guard that holds a lock until you release it or drop the guard.
 ///
-/// A guard can't stop your code when the lock is lost. So call [`ensure_held`](Lease::ensure_held)
-/// before each step that can't be undone. Or use the attribute or
-/// [`LockRequest::run`](crate::LockRequest::run), which stop the work for you.
+/// Dropping the guard never blocks. You can drop it on any thread, even outside a runtime.
+///
+/// A guard can't stop your code if the lock is lost, so call [`ensure_held`](Lease::ensure_held)
+/// before each step that can't be undone. Alternatively, use the attribute or
+/// [`LockRequest::run`](crate::LockRequest::run), both of which stop the work for you.
 ///
 /// # Examples
 ///
@@ -60,56 +63,63 @@ use crate::{LockError, Release};
 pub struct LockGuard {
     lease: Lease,
     call: ActiveCall,
-    /// Whether this guard has nothing left to release.
+    /// Whether this guard has nothing more to release.
     is_released: bool,
-    /// Whether the acquisition was reported, so that its end has to be reported, too. False for the
-    /// single locks of a call that waits for several.
+    /// Whether the acquisition was reported, in which case its end must be reported too. This is
+    /// `false` for the individual locks of a call that waits for several.
     is_reported: bool,
     /// The result to save with the release.
     result: Option<Arc<CallResult>>,
-    /// The parked cleanup that takes over if this call doesn't manage to save its result.
+    /// The parked cleanup that saves the result if this call fails to.
     backup: Option<Parked>,
-    /// Set for a call with `at_most_once`, until its result takes care of the mark.
+    /// Set for a call with `at_most_once`, until its result becomes responsible for the mark.
     pub(in crate::call) attempt: Option<Arc<MarkedAttempt>>,
-    /// Set if the call holds its lock only to run `recover` in place of an unreadable result.
+    /// Set if the call acquired its lock only to run `recover`, because the saved result is
+    /// unreadable.
     pub(in crate::call) unreadable: Option<Box<UnreadableResult>>,
-    /// The front of the local queue in which this call has waited, and the lock's hand-over budget.
+    /// The front of the local queue that this call waited in, and the lock's hand-over budget.
     front: Option<(Front, HandOvers)>,
-    /// The permits with which a nested call excludes its siblings.
+    /// The permits that a nested call holds to exclude its siblings.
     nested_locks: Vec<OwnedSemaphorePermit>,
-    /// The locks that a nested call has acquired on top of those of the outer calls.
+    /// The locks that a nested call acquired in addition to those that the outer calls hold.
     added: Option<Box<LockGuard>>,
-    /// Makes the acquiring task a holder during a shutdown. Boxed to keep the futures of locked
-    /// functions small, which never have one.
+    /// Makes the acquiring task a holder during a shutdown. Locked functions never set this field,
+    /// so it is boxed to keep their futures small.
     counted: Option<Box<CountedGuard>>,
 }
 
 impl LockGuard {
-    /// Returns the lease, which knows whether the lock is still held.
+    /// Returns the lease, which you can use to check whether the lock is still held.
     pub fn lease(&self) -> &Lease {
         &self.lease
     }
 
-    /// Returns the length of the lease. This is the `ttl` of the request, or else that of the lock
-    /// manager. If the request sets only a `max_hold` that is shorter, that counts.
+    /// Returns the duration of the lease.
+    ///
+    /// This is the request's `ttl`, if it sets one. Otherwise, it is the lock manager's default,
+    /// raised if necessary to fit the request's `min_hold`, and capped at the request's `max_hold`.
     pub fn ttl(&self) -> Duration {
         self.lease.settings().ttl
     }
 
-    /// Frees the lock, and waits until the store has confirmed it, or hands the lock to a waiting
-    /// call of this process. This takes no longer than the command timeout, and no longer than the
-    /// rest of the lease. While a closure of [`Lease::spawn_blocking`] runs, this returns at once,
-    /// and the lock is freed after it.
+    /// Releases the lock and waits for the store to confirm the release.
+    ///
+    /// If another call in this process is waiting, the lock may be handed over to that call
+    /// instead. This method waits no longer than the command timeout or the rest of the lease,
+    /// whichever is shorter.
+    ///
+    /// If a closure passed to [`Lease::spawn_blocking`] is still running, this method returns
+    /// immediately, and the lock is released when the closure finishes.
     ///
     /// # Errors
     ///
-    /// - [`LockError::Lost`] if the lock had been lost before.
-    /// - [`LockError::Store`] if no answer came. distlock then goes on freeing the lock in the
-    ///   background.
+    /// - [`LockError::Lost`] if the lock was already lost.
+    /// - [`LockError::Store`] if the store didn't confirm the release. distlock keeps trying to
+    ///   release the lock in the background.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, distlock frees the lock in the background.
+    /// If the future is dropped, distlock releases the lock in the background.
     #[doc(alias("unlock"))]
     pub async fn release(mut self) -> Result<(), LockError> {
         self.release_as(Release::Confirmed)
@@ -122,8 +132,8 @@ impl LockGuard {
             })
     }
 
-    /// Releases the locks, in one of the ways that the module lists. `Drop` finishes what this
-    /// leaves undone.
+    /// Releases the locks in one of the ways listed in the module documentation. `Drop` finishes
+    /// anything that this method doesn't.
     pub(in crate::call) async fn release_as(&mut self, how: Release) -> Result<(), NotReleased> {
         if self.attempt.is_some() && !boxed(self.close_mark_before_release()).await {
             return self.lease.check().map_err(NotReleased::Lost);
@@ -145,7 +155,7 @@ impl LockGuard {
         }
     }
 
-    /// Ends the lease of a call without a result, and hands its lock over or releases it.
+    /// Ends the lease of a call that has no result, and then hands over or releases its lock.
     async fn release_in_store(&mut self, how: Release) -> Result<(), NotReleased> {
         let progress = self.call.engine.watchdog.unwatch(&self.lease);
         let remaining = self.lease.end().map_err(NotReleased::Lost)?;
@@ -171,8 +181,10 @@ impl LockGuard {
         report(&self.call.engine, &self.lease, answer)
     }
 
-    /// Returns the timeout of a release. It is shorter than the rest of the lease, so that without
-    /// a reply the call still returns before others can get the lock.
+    /// Returns the timeout for a release.
+    ///
+    /// The timeout is shorter than the rest of the lease. Even if no reply arrives, the call
+    /// therefore returns before another caller can acquire the lock.
     fn release_timeout(&self, remaining: Duration) -> Duration {
         self.lease
             .settings()
@@ -191,13 +203,15 @@ impl LockGuard {
         answer
     }
 
-    /// Returns the locks, with the result to save.
+    /// Returns the locks, together with the result to save.
     fn acquisition(&self) -> Acquisition {
         self.lease.acquisition().saving(self.result.clone())
     }
 
-    /// Ends a call without releasing its lease's locks: an outer call or a retention keeps them, or
-    /// they are lost. Only the keys that a nested call has added are released.
+    /// Finishes a call without releasing the locks of its lease, either because an outer call or a
+    /// retention still holds them, or because they were lost.
+    ///
+    /// Only the additional locks that a nested call acquired are released.
     async fn end_without_release(&mut self, how: Release) -> Result<(), NotReleased> {
         self.save_while_held().await;
         self.lease.check().map_err(NotReleased::Lost)?;
@@ -231,11 +245,11 @@ impl LockGuard {
         }
     }
 
-    /// Reports the acquisition. Fails, and releases the lock, if a shutdown refuses the caller by
-    /// now.
+    /// Reports the acquisition. If a shutdown now rejects the caller, this releases the lock and
+    /// fails.
     pub(in crate::call) fn reported(mut self) -> Result<LockGuard, LockError> {
         self.is_reported = true;
-        // The application's log may panic. Then this guard releases the lock.
+        // If the application's logger panics, this guard releases the lock.
         self.lease
             .reporter()
             .acquired(self.lease.any_fencing_token());
@@ -243,13 +257,14 @@ impl LockGuard {
         Ok(self)
     }
 
-    /// Lets the calling task take further locks during a shutdown, until this guard is dropped.
+    /// Allows the calling task to acquire more locks during a shutdown, until this guard is
+    /// dropped.
     pub(in crate::call) fn counted(mut self) -> LockGuard {
         self.counted = Some(Box::new(self.call.engine.guards.count()));
         self
     }
 
-    /// Creates the guard of a nested call. The outer calls keep their locks when it ends.
+    /// Creates the guard for a nested call. The outer calls still hold their locks after it ends.
     pub(in crate::call) fn nested(
         call: ActiveCall,
         lease: Lease,
@@ -267,22 +282,23 @@ impl LockGuard {
         &self.call.engine
     }
 
-    /// Drops the guard without a release, because another guard now holds this lock as one of
-    /// several.
+    /// Drops the guard without releasing its lock, because another guard now holds that lock
+    /// together with the call's other locks.
     pub(in crate::call) fn merge(mut self) {
         self.call.engine.watchdog.unwatch(&self.lease);
         self.is_released = true;
     }
 
-    /// Moves the duties of this guard into the returned one, so that `drop` can defer them.
+    /// Moves this guard's responsibilities into a new guard and returns it, so that `drop` can
+    /// defer them.
     fn take(&mut self) -> LockGuard {
         let mut rest = LockGuard::new(
             self.call.engine.clone().enter_again(),
             self.lease.clone(),
             None,
         );
-        // `rest` replaces `self`, and is dropped with it. It gets `counted`, so that the calling
-        // task stops being a holder now.
+        // `rest` replaces `self` and is dropped in its place. Move `counted` into `rest`, so that
+        // the calling task stops being a holder immediately.
         rest.counted = self.counted.take();
         mem::replace(self, rest)
     }
@@ -290,16 +306,18 @@ impl LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        // If the lease is retained, the last retention drops the moved guard, and this runs again.
+        // If the lease is retained, the last retention drops the moved guard, and this method runs
+        // again.
         if !self.lease.clone().seal_or_defer(|| Box::new(self.take())) {
-            // Otherwise `min_hold` would count as time of the caller's request.
+            // Let the caller's span close. Otherwise, `min_hold` would be included in the duration
+            // of the caller's request.
             if self.lease.settings().min_hold.is_some() {
                 self.lease.request().context.leave_caller();
             }
             return;
         }
 
-        // The mark has to be closed before the next caller can get the lock.
+        // The mark must be closed before the next caller can acquire the lock.
         if let Some(attempt) = self
             .attempt
             .take()
@@ -310,7 +328,7 @@ impl Drop for LockGuard {
         }
 
         if self.is_released {
-            // `end` fails only for a lost lease, which has reported its loss itself.
+            // `end` fails only if the lease was lost, and the lease has already reported that.
             let _ = self.lease.end();
         } else if self.result.is_some() {
             let _ = self.lease.end();
@@ -321,8 +339,8 @@ impl Drop for LockGuard {
             );
         } else {
             let progress = self.call.engine.watchdog.unwatch(&self.lease);
-            // Release even if the lease is lost: other keys of the call may still be held, or the
-            // lock may remain on a minority of servers.
+            // Release even if the lease is lost. The call may still hold its other locks, or the
+            // lock may still exist on a minority of the servers.
             if !self
                 .lease
                 .end()

@@ -1,13 +1,14 @@
-//! Implements `min_hold`: a task of the watchdog delays the release.
+//! Implements `min_hold` with a task on the watchdog's runtime that delays the release.
 //!
-//! A shutdown can't wait for that time, and must not cut it short. So then the task lets go, and the
-//! release becomes a last renewal, with which the lock expires at the end of `min_hold`.
+//! A shutdown can't wait for `min_hold` to elapse, but must not shorten it either. During a
+//! shutdown, the task therefore stops delaying the release. The release is replaced by a final
+//! renewal, which makes the lock expire at the end of `min_hold`.
 
 use super::guard::LockGuard;
 use crate::base::clock::Time;
 use crate::base::task;
 
-/// Keeps the guard's locks until their `min_hold` has passed, counted from now.
+/// Prevents the guard's locks from being released until `min_hold` has elapsed, measured from now.
 pub(in crate::call) fn begin(guard: &LockGuard) {
     let Some(min_hold) = guard.lease().settings().min_hold else {
         return;

@@ -1,9 +1,10 @@
-//! Calls from synchronous code. The caller's thread polls the same future as an async call, and
-//! parks in between.
+//! Runs calls from synchronous code. The caller's thread polls the same future that an async call
+//! uses, and parks between polls.
 //!
 //! Tokio's `block_on` would panic inside a runtime, and the caller's runtime can't drive I/O while
-//! its only thread is parked here. So sockets and timers belong to a thread of the lock manager.
-//! This I/O thread isn't the watchdog's thread, because renewals must not queue behind calls.
+//! its only thread is parked here. Sockets and timers therefore belong to an I/O thread that the
+//! lock manager owns. This thread is separate from the watchdog's thread, because renewals must not
+//! be queued behind calls.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -29,12 +30,16 @@ use crate::request::Acquisition;
 use crate::types::error::invalid;
 use crate::{Lease, LockError};
 
-/// The longest time between two polls. Inside a task, a custom store's `yield_now` leaves its
-/// wake-up to the scheduler, which is blocked here. So that wake-up never comes.
+/// The maximum time between two polls.
+///
+/// If a custom store calls `yield_now` inside a task, it relies on the scheduler to wake it. The
+/// scheduler is blocked here, so that wake-up would never arrive.
 const MAX_PARK: Duration = Duration::from_millis(250);
 
-/// Runs `body` under a lock, on this thread. The application's code sees the caller's runtime, if
-/// there is one, and never ours.
+/// Runs `body` under a lock on the current thread.
+///
+/// The application's code sees the caller's runtime, if there is one. It never sees distlock's
+/// runtime.
 pub(crate) fn run_blocking<F: Future, G>(
     prepared: Result<Prepared, LockError>,
     body: F,
@@ -47,7 +52,8 @@ pub(crate) fn run_blocking<F: Future, G>(
         .unwrap_or_else(|| unreachable!("a call ends once"))
 }
 
-/// Drives the call's lifecycle on this thread. Not generic, so it is compiled once.
+/// Drives the call's lifecycle on the current thread. This function isn't generic, so it is
+/// compiled only once.
 fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body>) -> Ending {
     let engine = prepared
         .as_ref()
@@ -60,7 +66,8 @@ fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body
 
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
         if let Some(engine) = engine {
-            // The panic may end the process before the watchdog has released the lock.
+            // Wait here, because the panic could otherwise terminate the process before the
+            // watchdog releases the lock.
             let _ = engine
                 .block_on(engine.wait_for(engine.defaults.command_timeout, engine.watchdog.idle()));
         }
@@ -75,28 +82,30 @@ async fn acquire_with_io(
     engine.with_io(acquire(engine.clone(), acquisition)).await?
 }
 
-/// Releases the lock. If the I/O thread is unavailable, the guard is dropped, and the watchdog
-/// releases the lock.
+/// Releases the lock. If the I/O thread is unavailable, this drops the guard so that the watchdog
+/// releases the lock instead.
 async fn release_with_io(guard: LockGuard) -> Result<(), LockError> {
     let engine = guard.engine().clone();
     engine.with_io(release(guard)).await.unwrap_or(Ok(()))
 }
 
 impl Engine {
-    /// Blocks this thread until one of the lock manager's own futures has completed.
+    /// Blocks the current thread until one of the lock manager's own futures completes.
     pub(crate) fn block_on<F: Future + Send>(&self, future: F) -> Result<F::Output, LockError> {
         park_on(self.with_io(future))
     }
 
-    /// Polls `future` inside the runtime context of the I/O thread, so that its sockets and timers
-    /// register there. If that thread is unavailable, the future is dropped without a poll.
+    /// Polls `future` in the context of the I/O thread's runtime, so that its sockets and timers
+    /// are registered there.
+    ///
+    /// If the I/O thread is unavailable, the future is dropped without being polled.
     pub(in crate::call) async fn with_io<F: Future + Send>(
         &self,
         future: F,
     ) -> Result<F::Output, LockError> {
         let runtime = self.blocking_runtime()?;
-        // Inside a task, Tokio's cooperative budget would run out. Only a return to the scheduler
-        // refills it.
+        // Inside a task, Tokio's cooperative budget would run out, because it is only refilled when
+        // the task yields to the scheduler.
         let mut future = pin!(unconstrained(boxed(future)));
         let poll = |cx: &mut Context<'_>| {
             let _entered = runtime.enter();
@@ -122,12 +131,12 @@ impl Engine {
 
         let thread = IoThread::start("distlock-io")
             .map_err(|error| LockError::no_thread("blocking calls", &error))?;
-        // If another caller has started a thread meanwhile, this one is dropped, and ends.
+        // If another caller started a thread in the meantime, our thread is dropped and exits.
         Ok(&self.blocking_thread.get_or_init(|| thread).runtime)
     }
 }
 
-/// Polls a future to completion, and parks the thread in between.
+/// Polls a future to completion, parking the thread between polls.
 fn park_on<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
     let parker = Arc::new(Parker::default());
@@ -141,8 +150,10 @@ fn park_on<F: Future>(future: F) -> F::Output {
     }
 }
 
-/// A waker that blocks a thread on a condition variable. `thread::park` would consume an `unpark`
-/// that is meant for the application's code.
+/// A waker that blocks a thread on a condition variable.
+///
+/// We can't use `thread::park`, because it would consume an `unpark` meant for the application's
+/// code.
 #[derive(Default)]
 struct Parker {
     is_woken: Mutex<bool>,
@@ -167,12 +178,15 @@ impl Wake for Parker {
     }
 }
 
-/// Holds a lock in synchronous code. Dropping it blocks until the store has confirmed the release,
-/// so a program that ends next leaves no lock.
+/// A guard that holds a lock in synchronous code.
 ///
-/// [`LockRequest::acquire_blocking`](crate::LockRequest::acquire_blocking) has an example. A guard
-/// can't stop your code when the lock is lost, so call [`ensure_held`](Lease::ensure_held) before
-/// each step that can't be undone.
+/// Dropping the guard blocks until the store confirms the release, so the lock is released even if
+/// your program exits immediately afterwards.
+///
+/// A guard can't stop your code if the lock is lost, so call [`ensure_held`](Lease::ensure_held)
+/// before each step that can't be undone.
+///
+/// See [`LockRequest::acquire_blocking`](crate::LockRequest::acquire_blocking) for an example.
 #[derive(Debug)]
 #[must_use = "the lock is released as soon as its guard is dropped"]
 pub struct BlockingGuard {
@@ -188,17 +202,19 @@ impl BlockingGuard {
         }
     }
 
-    /// Returns the lease, which knows whether the lock is still held.
+    /// Returns the lease, which you can use to check whether the lock is still held.
     pub fn lease(&self) -> &Lease {
         &self.lease
     }
 
-    /// Frees the lock as a drop does, and tells how that went. This blocks for the command timeout
-    /// at most.
+    /// Releases the lock, returning an error if the lock was lost or the release fails.
+    ///
+    /// Dropping the guard releases the lock in the same way, but ignores errors. This method blocks
+    /// for no longer than the command timeout.
     ///
     /// # Errors
     ///
-    /// The same as for [`LockGuard::release`].
+    /// Returns the same errors as [`LockGuard::release`].
     #[doc(alias("unlock"))]
     pub fn release(mut self) -> Result<(), LockError> {
         self.release_now()
@@ -213,7 +229,7 @@ impl BlockingGuard {
 
 impl Drop for BlockingGuard {
     fn drop(&mut self) {
-        // A loss or a failed release is in the log already.
+        // A lost lock or a failed release has already been logged.
         let _ = self.release_now();
     }
 }

@@ -1,8 +1,10 @@
-//! Tracks the futures around the calling code that would finish it if their caller left.
+//! Tracks the enclosing futures that would run the current code to completion if their caller were
+//! cancelled.
 //!
-//! A thread-local stack has the [`Started`] of each *finisher* that is being polled: a call with
-//! `on_drop = finish`, a future of `finish_on_drop`, or work that has no caller, such as a job. A
-//! spawned task is polled by the runtime, so it finds none of those of its parent.
+//! Such a future is called a *finisher*. It can be a call with `on_drop = finish`, a
+//! `finish_on_drop` future, or work that has no caller, such as a job. A thread-local stack holds
+//! the [`Started`] of each finisher that is currently being polled. A spawned task is polled
+//! directly by the runtime, so it doesn't see its parent's finishers.
 
 use std::cell::RefCell;
 
@@ -13,26 +15,26 @@ thread_local! {
     static FINISHERS: RefCell<Vec<Started>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Makes one poll of the finisher that has this state.
+/// Polls a finisher once, with its state `started` on the stack.
 pub(crate) fn poll_in<T>(started: &Started, poll: impl FnOnce() -> T) -> T {
     let _entered = Entered::push(started.clone());
     poll()
 }
 
-/// Calls `look` with the finishers around the calling code. Returns the default while the thread
-/// exits.
+/// Calls `look` with the finishers that enclose the calling code. Returns the default value if the
+/// thread is exiting.
 pub(in crate::call) fn around_caller<T: Default>(look: impl FnOnce(&[Started]) -> T) -> T {
     FINISHERS
         .try_with(|finishers| look(&finishers.borrow()))
         .unwrap_or_default()
 }
 
-/// An entry on the stack. It is removed when this is dropped, also by a panic.
+/// A guard that removes an entry from the stack when it is dropped, including during a panic.
 struct Entered(());
 
 impl Entered {
     fn push(started: Started) -> Entered {
-        // This fails only while the thread exits.
+        // This fails only if the thread is exiting.
         let _ = FINISHERS.try_with(|finishers| finishers.borrow_mut().push(started));
         Entered(())
     }

@@ -1,4 +1,5 @@
-//! What a call's lifecycle shares with the code inside its future: the lease, the attempt, and the verdict.
+//! The state that a call's lifecycle shares with the code inside its future: the lease, the attempt
+//! and the verdict.
 
 use std::mem;
 use std::sync::{Arc, OnceLock};
@@ -7,10 +8,11 @@ use crate::base::sync::Mutex;
 use crate::call::at_most_once::{MarkedAttempt, UnreadableResult};
 use crate::lease::Lease;
 
-/// The cell through which a function's body gets its lease. It is set before the body's first poll.
+/// The cell that gives a function's body access to its lease. It is set before the body is first
+/// polled.
 pub(crate) type LeaseCell = Arc<OnceLock<Held>>;
 
-/// A call that holds its locks.
+/// The state of a call that holds its locks.
 #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 pub(crate) struct Held {
     pub(crate) lease: Lease,
@@ -21,17 +23,18 @@ pub(crate) struct Held {
     pub(super) verdict: Mutex<Verdict>,
 }
 
-/// Says what the call saves, if that isn't simply the output of its future.
+/// Determines what the call saves, in cases where that isn't simply the output of its future.
 #[derive(Default)]
 #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 pub(crate) enum Verdict {
-    /// The output of the call's future decides.
+    /// The output of the call's future determines what is saved.
     #[default]
     Open,
-    /// A gate has refused to start the function. The call saves nothing, whatever `or_else` returns.
+    /// A gate refused to start the function. The call saves nothing, regardless of what `or_else`
+    /// returns.
     Refused,
-    /// The function has returned, but a lower attribute may still replace its output with an error. This
-    /// is the serialized result, or `None` if the function failed.
+    /// The function has returned, but an attribute below this one may still replace its output with
+    /// an error. Contains the serialized result, or `None` if the function failed.
     Returned(Option<String>),
 }
 
@@ -41,8 +44,8 @@ impl Held {
         *self.verdict.lock() = verdict;
     }
 
-    /// Returns whether the function has returned or was refused, although the call's future may still
-    /// be pending.
+    /// Returns whether the function has returned or a gate has refused to start it. The call's
+    /// future may still be pending in either case.
     pub(super) fn has_verdict(&self) -> bool {
         !matches!(*self.verdict.lock(), Verdict::Open)
     }

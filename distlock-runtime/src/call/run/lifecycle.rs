@@ -1,5 +1,5 @@
-//! The state machine of a call. It sees the body as a trait object, so it is compiled once, in this
-//! crate.
+//! The state machine of a call. It accesses the body through a trait object, so it is compiled only
+//! once, in this crate.
 //!
 //! ```text
 //! Preparing ──▶ Acquiring ──────▶ Holding ──▶ Releasing ──▶ Done
@@ -8,12 +8,12 @@
 //!     └─────────────┴────────────────┴───────────────────────┘
 //! ```
 //!
-//! While `Holding`, the lease is checked against the clock before each poll of the body. So a
-//! process that was paused for longer than its lease takes no further step, unless the call has
-//! `on_lost = finish`.
+//! In the `Holding` phase, the lease is checked against the clock before each poll of the body. If
+//! the process was paused for longer than its lease, the body therefore isn't polled again, unless
+//! the call has `on_lost = finish`.
 //!
-//! Invariant: the body is dropped before its guard, also after a loss or a panic. So the body's
-//! destructors run before the lock is released.
+//! Invariant: the body is dropped before its guard, even if the lock is lost or the body panics.
+//! This ensures that the body's destructors run before the lock is released.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use crate::lease::Lease;
 use crate::request::Acquisition;
 use crate::{LockError, OnLost, events};
 
-/// A call whose options are resolved and valid.
+/// A call whose options have been resolved and validated.
 pub(crate) struct Prepared {
     pub(crate) engine: Arc<Engine>,
     pub(crate) acquisition: Acquisition,
@@ -45,7 +45,7 @@ pub(crate) struct Prepared {
 
 /// A function's body, with its type erased.
 pub(crate) trait Body {
-    /// Polls the body. Once it is ready, the body is dropped, and its output is kept.
+    /// Polls the body. When the body completes, this drops it and stores its output.
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()>;
 
     /// Drops the body.
@@ -55,24 +55,26 @@ pub(crate) trait Body {
     fn result_to_save(self: Pin<&mut Self>, lease: &Lease) -> Option<String>;
 }
 
-/// The output of a [`Lifecycle`]: the way in which a call has ended.
+/// The output of a [`Lifecycle`], which describes how the call ended.
 pub(in crate::call) enum Ending {
-    /// The call went through its release.
+    /// The body returned, and the call completed its release step.
     Returned {
-        /// The error says that the lock had been lost.
+        /// An error means that the lock had been lost.
         released: Result<(), LockError>,
-        /// Whether the output is the answer of `recover` in place of an unreadable result.
+        /// Whether the output came from `recover`, as a replacement for an unreadable result.
         replaces_a_result: bool,
     },
-    /// The call has found this saved result, so the body didn't run.
+    /// The call received this saved result, so the body didn't run.
     Replayed(Arc<str>, Acquisition),
-    /// The call didn't get its locks, or its body was stopped.
+    /// The call didn't acquire its locks, or its body was stopped.
     Failed(LockError),
 }
 
 pin_project! {
-    /// A call's state machine. `S` can't be named. With a trait bound on it, the user's crate would
-    /// compile `poll` again, so this stores a function pointer instead.
+    /// A call's state machine.
+    ///
+    /// The type `S` can't be named. This struct stores a function pointer instead of putting a
+    /// trait bound on `S`, because a bound would make the user's crate compile `poll` again.
     pub(crate) struct Lifecycle<S> {
         #[pin]
         state: S,
@@ -97,8 +99,10 @@ pub(crate) fn of_prepared(prepared: Result<Prepared, LockError>) -> Lifecycle<im
     lifecycle(|| prepared)
 }
 
-/// Returns the lifecycle of a call. `prepare` runs at the first poll, because only then is it known
-/// which lock manager is in scope.
+/// Returns the lifecycle of a call.
+///
+/// `prepare` runs on the first poll, because we don't know which lock manager is in scope until
+/// then.
 ///
 /// Call this from a function that is neither generic nor inlined, so that the state machine is
 /// compiled in this crate.
@@ -108,7 +112,7 @@ pub(crate) fn lifecycle(
     with_steps(prepare, acquire, release)
 }
 
-/// Returns a lifecycle with custom steps to acquire and release. Blocking calls use that to enter
+/// Returns a lifecycle with custom `acquire` and `release` steps. Blocking calls use this to enter
 /// their I/O runtime.
 pub(in crate::call) fn with_steps<
     A: Future<Output = Result<LockGuard, NoLock>>,
@@ -133,8 +137,10 @@ pub(in crate::call) fn with_steps<
     }
 }
 
-/// Releases the lock of a function that has ended. Fails if the lock was lost and the call has
-/// `on_lost = cancel`. A failed release is no error, because the watchdog retries it.
+/// Releases the lock of a function that has finished.
+///
+/// Fails if the lock was lost and the call has `on_lost = cancel`. A failed release isn't an error,
+/// because the watchdog retries it.
 pub(in crate::call) async fn release(mut guard: LockGuard) -> Result<(), LockError> {
     if guard.lease().settings().transaction.is_some() && guard.lease().is_held_in_transaction() {
         guard
@@ -197,11 +203,12 @@ where
     let mut this = state.project();
     let (_, release) = &*this.steps;
 
-    // Whether `begin_to_hold` has checked the lease in this poll, which saves a read of the clock.
+    // Whether `begin_to_hold` has already checked the lease during this poll. If so, we can skip
+    // one read of the clock.
     let mut checked = false;
     let how = loop {
-        // Each arm sets the next phase itself, so that only that variant's bytes are moved, and not
-        // those of the largest one.
+        // Each arm sets the next phase itself, so that it only moves as many bytes as that variant
+        // needs, rather than the size of the largest variant.
         match this.phase.as_mut().project() {
             PhaseProjection::Acquiring {
                 acquiring,
@@ -246,8 +253,8 @@ where
                     replaces_a_result: *replaces_a_result,
                 };
             }
-            // The future was polled after it had completed or panicked. That is the caller's bug,
-            // but no reason to panic.
+            // The future was polled after it completed or panicked. This is a bug in the caller,
+            // but it isn't worth a panic.
             PhaseProjection::Preparing { .. } | PhaseProjection::Done => {
                 events::polled_after_its_end();
                 return Poll::Pending;
@@ -263,7 +270,8 @@ where
     Poll::Ready(how)
 }
 
-/// At the first poll, prepares the call, and moves it on to `Acquiring`, or to `Done` after an error.
+/// Prepares the call on the first poll, and advances it to `Acquiring`, or to `Done` if there is an
+/// error.
 #[inline]
 fn begin_to_acquire<P, A, R, Acquire, Release>(
     state: Pin<&mut CallState<P, A, R, (Acquire, Release)>>,
@@ -290,8 +298,8 @@ where
     Ok(())
 }
 
-/// Gives the guard the result of a body that has ended. Returns whether that result is the answer of
-/// `recover` in place of an unreadable one.
+/// Passes the result of a finished body to the guard. Returns whether the result came from
+/// `recover`, as a replacement for an unreadable result.
 fn record_result(guard: &mut LockGuard, held: Option<&Held>, body: Pin<&mut dyn Body>) -> bool {
     if save_verdict(guard, held) {
         return false;
@@ -302,7 +310,8 @@ fn record_result(guard: &mut LockGuard, held: Option<&Held>, body: Pin<&mut dyn 
     held.is_some_and(|held| held.unreadable.is_some())
 }
 
-/// Gives the guard the result that the call's verdict asks for. Returns `false` if there is no verdict.
+/// Passes the result specified by the call's verdict to the guard. Returns `false` if there is no
+/// verdict.
 fn save_verdict(guard: &mut LockGuard, held: Option<&Held>) -> bool {
     match held.map_or(Verdict::Open, Held::take_verdict) {
         Verdict::Open => return false,
@@ -314,8 +323,8 @@ fn save_verdict(guard: &mut LockGuard, held: Option<&Held>) -> bool {
 
 /// A call whose function has started.
 struct Running {
-    /// Taken out when the function returns, is stopped or panics. If the guard is still here when this is
-    /// dropped, the call was cancelled.
+    /// Removed when the function returns, is stopped or panics. If the guard is still here when
+    /// `Running` is dropped, the call was cancelled.
     guard: Option<LockGuard>,
     cell: Option<LeaseCell>,
 }
@@ -327,8 +336,9 @@ impl Running {
 }
 
 impl Drop for Running {
-    /// Saves the result of a function that has ended under a lower attribute. Otherwise reports the
-    /// cancellation of an idempotent function, which may have done its work without a result.
+    /// Saves the result if the function has already finished inside an attribute below this one.
+    /// Otherwise, if the function is idempotent, reports that it was cancelled, because it may have
+    /// done its work without saving a result.
     fn drop(&mut self) {
         let Some(mut guard) = self.guard.take() else {
             return;
@@ -353,14 +363,16 @@ impl Drop for Running {
     }
 }
 
-/// Prepares the body's first poll. Fails if the lock is already lost, even with `on_lost = finish`.
+/// Prepares for the body's first poll. Fails if the lock is already lost, even with
+/// `on_lost = finish`.
 fn begin_to_hold(
     mut guard: LockGuard,
     cell: Option<&LeaseCell>,
     spans: &mut CallSpans,
 ) -> Result<LockGuard, NoLock> {
     if let Some(cell) = cell {
-        // If the acquisition has carried a mark, the attempt began there, so that a drop clears it.
+        // If a mark was sent with the acquisition, the attempt has already begun. It begins that
+        // early so that dropping the call clears the mark.
         if guard.attempt.is_none() {
             guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), None);
         }
@@ -381,15 +393,15 @@ fn begin_to_hold(
     Ok(guard)
 }
 
-/// Polls the body while its lock is held. Returns the guard after the body has completed.
+/// Polls the body while its lock is held. Returns the guard once the body completes.
 fn poll_holding(
     running: &mut Running,
     body: Pin<&mut dyn Body>,
     checked: bool,
     cx: &mut Context<'_>,
 ) -> Poll<Result<LockGuard, LockError>> {
-    // The guard is a local while the body is polled, so that a panic releases the lock during
-    // unwinding. `stopping` is declared later, and so drops the body first.
+    // Move the guard into a local variable while polling the body, so that a panic releases the
+    // lock during unwinding. `stopping` is declared after the guard, so it drops the body first.
     let Some(guard) = running.guard.take() else {
         return Poll::Pending;
     };
@@ -405,7 +417,7 @@ fn poll_holding(
     Poll::Pending
 }
 
-/// Drops a body before its guard, if the lock is lost or the body panics.
+/// Drops the body before its guard if the lock is lost or the body panics.
 struct StopsBody<'a, 'b>(Pin<&'a mut (dyn Body + 'b)>);
 
 impl Drop for StopsBody<'_, '_> {
@@ -425,8 +437,8 @@ fn poll_body(
     let lease = guard.lease();
     let cancels = lease.settings().on_lost == OnLost::Cancel;
 
-    // After the function has ended, only the releases of lower attributes are left. Stopping those
-    // would lose its result.
+    // Once the function has finished, all that remains is for the attributes below this one to
+    // release their locks. Stopping the body at that point would lose the function's result.
     let check = || match lease.ensure_held() {
         Err(error) if cancels && !held.is_some_and(Held::has_verdict) => Err(error),
         _ => Ok(()),
@@ -443,7 +455,8 @@ fn poll_body(
 
     if cancels {
         lease.watch_body(cx.waker());
-        // A loss between the check above and the registration of the waker has woken nobody.
+        // Check again, because we wouldn't be woken if the lock was lost after the check above but
+        // before the waker was registered.
         check()?;
     }
     Poll::Pending

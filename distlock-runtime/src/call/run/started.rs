@@ -1,8 +1,9 @@
-//! The state that decides whether a dropped future goes on in a task, which `manager/finish.rs`
-//! spawns.
+//! The state that determines whether a dropped future keeps running in a task. `manager/finish.rs`
+//! spawns that task.
 //!
-//! A call with `on_drop = finish` shares this state with its function and its gates. The future of
-//! `finish_on_drop` has no function of its own, so gates find its state through `finishers.rs`.
+//! A call with `on_drop = finish` shares this state with its function and its gates. A
+//! `finish_on_drop` future doesn't have its own function, so gates look up its state through
+//! `finishers.rs`.
 
 use std::any::{Any, type_name};
 use std::pin::Pin;
@@ -14,25 +15,25 @@ use pin_project_lite::pin_project;
 
 use crate::base::sync::Mutex;
 
-/// A handle to the state that says whether the function of a call has started.
+/// A handle to the state that tracks whether a call's function has started.
 #[derive(Clone, Debug, Default)]
 pub struct Started(Arc<StartState>);
 
 #[derive(Debug, Default)]
 struct StartState {
-    /// The type name of the body. It is set at the body's first poll.
+    /// The type name of the body, which is set when the body is first polled.
     function: OnceLock<&'static str>,
-    /// Whether `recover` has begun, and its answer hasn't been acted on yet.
+    /// Whether `recover` has started and the call hasn't acted on its answer yet.
     is_recovering: AtomicBool,
     /// Whether the caller has dropped the call.
     is_detached: AtomicBool,
     has_ended: AtomicBool,
-    /// The shutdowns that wait for a future of `finish_on_drop`. `None` for a call, which a
-    /// shutdown waits for anyway.
+    /// The shutdowns that have to wait for a `finish_on_drop` future. This is `None` for a call,
+    /// because a shutdown always waits for calls.
     delays: Option<Mutex<Vec<ShutdownDelay>>>,
 }
 
-/// Makes the shutdown of one lock manager wait until this is dropped.
+/// Delays the shutdown of one lock manager until this value is dropped.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 struct ShutdownDelay {
@@ -41,13 +42,14 @@ struct ShutdownDelay {
 }
 
 impl Started {
-    /// Returns two handles: one for `finish_on_drop`, and one to [`mark`](Self::mark) the function.
+    /// Returns two handles to a new state: one to pass to `finish_on_drop`, and one to
+    /// [`mark`](Self::mark) the function with.
     pub fn pair() -> (Started, Started) {
         let started = Started::default();
         (started.clone(), started)
     }
 
-    /// Returns the state of a future of `finish_on_drop`.
+    /// Creates the state for a `finish_on_drop` future.
     #[cfg(feature = "idempotent")]
     pub(crate) fn of_whole_future() -> Started {
         Started(Arc::new(StartState {
@@ -56,8 +58,8 @@ impl Started {
         }))
     }
 
-    /// Tells a future of `finish_on_drop` that `function` has begun inside it, under a lock of
-    /// `engine`. `active_call` returns the value that delays that engine's shutdown.
+    /// Notifies a `finish_on_drop` future that `function` has started inside it, under one of the
+    /// locks of `engine`. `active_call` returns the value that delays that engine's shutdown.
     #[cfg(feature = "idempotent")]
     pub(in crate::call) fn begin_inside<A: Any + Send>(
         &self,
@@ -77,13 +79,13 @@ impl Started {
         }
     }
 
-    /// Returns whether the shutdown of `engine` waits for this future of `finish_on_drop`.
+    /// Returns whether a shutdown of `engine` has to wait for this `finish_on_drop` future.
     pub(in crate::call) fn delays_shutdown(&self, engine: u64) -> bool {
         let delays = self.0.delays.as_ref();
         delays.is_some_and(|delays| delays.lock().iter().any(|delay| delay.engine == engine))
     }
 
-    /// Wraps `body`, so that its first poll sets the flag.
+    /// Wraps `body` so that its first poll marks the function as started.
     pub fn mark<F>(self, body: F) -> Tracked<F> {
         Tracked {
             body,
@@ -91,7 +93,7 @@ impl Started {
         }
     }
 
-    /// Returns whether the call has to go on if it is dropped now.
+    /// Returns whether the call must keep running if it is dropped now.
     pub(crate) fn must_finish(&self) -> bool {
         self.0.function.get().is_some() || self.0.is_recovering.load(Ordering::Relaxed)
     }
@@ -114,13 +116,14 @@ impl Started {
         self.0.has_ended.store(true, Ordering::Relaxed);
 
         if let Some(delays) = &self.0.delays {
-            // Their drop wakes a shutdown, which must happen outside of the mutex.
+            // Dropping the delays wakes any waiting shutdown, which must not happen while the mutex
+            // is locked.
             let ended = std::mem::take(&mut *delays.lock());
             drop(ended);
         }
     }
 
-    /// Returns the type name of the body, if that has started and not ended.
+    /// Returns the type name of the body, if the body has started but not finished.
     pub(crate) fn running(&self) -> Option<&'static str> {
         if self.0.has_ended.load(Ordering::Relaxed) {
             return None;
@@ -130,7 +133,9 @@ impl Started {
 }
 
 pin_project! {
-    /// A function's body that records its start and its end. [`Started::mark`] returns it.
+    /// A future that wraps a function's body and records when it starts and finishes.
+    ///
+    /// Returned by [`Started::mark`].
     pub struct Tracked<F> {
         #[pin]
         body: F,

@@ -1,4 +1,4 @@
-//! Hands a lock to the next caller of this process, without a request to the store.
+//! Hands a lock over to the next caller in this process, without contacting the store.
 
 use std::time::Duration;
 
@@ -8,17 +8,20 @@ use crate::lease::RenewalState;
 use crate::queue::{HandOver, PassedLock};
 
 impl LockGuard {
-    /// Hands the lock over to the next local caller, if one waits and may have it. Returns whether
-    /// it did. `progress` is the lease's renewal state, and `remaining` the time that it had left.
+    /// Hands the lock over to the next local caller, if one is waiting and is eligible for it.
+    /// Returns whether the lock was handed over.
+    ///
+    /// `progress` is the lease's renewal state, and `remaining` is how much time the lease still
+    /// had when it ended.
     pub(super) fn pass_on(&mut self, progress: Option<RenewalState>, remaining: Duration) -> bool {
         let settings = self.lease.settings();
         let (Some((front, hand_overs)), Some(progress)) = (&self.front, progress) else {
             return false;
         };
 
-        // After an idempotent call, the next one has to ask the store, which may have a result. And
-        // a PostgreSQL transaction that has called `hold` may still be open: it blocks the lock's
-        // row, which a hand-over would bypass.
+        // After an idempotent call, the next caller has to check the store for a saved result.
+        // Also, a PostgreSQL transaction that called `hold` may still be open. It blocks the lock's
+        // row, and a hand-over would bypass that protection.
         let can_pass = settings.idempotent.is_none() && !self.lease.is_held_in_transaction();
         let is_fresh = remaining > settings.ttl / 2 && can_pass && !self.call.engine.is_closing();
         let Some(hand_overs) = hand_overs.next() else {

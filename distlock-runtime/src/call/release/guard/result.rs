@@ -1,8 +1,8 @@
-//! The release of a call that has a result to save, or an at-most-once mark to close.
+//! Releases the locks of a call that has a result to save or an at-most-once mark to close.
 //!
-//! Usually one request saves the result and releases the locks. If that can't delete the call's
-//! mark, the call waits for a second request. If the locks must stay or are lost, the watchdog
-//! saves the result.
+//! Normally, one request saves the result and releases the locks. If that request can't delete the
+//! call's mark, the call waits for a second request. If the locks were lost or can't be released
+//! yet, the watchdog saves the result.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -19,7 +19,7 @@ use crate::call::release::{NotReleased, report};
 use crate::request::{CallResult, ResultMark, SaveOutcome};
 
 impl LockGuard {
-    /// Sets the result that the release saves, and tells the mark that the call has returned.
+    /// Sets the result to save with the release, and notifies the mark that the call has returned.
     pub(in crate::call) fn save(&mut self, result: Option<String>) {
         let mark = self.mark_for(result.is_some());
         let request = self.lease.request();
@@ -30,19 +30,19 @@ impl LockGuard {
         }
     }
 
-    /// Returns the mark that the call's result makes needless.
+    /// Returns the mark that is no longer needed once the call's result is saved.
     fn mark_for(&mut self, has_result: bool) -> Option<ResultMark> {
         if has_result {
-            // The mark may only go once the result is saved, which can outlast this guard. So the
-            // result takes the attempt along.
+            // The mark must not be deleted until the result is saved, which may be after this guard
+            // is dropped. The result therefore takes ownership of the attempt.
             return Some(self.attempt.take()?.returned_result());
         }
 
         if self.lease.is_saved_in_transaction() {
             self.attempt.take()?.returned_in_transaction();
         } else {
-            // Work that retains the lease may still have effects, so the attempt ends only at the
-            // release.
+            // Work that retains the lease may still have side effects, so the attempt doesn't end
+            // until the lock is released.
             self.attempt.as_ref()?.returned_no_result();
         }
         None
@@ -50,9 +50,9 @@ impl LockGuard {
 
     /// Saves the result and releases the locks in one request.
     ///
-    /// The caller's runtime may be blocked before it sends the request, and the store may be slow.
-    /// So the lease stays in the watchdog's schedule until the result is saved, and the watchdog
-    /// takes over if the reply is overdue.
+    /// The caller's runtime may be blocked before it sends the request, or the store may be slow.
+    /// The lease therefore stays in the watchdog's schedule until the result is saved, and the
+    /// watchdog steps in if the reply is overdue.
     pub(super) async fn save_and_release(&mut self) -> Result<(), NotReleased> {
         let remaining = self.lease.end().map_err(NotReleased::Lost)?;
         let lease_end = Time::after(remaining);
@@ -77,9 +77,9 @@ impl LockGuard {
                 .take()
                 .is_some_and(|backup| backup.take().is_none());
             if was_taken_over && is_saved || self.is_saved_by_watchdog() {
-                // The watchdog's release raced with this one, and may have freed the locks first.
-                // They only seem to be lost. The reply doesn't show the watchdog's save if that
-                // result has since expired, or `forget` has deleted it.
+                // The watchdog's release raced with this one and may have released the locks first,
+                // so they only appear to be lost. The reply doesn't show that the watchdog saved
+                // the result if the result has since expired or been deleted by `forget`.
                 self.publish_result().await;
                 return Ok(());
             }
@@ -94,28 +94,29 @@ impl LockGuard {
                 }
                 Err(NotReleased::Lost(reason))
             }
-            // The lease has run out, for example while this process was paused, so others may have
-            // repeated the work. If they haven't, the watchdog still saves the result.
+            // The lease has expired, for example because this process was paused, so another caller
+            // may have repeated the work. If none has, the watchdog still saves the result.
             Err(NotReleased::Failed(_)) if Time::now() >= lease_end && !self.is_result_safe() => {
                 Err(NotReleased::Lost(LostReason::Expired))
             }
             released => {
-                // Local waiters get the result even if the watchdog has yet to save it.
+                // Publish the result to local waiters even if the watchdog hasn't saved it yet.
                 self.publish_result().await;
                 released
             }
         }
     }
 
-    /// Returns whether the result is saved, or its lock still keeps others from repeating the work.
+    /// Returns whether the result has been saved, or the lock still prevents other callers from
+    /// repeating the work.
     fn is_result_safe(&self) -> bool {
-        // The watchdog sets `is_saved` before it stops the renewals. Reading in the opposite order
-        // can't miss both.
+        // The watchdog sets `is_saved` before it stops renewing the lease. Checking the two in the
+        // opposite order ensures that we can't miss both.
         self.lease.is_kept_for_result() || self.is_saved_by_watchdog()
     }
 
-    /// Returns whether the watchdog has saved the result, or given it up after a refusal. The
-    /// watchdog records that before it releases the locks.
+    /// Returns whether the watchdog has saved the result, or has discarded it because the store
+    /// rejected it. The watchdog records this before it releases the locks.
     fn is_saved_by_watchdog(&self) -> bool {
         self.result
             .as_ref()
@@ -131,9 +132,11 @@ impl LockGuard {
         }
     }
 
-    /// Saves a long result and releases, once admission control has room for its bytes. The lease
-    /// is renewed meanwhile. Stops waiting on a shutdown or an outage, or if only a third of the
-    /// ttl is left because renewals fail.
+    /// Waits until admission control has capacity for a large result, and then saves the result and
+    /// releases the locks.
+    ///
+    /// The lease is renewed during the wait. The wait ends early on a shutdown or an outage, or if
+    /// renewals are failing and only a third of the ttl remains.
     pub(super) async fn upload_and_release(&mut self, lane: Lane) -> Result<(), NotReleased> {
         let engine = self.call.engine.clone();
         let request = self.lease.request().clone();
@@ -155,8 +158,10 @@ impl LockGuard {
         self.save_and_release().await
     }
 
-    /// Has the watchdog save the result, if there is one. After a loss of the lock, that still
-    /// succeeds unless another call has taken the lock or saved a result.
+    /// Tells the watchdog to save the result, if there is one.
+    ///
+    /// The result can be saved even if the lock was lost, unless another call has since acquired
+    /// the lock or saved a result.
     pub(super) async fn save_while_held(&mut self) {
         let Some(result) = self.result.take() else {
             return;
@@ -164,13 +169,14 @@ impl LockGuard {
 
         let engine = &self.call.engine;
         let saving = pin!(engine.watchdog.save_while_held(&self.lease, result.clone()));
-        // A nested call waits for the save for as long as the outer lock is held.
+        // A nested call waits for the result to be saved for as long as the outer lock is held.
         if self.lease.is_nested() && self.lease.is_held() {
             select(saving, pin!(self.lease.lost())).await;
             return result.mark_closed().await;
         }
 
-        // As with a release, the caller doesn't wait out an outage. The watchdog goes on saving.
+        // As with a release, the caller doesn't wait for an outage to end. The watchdog keeps
+        // trying to save the result.
         let _ = engine
             .until(Time::after(self.lease.settings().command_timeout), saving)
             .await;
@@ -183,8 +189,8 @@ impl LockGuard {
         }
     }
 
-    /// Closes the mark before the next caller can read it. Returns `false` if that is left to the
-    /// guard's drop.
+    /// Closes the mark before the next caller can read it. Returns `false` if the mark has to be
+    /// closed when the guard is dropped instead.
     pub(super) async fn close_mark_before_release(&mut self) -> bool {
         let Some(attempt) = self
             .attempt
@@ -194,7 +200,7 @@ impl LockGuard {
             return true;
         };
 
-        // Work that retains the lease may still have effects.
+        // Work that retains the lease may still have side effects.
         if !self.lease.seal() {
             return false;
         }
