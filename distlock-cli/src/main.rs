@@ -1,7 +1,7 @@
 //! The `distlock` command-line tool.
 //!
-//! It uses only the library's public API, except for one call to `__private::name_job` in
-//! `schedule`.
+//! It uses only the library's public API, except for two hidden items: `__private::name_job` and
+//! `LockManager::prefix_in_use`.
 
 mod arguments;
 mod connect;
