@@ -112,9 +112,7 @@ async fn an_inner_busy_lock_repeats_no_handler_under_at_most_once() {
         let response = app.clone().oneshot(request.unwrap()).await.unwrap();
         assert_eq!(response.status(), 500);
 
-        let body = axum::body::to_bytes(response.into_body(), 1_000)
-            .await
-            .unwrap();
+        let body = to_bytes(response.into_body(), 1_000).await.unwrap();
         assert!(String::from_utf8_lossy(&body).contains(detail), "{body:?}");
     }
 }

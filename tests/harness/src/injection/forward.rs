@@ -32,6 +32,7 @@ macro_rules! forward_store {
     (@may_overtake $inner:tt) => { fn may_overtake(&self) -> bool { self.$inner.may_overtake() } };
     (@longest_result $inner:tt) => { fn longest_result(&self) -> usize { self.$inner.longest_result() } };
     (@carries_marks $inner:tt) => { fn carries_marks(&self) -> bool { self.$inner.carries_marks() } };
+    (@has_polling_standbys $inner:tt) => { fn has_polling_standbys(&self) -> bool { self.$inner.has_polling_standbys() } };
     (@keeps_write_order $inner:tt) => { fn keeps_write_order(&self, key: &str, other: &str) -> bool { self.$inner.keeps_write_order(key, other) } };
     (@has_bare_keys $inner:tt) => { fn has_bare_keys(&self) -> bool { self.$inner.has_bare_keys() } };
     (@warn_if_in_memory $inner:tt) => { fn warn_if_in_memory(&self) { self.$inner.warn_if_in_memory(); } };
