@@ -46,7 +46,8 @@ const EVENTS: [(&str, Event); 18] = [
     }),
     ("found_earlier", |state, facts| {
         facts.is_sent &= facts.is_confirmed;
-        facts.has_earlier |= !facts.is_confirmed;
+        // The gate doesn't read the store while `recover` is running.
+        facts.has_earlier |= !facts.is_confirmed && !matches!(state.phase, Phase::Recovering);
         state.found_earlier(StoredMark::parse("earlier".to_owned()).unwrap());
     }),
     ("mark_confirmed", |state, facts| {
