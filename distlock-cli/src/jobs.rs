@@ -58,7 +58,7 @@ pub(crate) async fn trigger(
         let ended = triggered.wait().await;
         if let Err(LockError::Store { .. }) = ended {
             note(&format!(
-                "the run may go on; `distlock show {}` has its outcome later",
+                "the job may still be running; check its outcome later with `distlock show {}`",
                 quoted(key)
             ));
         }
