@@ -94,9 +94,7 @@ impl Preflight {
             let outcome = attempt.wait_for(Option::is_some).await;
             let outcome = outcome.ok().and_then(|outcome| outcome.clone());
             outcome.unwrap_or_else(|| {
-                Err(StoreError::permanent(
-                    "the store panicked while it connected",
-                ))
+                Err(StoreError::permanent("the store panicked while connecting"))
             })
         }
     }

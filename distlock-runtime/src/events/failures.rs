@@ -59,7 +59,7 @@ impl FailureLog {
             warn!(
                 target: "distlock",
                 failures,
-                "further requests have failed, and were logged at debug level"
+                "additional store requests failed and were logged only at debug level"
             );
         }
         true
@@ -70,7 +70,8 @@ impl FailureLog {
         warn!(
             target: "distlock",
             %error,
-            "the store is down: calls wait for it, or fail at once without `wait` or `retry`"
+            "the store is down: calls with `wait` or `retry` will wait for it to recover, and \
+             other calls will fail immediately"
         );
         OutageLog {
             log: self,
@@ -111,7 +112,8 @@ impl OutageLog<'_> {
             target: "distlock",
             outage = self.cause,
             failures,
-            "the store answers again, but with a permanent error; see the next failed call"
+            "the store is responding again, but with a permanent error; see the next failed call \
+             for details"
         );
     }
 
@@ -125,5 +127,9 @@ impl OutageLog<'_> {
 
 /// Logs that the background connection of `build_lazy` has failed.
 pub(crate) fn not_connected(error: &StoreError) {
-    warn!(target: "distlock", %error, "the lock manager has started without its store");
+    warn!(
+        target: "distlock",
+        %error,
+        "the lock manager started, but failed to connect to the store"
+    );
 }

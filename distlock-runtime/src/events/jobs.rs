@@ -85,25 +85,27 @@ impl JobLog {
     /// Warns that the function `other` of another program has the job's key, too.
     pub(crate) fn shared_key(&self, own: &str, other: &str) {
         let problem = format!(
-            "`{}` has the same job key as `{}` of another program, so they take each other's runs",
+            "`{}` has the same job key as `{}` in another program, so only one of them runs when \
+             both are due",
             OneLine(own),
             OneLine(other)
         );
         self.advise(
             &problem,
-            "give each job its own key, or each service its own `prefix`, under which it won't find \
-             its earlier locks and results; if this is one job that you have moved or renamed, the \
-             warning ends with the deployment",
+            "give each job its own key, or give each service its own `prefix`. A service that \
+             changes its prefix no longer sees its existing locks and results. If you only moved \
+             or renamed the job, this warning will stop once the deployment is complete",
         );
     }
 
     pub(crate) fn clock_was_set_back(&self, seconds: u64) {
         let problem = format!(
-            "the clock was set back by {seconds} s or more, and the job goes on from the new time"
+            "the clock was set back by at least {seconds} s; the job's schedule continues from the \
+             new time"
         );
         self.advise(
             &problem,
-            "check the clock; due times whose outcomes are still saved don't run again",
+            "check the system clock; runs whose outcomes are still saved won't be repeated",
         );
     }
 
@@ -140,8 +142,9 @@ impl JobLog {
             self,
             run,
             ?running_for,
-            advice = "if it hangs, revoke the job's lock, and set `max_hold`",
-            "job is still running at its next due time, and holds up later runs"
+            advice = "if the job is stuck, revoke the job's lock, and set `max_hold` to limit \
+                      how long a run can take",
+            "job is still running although its next run is due, which delays later runs"
         );
     }
 
@@ -164,19 +167,13 @@ impl JobLog {
     /// Reports `skipped` due times, of which `run` is the last.
     pub(crate) fn skipped(&self, run: &LoggedRun, skipped: u64, reason: &str) {
         let reason = OneLine(reason);
-        event!(
-            warn,
-            self,
-            run,
-            skipped,
-            "job was skipped, because {reason}"
-        );
+        event!(warn, self, run, skipped, "job was skipped because {reason}");
         self.count("skipped", skipped);
     }
 
     /// Logs a due time of a paused job. It isn't counted, so that it raises no alert.
     pub(crate) fn paused(&self, run: &LoggedRun) {
-        event!(info, self, run, "job was skipped, because it is paused");
+        event!(info, self, run, "job was skipped because it is paused");
     }
 
     pub(crate) fn state_not_saved(&self, error: &LockError) {
@@ -186,7 +183,7 @@ impl JobLog {
             key = self.key,
             kind = error.label(),
             cause = self.cause(error),
-            "the status of a job could not be saved"
+            "the job's status could not be saved"
         );
     }
 
@@ -197,16 +194,18 @@ impl JobLog {
             function = self.function,
             key = self.key,
             cause = self.cause(error),
-            advice = "run `distlock doctor`, and allow all of the job's keys",
-            "job can't run, because the store refuses a request; trying again"
+            advice = "run `distlock doctor`, and make sure that the store user can access all \
+                      of the job's keys",
+            "job can't run because the store rejected a request; retrying"
         );
     }
 
     pub(crate) fn state_was_restored(&self) {
         self.advise(
-            "the store has lost the state of a job, or its latest changes; this replica has \
-             restored what it has seen",
-            "check the store's persistence, and whether the job is paused or resumed as it should be",
+            "the store lost some or all of the job's state; this replica restored the last state \
+             that it saw",
+            "check the store's persistence settings; if you recently paused or resumed the job, \
+             check that the change is still in effect",
         );
     }
 
@@ -214,24 +213,28 @@ impl JobLog {
     /// the replicas of a service never stop a job at the same moment.
     pub(crate) fn put_back(&self) {
         info!(target: "distlock", function = self.function, key = self.key,
-            "job was removed with `forget`, but this replica keeps it until it calls `stop_job`");
+            "job was removed with `forget`, but this replica will keep scheduling it until you \
+             call `stop_job`");
     }
 
     /// Warns that the job's due time has passed while it waited for its turn.
     pub(crate) fn overloaded(&self) {
         self.advise(
-            "more jobs are due than this replica can start in time; they take turns, and the due \
-             times that no replica starts are skipped",
-            "add replicas, spread the due times, or use a faster store",
+            "more jobs are due than this replica can start in time; the jobs will take turns, and \
+             any run that no replica starts will be skipped",
+            "add replicas, stagger the jobs' schedules, or use a faster store",
         );
     }
 
     pub(crate) fn starts_paused(&self, owner: &str) {
         let problem = format!(
-            "job is paused by {}, and skips its due times",
+            "job was paused by {}, so its scheduled runs will be skipped",
             OneLine(owner)
         );
-        self.advise(&problem, "if it should run, resume it");
+        self.advise(
+            &problem,
+            "to run the job again, resume it with `resume_job`",
+        );
     }
 
     /// Returns the text of an error, unless the log must not show the keys in it.
@@ -319,8 +322,10 @@ pub(crate) fn triggers_not_read(error: &LockError) {
     warn!(
         target: "distlock",
         %error,
-        advice = "let this user read and write the saved result of that key",
-        "jobs run at their due times, but can't be triggered"
+        advice = "give the store user permission to read and write the saved result for the \
+                  key named in the error",
+        "failed to check for job triggers; jobs will still run on schedule, but can't be triggered \
+         manually"
     );
 }
 

@@ -199,7 +199,10 @@ impl Listener {
             && self.missed.fetch_add(missed + 1, Ordering::Relaxed) == 0
             && missed == 0
         {
-            warn!(target: "distlock", "the listener is too slow, so some events are left out");
+            warn!(
+                target: "distlock",
+                "the event listener is too slow, so some events are being dropped"
+            );
         }
     }
 }
@@ -221,7 +224,7 @@ fn listen(callback: &Callback, receiver: &Receiver<LockEvent>) {
             warn!(
                 target: "distlock",
                 panic,
-                "the listener panicked; it gets the next event all the same"
+                "the event listener panicked; it will still receive later events"
             );
         }
 

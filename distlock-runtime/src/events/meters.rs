@@ -11,66 +11,76 @@ use crate::LostReason;
 
 /// The name of each metric, and the text that an exporter shows as its `HELP`.
 const DESCRIPTIONS: [(&str, &str); 19] = [
-    ("distlock_acquires_total", "Calls that tried to get a lock"),
+    (
+        "distlock_acquires_total",
+        "Calls that tried to acquire a lock",
+    ),
     (
         "distlock_acquires_skipped_total",
-        "Calls with a wait of zero that found the lock busy",
+        "Calls that found the lock busy and were configured not to wait",
     ),
     (
         "distlock_wait_seconds",
-        "Time until a call got its lock, or gave up",
+        "How long calls waited before they acquired the lock or gave up",
     ),
     (
         "distlock_attempts_failed_total",
-        "Single attempts to get a lock that failed",
+        "Failed attempts to acquire a lock (one call can make several attempts)",
     ),
-    ("distlock_held", "Locks that this process holds"),
+    (
+        "distlock_held",
+        "Number of locks that this process currently holds",
+    ),
     ("distlock_held_seconds", "How long locks were held"),
-    ("distlock_renewals_total", "Renewals of leases"),
+    (
+        "distlock_renewals_total",
+        "Attempts to renew a lock's lease",
+    ),
     (
         "distlock_renewal_lateness_seconds",
-        "How late renewals were confirmed",
+        "Time from when a renewal was due until the store confirmed it",
     ),
     ("distlock_losses_total", "Lost locks"),
     (
         "distlock_releases_failed_total",
-        "Releases that the store didn't answer",
+        "Requests to release a lock that failed or timed out",
     ),
     (
         "distlock_reclaims_total",
-        "Locks that had to be freed later",
+        "Locks that had to be released later, in the background",
     ),
     (
         "distlock_calls_dropped_total",
-        "Idempotent calls that were cancelled while they ran",
+        "Idempotent calls that were cancelled while running",
     ),
     (
         "distlock_doubts_total",
-        "Calls that left their key in doubt, or found it so",
+        "Calls that left their key in doubt, or found it already in doubt",
     ),
     (
         "distlock_results_unsaved_total",
-        "Results that later calls won't get",
+        "Successful idempotent calls whose results could not be saved for later calls",
     ),
     (
         "distlock_job_runs_total",
-        "Attempts of scheduled jobs, and skipped due times",
+        "Attempted and skipped runs of scheduled jobs",
     ),
     (
         "distlock_job_last_success_timestamp_seconds",
-        "When a job's last successful run ended",
+        "Unix time at which the job's last successful run finished",
     ),
     (
         "distlock_job_failure_timestamp_seconds",
-        "When a job's last run failed for good, or 0",
+        "Unix time at which the job's latest run failed its final attempt, or 0 if the job is not \
+         in the FAILED state",
     ),
     (
         "distlock_job_overdue_timestamp_seconds",
-        "When a job becomes overdue",
+        "Unix time at which the job becomes overdue",
     ),
     (
         "distlock_job_overrun_timestamp_seconds",
-        "When the run in progress counts as hanging, or 0",
+        "Unix time after which the current run is considered hung, or 0 if no run is in progress",
     ),
 ];
 

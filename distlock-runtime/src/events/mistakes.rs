@@ -24,14 +24,14 @@ pub(crate) fn not_run(function: Option<&'static str>, error: &LockError) {
             info!(
                 target: "distlock",
                 function,
-                "function did not run, because the lock manager is shutting down"
+                "function did not run because the lock manager is shutting down"
             );
         } else {
             error!(
                 target: "distlock",
                 function,
                 %error,
-                "function did not run, and won't until this is fixed"
+                "function did not run, and can't run until this error is fixed"
             );
         }
     }
@@ -45,7 +45,7 @@ pub(crate) fn polled_after_its_end() {
     LOGGED.call_once(|| {
         error!(
             target: "distlock",
-            "a call was awaited again after its end, and will wait for ever"
+            "a call was awaited again after it had completed, so the `await` will hang forever"
         );
     });
 }
@@ -63,11 +63,12 @@ pub(crate) fn nothing_would_finish(function: &'static str) {
     warn!(
         target: "distlock",
         function,
-        "this `#[once]` function borrows, so it is stopped midway if its caller is dropped, as when \
-         a client hangs up, and its key is then in doubt; add `distlock::http::FinishLayer` to the \
-         server; the layer doesn't cover a streamed response, a WebSocket or a spawned task, so \
-         there and outside of a server, wrap the call in \
-         `distlock::finish_on_drop(async move {{ .. }})`; to accept a drop, write `on_drop = cancel`"
+        "this `#[once]` function borrows from its caller, so it will be cancelled if the caller is \
+         dropped (for example, when a client disconnects), leaving its key in doubt. To let it \
+         finish, add `distlock::http::FinishLayer` to your server. The layer doesn't cover \
+         streamed responses, WebSockets, spawned tasks or code outside a server; in those cases, \
+         wrap the call in `distlock::finish_on_drop(async move {{ .. }})`. To allow cancellation, \
+         set `on_drop = cancel`"
     );
 }
 
@@ -76,9 +77,9 @@ pub(crate) fn runtime_ended(function: &str) {
     error!(
         target: "distlock",
         function,
-        "function or its request was stopped midway in spite of `on_drop = finish` or \
-         `finish_on_drop`, because its Tokio runtime has ended; await `LockManager::shutdown` before \
-         that, and on actix-web before the server stops its workers"
+        "the Tokio runtime shut down and cancelled a running function or request, despite `on_drop \
+         = finish` or `finish_on_drop`; await `LockManager::shutdown` before the runtime stops \
+         (with actix-web, before the server stops its workers)"
     );
 }
 
@@ -95,10 +96,10 @@ pub(crate) fn key_is_escaped(function: &'static str, key: &str, shown: ShownKeys
         target: "distlock",
         function,
         key = &*shown.in_event(key),
-        "a value in this key was percent-encoded, so with `keys=bare` the lock doesn't exclude code \
-         that puts the value into its key as it is; if such code shares the lock, write the key as \
-         an expression, as in `key = format!(\"queue:{{name}}:lock\")`; the changed key has \
-         none of the results that were saved under this one"
+        "a value in this key was percent-encoded, so with `keys=bare`, other code that uses the \
+         unencoded value acquires a different lock. To share the lock with that code, write the \
+         key as an expression, such as `key = format!(\"queue:{{name}}:lock\")`. Results saved \
+         under the old key won't be found under the new key"
     );
 }
 
@@ -106,8 +107,8 @@ pub(crate) fn key_is_escaped(function: &'static str, key: &str, shown: ShownKeys
 pub(crate) fn prefix_ignored() {
     warn!(
         target: "distlock",
-        "`from_env` ignores DISTLOCK_STORE_PREFIX, so the command `distlock` and this process \
-         don't exclude each other; write `?prefix=` into DISTLOCK_URL instead, or call \
+        "`from_env` ignores DISTLOCK_STORE_PREFIX, so this process and the `distlock` command \
+         don't share locks; set the prefix with `?prefix=` in DISTLOCK_URL, or use \
          `LockManager::builder().env()`"
     );
 }
@@ -116,10 +117,10 @@ pub(crate) fn prefix_ignored() {
 pub(crate) fn prefix_cleaned() {
     warn!(
         target: "distlock",
-        advice = "correct or unset the variable on all machines at once",
-        "DISTLOCK_STORE_PREFIX is empty, or has quotes or white space around it. This process \
-         ignores that, and a command of an older version doesn't, so the two wouldn't exclude each \
-         other"
+        advice = "correct or unset the variable on all machines at the same time",
+        "DISTLOCK_STORE_PREFIX is empty, or is surrounded by quotes or whitespace. This process \
+         trims the value and ignores it if empty, but older versions of the `distlock` command use \
+         it unchanged, so they won't share locks with this process"
     );
 }
 
@@ -130,6 +131,6 @@ pub(crate) fn lock_order(text: &str) {
 
 /// Warns of an environment variable that resembles the variable `meant`, which isn't set.
 pub(crate) fn unknown_variable(given: &str, meant: &str) {
-    let advice = format!("if you mean {meant}, rename it");
-    warn!(target: "distlock", advice, "the environment variable {given:?} is unknown, and is ignored");
+    let advice = format!("if you meant {meant}, rename the variable");
+    warn!(target: "distlock", advice, "ignoring unknown environment variable {given:?}");
 }

@@ -118,7 +118,7 @@ impl Reporter<'_> {
             self,
             "passed on",
             {},
-            "lock passed on within the process"
+            "lock handed over to the next waiter in this process"
         );
     }
 
@@ -141,12 +141,12 @@ impl Reporter<'_> {
             match error {
                 LockError::DifferentRequest { reason, .. } => self.not_replayed(
                     Some(reason),
-                    "the saved result belongs to another request; the function didn't run",
+                    "the function didn't run because the saved result belongs to another request",
                 ),
                 _ => self.not_replayed(
                     None,
-                    "the work was done before, but its saved result can't be read; the function \
-                     didn't run",
+                    "the function didn't run because an earlier call already did the work, but the \
+                     saved result can't be read",
                 ),
             }
             return self.gave_up(error, waited);
@@ -157,7 +157,7 @@ impl Reporter<'_> {
             self,
             "replayed",
             {},
-            "the work was done before; its saved result is returned"
+            "an earlier call already did the work; returning its saved result"
         );
         self.emit(|| LockEventKind::Replayed { waited });
     }
@@ -165,8 +165,8 @@ impl Reporter<'_> {
     /// Reports that `recover` is asked in place of a saved result.
     #[cfg(feature = "idempotent")]
     pub(crate) fn recovering_unreadable(self) {
-        let text =
-            "the work was done before, but its saved result can't be read; `recover` is asked";
+        let text = "an earlier call already did the work, but the saved result can't be read; \
+                    falling back to `recover`";
         self.not_replayed(None, text);
     }
 
@@ -174,7 +174,8 @@ impl Reporter<'_> {
     #[cfg(feature = "idempotent")]
     pub(crate) fn other_request_in_doubt(self, reason: &str) {
         self.emit(|| LockEventKind::InDoubt { outcome: "refused" });
-        let text = "the key is in doubt, and belongs to another request; the function didn't run";
+        let text =
+            "the function didn't run because the key is in doubt and belongs to another request";
         self.not_replayed(Some(reason), text);
     }
 
@@ -212,11 +213,12 @@ impl Reporter<'_> {
         self.emit(|| LockEventKind::Dropped {});
 
         let text = if self.context.origin == Origin::JobRun {
-            "a job's future was dropped during a run, so the run is cut off, and may be repeated; \
-             end a job with `stop_job` or `shutdown`, which let the run finish"
+            "a job's future was dropped during a run, so the run was cancelled and may be \
+             repeated; to let the run finish, stop the job with `stop_job` or `shutdown`"
         } else {
-            "an idempotent call was dropped while its function ran, so the next call may repeat \
-             the work; set `on_drop = finish`, and call `shutdown` before the runtime ends"
+            "an idempotent call was dropped while its function was running, so the next call may \
+             repeat the work; set `on_drop = finish`, and call `shutdown` before the Tokio runtime \
+             stops"
         };
         event!(warn, self, "dropped", {}, "{text}");
     }
@@ -230,11 +232,12 @@ impl Reporter<'_> {
             self,
             "dropped",
             {},
-            "the function was cut off midway, so its key is in doubt: a timeout, a `select!`, a \
-             `try_join!` or a lost outer lock has dropped it inside `FinishLayer`, `finish_on_drop` \
-             or a job; add a timeout after `FinishLayer` with `Router::layer`, and before \
-             `FinishLayer` in a `ServiceBuilder` or a tuple; or wrap the call itself in \
-             `distlock::finish_on_drop(async move {{ .. }})`"
+            "the function was cancelled before it finished, so its key is in doubt. `FinishLayer`, \
+             `finish_on_drop` and jobs can't prevent a cancellation that comes from inside them, \
+             such as a timeout, `select!`, `try_join!` or the loss of an outer lock. If you use a \
+             timeout layer, move it outside `FinishLayer`: add it after `FinishLayer` with \
+             `Router::layer`, or before `FinishLayer` in a `ServiceBuilder` or tuple. Otherwise, \
+             wrap the call itself in `distlock::finish_on_drop(async move {{ .. }})`"
         );
     }
 
@@ -258,7 +261,7 @@ impl Reporter<'_> {
     /// Reports that the work is recorded as done, but has no result to replay.
     pub(crate) fn result_unusable(self, why: &str) {
         self.not_saved(&format!(
-            "{why}; further calls get an error, or ask `recover`"
+            "{why}; later calls will return an error, or use `recover` if it is set"
         ));
     }
 
@@ -267,14 +270,14 @@ impl Reporter<'_> {
         let consequence = if self.at_most_once {
             "the key is in doubt"
         } else {
-            "the next call runs the function again"
+            "the next call will run the function again"
         };
         self.not_saved(&format!("{why}; {consequence}"));
     }
 
     /// Reports a failed attempt to save a result, which will be retried.
     pub(crate) fn saving_failed(self, error: &StoreError) {
-        let text = "the result of the call couldn't be saved, trying again";
+        let text = "the call's result could not be saved; retrying";
         self.log_failure("not saved yet", error, None, text, text);
     }
 
@@ -288,7 +291,7 @@ impl Reporter<'_> {
             self,
             "not saved",
             {},
-            "the result of the call can't be saved: {why}"
+            "the call's result can't be saved: {why}"
         );
     }
 
@@ -310,21 +313,21 @@ impl Reporter<'_> {
             self.result_key.is_some() && self.result_key == self.keys.iter().nth(refusal.index);
         match finality {
             Finality::Interim => {
-                event!(debug, self, "refused", { holder, ?remaining, }, "lock refused, trying again");
+                event!(debug, self, "refused", { holder, ?remaining, }, "lock is busy; retrying");
             }
             // All replicas of a job but one are refused at each due time, and a try-lock expects it.
             Finality::Last if self.context.origin.is_quiet() || self.context.skips_if_busy => {
-                event!(debug, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
+                event!(debug, self, "refused", { holder, ?remaining, }, "lock is already held");
             }
             Finality::Last if is_duplicate => event!(
                 info,
                 self,
                 "refused",
                 { holder, ?remaining, },
-                "lock refused: the same work is in progress"
+                "lock is busy: the same work is already in progress"
             ),
             Finality::Last => {
-                event!(warn, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
+                event!(warn, self, "refused", { holder, ?remaining, }, "lock is already held");
             }
         }
     }
@@ -334,16 +337,21 @@ impl Reporter<'_> {
         self.emit(|| LockEventKind::Failed {
             error: error.to_string(),
         });
-        let text = "request for the lock failed";
+        let text = "request to acquire the lock failed";
         self.log_failure("failed", error, None, text, text);
     }
 
     /// Reports a grant whose reply arrived after its lease had ended.
     pub(crate) fn late_grant(self) {
         self.emit(|| LockEventKind::Failed {
-            error: "it was granted after its lease had ended".to_owned(),
+            error: "the store granted the lock, but the lease expired before the response arrived"
+                .to_owned(),
         });
-        self.warn_within_budget("late", "lock granted after its lease had ended; not used");
+        self.warn_within_budget(
+            "late",
+            "the store granted the lock, but the lease expired before the response arrived, so the \
+             lock was not used",
+        );
     }
 
     /// Reports a renewal. `late` is its delay after the scheduled time.
@@ -358,7 +366,7 @@ impl Reporter<'_> {
             error: error.to_string(),
             remaining,
         });
-        let warning = "renewal failed, trying again until the lease ends";
+        let warning = "lock renewal failed; retrying until the lease expires";
         self.log_failure("unknown", error, Some(remaining), warning, "renewal failed");
     }
 
@@ -385,8 +393,8 @@ impl Reporter<'_> {
             self,
             "lost",
             { reason = ?LostReason::Shutdown, ?held_for, },
-            "the leader didn't return before the deadline of the shutdown; have it await \
-             `lease.stopping()`"
+            "the leader didn't return before the shutdown deadline; make the leader's function \
+             return when `lease.stopping()` completes"
         );
     }
 
@@ -409,7 +417,7 @@ impl Reporter<'_> {
         self.emit(|| LockEventKind::ReleaseFailed {
             error: error.to_string(),
         });
-        let warning = "release failed, trying again until the key has expired";
+        let warning = "lock release failed; retrying until the lease expires";
         self.log_failure("unknown", error, None, warning, "release failed");
     }
 
@@ -426,7 +434,7 @@ impl Reporter<'_> {
         self.emit(|| LockEventKind::LeftToExpire);
         self.warn_within_budget(
             "left",
-            &format!("lock could not be freed and is left to expire: {why}"),
+            &format!("the lock could not be released and will be left to expire: {why}"),
         );
     }
 

@@ -17,9 +17,9 @@ pub(crate) fn shared_name(name: &str, mut functions: [&str; 2]) {
         warn!(
             target: "distlock",
             name,
-            "`{}` and `{}` have the same `name`, so on the same key one returns the other's result \
-             and doesn't run; unless they are one function before and after a move, give each its \
-             own name and key",
+            "`{}` and `{}` have the same `name`, so if they use the same key, one will return the \
+             other's saved result instead of running. Give each function its own name and key. If \
+             you only moved the function, you can ignore this warning",
             OneLine(one),
             OneLine(other)
         );
@@ -32,8 +32,9 @@ pub(crate) fn ignored_marks(class: &str, marked: &str, unmarked: &str) {
         warn!(
             target: "distlock",
             keys = class,
-            "`{unmarked}` doesn't see the doubts that `{marked}` leaves on the same keys, so it may \
-             repeat interrupted work; give it `#[once]` or `at_most_once`, too"
+            "`{unmarked}` uses the same keys as `{marked}` but doesn't check whether they are in \
+             doubt, so it may repeat interrupted work; use `#[once]` or `at_most_once` on both \
+             functions"
         );
     }
 }
@@ -46,8 +47,8 @@ pub(crate) fn dropped_member(function: Option<&str>, result_type: Option<&str>, 
             target: "distlock",
             function,
             result_type,
-            "a replay has dropped the saved member `{}`; if its field was renamed, add \
-             `#[serde(alias = \"..\")]` with the old name",
+            "the saved result has a field `{}` that was ignored during deserialization; if you \
+             renamed the field, add `#[serde(alias = \"..\")]` with the old name",
             OneLine(member)
         );
     }

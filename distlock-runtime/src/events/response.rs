@@ -54,7 +54,7 @@ pub(crate) fn hide_keys() {
 }
 
 fn log_cause(cause: &LockError, problem: &str) {
-    const TEXT: &str = "a request is answered with a lock error";
+    const TEXT: &str = "responding to an HTTP request with a lock error";
 
     let (status, kind) = (cause.http_status(), cause.label());
     let shows_keys = !HIDES_KEYS.load(Ordering::Relaxed);
@@ -73,7 +73,7 @@ fn describe(error: &LockError) -> (&'static str, &'static str) {
     match (error.http_status(), error) {
         (400, _) => (
             "key-invalid",
-            "An id in the request is empty, too long or not allowed.",
+            "An ID in the request is empty, too long or not allowed.",
         ),
         (404, _) => ("unknown-job", "There is no such job."),
         (409, _) => (
@@ -82,7 +82,7 @@ fn describe(error: &LockError) -> (&'static str, &'static str) {
         ),
         (422, _) => (
             "key-reused",
-            "This id or Idempotency-Key was used for a different request.",
+            "This ID or Idempotency-Key was already used for a different request.",
         ),
         (503, _) => (
             "unavailable",
@@ -90,20 +90,21 @@ fn describe(error: &LockError) -> (&'static str, &'static str) {
         ),
         (_, LockError::Lost { .. }) => (
             "outcome-unknown",
-            "The request was interrupted, and may have been processed.",
+            "The request was interrupted and may have been processed.",
         ),
         (_, LockError::InDoubt { .. }) => (
             "in-doubt",
-            "An earlier attempt of this request may have been processed. It is not repeated.",
+            "An earlier attempt at this request may have been processed, so the request will not \
+             be processed again.",
         ),
         (_, LockError::UnreadableResult { .. }) => (
             "response-not-saved",
-            "The request may have been processed, but its response is not available. It is not \
-             repeated.",
+            "The request may have been processed, but its response is not available. The request \
+             will not be processed again.",
         ),
         _ => (
             MISCONFIGURED,
-            "The request has failed, because the server is misconfigured.",
+            "The request failed because the server is misconfigured.",
         ),
     }
 }

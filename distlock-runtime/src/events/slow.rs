@@ -42,7 +42,7 @@ impl Reporter<'_> {
     /// Logs a long wait when it is over, with or without the lock.
     pub(crate) fn wait_ended(self, waited: Duration) {
         if waited >= MILESTONES[0] {
-            self.log_slow(Slow::Wait(waited), "call has waited long for its lock");
+            self.log_slow(Slow::Wait(waited), "call waited a long time for its lock");
         }
     }
 
@@ -57,7 +57,7 @@ impl Reporter<'_> {
     /// Logs a long hold when it is over.
     pub(super) fn hold_ended(self, held_for: Duration) {
         if held_for.saturating_sub(self.context.min_hold) >= MILESTONES[0] {
-            self.log_slow(Slow::Hold(held_for), "lock was held for long");
+            self.log_slow(Slow::Hold(held_for), "lock was held for a long time");
         }
     }
 

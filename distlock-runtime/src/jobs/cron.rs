@@ -37,7 +37,7 @@ impl Cron {
                 invalid(
                     "tz",
                     format!(
-                        "`{}` is no time zone; write one such as `Europe/Berlin`",
+                        "`{}` is not a valid time zone; use an IANA name such as `Europe/Berlin`",
                         OneLine(tz)
                     ),
                 )
@@ -313,7 +313,7 @@ mod tests {
             ),
             ("0 2 * * mondy", "UTC", "`SUN` to `SAT`"),
             ("0 0 30 2 *", "UTC", "matches no date"),
-            ("0 2 * * *", "Berlin", "no time zone"),
+            ("0 2 * * *", "Berlin", "not a valid time zone"),
         ] {
             let error = Schedule::cron(expression, tz).unwrap_err().to_string();
             assert!(

@@ -259,7 +259,7 @@ fn blame_schedule(error: LockError) -> LockError {
             reason,
         } => invalid(
             "schedule",
-            format!("a job has to save the outcome of each run, and {reason}"),
+            format!("a job has to save the outcome of each run, but {reason}"),
         ),
         error => error,
     }

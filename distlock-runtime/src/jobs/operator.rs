@@ -207,7 +207,8 @@ impl LockManager {
         time: Option<Duration>,
     ) -> Result<(), LockError> {
         if let Some(time) = time.filter(|time| time.is_zero() || *time > Options::MAX_KEEP) {
-            let reason = format!("{time:?}; a pause must be above zero, and at most 365 days");
+            let reason =
+                format!("a pause must be longer than zero and at most 365 days, found {time:?}");
             return Err(invalid("time", reason));
         }
 
@@ -343,7 +344,7 @@ impl LockManager {
             let poll = state.trigger_poll.unwrap_or(TRIGGER_POLL);
             let is_timed_out = silence >= REPLICA_TIMEOUT + poll.saturating_sub(TRIGGER_POLL);
             let Some(run) = state.find(id) else {
-                let source = StoreError::permanent("the job's history no longer has that run");
+                let source = StoreError::permanent("the run is no longer in the job's history");
                 let action = format!("follow the run of `{key}`");
                 return Err(LockError::store(action, source));
             };
@@ -388,7 +389,7 @@ impl LockManager {
 fn check_due_time(state: &State, time: Duration) -> Result<Seconds, LockError> {
     let (due, now) = (Seconds(time.as_secs()), Millis::now());
     if due > now.seconds() {
-        return Err(invalid("due", "it is in the future"));
+        return Err(invalid("due", "the given time is in the future"));
     }
 
     // The history may have a due time of an earlier schedule.
@@ -404,8 +405,11 @@ fn check_due_time(state: &State, time: Duration) -> Result<Seconds, LockError> {
     let next = health
         .schedule()
         .and_then(|(_, it)| Some(it.date(it.next(due)?)));
-    let hint = next.map(|next| format!("; the next one after it is {next}"));
-    let reason = format!("it is no due time of the job{}", hint.unwrap_or_default());
+    let hint = next.map(|next| format!("; the next scheduled time after that is {next}"));
+    let reason = format!(
+        "the job was not scheduled to run at the given time{}",
+        hint.unwrap_or_default()
+    );
     Err(invalid("due", reason))
 }
 

@@ -206,24 +206,25 @@ impl RunningGuard<'_> {
 
         if has_duplicate {
             job.log.advise(
-                "another job of this process has the same key, so only one of them runs at a due \
-                 time of both",
-                "give each job its own key; to make them exclude each other, schedule them with \
-                 `lock_all([own, shared])`",
+                "another job in this process has the same key, so only one of them runs when both \
+                 are due",
+                "give each job its own key; to keep the jobs from running at the same time, also \
+                 lock a shared key with `lock_all([own, shared])`",
             );
         }
 
         if Lease::current().is_some() {
             job.log.advise(
-                "a job was started inside a locked function or another job, which can't end before \
-                 the shutdown",
-                "spawn the job as a task of its own, with `spawn_job`, unless the function is a leader",
+                "a job was started inside a locked function or another job, so the outer function \
+                 can't finish until shutdown",
+                "use `spawn_job` to run the job in its own task; you can ignore this warning if \
+                 the outer function is a leader",
             );
         }
 
         if let Some(advice) = job.schedule.warning() {
             job.log
-                .advise("the cron expression may not mean what it seems to", advice);
+                .advise("the cron expression may not do what you expect", advice);
         }
 
         RunningGuard(job)

@@ -27,7 +27,7 @@ const FIRST_PAUSE: Duration = Duration::from_secs(10);
 ///
 /// Pass it to [`LockRequest::schedule`](crate::LockRequest::schedule) to run a job.
 #[derive(Clone, Debug)]
-#[must_use = "nothing runs until it is given to `LockRequest::schedule`"]
+#[must_use = "a schedule does nothing unless you pass it to `LockRequest::schedule`"]
 pub struct Schedule {
     times: Times,
     pub(super) start_within: Option<Duration>,
@@ -183,19 +183,22 @@ impl Schedule {
                 Err(invalid(
                     "every",
                     format!(
-                        "{}; it must be whole seconds, from 1 s to 365 days; for calendar months \
-                         and years, use a cron expression such as `@yearly`",
+                        "expected a whole number of seconds between 1s and 365 days, found {}; for \
+                         calendar months and years, use a cron expression such as `@yearly`",
                         humantime::format_duration(*period)
                     ),
                 ))
             }
             (_, Some(time)) if time.as_secs() == 0 => Err(invalid(
                 "start_within",
-                format!("{time:?}; it must be at least 1 s"),
+                format!("expected at least 1s, found {time:?}"),
             )),
             _ if !(1..=MAX_ATTEMPTS).contains(&self.attempts) => Err(invalid(
                 "attempts",
-                format!("{}; there must be from 1 to {MAX_ATTEMPTS}", self.attempts),
+                format!(
+                    "expected a number between 1 and {MAX_ATTEMPTS}, found {}",
+                    self.attempts
+                ),
             )),
             _ => Ok(()),
         }

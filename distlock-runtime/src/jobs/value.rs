@@ -345,7 +345,9 @@ fn parse(key: &str, stored: Option<&str>) -> Result<Value, LockError> {
         Some(value) if is_ours => Ok(value.take()),
         Some(_) => Err(LockError::DifferentRequest {
             key: key.to_owned(),
-            reason: "a job needs this key; give the job or the other call another one".to_owned(),
+            reason: "a job needs this key, but an unrelated call saved a result under it; use a \
+                     different key for either the job or that call"
+                .to_owned(),
             in_doubt: false,
             is_other_function: true,
         }),

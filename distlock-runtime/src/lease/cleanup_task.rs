@@ -29,8 +29,8 @@ use crate::base::task;
 use crate::request::{Acquisition, SaveOutcome};
 use crate::store::{Released, Store, StoreError};
 
-const NOT_ACCEPTED: &str = "the store didn't accept it in time";
-const NO_ANSWER: &str = "no answer within its ttl";
+const NOT_ACCEPTED: &str = "the store didn't accept the result in time";
+const NO_ANSWER: &str = "the store didn't confirm the release within the lock's `ttl`";
 
 /// One attempt to save and release. It is counted in `Workload::releasing` until it has finished.
 pub(super) struct CleanupTask {
@@ -151,7 +151,7 @@ impl CleanupTask {
         }
 
         if !is_saved {
-            reporter.result_lost("the lock was lost before, and another call has taken it");
+            reporter.result_lost("the lock was lost and another call has since acquired it");
         }
 
         // The kind changes only after the report. If the application's log panics, the retry must

@@ -81,7 +81,9 @@ pub(crate) async fn release(
         }
 
         if tally.open > 0 && tally.outcome.is_ok() {
-            tally.outcome = Err(StoreError::unanswered("the store left out an answer"));
+            tally.outcome = Err(StoreError::unanswered(
+                "the store didn't respond to one of the release requests",
+            ));
         }
         Poll::Ready(tally.outcome.clone())
     })

@@ -156,7 +156,7 @@ impl Renewals {
 
         if let Either::Right(_) = select(renewing, overtaken).await {
             let error = StoreError::unanswered(
-                "the store has answered a later request, but not the renewal",
+                "the store didn't respond to the renewal, although it responded to a later request",
             );
             for renewal in self.unanswered() {
                 self.answered(renewal, 0, Err(error.clone()), Verdict::Overtaken);

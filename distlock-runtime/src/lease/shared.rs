@@ -128,7 +128,7 @@ impl Shared {
             cleanup
                 .acquisition
                 .reporter()
-                .left_to_expire("too many locks are waiting to be freed");
+                .left_to_expire("too many locks are waiting to be released");
         }
     }
 }

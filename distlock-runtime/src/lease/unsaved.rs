@@ -56,7 +56,7 @@ impl UnsavedResults {
                 .and(unsaved.request.upgrade())
                 .map(Acquisition::new)
             {
-                let why = "the store didn't accept it before the shutdown";
+                let why = "the store didn't accept the result before shutdown";
                 Reporter {
                     token: &unsaved.token,
                     ..acquisition.reporter()

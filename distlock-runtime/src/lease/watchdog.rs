@@ -88,7 +88,8 @@ impl Watchdog {
         Err(LockError::store(
             "renew locks after a fork",
             StoreError::permanent(
-                "this lock manager belongs to the parent process; make one in the child",
+                "this lock manager belongs to the parent process; create a new lock manager in the \
+                 child process",
             ),
         ))
     }
