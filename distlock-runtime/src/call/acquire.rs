@@ -136,7 +136,9 @@ pub(crate) async fn acquire_guard(
         // A request for a guard is never idempotent, so only a faulty store would return a result.
         Err(NoLock::Done(_)) => Err(LockError::store(
             "acquire a lock",
-            StoreError::permanent("the store returned a saved result, for which nobody has asked"),
+            StoreError::permanent(
+                "the store unexpectedly returned a saved result for a call that isn't idempotent",
+            ),
         )),
     }
 }

@@ -264,7 +264,10 @@ fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), Lock
     }
 
     if request.settings.min_hold.is_some() {
-        let reason = format!("the calling function holds `{key}`, and decides when it is released");
+        let reason = format!(
+            "the calling function already holds `{key}` and controls when it is released; \
+                     remove `min_hold` from the nested call"
+        );
         return Err(invalid("min_hold", reason));
     }
 
@@ -276,8 +279,8 @@ fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), Lock
             .any(|lease| saves_here(lease.request()))
     {
         let reason = format!(
-            "the calling function saves its own result under `{key}`; \
-             give each of them a key of its own"
+            "the calling function already saves its own result under `{key}`; use a \
+                     different key for the nested call"
         );
         return Err(invalid("idempotent", reason));
     }

@@ -11,10 +11,10 @@ use crate::request::{Request, ResultType};
 
 /// A return type that can represent a [`LockError`].
 #[diagnostic::on_unimplemented(
-    message = "a locked function must be able to return that it did not get its lock",
+    message = "a locked function must be able to return an error when it fails to acquire its lock",
     label = "this has no place for a `LockError`",
-    note = "return a `Result<T, E>` with `E: From<LockError>`, or say with `or_else = |error| ..` \
-            what to return instead"
+    note = "return a `Result<T, E>` where `E: From<LockError>`, or use `or_else = |error| ..` to \
+            provide a fallback value"
 )]
 pub trait Outcome {
     /// Converts a lock error into this type.
@@ -28,13 +28,13 @@ pub trait Outcome {
 
 /// The error type of a locked function that returns a `Result`.
 #[diagnostic::on_unimplemented(
-    message = "a locked function returns a `LockError` if it does not get its lock, \
-               and `{Self}` can't be made of one",
-    label = "its error needs `From<LockError>`",
-    note = "if `{Self}` is a type of another crate, convert the error in the attribute: \
-            `or_else = |error| Err(..)`",
-    note = "if it is your own type, add `impl From<distlock::LockError> for ..` (`#[from]` with \
-            thiserror)"
+    message = "a locked function returns a `LockError` if it fails to acquire its lock, but \
+               `{Self}` can't be made of one",
+    label = "the error type must implement `From<LockError>`",
+    note = "if `{Self}` is defined in another crate, convert the error in the attribute: `or_else \
+            = |error| Err(..)`",
+    note = "if the error type is your own, add `impl From<distlock::LockError> for ..` (or use \
+            `#[from]` with thiserror)"
 )]
 pub trait Failure {
     /// Converts a lock error into this type.
@@ -60,8 +60,9 @@ impl<T, E: Failure> Outcome for Result<T, E> {
 
 /// A closure that can be passed to the `or_else` option.
 #[diagnostic::on_unimplemented(
-    message = "`or_else` must be a closure of one argument that returns what the function returns",
-    label = "this takes no `LockError`, or returns something else",
+    message = "`or_else` must be a closure that takes a `LockError` and returns the same type as \
+               the function",
+    label = "this doesn't take a `LockError`, or returns the wrong type",
     note = "write `or_else = |error| ..`"
 )]
 pub trait OrElse<R>: FnOnce(LockError) -> R {}
@@ -189,7 +190,7 @@ impl<G> SharedOrElse<G> {
         // can't fail a second time.
         let or_else = self
             .take()
-            .unwrap_or_else(|| unreachable!("a call fails once"));
+            .unwrap_or_else(|| unreachable!("a call can't fail more than once"));
         or_else(error)
     }
 

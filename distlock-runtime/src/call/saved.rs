@@ -32,12 +32,12 @@ use crate::request::ResultType;
 
 /// A type that an idempotent call can save and replay.
 #[diagnostic::on_unimplemented(
-    message = "an idempotent call saves what it returns, and `{Self}` can't be saved",
-    label = "this needs `Serialize` and `Deserialize`",
+    message = "`{Self}` can't be saved as the result of an idempotent call",
+    label = "the result must implement `Serialize` and `Deserialize`",
     note = "for a response type such as `Json<T>` or `StatusCode`, lock an inner function that \
             returns the `T`, and build the response in the handler",
-    note = "for a type of your own, add `#[derive(serde::Serialize, serde::Deserialize)]`; a \
-            generic type needs `serde::Serialize + serde::de::DeserializeOwned`"
+    note = "for your own type, add `#[derive(serde::Serialize, serde::Deserialize)]`; for a \
+            generic type, add the bound `serde::Serialize + serde::de::DeserializeOwned`"
 )]
 pub trait Savable: Serialize + DeserializeOwned {}
 

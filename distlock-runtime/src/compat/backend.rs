@@ -71,7 +71,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
 
     /// Returns an explanation if the backend supports only exclusive locks.
     fn only_exclusive(&self) -> Option<&'static str> {
-        Some("this backend has none but exclusive locks")
+        Some("this backend only supports exclusive locks")
     }
 
     /// Does nothing.
@@ -142,7 +142,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
             for (index, entry) in entries.iter().enumerate() {
                 if entry.fencing.is_some() {
                     return Err(BackendError::lasting(
-                        "the backend has no fencing tokens for several locks",
+                        "this backend doesn't support fencing tokens when acquiring multiple locks",
                     ));
                 }
                 let refused = match self.acquire(*entry, Attempt::Repeated, route).await {
@@ -172,7 +172,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Returns a new fencing token if all entries are held.
     fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> Reply<'a, Option<FencingToken>> {
         Box::pin(ready(Err(BackendError::lasting(
-            "the backend has no fencing tokens for locks that are held",
+            "this backend can't issue fencing tokens for locks that are already held",
         ))))
     }
 

@@ -53,10 +53,14 @@ pub(super) struct BackendStore {
 impl Store for BackendStore {
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let (option, reason) = match (lock.mode, self.backend.only_exclusive()) {
-            _ if lock.idempotent => ("idempotent", "a `Backend` saves no results; use a `Store`"),
-            _ if lock.fenced && !self.fences => {
-                ("fencing_token", "this backend has no fencing tokens")
-            }
+            _ if lock.idempotent => (
+                "idempotent",
+                "a `Backend` can't save results; implement `Store` instead",
+            ),
+            _ if lock.fenced && !self.fences => (
+                "fencing_token",
+                "this backend doesn't support fencing tokens",
+            ),
             (LockMode::Read, Some(reason)) => ("mode", reason),
             (LockMode::Permits(_), Some(reason)) => ("permits", reason),
             _ => return Ok(()),
@@ -161,7 +165,7 @@ impl Store for BackendStore {
                 debug!(
                     target: "distlock",
                     %error,
-                    "can't subscribe to notifications, so waiting callers poll"
+                    "failed to subscribe to notifications; waiting callers will poll instead"
                 );
                 sleep(Duration::from_millis(if error.is_transient() {
                     500

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{Backend, BackendStore};
 
 #[doc(hidden)]
-#[deprecated(note = "implement `Store`, and use `check`")]
+#[deprecated(note = "implement `Store` and use `check` instead")]
 pub async fn check_backend(backend: Arc<dyn Backend>) {
     let store = backend.__store().unwrap_or_else(|| {
         let mut store = BackendStore::new(backend.clone());

@@ -6,7 +6,7 @@
 
 #![allow(deprecated)]
 
-#[deprecated(note = "use the module `store`")]
+#[deprecated(note = "use the `store` module instead")]
 pub mod backend;
 mod backend_store;
 mod attempts;

@@ -78,7 +78,7 @@ impl<S: Store> Backend for StoreBackend<S> {
                 ..PROBE
             })
             .err()
-            .map(|_| "this backend has only exclusive locks")
+            .map(|_| "this backend only supports exclusive locks")
     }
 
     fn __store(&self) -> Option<Arc<dyn Store>> {
@@ -177,7 +177,8 @@ impl<S: Store> Backend for StoreBackend<S> {
                 };
                 if Some(token) < highest {
                     return Err(StoreError::permanent(
-                        "the tokens of one key lag behind; ask for one in `acquire_all`",
+                        "one key's fencing tokens lag behind those of the other keys; request the \
+                         fencing token in `acquire_all` instead",
                     ));
                 }
             }
@@ -344,11 +345,13 @@ fn granted(acquired: store::Acquired) -> Result<Result<Grant, Refusal>, StoreErr
         store::Acquired::Granted(grant) => Ok(Ok(grant)),
         store::Acquired::Refused(refusal) => Ok(Err(refusal)),
         store::Acquired::Done(_) => Err(StoreError::permanent(
-            "the store returned a result that nobody asked for",
+            "the store unexpectedly returned a saved result for a call that isn't idempotent",
         )),
     }
 }
 
 fn no_answer<T>() -> Result<T, StoreError> {
-    Err(StoreError::unanswered("the store left out an answer"))
+    Err(StoreError::unanswered(
+        "the store didn't return a response for this lock",
+    ))
 }

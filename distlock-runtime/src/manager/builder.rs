@@ -266,8 +266,8 @@ impl LockManagerBuilder {
             .ok_or_else(|| {
                 invalid(
                     "url",
-                    "none is set; call `.url(\"redis://host\")` on the builder, or `.env()` with \
-                     DISTLOCK_URL",
+                    "no store URL is set; call `.url(\"redis://host\")` on the builder, or set \
+                     DISTLOCK_URL and call `.env()`",
                 )
             })?;
 
@@ -530,7 +530,7 @@ impl Config {
         if self.max_waiters == Some(0) {
             return Err(invalid(
                 "max_waiters",
-                "it must be at least 1; for no limit, use `usize::MAX`",
+                "the value must be at least 1; use `usize::MAX` for no limit",
             ));
         }
 
@@ -559,7 +559,8 @@ impl Config {
         if self.cert.is_some() != self.cert_key.is_some() {
             return Err(invalid(
                 "client_certificate",
-                "a certificate and its key belong together, and one of them is missing",
+                "a client certificate and its private key must be set together, but only one of \
+                 them is set",
             ));
         }
 
@@ -586,8 +587,10 @@ fn check_trigger_poll(interval: Option<Duration>) -> Result<(), LockError> {
         Some(interval)
             if !(1..=1_800).contains(&interval.as_secs()) || interval.subsec_nanos() > 0 =>
         {
-            let reason =
-                format!("{interval:?}; it must be whole seconds, from 1 s to 30 minutes, or off");
+            let reason = format!(
+                "the value is {interval:?}, but it must be a whole number of seconds \
+                         between 1 second and 30 minutes, or `off`"
+            );
             Err(invalid("trigger_poll", reason))
         }
         _ => Ok(()),
@@ -598,7 +601,7 @@ fn check_owner(owner: &str) -> Result<(), LockError> {
     if owner.is_empty() || owner.len() > 256 || owner.chars().any(char::is_control) {
         return Err(invalid(
             "owner",
-            "it must have from 1 to 256 bytes and no control characters",
+            "the name must be between 1 and 256 bytes long and must not contain control characters",
         ));
     }
     Ok(())

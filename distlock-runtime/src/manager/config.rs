@@ -193,7 +193,7 @@ impl Value<'_> {
         self.value
             .to_str()
             .map(str::to_owned)
-            .ok_or_else(|| "it isn't UTF-8".to_owned())
+            .ok_or_else(|| "expected valid UTF-8".to_owned())
     }
 
     /// Parses a prefix or a schema, whose parameter in a URL is `name`.
@@ -206,14 +206,14 @@ impl Value<'_> {
     fn number<T: std::str::FromStr>(self) -> Result<T, String> {
         self.text()?
             .parse()
-            .map_err(|_| "write a whole number that is neither negative nor huge".to_owned())
+            .map_err(|_| "expected a non-negative integer within the supported range".to_owned())
     }
 
     fn flag(self) -> Result<bool, String> {
         match self.text()?.to_ascii_lowercase().as_str() {
             "true" | "yes" | "on" | "1" => Ok(true),
             "false" | "no" | "off" | "0" => Ok(false),
-            _ => Err("write `true` or `false`".to_owned()),
+            _ => Err("expected `true` or `false`".to_owned()),
         }
     }
 
@@ -268,7 +268,7 @@ impl<'de> serde::Deserialize<'de> for Config {
         // would quote it with its password.
         let Value::Object(settings) = Value::deserialize(deserializer)? else {
             return Err(Error::custom(
-                "the settings of distlock must be a table, with names such as `url`",
+                "the distlock configuration must be a table with keys such as `url`",
             ));
         };
 
@@ -284,7 +284,7 @@ impl<'de> serde::Deserialize<'de> for Config {
                 Value::String(text) => text,
                 Value::Number(number) => number.to_string(),
                 Value::Bool(flag) if *name == "migrate" => flag.to_string(),
-                _ => return Err(wrong("write a text or a number")),
+                _ => return Err(wrong("expected a string or a number")),
             };
 
             // A template leaves a setting empty if its variable isn't set.

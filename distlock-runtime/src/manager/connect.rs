@@ -84,7 +84,8 @@ impl LockManager {
         let url = url.ok_or_else(|| {
             crate::types::error::invalid(
                 "url",
-                "set the environment variable `DISTLOCK_URL`, e.g. to `redis://host`",
+                "no store URL is set; set the `DISTLOCK_URL` environment variable to a URL such as \
+                 `redis://host`",
             )
         })?;
         LockManager::connect(url).await

@@ -126,7 +126,7 @@ async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
     if problems.is_empty() {
         findings.push(Finding::ok(
             "permissions",
-            "locks and all their features work",
+            "locking and all supported features work",
         ));
     }
     findings.extend(problems);
@@ -145,7 +145,7 @@ async fn lock_features(store: &dyn Store, lock: Lock<'_>) -> Vec<Probed> {
     };
     if store.check(&shared).is_ok() {
         let probed = probe(store, shared, ok(())).await;
-        results.push(("readers and permits", probed.map(drop)));
+        results.push(("read locks and semaphores", probed.map(drop)));
     }
 
     let inspect = async {
@@ -159,7 +159,7 @@ async fn lock_features(store: &dyn Store, lock: Lock<'_>) -> Vec<Probed> {
     results.push(("`status` and `revoke`", inspected.map(drop)));
 
     let listed = store.list(lock.key, lock.timeout).try_next().await;
-    results.push(("lists", listed.map(drop)));
+    results.push(("calls to `list`", listed.map(drop)));
 
     let queue = Lock {
         waits: true,
@@ -190,17 +190,23 @@ async fn fencing(store: &dyn Store, lock: Lock<'_>) -> Result<Option<Finding>, S
 
     let found = match first.zip(second) {
         Some((first, second)) if second > first => {
-            return Ok(Some(Finding::ok("fencing", "fencing tokens rise")));
+            return Ok(Some(Finding::ok(
+                "fencing",
+                "fencing tokens increase with each acquisition",
+            )));
         }
         Some((first, second)) => {
-            format!("fencing tokens don't rise: one key got {first}, and then {second}")
+            format!(
+                "fencing tokens don't increase: acquiring the same key twice returned {first} \
+                     and then {second}"
+            )
         }
-        None => "a lock was granted without its fencing token".to_owned(),
+        None => "the store granted a lock without the requested fencing token".to_owned(),
     };
     Ok(Some(Finding::error(
         "fencing",
         found,
-        "use another store for locks with fencing tokens",
+        "use a different store for locks that need fencing tokens",
     )))
 }
 
@@ -239,7 +245,11 @@ async fn wait(store: &dyn Store, lock: Lock<'_>) -> Result<(), StoreError> {
 
     let waited = tokio::time::timeout(lock.timeout, waiting)
         .await
-        .unwrap_or_else(|_| Err(StoreError::unanswered("a free lock wasn't granted in time")));
+        .unwrap_or_else(|_| {
+            Err(StoreError::unanswered(
+                "timed out waiting for a test lock that should be free",
+            ))
+        });
     waited
         .and_then(|acquired| granted(&acquired))
         .and(release(store, lock).await)
@@ -264,7 +274,9 @@ fn keep_error<T>(failure: &OnceLock<StoreError>, answer: Result<T, StoreError>) 
 fn granted(acquired: &Acquired) -> Result<Option<FencingToken>, StoreError> {
     match acquired {
         Acquired::Granted(grant) => Ok(grant.fencing_token),
-        _ => Err(StoreError::permanent("a free key is busy")),
+        _ => Err(StoreError::permanent(
+            "the store didn't grant a test lock that should be free",
+        )),
     }
 }
 
@@ -286,22 +298,22 @@ async fn latency(store: &dyn Store, lock: Lock<'_>, command_timeout: Duration) -
     debug_assert_eq!(times.len(), PINGS, "each ping has been timed");
     sort_by(&mut times, Ord::cmp);
     let median = times.get(PINGS / 2).copied().unwrap_or_default();
-    let found = format!("a request takes {median:.1?}");
+    let found = format!("the median round trip takes {median:.1?}");
     if median <= command_timeout / 4 {
         return Finding::ok("latency", found);
     }
 
     let fix = format!(
-        "move the store closer, or raise `command_timeout` from {command_timeout:?}, and `ttl` \
-         with it"
+        "move the store closer to your service, or increase both `command_timeout` \
+                       (currently {command_timeout:?}) and `ttl`"
     );
     Finding::warning("latency", found, fix)
 }
 
 /// Returns the finding for a feature whose probe has failed.
 fn refused(severity: Severity, what: &str, error: &StoreError) -> Finding {
-    let fix = "grant the right or change the setting that the store names; the guide to the store \
-               lists what it needs";
+    let fix = "grant the permission or change the setting named in the error; the distlock manual \
+               lists the requirements for each store";
     Finding::problem(
         severity,
         "permissions",

@@ -126,12 +126,14 @@ impl LockManager {
                 ..
             }) => {
                 format!(
-                    "an open transaction of {owner} keeps it; end that with `pg_terminate_backend`"
+                    "the lock is held by an open transaction from {owner}; end that \
+                         transaction with `pg_terminate_backend`"
                 )
             }
             Some(Holder { owner, .. }) => {
                 format!(
-                    "its holder, {owner}, isn't distlock and wouldn't notice; stop that program"
+                    "the holder, {owner}, doesn't use distlock and wouldn't notice the \
+                         revocation; stop that program instead"
                 )
             }
         };
@@ -165,7 +167,7 @@ fn failed(verb: &str, key: &Key, source: StoreError) -> LockError {
 /// A `Stream` of the locks returned by [`LockManager::list`].
 ///
 /// The stream ends after an error. You can drop it at any time.
-#[must_use = "nothing is read until the list is awaited"]
+#[must_use = "the list is a stream and does nothing unless polled"]
 pub struct LockList<'a>(BoxStream<'a, Result<LockStatus, LockError>>);
 
 impl LockList<'_> {

@@ -93,7 +93,7 @@ impl LockManager {
     /// The task is treated as a lock holder, so a shutdown waits for it up to the deadline, and
     /// lets it acquire locks. Call this method inside a locked function if its caller has more work
     /// to do after the function returns.
-    #[must_use = "the shutdown waits only while this value exists"]
+    #[must_use = "shutdown is only delayed until this value is dropped"]
     pub fn delay_shutdown(&self) -> impl Send + Sync + use<> {
         self.engine.delay_shutdown()
     }

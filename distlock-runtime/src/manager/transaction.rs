@@ -77,5 +77,5 @@ async fn run(transaction: &Transaction<'_>, statement: Statement) -> Result<(), 
     if error.code().is_some_and(|code| code.code() == "DL001") {
         return Err(statement.explain(error));
     }
-    Err(statement.failed(explain(error, "the database of this transaction")))
+    Err(statement.failed(explain(error, "the transaction's database")))
 }

@@ -30,7 +30,10 @@ impl Identity {
         if name.trim().is_empty() || name.len() > MAX_NAME_BYTES {
             return Err(invalid(
                 "name",
-                format!("it must have 1 to {MAX_NAME_BYTES} bytes, and not be blank"),
+                format!(
+                    "the name must be between 1 and {MAX_NAME_BYTES} bytes long and must not \
+                         be blank"
+                ),
             ));
         }
 

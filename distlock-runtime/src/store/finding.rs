@@ -90,7 +90,8 @@ impl Finding {
 
     /// Returns the findings for a store that can't be reached, or refuses us.
     pub(crate) fn of_connection(error: &StoreError) -> Vec<Finding> {
-        let fix = "check the URL, the login, the network and the server";
+        let fix = "check the URL and credentials, and make sure that the server is running and \
+                   reachable";
         vec![Finding::error("connection", error.to_string(), fix)]
     }
 
@@ -115,7 +116,7 @@ impl Finding {
             unreadable if unreadable.is_empty() => Finding::unknown(
                 "version",
                 found,
-                format!("make sure that it is {oldest} or later"),
+                format!("make sure that the server is version {oldest} or later"),
             ),
             old if old < numbers(oldest) => {
                 Finding::error("version", found, format!("upgrade to {oldest} or later"))
@@ -132,19 +133,26 @@ impl Finding {
             _ if hosts > all_members => Finding::unknown(
                 "replicas",
                 format!(
-                    "the URL has {hosts} hosts, but this cluster only {all_members}; if a host \
-                     belongs to another cluster, a lock can have two holders"
+                    "the URL lists {hosts} hosts, but the cluster size is only {all_members}; \
+                         if one of the hosts belongs to another cluster, two processes can hold \
+                         the same lock"
                 ),
-                "list only the members of one cluster, each once",
+                "list only members of the same cluster in the URL, and list each member once",
             ),
             ..3 => Finding::warning(
                 "replicas",
-                format!("{members} voting, so none may fail"),
-                "run three or five members",
+                format!(
+                    "the cluster can't tolerate the failure of any member (voting members: \
+                         {members})"
+                ),
+                "run a cluster of three or five voting members",
             ),
             _ => Finding::ok(
                 "replicas",
-                format!("{members} voting, of which {} may fail", (members - 1) / 2),
+                format!(
+                    "the cluster has {members} voting members and can tolerate losing {}",
+                    (members - 1) / 2
+                ),
             ),
         }
     }
@@ -165,11 +173,11 @@ impl Finding {
         if is_tls {
             Finding::ok("tls", "the connection is encrypted")
         } else if hosts.all(is_local) {
-            Finding::ok("tls", "the connection stays within this machine")
+            Finding::ok("tls", "the connection is local to this machine")
         } else {
             Finding::warning(
                 "tls",
-                "keys, results and the login cross the network without encryption",
+                "keys, results and credentials are sent over the network without encryption",
                 fix,
             )
         }

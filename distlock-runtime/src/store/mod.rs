@@ -267,13 +267,15 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Returns the option that the store doesn't support, along with the reason.
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let (option, reason) = match lock.mode {
-            LockMode::Exclusive if lock.idempotent => ("idempotent", "this store saves no results"),
+            LockMode::Exclusive if lock.idempotent => {
+                ("idempotent", "this store doesn't support saving results")
+            }
             LockMode::Exclusive if lock.fenced => {
-                ("fencing_token", "this store has no fencing tokens")
+                ("fencing_token", "this store doesn't support fencing tokens")
             }
             LockMode::Exclusive => return Ok(()),
-            LockMode::Read => ("mode", "this store has only exclusive locks"),
-            LockMode::Permits(_) => ("permits", "this store has only exclusive locks"),
+            LockMode::Read => ("mode", "this store only supports exclusive locks"),
+            LockMode::Permits(_) => ("permits", "this store only supports exclusive locks"),
         };
         Err(Unsupported {
             option,
@@ -316,8 +318,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         &'a self,
         lock: Lock<'a>,
     ) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
-        let text = "this store issues no fencing token for a lock that is held; ask for one in the \
-                    calling function";
+        let text = "this store can't issue a fencing token for a lock that is already held; \
+                    request the token in the calling function instead";
         boxed(ready(Err(
             StoreError::permanent(text).because(Cause::NotImplemented)
         )))
@@ -517,7 +519,7 @@ pub(crate) const MAX_RESULT_BYTES: usize = 1 << 20;
 pub(crate) const SHORT_RESULT: usize = 8 << 10;
 
 fn no_results() -> StoreError {
-    StoreError::permanent("this store saves no results")
+    StoreError::permanent("this store doesn't support saving results")
 }
 
 /// Returns the error for an optional method that the store doesn't implement.

@@ -25,7 +25,7 @@ use crate::base::sync::Mutex;
 const TOMBSTONE_KEEP: Duration = Duration::from_secs(1);
 
 const NOT_REPLACED: &str =
-    "`Store::release` didn't save a result in place of the key's earlier one";
+    "`Store::release` didn't overwrite the key's existing result with the new result";
 
 /// The arguments of [`Store::replace_result`], after the lock.
 #[derive(Clone, Copy, Debug)]
@@ -149,7 +149,9 @@ pub(crate) async fn last_answer<S: Store + ?Sized, T: Send>(
     store: &S,
     send: impl for<'a> FnOnce(&'a S, &'a [Lock<'a>], Answer<'a, T>) -> Boxed<'a, ()>,
 ) -> Result<T, StoreError> {
-    let last = Mutex::new(Err(StoreError::unanswered("the store left out an answer")));
+    let last = Mutex::new(Err(StoreError::unanswered(
+        "the store didn't return a response for this lock",
+    )));
     send(store, locks, &|_, answer| *last.lock() = answer).await;
     last.into_inner()
 }

@@ -61,7 +61,7 @@ where
                 continue;
             }
 
-            debug_assert!(index < locks.len(), "the index is that of a lock");
+            debug_assert!(index < locks.len(), "the lock index must be in bounds");
             let rollback = release(store, locks.get(..index).unwrap_or_default()).await;
             return match (answer, rollback) {
                 (Ok(Acquired::Refused(refusal)), Rollback::Settled | Rollback::Unsettled) => {
@@ -76,7 +76,7 @@ where
                 // This error makes distlock release the locks again, and retry with a new token. A
                 // release that is still in flight would otherwise free the locks of that retry.
                 (Ok(_), _) => Err(StoreError::unsettled(
-                    "whether the call's other locks could be released isn't known",
+                    "the store didn't confirm that the call's other locks were released",
                 )
                 .at(index)),
                 (Err(error), _) => Err(StoreError::unsettled(error.to_string()).at(index)),

@@ -55,8 +55,8 @@ impl Backoff {
         Err(invalid(
             "backoff",
             format!(
-                "from {first:?} to {longest:?}; the first pause is at least 1 ms, the longest at \
-                 most 24 h and not below the first"
+                "{first:?} to {longest:?} is not a valid range; the first delay must be at \
+                     least 1ms, and the longest delay must be between the first delay and 24h"
             ),
         ))
     }

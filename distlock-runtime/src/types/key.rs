@@ -46,14 +46,18 @@ impl Key {
                 key: Key::new(text)?,
                 is_escaped: false,
             }),
-            Err(fmt::Error) => Err(invalid(text, "its expression failed to render")),
+            Err(fmt::Error) => Err(invalid(
+                text,
+                "failed to format the key: its `Display` implementation returned an error",
+            )),
         }
     }
 
     /// Validates a key that comes from the application.
     pub(crate) fn new(text: String) -> Result<Key, LockError> {
         if let Some(suffix) = reserved::suffix_of(&text) {
-            let reason = format!("keys that end in `{suffix}` are reserved for distlock's records");
+            let reason =
+                format!("keys that end in `{suffix}` are reserved for distlock's internal records");
             return Err(invalid(text, reason));
         }
         Key::of_own_record(text)
@@ -62,11 +66,11 @@ impl Key {
     /// Validates the key of one of distlock's own records, which may be reserved.
     pub(crate) fn of_own_record(text: String) -> Result<Key, LockError> {
         if text.is_empty() {
-            return Err(invalid(text, "it is empty"));
+            return Err(invalid(text, "the key is empty"));
         }
         if text.len() > Key::MAX_LEN {
             let reason = format!(
-                "it has {} bytes, at most {} are allowed",
+                "the key is {} bytes long, but the maximum is {}",
                 text.len(),
                 Key::MAX_LEN
             );
@@ -105,8 +109,8 @@ impl fmt::Display for Key {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be part of a key, because it doesn't implement `Display`",
     label = "if this is your own type, implement `Display` or use a field, as in `<id.0>`",
-    note = "for an `Option`, handle `None` in the caller and pass the inner value: with `{{:?}}`, \
-            all calls with `None` would share one lock and one result"
+    note = "for an `Option`, handle `None` in the caller and pass the inner value; if you \
+            formatted it with `{{:?}}`, all calls with `None` would share the same lock and result"
 )]
 pub trait KeyPart: fmt::Display {}
 
@@ -206,8 +210,8 @@ impl KeyBuilder {
             Some(name) => Err(invalid(
                 self.text,
                 format!(
-                    "its placeholder `<{name}>` rendered to nothing, so all such calls would share \
-                     one lock"
+                    "the value of placeholder `<{name}>` is empty or blank, which would make \
+                         unrelated calls share the same lock"
                 ),
             )),
             None => Ok(RenderedKey {
@@ -329,7 +333,7 @@ impl Keys {
         if keys.len() > Keys::MAX {
             return Err(invalid(
                 keys.swap_remove(0).0,
-                format!("one call can lock at most {} keys", Keys::MAX),
+                format!("a single call can lock at most {} keys", Keys::MAX),
             ));
         }
 
@@ -448,7 +452,7 @@ mod tests {
     fn an_empty_or_blank_value_is_refused_by_its_placeholders_name() {
         for value in ["", " ", "\u{a0}", "\t\n"] {
             let error = pair("x", value).unwrap_err().to_string();
-            assert!(error.contains("`<b>` rendered to nothing"), "{error}");
+            assert!(error.contains("`<b>` is empty or blank"), "{error}");
         }
     }
 
@@ -457,7 +461,10 @@ mod tests {
         assert!(Key::new(String::new()).is_err());
         assert!(Key::new("x".repeat(1_024)).is_ok());
         let error = Key::new("é".repeat(513)).unwrap_err().to_string();
-        assert!(error.contains("1026 bytes, at most 1024"), "{error}");
+        assert!(
+            error.contains("1026 bytes long, but the maximum is 1024"),
+            "{error}"
+        );
     }
 
     #[test]

@@ -281,7 +281,7 @@ impl Options {
             "max_hold",
             self.max_hold,
             Options::MIN_TTL..,
-            "it must be at least 100 ms",
+            "it must be at least 100ms",
         )?;
 
         // If the call doesn't set a ttl, adjust the default to be at least twice `min_hold` and at
@@ -304,7 +304,7 @@ impl Options {
             "max_hold",
             self.max_hold,
             ttl..,
-            format_args!("it must not be below the ttl, which is {ttl:?}"),
+            format_args!("it must be at least as long as `ttl` ({ttl:?})"),
         )?;
 
         check_wait("wait", self.wait)?;
@@ -328,13 +328,13 @@ impl Options {
             "idempotent",
             self.idempotent,
             Options::MIN_KEEP..=Options::MAX_KEEP,
-            "a result is kept for 1 s to 365 days",
+            "it must be between 1s and 365 days",
         )?;
         check_range(
             "keep_doubt",
             self.keep_doubt,
             Options::MIN_KEEP..=Options::MAX_KEEP,
-            "a doubt is kept for 1 s to 365 days",
+            "it must be between 1s and 365 days",
         )?;
 
         Ok(Settings {
@@ -371,7 +371,8 @@ impl Options {
         if self.min_hold.is_some() && self.idempotent.is_some() {
             return Err(invalid(
                 "min_hold",
-                "an idempotent call already keeps others from repeating its work; leave it out",
+                "an idempotent call already prevents other calls from repeating its work; remove \
+                 `min_hold`",
             ));
         }
 
@@ -379,15 +380,15 @@ impl Options {
             "min_hold",
             self.min_hold,
             ..=Options::MAX_TTL / 2,
-            "it can be at most 12 h; for work once a day, use `idempotent` or `schedule`",
+            "it must be at most 12h; to run work once a day, use `idempotent` or `schedule`",
         )?;
         check_range(
             "min_hold",
             self.min_hold,
             ..=ttl / 2,
             format_args!(
-                "it can be at most half of the ttl, which is {ttl:?}, so that it also holds after \
-                 a crash"
+                "it must be at most half of the {ttl:?} `ttl`, so that the lock stays held long \
+                 enough even if the process crashes"
             ),
         )
     }
@@ -403,7 +404,7 @@ impl Options {
                 return Err(invalid(
                     "permits",
                     format!(
-                        "{permits}; there must be from 1 to {}",
+                        "the value is {permits}, but it must be between 1 and {}",
                         Options::MAX_PERMITS
                     ),
                 ));
@@ -411,7 +412,10 @@ impl Options {
             (Some(mode), Some(_)) => {
                 return Err(invalid(
                     "permits",
-                    format!("a lock has either permits or a mode, and here the mode is {mode:?}"),
+                    format!(
+                        "`permits` can't be combined with `mode`, which is set to {mode:?}; remove \
+                         one of them"
+                    ),
                 ));
             }
             (Some(Mode::Read), None) => LockMode::Read,
@@ -421,15 +425,15 @@ impl Options {
         if self.fencing_token && mode.is_shared() {
             return Err(invalid(
                 "fencing_token",
-                "asked for a lock that others may hold at the same time: a token tells later \
-                 holders from earlier ones",
+                "fencing tokens require an exclusive lock, because they can't order callers that \
+                 hold the lock at the same time",
             ));
         }
         if self.idempotent.is_some() && mode.is_shared() {
             return Err(invalid(
                 "idempotent",
-                "asked for a lock that others may hold at the same time, so they would all do the \
-                 work",
+                "idempotent calls require an exclusive lock; with a shared lock, several callers \
+                 could do the work at the same time",
             ));
         }
 
@@ -442,17 +446,12 @@ pub(crate) fn check_ttl(ttl: Option<Duration>) -> Result<(), LockError> {
         "ttl",
         ttl,
         Options::MIN_TTL..=Options::MAX_TTL,
-        "it must be from 100 ms to 24 h",
+        "it must be between 100ms and 24h",
     )
 }
 
 pub(crate) fn check_wait(option: &'static str, wait: Option<Duration>) -> Result<(), LockError> {
-    check_range(
-        option,
-        wait,
-        ..=Options::MAX_WAIT,
-        "it must be at most 24 h",
-    )
+    check_range(option, wait, ..=Options::MAX_WAIT, "it must be at most 24h")
 }
 
 pub(crate) fn check_timeout(
@@ -463,7 +462,7 @@ pub(crate) fn check_timeout(
         option,
         timeout,
         Duration::from_millis(1)..=Duration::from_secs(60 * 60),
-        "it must be from 1 ms to 1 h",
+        "it must be between 1ms and 1h",
     )
 }
 
@@ -475,9 +474,10 @@ fn check_range(
     rule: impl Display,
 ) -> Result<(), LockError> {
     match value {
-        Some(value) if !range.contains(&value) => {
-            Err(invalid(option, format!("{value:?}; {rule}")))
-        }
+        Some(value) if !range.contains(&value) => Err(invalid(
+            option,
+            format!("the value is {value:?}, but {rule}"),
+        )),
         _ => Ok(()),
     }
 }
@@ -500,7 +500,7 @@ mod tests {
         ] {
             let error = ttl_of(bad).unwrap_err().to_string();
             assert!(
-                error.contains("`ttl`") && error.contains("from 100 ms to 24 h"),
+                error.contains("`ttl`") && error.contains("between 100ms and 24h"),
                 "{error}"
             );
         }

@@ -209,7 +209,7 @@ impl<'a> Acquiring<'a> {
                 Some(Ok(permit)) => return Ok(Ok(permit)),
                 Some(Err(_outage)) => continue,
                 None if self.call.lane == Lane::Backlog => {
-                    "the store was down, and earlier calls are still catching up"
+                    "the store was down, and is still working through the backlog of earlier calls"
                 }
                 None => "the store is overloaded: earlier requests are still queued",
             };

@@ -147,10 +147,7 @@ impl Claim {
             Ok(Some(Ok(()))) => return Ok(()),
             Ok(Some(Err(error))) => error.nothing_done(),
             Ok(None) => {
-                let text = format!(
-                    "{:?} could not be connected to within {timeout:?}",
-                    engine.store
-                );
+                let text = format!("failed to connect to {:?} within {timeout:?}", engine.store);
                 return Err(Refused::Failed(StoreError::transient(text)));
             }
             Err(error) => StoreError::permanent(error.to_string()),
@@ -298,7 +295,7 @@ pub(in crate::call) fn accept(
 
     if settings.fencing_token && grant.fencing_token.is_none() {
         return Err(Refused::Failed(StoreError::permanent(
-            "the store has no fencing tokens",
+            "the store doesn't support fencing tokens",
         )));
     }
 
@@ -311,7 +308,7 @@ impl Refused {
     /// Returns the refusal for a call whose `wait` ran out before any reply arrived.
     pub(in crate::call) fn out_of_time() -> Refused {
         Refused::Failed(StoreError::unanswered(
-            "the server did not answer within the time to wait",
+            "the server did not respond before `wait` ran out",
         ))
     }
 
@@ -375,9 +372,10 @@ impl Refused {
                 .into();
             }
             Refused::Failed(error) => error,
-            Refused::Late => {
-                StoreError::unanswered("the lock was granted only after its lease had ended")
-            }
+            Refused::Late => StoreError::unanswered(
+                "the store granted the lock too late: the lease had already expired when the \
+                 response arrived",
+            ),
         };
 
         let key = request.keys.at(source.index());

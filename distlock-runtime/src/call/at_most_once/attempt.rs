@@ -181,7 +181,8 @@ impl MarkedAttempt {
         self.slot.engine.seen_marks.lock().remove(&earlier.text);
         self.report(
             "left",
-            "the store has lost the key's mark, so it is written again",
+            "the store lost the key's mark (the record that an attempt has started); writing the \
+             mark again",
         );
 
         // Storing a mark for longer than its text says only makes it look younger, which is safe.
@@ -220,24 +221,24 @@ impl MarkedAttempt {
         let (outcome, text) = match report {
             Report::Recovered { was_checked: false } => (
                 "recovered",
-                "the key was in doubt, and `recover` has found the result",
+                "the key was in doubt, but `recover` found the result",
             ),
             Report::Recovered { was_checked: true } => (
                 "recovered",
-                "the function's `recover` has found a result that `LockManager::recover` has \
-                 missed; check the id that you pass to the look-up there",
+                "the function's `recover` found a result that `LockManager::recover` missed; check \
+                 that the lookup you pass to `LockManager::recover` uses the right ID",
             ),
             Report::RecoveryFailed { was_checked: false } => {
-                ("failed", "`recover` has failed, so the key stays in doubt")
+                ("failed", "`recover` failed, so the key is still in doubt")
             }
             Report::RecoveryFailed { was_checked: true } => (
                 "failed",
-                "`recover` has failed, so the function didn't run; the next call asks again",
+                "`recover` failed, so the function didn't run; the next call will retry `recover`",
             ),
             Report::LeftInDoubt => (
                 "left",
-                "the function has ended without a result, so the key is in doubt, \
-                 unless another call or an operator has ended that",
+                "the function ended without a result, so the key is now in doubt, unless another \
+                 call or an operator has already resolved it",
             ),
         };
         self.report(outcome, text);

@@ -292,8 +292,8 @@ impl MarkedAttempt {
             if closed.is_err_and(|error| !error.is_transient()) {
                 attempt.report(
                     "left",
-                    "the end of the attempt couldn't be saved in its mark, \
-                     so the key may stay in doubt",
+                    "failed to record in the store that the attempt has ended, so the key may stay \
+                     in doubt",
                 );
             }
         });

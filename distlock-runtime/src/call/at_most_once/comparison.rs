@@ -40,8 +40,8 @@ impl MarkedAttempt {
         };
         self.report(
             "left",
-            "`recover` has found another request's result, which `LockManager::recover` has \
-             missed; check the id that you pass to the look-up there",
+            "the function's `recover` found another request's result that `LockManager::recover` \
+             missed; check that the lookup you pass to `LockManager::recover` uses the right ID",
         );
 
         // If this fails, the mark stays checked, and the next call runs its own `recover` again.

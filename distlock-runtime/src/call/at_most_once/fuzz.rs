@@ -44,7 +44,7 @@ pub fn mark(text: &str) {
     assert_eq!(
         StoredMark::parse(text.to_owned()).is_none(),
         text == crate::store::CLEARED_MARK,
-        "a damaged mark must count as a doubt"
+        "a damaged mark must leave its key in doubt"
     );
 
     let value = serde_json::from_str(text).unwrap_or_else(|_| Value::from(text));

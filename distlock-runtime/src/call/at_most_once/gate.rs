@@ -283,7 +283,11 @@ impl Gate {
         }
 
         if is_rerun {
-            attempt.report("reran", "the key was in doubt, and `recover` has found nothing after `settle`; the function runs");
+            attempt.report(
+                "reran",
+                "the key was in doubt, but `recover` found no result after the `settle` time; \
+                 running the function again",
+            );
         }
 
         let key = attempt.lease.request().keys.first();
@@ -362,7 +366,10 @@ impl Gate {
 }
 
 fn outside_of_call() -> LockError {
-    invalid("at_most_once", "the function runs outside of its call")
+    invalid(
+        "at_most_once",
+        "the function was started outside of the call that acquires its lock",
+    )
 }
 
 /// Restarts `max_hold` for a rerun, because `recover` has used up part of it.
@@ -391,7 +398,8 @@ fn make_time_for_rerun(attempt: &MarkedAttempt) -> Result<(), LockError> {
     if leases.iter().flat_map(Lease::roots).any(is_used_up) {
         attempt.report(
             "refused",
-            "`recover` has found nothing, but left too little time; the next call runs the function",
+            "`recover` found no result, but there isn't enough time left on the lock to run the \
+             function; the next call will run it",
         );
         return Err(lease.lost_error(LostReason::HeldTooLong));
     }
@@ -471,7 +479,8 @@ fn settle_for(attempt: &MarkedAttempt, earlier: &DatedMark) -> Result<Duration, 
     let (Some(settle), true) = (attempt.lease.settings().settle, is_same_request) else {
         attempt.report(
             "refused",
-            "the key is in doubt, so the function didn't run; call `resolve` or `forget_doubt`",
+            "the key is in doubt, so the function didn't run; call `resolve` if the work was done, \
+             or `forget_doubt` if it wasn't",
         );
         return Err(earlier.in_doubt(attempt.lease.key(), None));
     };
@@ -494,7 +503,8 @@ async fn pause(
     if now < settled && now >= deadline {
         attempt.report(
             "settling",
-            "the key is in doubt, and `settle` hasn't passed yet; the function didn't run",
+            "the function didn't run because the key is in doubt and the `settle` time hasn't \
+             passed yet",
         );
         return Err(earlier.in_doubt(attempt.lease.key(), Some(settled.saturating_since(now))));
     }

@@ -269,8 +269,11 @@ pub(super) async fn save_resolved(
     result: &RawValue,
 ) -> Result<(), StoreError> {
     let key = lease.request().keys.given_first();
-    let record = SavedCall::parse(&mark.text)
-        .map_err(|_| StoreError::permanent("the key's mark can't be read"))?;
+    let record = SavedCall::parse(&mark.text).map_err(|_| {
+        StoreError::permanent(
+            "failed to parse the key's mark (the record that an attempt has started)",
+        )
+    })?;
     let keep = mark.idempotent.clamp(Options::MIN_KEEP, Options::MAX_KEEP);
     let saved = CallResult::new(key.clone(), record.resolved(result, keep), keep, None);
 

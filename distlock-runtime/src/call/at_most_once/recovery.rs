@@ -91,7 +91,7 @@ impl PendingRecovery {
             .await
             .map_err(|source| failed(&self.slot, source))?;
 
-        let text = "the key was in doubt, and `recover` has found the result";
+        let text = "the key was in doubt, but `recover` found the result";
         self.lease.reporter().doubt("recovered", text);
         Ok(Recovery::Found(result))
     }
@@ -111,8 +111,9 @@ impl PendingRecovery {
         let swap = self.slot.swap(old, &checked, Purpose::Operator);
         match boxed(swap).await {
             Ok(Swap::Done) => {
-                let text = "`LockManager::recover` has found nothing after `settle`, so the key is \
-                            no longer in doubt; a retry still asks its own `recover`, if it has one";
+                let text = "`LockManager::recover` found no result after the `settle` time, so \
+                            the key is no longer in doubt; if the function has its own `recover`, \
+                            a retry will still call it first";
                 self.lease.reporter().doubt("not_done", text);
                 Ok(Recovery::NotDone)
             }

@@ -41,8 +41,8 @@ pub(super) async fn issue(
 
     for (token, held) in issued {
         if token < highest && held.next_token(engine, until).await? < highest {
-            let text = "its tokens lag behind those of another key of the call; \
-                        lock all keys in the calling function";
+            let text = "this key's fencing tokens lag behind those of another key in the same \
+                        call; lock all of the keys in the calling function";
             return Err(held.error(engine, 1, StoreError::permanent(text)));
         }
     }

@@ -133,8 +133,8 @@ impl Graph {
                 .filter_map(|pair| self.report(pair))
                 .collect();
             self.warnings.push(format!(
-                "nested locks can deadlock: {}; take the locks in one call with `keys = [..]`, \
-                 or nest different kinds of keys in one order",
+                "nested locks can deadlock: {}; acquire the locks in a single call with `keys = \
+                 [..]`, or always nest different kinds of keys in the same order",
                 steps.join(", and ")
             ));
         }
@@ -188,7 +188,7 @@ impl Graph {
     /// Marks an edge as reported and returns its description.
     fn report(&mut self, pair @ (from, to): Pair) -> Option<String> {
         Some(match self.edges.get_mut(&pair)? {
-            Edge::Sorted(function) => format!("`{function}` takes `{from}` before `{to}`"),
+            Edge::Sorted(function) => format!("`{function}` acquires `{from}` before `{to}`"),
             Edge::Nested {
                 outer,
                 inner,

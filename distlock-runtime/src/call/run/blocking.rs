@@ -49,7 +49,7 @@ pub(crate) fn run_blocking<F: Future, G>(
     let ended = run_to_end(prepared, function.as_mut());
     function
         .output(ended)
-        .unwrap_or_else(|| unreachable!("a call ends once"))
+        .unwrap_or_else(|| unreachable!("a call can't finish more than once"))
 }
 
 /// Drives the call's lifecycle on the current thread. This function isn't generic, so it is
@@ -120,8 +120,8 @@ impl Engine {
 
         // In the destructor of a thread-local, `enter` would panic.
         if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
-            let reason = "a call can't begin in the destructor of a thread-local value; \
-                          make it before the thread ends";
+            let reason = "a blocking call can't be made from the destructor of a thread-local \
+                          value; make the call before the thread starts to exit";
             return Err(invalid("blocking", reason));
         }
 

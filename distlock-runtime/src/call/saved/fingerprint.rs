@@ -21,8 +21,12 @@ impl Identity {
         self,
         of: &T,
     ) -> Result<Identity, LockError> {
-        let canonical = encode(of, Form::Fingerprint)
-            .map_err(|error| invalid("fingerprint", format!("it can't be serialized: {error}")))?;
+        let canonical = encode(of, Form::Fingerprint).map_err(|error| {
+            invalid(
+                "fingerprint",
+                format!("the value can't be serialized: {error}"),
+            )
+        })?;
 
         let fingerprint = Fingerprint::new(&canonical, serde_json::to_string(of).ok());
         Ok(Identity {

@@ -83,7 +83,7 @@ pub(crate) fn tombstone(lease: &Lease) -> String {
 /// Converts a finished record to a string.
 fn into_text(record: Vec<u8>) -> String {
     let text = String::from_utf8(record);
-    debug_assert!(text.is_ok(), "a record consists of UTF-8 texts and JSON");
+    debug_assert!(text.is_ok(), "a record must be valid UTF-8");
     text.unwrap_or_default()
 }
 
@@ -278,7 +278,7 @@ impl SavedCall<'_> {
         let format = self.get("format")?.unwrap_or(1);
         if format > FORMAT {
             return Err(format!(
-                "it has format {format}, which needs a newer version of distlock"
+                "the record uses format {format}, which requires a newer version of distlock"
             ));
         }
 
@@ -288,15 +288,15 @@ impl SavedCall<'_> {
             !is_same_function(&request.identity, name.as_deref(), function.as_deref());
         let reason = if is_other_function {
             Some(match (name, function) {
-                (Some(name), _) => format!("its name is {name:?}"),
+                (Some(name), _) => format!("that request used the name {name:?}"),
                 (_, Some(path)) => describe_other_function(&request.identity, &path),
-                _ => "its function is unknown".into(),
+                _ => "that request came from an unknown function".into(),
             })
         } else if !has_same_keys(
             &self.get::<Vec<String>>("keys")?.unwrap_or_default(),
             request,
         ) {
-            Some("it has other further keys".into())
+            Some("that request used a different list of keys".into())
         } else {
             self.other_fingerprint(request, format)?
         };
@@ -335,10 +335,10 @@ impl SavedCall<'_> {
 
         Ok(Some(match (unmatched, request.site) {
             (Some(name), _) => other_parameter(&name),
-            (None, None) => "it has another fingerprint".to_owned(),
+            (None, None) => "that request had a different fingerprint".to_owned(),
             (None, Some(_)) => {
-                "it has another fingerprint; leave out only values that say nothing about the work, \
-                 such as a request id"
+                "that request had a different fingerprint; only remove a value from the \
+                 fingerprint if it doesn't affect the work, such as a request ID"
                     .to_owned()
             }
         }))
@@ -389,7 +389,7 @@ impl SavedCall<'_> {
             Some(why) => Err(why),
             None => self
                 .get("result")?
-                .ok_or_else(|| "it is missing".to_owned()),
+                .ok_or_else(|| "the saved record has no `result` field".to_owned()),
         }
     }
 
@@ -403,8 +403,8 @@ impl SavedCall<'_> {
 /// several secrets joined with `+`.
 fn other_parameter(names: &str) -> String {
     format!(
-        "it has another `{}`; a retry must repeat the first call's value; `skip` a parameter only if \
-         it says nothing about the work, such as a request id",
+        "that request had a different `{}`, and a retry must pass the same value; only `skip` a \
+         parameter if it doesn't affect the work, such as a request ID",
         names.replace('+', "` or `")
     )
 }

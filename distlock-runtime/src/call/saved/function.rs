@@ -31,14 +31,18 @@ pub(super) fn is_same_function(
 /// Builds the message that tells a call that the record was saved by the function at `path`.
 pub(super) fn describe_other_function(call: &Identity, path: &str) -> String {
     match call.function {
-        Some(own) if is_same_source(own, path) => format!(
-            "its function is {path:?}, and this call is {own:?}, so only the type arguments differ; \
-             if they say nothing about the work, as with a pool and a connection, write \
-             `name = {path:?}`; otherwise give each type its own key"
-        ),
+        Some(own) if is_same_source(own, path) => {
+            format!(
+                "that request came from the function {path:?}, which differs from {own:?} only \
+                     in its type arguments. If the types don't affect the work (for example, a \
+                     pool instead of a connection), set `name = {path:?}`. Otherwise, give each \
+                     type its own key"
+            )
+        }
         _ => format!(
-            "its function is {path:?}; give another function its own key; only if this is the same \
-             one after a move, write `name = {path:?}`"
+            "that request came from the function {path:?}; give each function its own \
+                      key, or set `name = {path:?}` only if this is the same function and you have \
+                      moved or renamed it"
         ),
     }
 }

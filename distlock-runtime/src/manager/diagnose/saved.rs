@@ -40,7 +40,7 @@ pub(super) async fn features(store: &dyn Store, lock: Lock<'_>) -> Saved {
     let was_granted = AtomicBool::new(false);
     match save(store, result, &was_granted).await {
         Err(error) if was_granted.into_inner() && !error.is_transient() => {
-            let what = "a finished call would run again, because saved results";
+            let what = "a retry would repeat completed work, because saved results";
             saved.unsafe_finding = Some(refused(Severity::Error, what, &error));
         }
         probed => saved.results.push(("idempotent calls", probed)),
@@ -51,7 +51,7 @@ pub(super) async fn features(store: &dyn Store, lock: Lock<'_>) -> Saved {
     if matches!(saved.results[..], [(_, Ok(()))]) {
         saved
             .results
-            .push(("calls of `forget`", forgotten.map(drop)));
+            .push(("calls to `forget`", forgotten.map(drop)));
     }
 
     for (feature, lock, texts) in [
@@ -122,6 +122,6 @@ fn expect(found: Option<&str>, written: Option<&str>) -> Result<(), StoreError> 
         return Ok(());
     }
     Err(StoreError::permanent(
-        "the store has confirmed a write, but doesn't return it",
+        "the store confirmed a write, but didn't return the written value when it was read back",
     ))
 }

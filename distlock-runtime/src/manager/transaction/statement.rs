@@ -27,7 +27,7 @@ use crate::{LockError, LostReason};
 ///
 /// Execute it inside your transaction. If you execute it on a pool, or on a connection outside a
 /// transaction, it succeeds but doesn't protect anything.
-#[must_use = "nothing is held or saved until the statement is sent"]
+#[must_use = "the statement does nothing until you execute it in your transaction"]
 pub struct Statement {
     sql: &'static str,
     parameter: String,
@@ -123,15 +123,16 @@ impl Statement {
             .find(is_hidden)
         {
             let text = format!(
-                "this {level} transaction can't see the lock: unless that was lost just now, the \
-                 transaction took its snapshot before the lock was acquired; take the lock before \
-                 the transaction's first query, or use READ COMMITTED"
+                "this {level} transaction can't see the lock. Either the transaction took \
+                         its snapshot before the lock was acquired, or the lock was just lost. \
+                         Acquire the lock before the transaction's first query, or use READ \
+                         COMMITTED"
             );
             return self.failed(StoreError::permanent(text));
         }
 
         let text = format!(
-            "the database of this transaction failed: {}",
+            "the request to the transaction's database failed: {}",
             OneLine(&error.to_string())
         );
         // The last two are PostgreSQL's own messages. On a server with another locale they don't
@@ -194,8 +195,8 @@ fn sql(function: Function, lease: &Lease) -> Result<&'static str, LockError> {
     let schema = lease.request().schema.clone().ok_or_else(|| {
         invalid(
             "url",
-            "the locks aren't in PostgreSQL, so no transaction can hold on to them; use a \
-             `postgres://` URL",
+            "a transaction can only hold locks that are stored in PostgreSQL; use a `postgres://` \
+             URL",
         )
     })?;
 
@@ -255,7 +256,7 @@ fn saving_call<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<Value, 
     let (Some(key), Some(keep)) = (request.result_key(), request.settings.idempotent) else {
         return Err(invalid(
             "idempotent",
-            "this call saves no result, because it doesn't have this option",
+            "`save` requires an idempotent call, but this call doesn't set `idempotent`",
         ));
     };
 

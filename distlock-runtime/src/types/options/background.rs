@@ -65,7 +65,7 @@ impl Options {
         };
         Err(invalid(
             option,
-            "`lead` waits without a deadline; leave it out",
+            "`lead` already waits indefinitely for the lock; remove this option",
         ))
     }
 
@@ -77,37 +77,41 @@ impl Options {
             (
                 self.wait.is_some(),
                 "wait",
-                "a job waits until its next due time; limit that with `start_within`",
+                "a job already waits for its lock until the next run is due; use `start_within` to \
+                 limit the wait",
             ),
             (
                 self.retry.is_some(),
                 "retry",
-                "to repeat a failed run, give the schedule `attempts`",
+                "jobs don't support this option; to retry a failed run, set `attempts` on the \
+                 schedule",
             ),
             (
                 self.mode == Some(Mode::Read),
                 "mode",
-                "the runs of a job never overlap; leave it out",
+                "a job always uses an exclusive lock so that its runs never overlap; remove `mode`",
             ),
             (
                 self.permits.is_some(),
                 "permits",
-                "the runs of a job never overlap; leave it out",
+                "a job always uses an exclusive lock so that its runs never overlap; remove \
+                 `permits`",
             ),
             (
                 self.no_watchdog,
                 "watchdog",
-                "a run that outlasts its `ttl` would be repeated; limit it with `max_hold`",
+                "a job can't disable lock renewal, because a run that takes longer than `ttl` \
+                 would be repeated; use `max_hold` to limit the run time instead",
             ),
             (
                 self.max_hold == Some(Duration::ZERO),
                 "max_hold",
-                "it is zero; leave it out for no limit",
+                "the value must be greater than zero; omit `max_hold` for no limit",
             ),
             (
                 self.min_hold.is_some(),
                 "min_hold",
-                "each due time runs once without it; leave it out",
+                "a job already runs only once for each scheduled time; remove `min_hold`",
             ),
         ];
         for (is_given, option, reason) in given {
