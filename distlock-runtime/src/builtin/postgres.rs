@@ -74,7 +74,8 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     if prefix.is_some() && prefix != chosen {
         return Err(invalid(
             "url",
-            "on PostgreSQL, `prefix` is the name of the schema; remove it, or `schema`",
+            "on PostgreSQL, `prefix` is the name of the schema, but `schema` is set to a \
+             different name; remove either `prefix` or `schema`",
         ));
     }
     let schema = chosen.unwrap_or("public");
@@ -83,7 +84,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     if !(1..=1_000).contains(&pool_size) {
         return Err(invalid(
             "pool_size",
-            format!("{pool_size}; it must be from 1 to 1,000"),
+            format!("must be between 1 and 1,000, but is {pool_size}"),
         ));
     }
 
@@ -93,7 +94,8 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     if schema.is_empty() || schema.len() > 63 || is_odd {
         return Err(invalid(
             "schema",
-            "it must have from 1 to 63 bytes, and no `$$`",
+            "the schema name must be between 1 and 63 bytes long, and must not contain `$$` or a \
+             NUL character",
         ));
     }
 

@@ -156,9 +156,11 @@ impl Batcher {
         let (reply, result) = oneshot::channel();
         // A failed send drops `reply`, so the caller gets the error below.
         let _ = queue.send(Queued { request, reply });
-        result
-            .await
-            .unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
+        result.await.unwrap_or_else(|_| {
+            Err(StoreError::unanswered(
+                "the store's background thread has stopped",
+            ))
+        })
     }
 }
 
@@ -237,7 +239,9 @@ impl Worker {
             batch.retain(|request| !request.reply.is_closed());
             if batch.is_empty() {
                 self.pool.put(connection);
-                return Err(StoreError::transient("the callers are gone"));
+                return Err(StoreError::transient(
+                    "all requests in the batch were canceled",
+                ));
             }
 
             let sent = Time::now();

@@ -54,18 +54,24 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
         .map(|rows| text(rows.iter().flatten().next()))
         .as_deref()
     {
-        Ok("InnoDB") => Finding::ok("tables", "`distlock_records` is there"),
+        Ok("InnoDB") => Finding::ok("tables", "the `distlock_records` table exists"),
         Ok("") => Finding::error(
             "tables",
-            "`distlock_records` is missing, or we have no right on it",
+            "the `distlock_records` table is missing, or the database user has no privileges on it",
             "run `migrate`",
         ),
         Ok(other) => Finding::error(
             "tables",
-            format!("`distlock_records` has the engine {other}"),
-            "change it to InnoDB",
+            format!(
+                "the `distlock_records` table uses the {other} storage engine instead of InnoDB"
+            ),
+            "convert the table to InnoDB",
         ),
-        Err(error) => Finding::unknown("tables", error.to_string(), "look for `distlock_records`"),
+        Err(error) => Finding::unknown(
+            "tables",
+            error.to_string(),
+            "check manually that the `distlock_records` table exists",
+        ),
     };
 
     let list = if is_mariadb(&variables) {
@@ -93,8 +99,8 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
         if !is_up {
             findings.push(Finding::warning(
                 "replicas",
-                format!("can't log in at {host}, so it can't take over"),
-                "run `doctor` with only that host",
+                format!("can't log in to {host}, so distlock can't fail over to that server"),
+                "run `doctor` with only that host in the URL to see why the login fails",
             ));
         }
     }
@@ -110,7 +116,7 @@ fn transport(address: &Address) -> Finding {
         is_tls_optional,
         ..
     } = address;
-    let fix = "write `ssl-mode=VERIFY_IDENTITY` in the URL";
+    let fix = "set `ssl-mode=VERIFY_IDENTITY` in the URL";
     let required = target.tls.as_ref().filter(|_| !is_tls_optional);
     if let Some(warning) = required.and_then(|tls| tls.trust.warning(fix)) {
         return warning;
@@ -148,17 +154,22 @@ fn settings(variables: &Variables) -> Vec<Finding> {
     let has_log = get("log_bin") == "ON";
     let persistence = if ["0", "2"].contains(&flush) {
         let found = format!(
-            "`innodb_flush_log_at_trx_commit = {flush}`: a crash can lose locks and results"
+            "the server runs with `innodb_flush_log_at_trx_commit = {flush}`, so locks and \
+             results can be lost in a crash"
         );
-        Finding::error("persistence", found, "set it to 1")
+        Finding::error(
+            "persistence",
+            found,
+            "set `innodb_flush_log_at_trx_commit = 1`",
+        )
     } else if has_log && get("sync_binlog") != "1" {
-        let found = "the binary log isn't synced at each commit: a power failure can lose locks \
-            and results";
+        let found = "the binary log isn't synced on every commit, so locks and results can be \
+            lost in a power failure";
         Finding::warning("persistence", found, "set `sync_binlog = 1`")
     } else {
         Finding::ok(
             "persistence",
-            "each lock is on the disk before it's granted",
+            "each lock is written to disk before it is granted",
         )
     };
 
@@ -169,8 +180,8 @@ fn settings(variables: &Variables) -> Vec<Finding> {
     if has_log && get("binlog_format") == "STATEMENT" {
         findings.push(Finding::error(
             "settings",
-            "`binlog_format = STATEMENT` refuses our writes",
-            "set it to `ROW`",
+            "`binlog_format = STATEMENT` causes the server to reject distlock's writes",
+            "set `binlog_format = ROW`",
         ));
     }
 
@@ -180,8 +191,8 @@ fn settings(variables: &Variables) -> Vec<Finding> {
     {
         findings.push(Finding::warning(
             "settings",
-            "`max_allowed_packet` is too small for long results",
-            "set it to 4 MiB or more",
+            "`max_allowed_packet` is too small to save large results",
+            "set `max_allowed_packet` to 4 MiB or more",
         ));
     }
     findings
@@ -206,22 +217,23 @@ fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Findin
         _ if is("wsrep_on", "ON") || is("group_replication_single_primary_mode", "OFF") => {
             Finding::warning(
                 "replicas",
-                "Galera or a group with several primaries, where two writing nodes can give a lock \
-                 two holders",
-                "send all processes to one node, and use fencing tokens",
+                "the server uses Galera or multi-primary Group Replication, so two processes can \
+                 hold the same lock if they write to different nodes",
+                "connect all processes to the same node, and use fencing tokens",
             )
         }
         _ if is_group && is("group_replication_unreachable_majority_timeout", "0") => {
             Finding::warning(
                 "replicas",
-                "Group Replication, whose primary blocks all writes for ever if it loses the majority",
+                "the Group Replication primary will block all writes indefinitely if it loses \
+                 contact with a majority of the group",
                 "set `group_replication_unreachable_majority_timeout`",
             )
         }
         _ if is_group => Finding::unknown(
             "replicas",
-            "Group Replication, which keeps locks in a failover only if the new primary applies \
-             its backlog first",
+            "with Group Replication, locks survive a failover only if the new primary applies its \
+             backlog before it accepts requests",
             "check that `group_replication_consistency` is `BEFORE_ON_PRIMARY_FAILOVER` or stronger",
         ),
         _ if semi_sync_replicas.is_some() => {
@@ -231,22 +243,29 @@ fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Findin
             semi_sync(awaited.unwrap_or(1), count, semi_sync_replicas)
         }
         _ if is("log_bin", "OFF") || count == Some(0) => match hosts {
-            0 | 1 => Finding::ok("replicas", "none, so no failover loses a lock"),
+            0 | 1 => Finding::ok(
+                "replicas",
+                "there are no replicas, so locks can't be lost in a failover",
+            ),
             _ => Finding::warning(
                 "replicas",
-                "none, so the URL's other hosts may lack all results",
-                "name only hosts that replicate",
+                "the server has no replicas, so the other hosts in the URL may not have any of \
+                 the saved results",
+                "list only the primary and its replicas in the URL",
             ),
         },
         Some(count) => Finding::warning(
             "replicas",
-            format!("{count}, all asynchronous, so a failover can lose a lock or a result"),
+            format!(
+                "{count} connected, but replication is asynchronous, so locks and results can be \
+                 lost in a failover"
+            ),
             fix,
         ),
         None => Finding::unknown(
             "replicas",
-            "our user may not list them",
-            format!("if there are any, {fix}"),
+            "the database user doesn't have permission to list replicas",
+            format!("if the server has replicas, {fix}"),
         ),
     }
 }
@@ -259,19 +278,21 @@ fn semi_sync(awaited: usize, all: Option<usize>, semi_sync: Option<usize>) -> Fi
         Some(replicas) if replicas > awaited => Finding::warning(
             "replicas",
             format!(
-                "{replicas}, of which {awaited} confirm each write, so a failover to another one \
-                 can lose a lock or a result"
+                "only {awaited} of the {replicas} replicas must confirm each write, so locks and \
+                 results can be lost in a failover to a replica that is behind"
             ),
-            "promote only the replica that has received the most, or use fencing tokens",
+            "promote only the most up-to-date replica, or use fencing tokens",
         ),
         _ if all.is_none() => Finding::unknown(
             "replicas",
-            "semi-synchronous, but our user may not list the asynchronous ones",
+            "replication is semi-synchronous, but the database user doesn't have permission to \
+             check whether there are also asynchronous replicas",
             "check that no asynchronous replica can be promoted",
         ),
         _ => Finding::ok(
             "replicas",
-            "semi-synchronous, until a replica is later than the timeout of the server",
+            "replication is semi-synchronous, but becomes asynchronous if the primary times out \
+             waiting for a replica",
         ),
     }
 }

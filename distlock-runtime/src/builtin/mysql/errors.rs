@@ -23,7 +23,7 @@ pub(super) fn explain(error: Error, server: &str) -> StoreError {
         }
         Error::Driver(DriverError::ConnectionClosed) => StoreError::interrupted(text),
         Error::Driver(DriverError::NoClientSslFlagFromServer) => StoreError::permanent(format!(
-            "{server} has no TLS, and the URL or a certificate asks for it"
+            "{server} doesn't support TLS, but the URL or a certificate option requires TLS"
         )),
         Error::Io(_) | Error::Driver(DriverError::CleartextPluginDisabled) => {
             StoreError::permanent(format!("{text}{}", hint(&text)))
@@ -40,8 +40,8 @@ pub(super) fn explain_login(error: Error, server: &str) -> StoreError {
         Error::Driver(
             DriverError::UnknownAuthPlugin { .. } | DriverError::UnexpectedPacket { .. },
         ) => StoreError::permanent(format!(
-            "{server} asks for a login that distlock lacks; check the user's name and its \
-                 authentication plugin"
+            "{server} requested an authentication method that distlock doesn't support; check the \
+             user name and the user's authentication plugin"
         ))
         .with_source(error),
         // `log_in` has found no crypto provider.
@@ -64,13 +64,13 @@ pub(super) fn explain_syntax_error(
     let (major, minor, patch) = version;
     StoreError::permanent(if is_old {
         format!(
-            "{server} has version {major}.{minor}.{patch}, which lacks `SKIP LOCKED`; distlock \
-             needs MySQL 8.0.22 or MariaDB 10.6"
+            "{server} runs version {major}.{minor}.{patch}, which doesn't support `SKIP LOCKED`; \
+             distlock requires at least MySQL 8.0.22 or MariaDB 10.6"
         )
     } else {
         format!(
-            "{server} answered: {message} (1064); a proxy must pass on requests with several \
-             statements, and MySQL Router does so only without connection sharing"
+            "{server} returned an error: {message} (1064); if you use a proxy, it must forward \
+             multi-statement requests (for MySQL Router, turn off connection sharing)"
         )
     })
 }
@@ -84,7 +84,7 @@ pub(super) fn is_refusal(error: &StoreError) -> bool {
 /// Returns the error for a read-only server.
 pub(super) fn read_only(server: &str) -> StoreError {
     StoreError::transient(format!(
-        "{server} is read-only, as a replica is; connect to the primary"
+        "{server} is read-only and may be a replica; connect to the primary"
     ))
 }
 
@@ -97,20 +97,21 @@ fn classify(
     }: &ServerError,
     server: &str,
 ) -> StoreError {
-    let text = format!("{server} answered: {message} ({code})");
+    let text = format!("{server} returned an error: {message} ({code})");
     match code {
         // The table is missing.
         1146 => StoreError::permanent(format!(
-            "{server} has no table of distlock: call `LockManager::migrate` once ({message})"
+            "distlock's table is missing from {server} ({message}); call `LockManager::migrate` \
+             once to create it"
         )),
         // An unknown column.
         1054 => StoreError::permanent(format!(
-            "{text}; somebody has changed the columns of `distlock_records`"
+            "{text}; the columns of the `distlock_records` table have been altered"
         )),
         // A missing privilege.
         1142 | 1143 => StoreError::permanent(format!(
-            "{text}; our user needs SELECT, INSERT, UPDATE and DELETE on `distlock_records`, and \
-             CREATE for `migrate`"
+            "{text}; the database user needs SELECT, INSERT, UPDATE and DELETE on \
+             `distlock_records`, and CREATE to run `migrate`"
         ))
         .because(
             ["UPDATE", "DELETE"]
@@ -120,14 +121,14 @@ fn classify(
         ),
         // A lock wait timeout.
         1205 => StoreError::transient(format!(
-            "{text}; another session, such as a backup, has locked the table of distlock"
+            "{text}; another session, such as a backup, has locked distlock's table"
         )),
         // A deadlock, whose transaction is rolled back.
         1213 => StoreError::transient(text).because(Cause::LockTimeout),
         // The server or the transaction is read-only.
         1290 | 1792 | 1836 => StoreError::transient(format!("{text}; connect to the primary")),
         // The request exceeds `max_allowed_packet`.
-        1153 => StoreError::permanent(format!("{text}; set it to 4 MiB or more")),
+        1153 => StoreError::permanent(format!("{text}; set `max_allowed_packet` to 4 MiB or more")),
         // A limit on connections or resources, of the server or the user.
         1040 | 1203 | 1226 => StoreError::transient(text).because(Cause::ConnectionLimit),
         &NOT_READY => StoreError::transient(format!("{text}; this node may have lost its quorum")),
@@ -155,10 +156,10 @@ mod tests {
     #[test]
     fn only_an_old_server_is_blamed_for_its_version() {
         for (version, cause) in [
-            ((5, 7, 44), "lacks `SKIP LOCKED`"),
-            ((10, 5, 9), "lacks `SKIP LOCKED`"),
-            ((9, 6, 0), "near ';' (1064); a proxy"),
-            ((10, 11, 0), "near ';' (1064); a proxy"),
+            ((5, 7, 44), "doesn't support `SKIP LOCKED`"),
+            ((10, 5, 9), "doesn't support `SKIP LOCKED`"),
+            ((9, 6, 0), "near ';' (1064); if you use a proxy"),
+            ((10, 11, 0), "near ';' (1064); if you use a proxy"),
         ] {
             let error = explain_syntax_error("MySQL", version, "near ';'").to_string();
             assert!(error.contains(cause), "{error}");

@@ -108,7 +108,7 @@ impl Pool {
             if let Either::Right((connected, returned)) = select(returned, task).await {
                 connecting = None;
                 match connected.map_err(|_| {
-                    StoreError::permanent("the MySQL driver has panicked while it logged in")
+                    StoreError::permanent("the MySQL driver panicked while logging in")
                 })? {
                     // The server refuses a further connection, so wait for a busy one to return.
                     Err(error) if is_refusal(&error) && self.servers.dialer.open.get() > 0 => {

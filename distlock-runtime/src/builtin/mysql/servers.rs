@@ -105,7 +105,7 @@ impl Servers {
     pub(super) async fn connect(&self) -> Result<Connection> {
         if let Some(rival) = self.conflict.lock().as_ref() {
             return Err(StoreError::transient(format!(
-                "{rival}, and other processes may use it; {FIX}"
+                "{rival}. Processes may be using different servers; {FIX}"
             )));
         }
 
@@ -141,7 +141,8 @@ impl Servers {
                 && before.as_ref() != Some(&found.identity)
             {
                 let text = format!(
-                    "{} is another server, at an address that its name lacks",
+                    "skipped the previous address of {}, because the host name no longer resolves \
+                     to that address and a different server is now running there",
                     found.server
                 );
                 errors.push(StoreError::transient(text));
@@ -201,7 +202,7 @@ impl Servers {
 
         if let Some(rival) = self.rivals.lock().get(identity) {
             return Err(StoreError::transient(format!(
-                "{rival}; if it is the primary now, restart this process"
+                "{rival}; if the primary has changed, restart this process"
             )));
         }
 
@@ -213,10 +214,10 @@ impl Servers {
             // stands.
             if Some(current) != before {
                 return Err(StoreError::transient(
-                    "a concurrent connection has chosen another server",
+                    "a concurrent connection attempt has already selected a different server",
                 ));
             }
-            warn!(target: "distlock", server, "the locks are on another server from now on");
+            warn!(target: "distlock", server, "switched to a different MySQL server");
         }
 
         self.reachable.lock().insert(endpoint.clone(), true);
@@ -333,7 +334,8 @@ impl Servers {
         }
 
         let text = format!(
-            "{} took writes while the server in use did, so distlock won't fail over to it",
+            "distlock won't fail over to {}, which was accepting writes at the same time as the \
+             current server",
             other.server
         );
         if self
@@ -417,7 +419,7 @@ impl Servers {
                     }
                 }
                 Err(error) => errors.push(StoreError::transient(format!(
-                    "MySQL at {host} can't be found: {error}"
+                    "failed to resolve the MySQL host {host}: {error}"
                 ))),
             }
         }

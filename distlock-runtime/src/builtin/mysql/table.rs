@@ -356,7 +356,7 @@ impl Backend for Table {
     }
 
     fn locate(&self, _: &str) -> String {
-        format!("the key's row of `distlock_records` in {self:?}")
+        format!("the key's row in the `distlock_records` table on {self:?}")
     }
 }
 

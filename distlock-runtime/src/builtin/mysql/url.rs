@@ -94,7 +94,7 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
     if database.is_empty() {
         return Err(invalid(
             "url",
-            "it names no database; write `mysql://user:password@host/database`",
+            "the URL doesn't specify a database; use `mysql://user:password@host/database`",
         ));
     }
 
@@ -102,7 +102,7 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
     if socket.is_some() && !is_tls_optional {
         return Err(invalid(
             "url",
-            "a Unix socket has no TLS; remove the socket, or the settings for TLS",
+            "TLS is not supported over a Unix socket; remove either the socket or the TLS settings",
         ));
     }
 
@@ -143,7 +143,9 @@ fn by_plain_name(
         if let Some(other) = values.insert(name.to_owned(), value.clone())
             && !other.eq_ignore_ascii_case(&value)
         {
-            let text = format!("two spellings of `{name}` contradict each other; remove one");
+            let text = format!(
+                "the URL has two spellings of `{name}` with different values; remove one of them"
+            );
             return Err(invalid("url", text));
         }
     }
@@ -205,12 +207,13 @@ fn tls(
     if checks_name == Some(false) && verifies.is_none() {
         return Err(invalid(
             "url",
-            "the authority can't be checked without the name; remove `verify_identity`",
+            "distlock can't verify the server's certificate without also verifying the host name; \
+             remove `verify_identity`",
         ));
     }
 
     let Some(trust) = trust else {
-        certificates.none_for("the URL turns TLS off")?;
+        certificates.none_for("certificates require TLS, but the URL turns TLS off")?;
         return Ok((None, true));
     };
     let is_optional = mode == SslMode::Preferred && !requires && certificates.option().is_none();
@@ -237,7 +240,7 @@ fn certificates(
         _ => {
             return Err(invalid(
                 "url",
-                "`ssl-cert` and `ssl-key` belong together, and one of them is missing",
+                "`ssl-cert` and `ssl-key` must be set together, but one of them is missing",
             ));
         }
     }
@@ -257,13 +260,14 @@ fn flag(parameters: &HashMap<String, String>, name: &str) -> Result<Option<bool>
         Some("false" | "0") => Ok(Some(false)),
         Some(_) => Err(invalid(
             "url",
-            "its parameters for TLS other than `ssl-mode` must be `true` or `false`",
+            "TLS flags such as `ssl`, `require_ssl` and `verify_ca` must be `true` or `false`; to \
+             choose a TLS mode, use `ssl-mode`",
         )),
     }
 }
 
 fn contradiction() -> LockError {
-    let text = "its parameters for TLS contradict each other; write only `ssl-mode`";
+    let text = "the URL's TLS parameters contradict each other; use only `ssl-mode`";
     invalid("url", text)
 }
 
@@ -286,7 +290,7 @@ impl SslMode {
             "verify_ca" | "verify_identity" | "verify_full" => Ok(SslMode::VerifyIdentity),
             _ => {
                 let modes = "`DISABLED`, `PREFERRED`, `REQUIRED`, `VERIFY_CA` or `VERIFY_IDENTITY`";
-                Err(invalid("url", format!("its `ssl-mode` must be {modes}")))
+                Err(invalid("url", format!("`ssl-mode` must be {modes}")))
             }
         }
     }
@@ -365,7 +369,7 @@ mod tests {
             ),
             (
                 "mysql://a/shop?require_ssl=true&verify_identity=false",
-                "without the name",
+                "without also verifying the host name",
             ),
             (
                 "mysql://a/shop?ssl-mode=REQUIRED&verifyServerCertificate=true",
@@ -376,12 +380,15 @@ mod tests {
                 "contradict",
             ),
             ("mysql://a/shop?useSSL=false&requireSSL=true", "contradict"),
-            ("mysql://a/shop?socket=/s&ssl-mode=REQUIRED", "has no TLS"),
+            (
+                "mysql://a/shop?socket=/s&ssl-mode=REQUIRED",
+                "not supported over a Unix socket",
+            ),
             (
                 "mysql://a/shop?trustCertificateKeyStoreUrl=a",
                 "is not supported",
             ),
-            ("mysql://a", "names no database"),
+            ("mysql://a", "doesn't specify a database"),
             (
                 "mysql://a/shop?sslmod=required",
                 "`sslmod` is not supported",

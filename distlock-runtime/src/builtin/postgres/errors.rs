@@ -21,7 +21,7 @@ pub(crate) fn explain(error: Error, address: &str) -> StoreError {
             let cause = error
                 .source()
                 .map_or_else(|| error.to_string(), ToString::to_string);
-            StoreError::unanswered(format!("the connection to {address} broke ({cause})"))
+            StoreError::unanswered(format!("the connection to {address} failed ({cause})"))
         }
     };
     explained.with_source(error)
@@ -36,8 +36,8 @@ pub(super) fn explain_connect(
     let has_line_break = matches!(config.get_password(), Some([.., b'\r' | b'\n']));
     if has_line_break && error.code() == Some(&SqlState::INVALID_PASSWORD) {
         let text = format!(
-            "{address} refused the password, which ends in a line break; remove that where it is \
-             set"
+            "{address} rejected the password, which ends in a line break; remove the line break \
+             from the password"
         );
         return StoreError::permanent(text).with_source(error);
     }
@@ -52,8 +52,8 @@ pub(super) fn explain_connect(
     };
     if config.get_user().is_none() && cause.as_ref().is_some_and(is_unknown_user) {
         let text = format!(
-            "the URL names no user for {address}, and the system has no name for this process's; \
-             write `postgres://user@host/database`"
+            "the URL doesn't specify a user for {address}, and the operating system user name \
+             could not be determined; add a user, as in `postgres://user@host/database`"
         );
         return StoreError::permanent(text).with_source(error);
     }
@@ -61,7 +61,7 @@ pub(super) fn explain_connect(
     match cause {
         Some(cause) if error.as_db_error().is_none() => {
             let text = format!(
-                "{address} could not be connected to ({error}: {cause}){}",
+                "failed to connect to {address} ({error}: {cause}){}",
                 certificates::hint(&cause)
             );
             let needs_fix = cause.contains("certificate")
@@ -104,44 +104,45 @@ pub(super) fn db_error(error: &StoreError) -> Option<&DbError> {
 fn classify(reply: &DbError, address: &str) -> StoreError {
     let code = reply.code();
     let message = reply.message();
-    let text = format!("{address} answered: {message} ({})", code.code());
+    let text = format!("{address} returned an error: {message} ({})", code.code());
     let text = match *code {
         SqlState::UNDEFINED_TABLE
         | SqlState::UNDEFINED_FUNCTION
         | SqlState::UNDEFINED_COLUMN
         | SqlState::INVALID_COLUMN_REFERENCE
         | SqlState::INVALID_SCHEMA_NAME => format!(
-            "{address} has no tables of distlock, or old ones: call `LockManager::migrate` once, \
-             or run the SQL of `distlock::postgres::migration` ({message})"
+            "distlock's tables are missing or outdated on {address} ({message}); call \
+             `LockManager::migrate` once, or run the SQL from `distlock::postgres::migration`"
         ),
         SqlState::INSUFFICIENT_PRIVILEGE if message.contains("row-level security") => {
-            format!("{text}; our user must own the table, or have a policy for all rows")
+            format!(
+                "{text}; the database user must own the table, or have a policy that allows \
+                 access to all rows"
+            )
         }
         SqlState::INSUFFICIENT_PRIVILEGE => format!(
-            "{address} refused our user, who lacks a right: {message}; it needs USAGE on the \
-             schema, and SELECT, INSERT, UPDATE and DELETE on the tables of distlock, EXECUTE on \
-             its functions, and CONNECT on the database"
+            "the database user is missing a privilege on {address} ({message}); grant CONNECT on \
+             the database, USAGE on the schema, EXECUTE on distlock's functions, and SELECT, \
+             INSERT, UPDATE and DELETE on distlock's tables"
         ),
         SqlState::READ_ONLY_SQL_TRANSACTION => {
-            format!("{address} takes no writes, as a standby does: {message}")
+            format!("{address} takes no writes because it is a standby or is read-only: {message}")
         }
         SqlState::LOCK_NOT_AVAILABLE => {
             return StoreError::transient(format!(
-                "{text}; another transaction has locked a row or a table of distlock"
+                "{text}; another transaction has locked a row or table that distlock needs"
             ))
             .because(Cause::LockTimeout);
         }
         SqlState::CHARACTER_NOT_IN_REPERTOIRE => {
-            format!(
-                "{address} can't keep this text, which has a character with the number 0: {message}"
-            )
+            format!("{address} can't store a string that contains a NUL character: {message}")
         }
         _ if code == &SqlState::TOO_MANY_CONNECTIONS
             || message.contains("no more connections allowed") =>
         {
             return StoreError::transient(format!(
-                "{text}; lower `pool_size`, or raise the server's connection limit; a lock manager \
-                 needs two connections"
+                "{text}; lower `pool_size`, or raise the server's connection limit (each lock \
+                 manager needs at least two connections)"
             ))
             .because(Cause::ConnectionLimit);
         }

@@ -48,7 +48,7 @@ impl Store for PostgresStore {
         if lock.key.contains('\0') {
             return Err(Unsupported {
                 option: "key",
-                reason: "it contains a NUL character, which PostgreSQL can't store".to_owned(),
+                reason: "the key contains a NUL character, which PostgreSQL can't store".to_owned(),
             });
         }
         Ok(())
@@ -157,7 +157,8 @@ impl Store for PostgresStore {
                 .query(&self.queries.fence, &[&lock.key, &lock.token], lock.timeout)
                 .await?;
 
-            let used_up = || StoreError::permanent("the key's fencing tokens have passed 2^53");
+            let used_up =
+                || StoreError::permanent("the key's fencing token has exceeded the limit of 2^53");
             let fenced = Lock {
                 fenced: true,
                 ..lock

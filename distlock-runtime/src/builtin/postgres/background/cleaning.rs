@@ -86,7 +86,8 @@ impl Cleaning {
             {
                 warn!(
                     target: "distlock", %error,
-                    "can't delete expired rows, so the tables of distlock grow"
+                    "failed to delete expired rows; distlock's tables will grow until a cleanup \
+                     succeeds"
                 );
             }
         }

@@ -32,7 +32,8 @@ async fn listen(pools: &Pools) -> Result<Infallible, StoreError> {
     if !pools.get(Purpose::Other).await?.is_direct() {
         // A pooler would deliver the notifications to other clients, which don't expect them.
         pools.pooler_notice.call_once(|| {
-            info!(target: "distlock", "there is a pooler before PostgreSQL, so waiting callers poll");
+            info!(target: "distlock", "PostgreSQL is behind a connection pooler, so waiting calls \
+                will poll instead of listening for notifications");
         });
         return pending().await;
     }
@@ -52,13 +53,14 @@ async fn listen(pools: &Pools) -> Result<Infallible, StoreError> {
                 .is_ok()
             {
                 return Err(StoreError::permanent(
-                    "the server's connection limit leaves none for notifications",
+                    "stopped listening for notifications, because the server has reached its \
+                     connection limit",
                 ));
             }
 
             if connection.is_closed() {
                 return Err(StoreError::interrupted(
-                    "the connection for notifications was closed",
+                    "the connection that listens for notifications was closed",
                 ));
             }
         }

@@ -116,7 +116,9 @@ impl Connection {
             .await
             .map_err(explained)?;
         let Ok([row]) = <[Row; 1]>::try_from(rows) else {
-            let text = format!("{address} didn't describe the session in one row");
+            let text = format!(
+                "failed to read the session settings from {address}: expected exactly one row"
+            );
             return Err(StoreError::unanswered(text).nothing_done());
         };
 
@@ -356,14 +358,14 @@ impl Drop for Connection {
 fn check(row: &Row, address: &str, is_direct: bool) -> Result<()> {
     if row.get(1) {
         return Err(StoreError::transient(format!(
-            "{address} is a standby or read-only, so it takes no writes; on a primary, check \
-             `default_transaction_read_only`"
+            "{address} takes no writes because it is a standby or is read-only; connect to the \
+             primary, or check `default_transaction_read_only` if this is the primary"
         )));
     }
 
     if row.get::<_, &str>(3) != "UTF8" {
         return Err(StoreError::permanent(format!(
-            "the database at {address} doesn't have the encoding UTF8"
+            "the database at {address} doesn't use the UTF8 encoding, which distlock requires"
         )));
     }
 
@@ -371,8 +373,9 @@ fn check(row: &Row, address: &str, is_direct: bool) -> Result<()> {
         // A direct connection sets the isolation level for its session.
         isolation if is_direct || isolation == "read committed" => Ok(()),
         isolation => Err(StoreError::permanent(format!(
-            "{address} has the `default_transaction_isolation` {isolation}, and distlock needs \
-             `read committed`; set it for our user by `ALTER ROLE .. SET`"
+            "`default_transaction_isolation` is `{isolation}` on {address}, but distlock needs \
+             `read committed`; change the setting for distlock's database user with `ALTER ROLE \
+             .. SET`"
         ))),
     }
 }

@@ -37,10 +37,7 @@ impl Host {
     }
 
     pub(super) fn not_connected(&self, error: &io::Error) -> StoreError {
-        StoreError::transient(format!(
-            "{} could not be connected to ({error})",
-            self.label
-        ))
+        StoreError::transient(format!("failed to connect to {} ({error})", self.label))
     }
 }
 
@@ -59,7 +56,10 @@ pub(super) fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
     let ports = list("port");
     let count = names.len().max(addresses.len());
     if ports.len() != 1 && ports.len() != count {
-        return Err(bad("port", "one number, or one for each host"));
+        return Err(bad(
+            "port",
+            "a single port number, or a list with one port for each host",
+        ));
     }
 
     let host = |index: usize| {
@@ -85,7 +85,7 @@ pub(super) fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
         {
             return Err(bad(
                 "host",
-                &format!("a name, an IP address or a folder; {ENCODE}"),
+                &format!("a host name, an IP address or a Unix socket directory; {ENCODE}"),
             ));
         }
 
@@ -93,7 +93,10 @@ pub(super) fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
         // With an unescaped character in the password, the supposed host may be a part of that
         // password.
         let label = if parameters.is_ambiguous {
-            format!("the URL's host (not shown, because an `@` follows it; {ENCODE})")
+            format!(
+                "the URL's host (not shown, because it is followed by an `@` and may be part of \
+                 the password; {ENCODE})"
+            )
         } else {
             format!("{address}:{port}")
         };

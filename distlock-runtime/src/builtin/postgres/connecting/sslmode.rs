@@ -27,7 +27,10 @@ pub(crate) fn tls(
 
     let is_system = root == Some("system");
     if is_system && mode != SslMode::Require {
-        return Err(bad("sslmode", "`verify-full` with `sslrootcert=system`"));
+        return Err(bad(
+            "sslmode",
+            "`verify-full` when `sslrootcert=system` is set",
+        ));
     }
 
     let has_roots = root.is_some() || certificates.roots.is_some();
@@ -56,7 +59,7 @@ pub(crate) fn tls(
     }
 
     if mode == SslMode::Disable {
-        certificates.none_for("the URL has `sslmode=disable`")?;
+        certificates.none_for("certificates require TLS, but the URL has `sslmode=disable`")?;
     }
 
     // `sslnegotiation=direct` needs this ALPN protocol.
@@ -119,7 +122,7 @@ impl<'a> Files<'a> {
             _ => {
                 return Err(invalid(
                     "url",
-                    "`sslcert` and `sslkey` belong together, and one of them is missing",
+                    "`sslcert` and `sslkey` must be set together, but one of them is missing",
                 ));
             }
         };

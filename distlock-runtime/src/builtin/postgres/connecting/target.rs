@@ -135,7 +135,7 @@ impl Target {
 
     fn too_slow(&self, address: &str) -> StoreError {
         let time = self.connect_timeout;
-        let text = format!("{address} could not be connected to within {time:?}");
+        let text = format!("failed to connect to {address} within {time:?}");
         StoreError::transient(blame_port("PostgreSQL", address, text))
     }
 
@@ -346,7 +346,7 @@ fn login(parameters: &Parameters) -> Result<Config, LockError> {
         Some("disable" | "prefer") | None => Ok(config),
         Some(_) => Err(bad(
             "gssencmode",
-            "`disable` or `prefer`, because distlock has no GSSAPI",
+            "`disable` or `prefer`, because distlock doesn't support GSSAPI",
         )),
     }
 }

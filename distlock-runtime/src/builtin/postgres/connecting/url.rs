@@ -104,8 +104,8 @@ impl Parameters {
         let (hosts, database) = url.location.split_once('/').unwrap_or((url.location, ""));
         if database.contains("://") {
             // The server would quote this database name in its error, including any password.
-            let reason = "it contains a second URL; list several hosts as in \
-                          `postgres://user@host1,host2/database`";
+            let reason = "found a second URL where the database name should be; to list several \
+                hosts, use `postgres://user@host1,host2/database`";
             return Err(invalid("url", reason));
         }
 
@@ -134,7 +134,7 @@ impl Parameters {
         if let Some((name, _)) = read.from_url.iter().find(|(name, value)| {
             value.contains(&0) || **name != "password" && str::from_utf8(value).is_err()
         }) {
-            return Err(bad(name, "UTF-8 without NUL"));
+            return Err(bad(name, "valid UTF-8 without NUL characters"));
         }
 
         let variables = HONOURED
@@ -216,9 +216,9 @@ pub(crate) fn bad(name: &str, expected: &str) -> LockError {
         .find(|known| known.0 == name)
         .and_then(|known| known.1);
     let default = variable
-        .map(|variable| format!(" (its default is the variable `{variable}`)"))
+        .map(|variable| format!(" (check the URL and the `{variable}` environment variable)"))
         .unwrap_or_default();
-    invalid("url", format!("its `{name}` must be {expected}{default}"))
+    invalid("url", format!("`{name}` must be {expected}{default}"))
 }
 
 fn role(name: &str) -> Role {

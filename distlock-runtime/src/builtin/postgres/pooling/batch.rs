@@ -126,7 +126,10 @@ impl Batch {
     /// Sends the batch, and returns one row for each member, in their order. Returns no rows if the
     /// transaction was rolled back.
     pub(crate) async fn send(&self, connection: &Connection) -> Rows {
-        debug_assert!(!self.members.is_empty(), "`close` returns no empty batch");
+        debug_assert!(
+            !self.members.is_empty(),
+            "`close` must not return an empty batch"
+        );
 
         let objects: Vec<_> = self
             .members
@@ -160,7 +163,7 @@ impl Batch {
                 Ok(rows)
             }
             Ok(_) => Err(StoreError::unanswered(
-                "the server left out an answer of a batch",
+                "the server returned the wrong number of rows for a batch of requests",
             )),
             // The batch may have committed, so its members must not be resent here.
             Err(error) if error.is_unanswered() => Err(error),

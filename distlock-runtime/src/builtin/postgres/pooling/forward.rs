@@ -38,9 +38,11 @@ impl Pools {
         }));
 
         let _cancel_on_drop = Task::of(&request);
-        request
-            .await
-            .unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
+        request.await.unwrap_or_else(|_| {
+            Err(StoreError::unanswered(
+                "the store's background thread has stopped",
+            ))
+        })
     }
 }
 
@@ -54,7 +56,7 @@ fn encode((value, kind): (&&(dyn ToSql + Sync), &Type)) -> Result<Encoded, Store
         Ok(IsNull::No) => Ok(Encoded(Some(bytes))),
         Ok(IsNull::Yes) => Ok(Encoded(None)),
         Err(error) => Err(StoreError::permanent(format!(
-            "a parameter can't be sent: {error}"
+            "failed to encode a query parameter: {error}"
         ))),
     }
 }

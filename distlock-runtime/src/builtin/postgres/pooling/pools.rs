@@ -384,9 +384,9 @@ impl Pools {
             }
         });
 
-        opening
-            .await
-            .map_err(|_| StoreError::transient("the runtime ended while it was connecting"))
+        opening.await.map_err(|_| {
+            StoreError::transient("the Tokio runtime shut down while a connection was being opened")
+        })
     }
 
     /// Frees up a server connection for the pool `needy`. If the largest other pool has several

@@ -99,7 +99,9 @@ impl Runtimes {
             (RuntimeKind::Application, runtime, self.size)
         } else {
             let thread = IoThread::start("distlock-postgres").map_err(|error| {
-                StoreError::transient(format!("no thread for the shared pool: {error}"))
+                StoreError::transient(format!(
+                    "failed to start a thread for the shared connection pool: {error}"
+                ))
             })?;
             let runtime = thread.runtime.clone();
             (

@@ -27,8 +27,8 @@ pub(crate) fn column<T: FromSqlOwned>(rows: &[Row]) -> Result<Vec<T>> {
 /// Returns the error for a column that is missing or has another type.
 fn unexpected(error: Error) -> StoreError {
     StoreError::permanent(
-        "the functions of distlock in the database are those of another version: call \
-         `LockManager::migrate`",
+        "the SQL functions in the database were created by another version of distlock; call \
+         `LockManager::migrate` to update them",
     )
     .with_source(error)
 }

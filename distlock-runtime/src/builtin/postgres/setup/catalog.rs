@@ -22,8 +22,8 @@ pub(crate) const SCHEMA: &str = include_str!("../schema.sql");
 pub(crate) const VERSION: u32 = 1;
 
 /// The advice for a table that can't be repaired automatically.
-pub(crate) const BEYOND_REPAIR: &str = "a repair could lose data: correct or drop that table, or \
-    choose another schema with `.schema()`";
+pub(crate) const BEYOND_REPAIR: &str = "an automatic repair could lose data, so fix or drop the \
+    table manually, or choose another schema with `.schema()`";
 
 /// How to repair a function whose body differs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -160,12 +160,15 @@ impl<'a> Catalog<'a> {
                 _ if column == "UNIQUE" && missing.is_empty() => {}
                 None => missing.push(line.to_owned()),
                 Some(found) if found != kind => {
-                    return refuse(format!("has the type {found}, not {kind}"));
+                    return refuse(format!("has type {found}, but should have type {kind}"));
                 }
                 // An added column comes last, but the functions insert by position into all tables
                 // except `distlock_locks`.
                 Some(_) if !missing.is_empty() && table != "distlock_locks" => {
-                    return refuse(format!("follows a missing column ({})", missing.join(", ")));
+                    return refuse(format!(
+                        "is in the wrong position, because an earlier column is missing ({})",
+                        missing.join(", ")
+                    ));
                 }
                 Some(_) if line.ends_with("PRIMARY KEY") => keys.push(format!("({column})")),
                 Some(_) => {}

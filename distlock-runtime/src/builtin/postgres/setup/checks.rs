@@ -66,9 +66,9 @@ impl Checks {
             && search_path != schema
             && self.search_path.swap(false, Ordering::Relaxed)
         {
-            let text = "distlock ignores `search_path`, and shares the locks and results in \
-                `public` with all users of this database; call `.schema()` on the builder to \
-                choose a schema, or to confirm `public`";
+            let text = "distlock ignores `search_path` and uses the `public` schema, so locks and \
+                results are shared with all users of this database; call `.schema()` on the \
+                builder to choose another schema, or pass `public` to silence this warning";
             warn!(target: "distlock", search_path, "{text}");
         }
 
@@ -76,15 +76,15 @@ impl Checks {
             && self.roles.swap(false, Ordering::Relaxed)
         {
             let text = "public roles can read or change saved results; revoke their privileges on \
-                the tables of distlock, or choose a private schema with `.schema()` on the builder";
+                distlock's tables, or choose a private schema with `.schema()` on the builder";
             warn!(target: "distlock", schema, roles, "{text}");
         }
 
         if let Some(tables) = row.get::<String>("unlogged")?
             && self.unlogged.swap(false, Ordering::Relaxed)
         {
-            let text = "a crash or a failover empties UNLOGGED tables, with their locks and \
-                results; run `ALTER TABLE .. SET LOGGED`";
+            let text = "some of distlock's tables are UNLOGGED, so a crash or failover will erase \
+                the locks and results in them; run `ALTER TABLE .. SET LOGGED` on each table";
             warn!(target: "distlock", schema, tables, "{text}");
         }
 
@@ -116,7 +116,7 @@ impl<'a> Inspection<'a> {
 
     async fn check_rights(&mut self) -> Result<()> {
         let rights = include_str!("../sql/rights.sql");
-        let rights = self.query("permissions", "our user's privileges", rights);
+        let rights = self.query("permissions", "the database user's privileges", rights);
         let rights = rights.await?;
         let rights = MaybeRow(rights.as_ref());
         let mut missing = rights.get::<String>("missing")?;
@@ -131,12 +131,15 @@ impl<'a> Inspection<'a> {
             return Ok(());
         };
         let schema = self.schema;
-        let text = format!("our user lacks {missing}; grant that in the schema `{schema}`");
+        let text = format!(
+            "the database user is missing {missing}; grant the missing access in the `{schema}` \
+             schema"
+        );
         Err(StoreError::permanent(text).because(Cause::IncompleteRights))
     }
 
     async fn exposure(&mut self) -> Result<Option<Row>> {
-        let what = "UNLOGGED tables and the privileges of public roles";
+        let what = "whether the tables are UNLOGGED or accessible to public roles";
         self.query("persistence", what, include_str!("../sql/exposure.sql"))
             .await
     }
@@ -166,7 +169,8 @@ pub(crate) fn unchecked(check: &'static str, what: &str, error: &StoreError) -> 
         .map_or_else(|| error.to_string(), |reply| reply.message().to_owned());
     Finding::unknown(
         check,
-        format!("{what} can't be checked: {cause}"),
-        "let our user read that system catalog, or check this as another user",
+        format!("failed to check {what}: {cause}"),
+        "allow the database user to read the system catalog named in the error, or run the check \
+         as another user",
     )
 }

@@ -25,7 +25,7 @@ pub(crate) async fn diagnose(pools: &Arc<Pools>, schema: &str, time: Duration) -
         vec![Finding::unknown(
             "settings",
             error.to_string(),
-            "look them up at the server",
+            "check the settings manually on the server",
         )]
     };
     let mut findings = of_server(pools, schema, time).await.unwrap_or_else(unknown);
@@ -46,15 +46,19 @@ async fn hosts(target: &Arc<Target>) -> Result<Vec<Finding>> {
         findings.push(Finding::error(
             "replicas",
             format!("{servers} accept writes, so a lock can have two holders"),
-            "stop or demote the former primary, and list only one primary and its standbys",
+            "stop or demote the former primary, and list only one primary and its standbys in the \
+             URL",
         ));
     }
 
     for host in census.unreachable {
         findings.push(Finding::warning(
             "replicas",
-            format!("can't log in at {host}, so distlock can't tell whether it has been promoted"),
-            "run `doctor` with only that host to see why",
+            format!(
+                "can't log in to {host}, so distlock can't tell whether that server has been \
+                 promoted to primary"
+            ),
+            "run `doctor` with only that host in the URL to see why the login fails",
         ));
     }
     Ok(findings)
@@ -96,7 +100,7 @@ async fn of_server(pools: &Arc<Pools>, schema: &str, time: Duration) -> Result<V
         findings.push(Finding::warning(
             "permissions",
             format!("these roles can read or change saved results: {roles}"),
-            "revoke their privileges on the tables of distlock, or choose a private schema",
+            "revoke these roles' privileges on distlock's tables, or choose a private schema",
         ));
     }
     Ok(findings)
@@ -110,18 +114,19 @@ async fn tables(connection: &Pooled, schema: &str, time: Duration) -> Finding {
     };
 
     match catalog.repairs(Functions::Replace) {
-        Ok(repairs) if repairs.is_empty() => {
-            Finding::ok("tables", format!("complete in the schema `{schema}`"))
-        }
+        Ok(repairs) if repairs.is_empty() => Finding::ok(
+            "tables",
+            format!("all tables and functions are present in the `{schema}` schema"),
+        ),
         Ok(_) => Finding::error(
             "tables",
-            format!("missing or changed in the schema `{schema}`"),
+            format!("some tables or functions in the `{schema}` schema are missing or changed"),
             "run `migrate`",
         ),
         Err(error) => Finding::error(
             "tables",
             error.to_string(),
-            "correct the table, and run `migrate`",
+            "fix the table, then run `migrate`",
         ),
     }
 }
@@ -133,7 +138,7 @@ fn version(settings: &MaybeRow<'_>) -> Result<Finding> {
     );
     let is_old = settings.get("version_number")? < Some(MIN_VERSION);
     Ok(if is_old {
-        Finding::error("version", found, "upgrade to 12 or later")
+        Finding::error("version", found, "upgrade to PostgreSQL 12 or later")
     } else {
         Finding::ok("version", found)
     })
@@ -144,24 +149,27 @@ fn persistence(settings: &MaybeRow<'_>, exposure: &MaybeRow<'_>) -> Result<Vec<F
     let lost = |cause: &str, fix| {
         Finding::error(
             "persistence",
-            format!("{cause}: a crash can lose locks and results"),
+            format!("{cause}, so locks and results can be lost in a crash"),
             fix,
         )
     };
 
     let mut findings = Vec::new();
     if settings.get("fsync")? == Some(false) {
-        findings.push(lost("`fsync = off`", "set `fsync = on`"));
+        findings.push(lost(
+            "the server runs with `fsync = off`",
+            "set `fsync = on`",
+        ));
     }
     if settings.get::<String>("synchronous_commit")?.as_deref() == Some("off") {
         findings.push(lost(
-            "`synchronous_commit = off`",
+            "distlock's sessions run with `synchronous_commit = off`",
             "run `ALTER ROLE .. SET synchronous_commit = on`",
         ));
     }
     if let Some(tables) = exposure.get::<String>("unlogged")? {
         findings.push(lost(
-            &format!("UNLOGGED {tables}"),
+            &format!("some tables are UNLOGGED ({tables})"),
             "run `ALTER TABLE .. SET LOGGED`",
         ));
     }
@@ -169,7 +177,7 @@ fn persistence(settings: &MaybeRow<'_>, exposure: &MaybeRow<'_>) -> Result<Vec<F
     if findings.is_empty() && exposure.0.is_some() {
         findings.push(Finding::ok(
             "persistence",
-            "each lock is on the disk before it's granted",
+            "each lock is written to disk before it is granted",
         ));
     }
     Ok(findings)
@@ -186,16 +194,25 @@ fn replicas(settings: &MaybeRow<'_>) -> Result<Finding> {
         && settings.get("has_synchronous_standbys")? == Some(true);
 
     Ok(match (count, waits) {
-        (0, false) => Finding::ok("replicas", "none, so no failover loses a lock"),
+        (0, false) => Finding::ok(
+            "replicas",
+            "there are no replicas, so locks can't be lost in a failover",
+        ),
         (0, true) => Finding::error(
             "replicas",
-            "no standby is connected, and each commit waits for one",
-            "connect one, or clear `synchronous_standby_names`",
+            "commits are waiting for a synchronous standby, but no standby is connected",
+            "connect a standby, or clear `synchronous_standby_names`",
         ),
-        (_, true) => Finding::ok("replicas", format!("{count}, with synchronous replication")),
+        (_, true) => Finding::ok(
+            "replicas",
+            format!("{count} connected, with synchronous replication"),
+        ),
         (_, false) => Finding::warning(
             "replicas",
-            format!("{count}, all asynchronous, so a failover can lose a lock or a result"),
+            format!(
+                "{count} connected, but replication is asynchronous, so locks and results can be \
+                 lost in a failover"
+            ),
             "set `synchronous_standby_names` and `synchronous_commit = on`, or use fencing tokens",
         ),
     })
@@ -206,8 +223,8 @@ fn pooler(is_direct: bool) -> Finding {
         return Finding::ok("pooler", "none");
     }
 
-    let found = "behind a pooler, waiting calls poll, and locks can be lost if renewals queue behind \
-        your application's queries";
+    let found = "PostgreSQL is behind a connection pooler, so waiting calls have to poll, and \
+        locks can be lost if renewals queue behind your application's queries";
     Finding::warning(
         "pooler",
         found,
@@ -230,7 +247,7 @@ fn vacuum(settings: &MaybeRow<'_>) -> Result<Finding> {
 
 /// Checks whether TLS is enforced, and the server verified.
 fn transport(target: &Target) -> Finding {
-    let fix = "write `sslmode=verify-full` in the URL";
+    let fix = "set `sslmode=verify-full` in the URL";
     let trust = target.tls.trust;
     let is_required = target.config.get_ssl_mode() == SslMode::Require;
 

@@ -64,8 +64,12 @@ pub(crate) async fn diagnose(
     Ok((state.is_large && !state.is_valid).then(|| {
         Finding::warning(
             "tables",
-            format!("the index `{NAME}` is missing or unfinished, so `doubts` and `jobs` are slow"),
-            "run `migrate` as the owner of the tables, without a pooler",
+            format!(
+                "the `{NAME}` index is missing or incomplete, so listing in-doubt keys and jobs \
+                 is slow"
+            ),
+            "run `migrate` as the owner of the tables, connecting directly rather than through a \
+             pooler",
         )
     }))
 }
@@ -115,7 +119,7 @@ pub(crate) async fn add(pools: &Arc<Pools>, schema: &str) {
         MAX_WAIT
     };
     if timeout(wait, built).await.is_err() {
-        info!(target: "distlock", index = NAME, "PostgreSQL builds an index in the background");
+        info!(target: "distlock", index = NAME, "building a PostgreSQL index in the background");
     }
 }
 
@@ -140,7 +144,8 @@ async fn prepare(pools: &Arc<Pools>, schema: &str) -> Result<Option<Connection>>
     let connection = pools.target.connect().await?;
     if !connection.is_direct() {
         return Err(StoreError::permanent(
-            "the build needs a session; run `migrate` once without the pooler",
+            "the index can't be built through a connection pooler; run `migrate` once with a \
+             direct connection to PostgreSQL",
         ));
     }
 
@@ -180,7 +185,8 @@ async fn build(connection: &Connection, schema: &str) -> Result<()> {
 fn report(error: &StoreError) {
     warn!(
         target: "distlock", %error, index = NAME,
-        "can't build an index, so `doubts` and `jobs` scan all results until `migrate` runs again"
+        "failed to build an index; the `doubts` and `jobs` methods will scan all saved results \
+         until you run `migrate` again"
     );
 }
 

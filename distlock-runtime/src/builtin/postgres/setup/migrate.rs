@@ -127,12 +127,14 @@ fn explain(error: StoreError) -> StoreError {
     let message = reply.message();
     match *reply.code() {
         SqlState::INSUFFICIENT_PRIVILEGE => StoreError::permanent(format!(
-            "{message}; `migrate` needs CREATE on the schema (on the database for a new schema), \
-             and must own distlock's tables and functions; grant that, choose another schema with \
-             `.schema()`, or have the owner run the SQL of `distlock::postgres::migration`"
+            "{message}; to run `migrate`, the database user must own distlock's tables and \
+             functions, and needs CREATE on the schema (or on the database, if the schema is \
+             new). Grant these privileges, choose another schema with `.schema()`, or have the \
+             owner run the SQL from `distlock::postgres::migration`"
         )),
         SqlState::LOCK_NOT_AVAILABLE => StoreError::transient(format!(
-            "{message}; an open transaction uses a table that needs repair; try again"
+            "{message}; an open transaction is using a table that needs repair, so try again \
+             after the transaction finishes"
         )),
         SqlState::NOT_NULL_VIOLATION | SqlState::UNIQUE_VIOLATION | SqlState::WRONG_OBJECT_TYPE => {
             StoreError::permanent(format!("{message}; {BEYOND_REPAIR}"))

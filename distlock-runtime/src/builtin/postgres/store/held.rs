@@ -165,7 +165,7 @@ impl PostgresStore {
         };
         result.unwrap_or_else(|_| {
             Err(StoreError::interrupted(
-                "the renewal that took this one along has ended",
+                "the batch request that included this renewal was canceled",
             ))
         })
     }
@@ -383,6 +383,10 @@ impl PostgresStore {
 
 /// Limits a request to `time`, including the wait for a connection.
 async fn within<T>(time: Duration, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
-    let late = |_| Err(StoreError::unanswered(format!("no answer within {time:?}")));
+    let late = |_| {
+        Err(StoreError::unanswered(format!(
+            "the server did not answer within {time:?}"
+        )))
+    };
     timeout(time, boxed(request)).await.unwrap_or_else(late)
 }

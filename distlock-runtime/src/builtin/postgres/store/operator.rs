@@ -59,7 +59,8 @@ impl PostgresStore {
 
             if Instant::now() > deadline {
                 return Err(StoreError::unanswered(
-                    "the rows of some holders stay in use, so these aren't revoked",
+                    "some holders were not revoked, because other transactions kept their rows \
+                     locked until the request timed out",
                 ));
             }
             sleep(PAUSE).await;

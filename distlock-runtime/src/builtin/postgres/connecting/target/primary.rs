@@ -255,7 +255,7 @@ impl Target {
 
         if let Some(previous) = previous.filter(|it| !is_same && it.label != winner.label) {
             let (from, to) = (previous.label, winner.label);
-            info!(target: "distlock", from, to, "following PostgreSQL's new primary");
+            info!(target: "distlock", from, to, "switched to the new PostgreSQL primary");
         }
         (connection, conflict)
     }
@@ -380,13 +380,14 @@ fn describe_conflict(outcome: &Outcome<'_>) -> Option<String> {
             winner.label
         ),
         Outcome::Stale { former, successor } => format!(
-            "{} accepts writes, but it was replaced by a newer primary, which distlock can't use; \
-             bring back {successor}, or its primary if it is a standby",
+            "{} still accepts writes, but was replaced by a newer primary that is unavailable; \
+             bring {successor} back online (or its primary, if that server is a standby)",
             former.label
         ),
         Outcome::Undecided(one, other) => format!(
-            "both {} and {} accept writes, so a lock can have two holders; distlock can't tell \
-             which was promoted last, and uses neither until one is stopped or made read-only",
+            "both {} and {} accept writes, so two processes could hold the same lock; distlock \
+             can't tell which server was promoted last, and won't use either until you stop one \
+             or make it read-only",
             one.label, other.label
         ),
     })

@@ -150,7 +150,7 @@ fn refusals_name_the_cause() {
             "postgres://h?sslrootcert=system&sslmode=prefer",
             "`verify-full`",
         ),
-        ("postgres://a,b,c?port=1,2", "one for each host"),
+        ("postgres://a,b,c?port=1,2", "one port for each host"),
         ("postgres://h/%FF", "UTF-8"),
         ("PGPORT=x postgres://h", "`PGPORT`"),
     ] {
