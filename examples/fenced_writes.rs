@@ -1,9 +1,9 @@
-//! A fencing token makes Redis reject the write of a stale lock holder:
+//! Uses a fencing token to make Redis reject a write from a stale lock holder. Run it with
 //! `REDIS_URL=redis://127.0.0.1 cargo run --example fenced_writes`.
 //!
-//! A process can be paused (SIGSTOP, VM suspend) until its lease has expired, and then write. The
-//! lock can't prevent that. So each write carries a fencing token, and Redis rejects a token that
-//! is lower than the highest one that it has seen.
+//! A process can be paused (by SIGSTOP or a VM suspend), resume after its lease has expired, and
+//! carry on writing. A lock alone can't prevent this. To protect the data, each write includes a
+//! fencing token, and Redis rejects any token that is lower than the highest it has seen.
 
 use std::error::Error;
 
@@ -13,7 +13,8 @@ use redis::Script;
 const VALUE: &str = "example:{balance}";
 const FENCE: &str = "example:{balance}:fence";
 
-/// Sets the value, unless a writer with a higher token has set it. Returns whether it was set.
+/// Sets the value, unless a writer with a higher token has already set it. Returns `true` if the
+/// write was accepted.
 async fn set(redis: &redis::Client, value: &str, token: FencingToken) -> redis::RedisResult<bool> {
     let mut connection = redis.get_multiplexed_async_connection().await?;
     let script = Script::new(FencingToken::REDIS_SET);
@@ -35,7 +36,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     let (locks, redis) = (LockManager::connect(&url).await?, redis::Client::open(url)?);
 
-    // This holder keeps its token after it has given up the lock, as a paused process would.
+    // Simulate a paused process, which still has its token after it has lost the lock.
     let slow = locks.lock("balance").fencing_token(true).acquire().await?;
     let late = slow
         .lease()

@@ -1,9 +1,9 @@
-//! A distributed semaphore allows five concurrent calls of an API, over all processes:
-//! `cargo run --example limited_api`.
+//! Uses a distributed semaphore to limit an API to five concurrent calls across all processes. Run
+//! it with `cargo run --example limited_api`.
 //!
-//! With `REDIS_URL=redis://127.0.0.1`, the permits are in Redis. Start the example in several
-//! terminals, and all processes together make at most five calls at a time. If a process is killed,
-//! its permits expire after their ttl.
+//! Set `REDIS_URL=redis://127.0.0.1` to store the permits in Redis. You can then start the example
+//! in several terminals, and the processes will share the five permits. If a process is killed, its
+//! permits expire after `ttl`.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,8 +14,8 @@ use distlock::{LockError, LockManager, distributed_lock};
 static CALLS: AtomicU64 = AtomicU64::new(0);
 static MOST: AtomicU64 = AtomicU64::new(0);
 
-// A call waits up to 30 s for a permit. That is longer than the ttl, so the permits of a crashed
-// process expire before the wait ends.
+// `wait` is longer than `ttl`, so a crashed process's permits expire before a waiting call gives
+// up.
 #[distributed_lock(key = "geocoder", global, permits = 5, ttl = "10s", wait = "30s")]
 async fn geocode(address: u64, asked: Instant) -> Result<(), LockError> {
     let calls = CALLS.fetch_add(1, Ordering::SeqCst) + 1;
@@ -25,7 +25,7 @@ async fn geocode(address: u64, asked: Instant) -> Result<(), LockError> {
         asked.elapsed().as_millis()
     );
 
-    // The sleep stands in for the call of the API.
+    // Simulate the API call.
     tokio::time::sleep(Duration::from_millis(100)).await;
 
     CALLS.fetch_sub(1, Ordering::SeqCst);

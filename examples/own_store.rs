@@ -13,7 +13,7 @@ use distlock::store::{
 };
 use distlock::{LockError, LockManager, StoreConfig};
 
-/// A stand-in for your database. It has one row for each lock, by prefix and key.
+/// A stand-in for your database. It has one row per lock, indexed by prefix and key.
 static SERVER: LazyLock<Mutex<Rows>> = LazyLock::new(Mutex::default);
 
 type Rows = HashMap<(String, String), Row>;
@@ -33,7 +33,8 @@ impl Map {
     /// Creates the store. A real store reads `config.url()` here, and calls `config.credentials()`
     /// for each new connection.
     fn open(config: &StoreConfig) -> Result<Map, Unsupported> {
-        // A store must refuse certificates that it can't use, because the user relies on them.
+        // Reject certificates that the store can't use. If they were ignored, the user would
+        // wrongly assume that the connection is secure.
         if !matches!(
             (config.root_certificates(), config.client_certificate()),
             (Ok(None), Ok(None))
@@ -64,7 +65,8 @@ impl Store for Map {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         one_by_one(self, locks, move |lock| async move {
             let mut rows = rows();
-            // A row with the same token is no conflict: the caller retries after a lost reply.
+            // A row with the same token isn't a conflict. It means that the caller is retrying
+            // because our reply was lost.
             if let Some(other) = rows
                 .get(&self.name(lock))
                 .filter(|row| row.token != lock.token)

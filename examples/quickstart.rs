@@ -1,9 +1,9 @@
-//! Three processes pay the same three orders. The first one is killed after it has charged, and
-//! before it has saved its receipt. Another process finds that charge, so each order is charged
-//! once.
+//! Three processes try to pay the same three orders. One is killed after it charges the card but
+//! before it saves the receipt. Another process finds that charge instead of repeating it, so each
+//! order is charged only once.
 //!
-//! `cargo run --example quickstart` keeps locks and results in a temporary folder. Set
-//! `DISTLOCK_URL` to use another store.
+//! Run it with `cargo run --example quickstart`. Locks and results are stored in a temporary
+//! directory, unless you set `DISTLOCK_URL` to use another store.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -18,8 +18,9 @@ type AnyError = Box<dyn Error + Send + Sync>;
 /// A stand-in for the payment provider: a file with one line for each charge.
 const CHARGES: &str = "charges.txt";
 
-// Each order has its own lock and its own result. If the holder crashes, the lock expires after
-// three seconds, and the next call runs `recover`.
+// `#[once]` locks the order, runs the function and saves the receipt, which later calls receive
+// instead of charging again. If the holder crashes, the lock expires after three seconds, and the
+// next call runs `find_charge` to check whether the card was charged.
 #[distlock::once(key = "order:<id>", ttl = "3s", recover = find_charge(id), settle = "5s")]
 async fn pay(id: u64) -> Result<String, AnyError> {
     let receipt = format!("receipt {} for order {id}", process());
@@ -29,7 +30,7 @@ async fn pay(id: u64) -> Result<String, AnyError> {
         .write_all(format!("{receipt}\n").as_bytes())?;
     println!("{} charges order {id}", process());
 
-    // The first process to get here never returns its receipt.
+    // The first process to get here hangs, so that `main` can kill it before the receipt is saved.
     if File::create_new("hung").is_ok() {
         println!("{} hangs", process());
         std::future::pending::<()>().await;
@@ -38,7 +39,7 @@ async fn pay(id: u64) -> Result<String, AnyError> {
     Ok(receipt)
 }
 
-/// Asks the provider whether an interrupted call has made its charge.
+/// Asks the payment provider whether an interrupted call charged the card.
 #[allow(
     clippy::unused_async,
     reason = "a real provider is asked over the network"
@@ -57,7 +58,7 @@ async fn find_charge(id: u64) -> Result<Option<String>, AnyError> {
 #[tokio::main]
 async fn worker(url: &str, first_order: u64) -> Result<(), AnyError> {
     let locks = LockManager::connect(url).await?;
-    locks.install()?; // all annotated functions of this process use it from now on
+    locks.install()?; // makes this the lock manager for all annotated functions in the process
 
     for id in first_order..first_order + 3 {
         println!("{} has {}", process(), pay(id).await?);
@@ -77,7 +78,7 @@ fn main() -> Result<(), AnyError> {
     let url = std::env::var("DISTLOCK_URL")
         .unwrap_or_else(|_| format!("file://{}/locks", folder.path().display()));
 
-    // Each run has new orders, because the store may still have the receipts of an earlier run.
+    // Use new order IDs for each run, because the store may still hold receipts from earlier runs.
     let first_order = (UNIX_EPOCH.elapsed()?.as_millis() % 100_000_000).to_string();
 
     let (output, input) = std::io::pipe()?;

@@ -1,8 +1,8 @@
-//! A read-write lock protects a cache: `cargo run --example shared_cache`.
+//! Protects a cache with a read-write lock. Run it with `cargo run --example shared_cache`.
 //!
-//! Readers share the lock, and the rebuild takes it for writing. The writer waits for the current
-//! readers, and new readers wait for the writer. So no reader sees a half-built price list. The
-//! locks are in memory, unless you set `REDIS_URL`. With Redis, you can start several processes.
+//! Readers share the lock, while a rebuild holds it exclusively. The writer waits for the current
+//! readers, and new readers wait for the writer, so no reader sees a half-built price list. The
+//! locks are stored in memory by default. Set `REDIS_URL` to share them between several processes.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,7 +36,7 @@ async fn rebuild(asked: Instant) -> Result<(), LockError> {
 
 /// Requests quotes in a loop, so that the lock always has a reader.
 async fn read_on(reader: u64, until: Instant) -> Result<u64, LockError> {
-    // Stagger the readers, so that their holds overlap.
+    // Stagger the readers so that they never all release the lock at the same time.
     tokio::time::sleep(Duration::from_millis(7 * reader)).await;
 
     let mut quotes = 0;

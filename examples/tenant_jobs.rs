@@ -1,7 +1,7 @@
-//! Keeps one scheduled job for each tenant in step with a table.
+//! Runs one scheduled job per tenant, and keeps the jobs in sync with a table of tenants.
 //!
-//! The table is the file `tenants.txt`. Each line has a tenant's id and its period in seconds. Start
-//! two replicas, and then add, change and remove lines:
+//! The `tenants.txt` file stands in for the table. Each line contains a tenant ID and the job's
+//! period in seconds. Start two replicas, then try adding, changing and removing lines:
 //!
 //! ```sh
 //! printf '1 2\n2 5\n' > tenants.txt
@@ -22,13 +22,14 @@ type Table = HashMap<u64, Duration>;
 async fn main() -> Result<(), Error> {
     let locks = LockManager::builder().env().migrate(true).build().await?;
 
-    // In a service, this is a task of its own, which `locks.shutdown(..)` ends.
+    // In a real service, spawn this as a separate task. It stops when you call
+    // `locks.shutdown(..)`.
     follow_table(&locks).await
 }
 
 #[scheduled(key = "report:<tenant>", every = period, due = due, ttl = "1m", max_hold = "10m")]
 async fn report(tenant: u64, period: Duration) -> Result<(), Error> {
-    // This replica may not know yet that the tenant has left.
+    // The tenant may have been removed since this replica last read the table.
     if database::is_active(tenant)? {
         println!("report for tenant {tenant}, due at {due:?}");
     }
@@ -41,7 +42,8 @@ async fn follow_table(locks: &LockManager) -> Result<(), Error> {
     let mut has_listed = false;
 
     while locks.sleep(Duration::from_secs(1)).await.is_ok() {
-        // A tenant may have left while no replica ran. Listing reads every job, so do it only once.
+        // Find tenants that were removed while no replica was running. Listing reads every job, so
+        // only do it once.
         if !has_listed && let Ok(jobs) = locks.jobs("report:").await {
             let tenants = jobs.iter().map(|job| job.key.trim_start_matches("report:"));
             known.extend(tenants.flat_map(str::parse::<u64>));
@@ -69,7 +71,7 @@ async fn follow_table(locks: &LockManager) -> Result<(), Error> {
     Ok(())
 }
 
-/// Stops and starts this replica's jobs where the two tables differ.
+/// Stops and starts this replica's jobs to match the new table.
 async fn update_jobs(locks: &LockManager, old: &Table, new: &Table) -> Result<(), Error> {
     for (tenant, period) in old {
         if new.get(tenant) != Some(period) {
@@ -85,22 +87,22 @@ async fn update_jobs(locks: &LockManager, old: &Table, new: &Table) -> Result<()
     Ok(())
 }
 
-/// Deletes the data and the job of a tenant that has left. Fails while any replica runs the job.
+/// Deletes a removed tenant's data and job. Fails if the job is still running on any replica.
 async fn remove(locks: &LockManager, tenant: u64) -> Result<(), Error> {
     let key = key!("report:<tenant>")?;
 
-    // Waiting for the job's lock would hold up the changes of all other tenants.
+    // Don't wait for the job's lock, because that would delay updates for all other tenants.
     let lock = locks.lock(key.as_str()).wait(Duration::ZERO);
     lock.run(async { database::delete_if_inactive(tenant) })
         .await?;
 
-    // A job without a replica would become overdue.
+    // Remove the job from the store, or it would be reported as overdue.
     locks.forget(key).await?;
     Ok(())
 }
 
 mod database {
-    //! Stands for your database.
+    //! A stand-in for your database.
 
     use super::{Duration, Error, Table};
 

@@ -1,8 +1,9 @@
-//! Four processes share one Redis and charge the same five orders. Each order is charged once. Then
-//! a process is killed while it holds a lock, and another gets the lock when the lease expires.
+//! Four processes share a Redis server and try to charge the same five orders. Each order is
+//! charged once. The example then kills a process that is holding a lock, and another process
+//! acquires the lock when the lease expires.
 //!
-//! `REDIS_URL=redis://127.0.0.1 cargo run --example two_processes`; that address is also the
-//! default.
+//! Run it with `cargo run --example two_processes`. It connects to `REDIS_URL`, which defaults to
+//! `redis://127.0.0.1`.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, BufRead, BufReader, Write};
@@ -25,7 +26,8 @@ async fn charge(ledger: &Path, order: u32) -> Outcome<bool> {
         return Ok(false);
     }
 
-    // The payment provider is slow, so without the lock, other processes would pass the check, too.
+    // Simulate a slow payment provider. Without the lock, other processes would pass the check
+    // above during this delay.
     tokio::time::sleep(Duration::from_millis(50)).await;
     writeln!(
         OpenOptions::new().create(true).append(true).open(file)?,
@@ -135,7 +137,7 @@ fn start(arguments: &[&str]) -> io::Result<Child> {
         .spawn()
 }
 
-/// A folder with a file for each charged order. It stands in for a database without a unique index.
+/// A directory with one file per charged order. It stands in for a database without a unique index.
 struct Ledger(PathBuf);
 
 impl Ledger {

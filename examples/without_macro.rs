@@ -1,5 +1,5 @@
-//! Locks without the attribute. Use this API if a lock begins in one function and ends in another,
-//! if its options are chosen at run time, or if the critical section is only a part of a function.
+//! Shows how to lock without the attribute. Use this API to acquire a lock in one function and
+//! release it in another, to choose options at run time, or to lock only part of a function.
 //!
 //! Run `cargo run --example without_macro`. Set `REDIS_URL` to use a real server.
 
@@ -25,8 +25,8 @@ async fn main() -> Result<(), LockError> {
     Ok(())
 }
 
-/// A guard holds the lock until it is released or dropped. A lost lock doesn't cancel the code that
-/// has the guard, so call `ensure_held` before each step that can't be undone.
+/// A guard holds the lock until it is released or dropped. Your code keeps running even if the lock
+/// is lost, so call `ensure_held` before each step that can't be undone.
 async fn a_guard(locks: &LockManager) -> Result<(), LockError> {
     let guard = locks.lock("report:2026-11").acquire().await?;
     println!(
@@ -58,7 +58,7 @@ async fn a_future(locks: &LockManager) -> Result<(), LockError> {
     Ok(())
 }
 
-/// The error for a busy lock names the holder, and the remaining time of its lease.
+/// If a lock is busy, the error says who holds it and how much time is left on the lease.
 async fn a_refusal(locks: &LockManager) -> Result<(), LockError> {
     let _held = locks.lock("nightly").acquire().await?;
     match locks.lock("nightly").retry(1).acquire().await {

@@ -1,4 +1,4 @@
-//! The version with distlock.
+//! The handlers after adopting distlock.
 
 use distlock::{distributed_lock, once};
 use error_stack::Report;
@@ -6,14 +6,14 @@ use error_stack::Report;
 use crate::error::{ShopError, no_lock};
 use crate::shop::Shop;
 
-/// Ships a parcel. With `keys=bare` and an empty prefix, it takes the same lock as the old version.
-// `wait` is short, because a request also waits that long while the store is down.
+/// Ships a parcel. With `keys=bare` and an empty prefix, this uses the same lock as the old code.
+// Keep `wait` short, because requests also wait this long when the store is down.
 #[distributed_lock(key = "order:<id>", wait = "5s", backoff = "10ms..20ms", or_else = no_lock)]
 pub async fn ship(shop: &Shop, id: u64) -> Result<String, Report<ShopError>> {
     shop.ship(id).await
 }
 
-/// Charges an order once. The charge finishes even if its caller is cancelled.
+/// Charges an order once. The charge finishes even if its caller is canceled.
 #[once(key = "payment:<id>", skip(shop), wait = "2s", max_hold = "2m", or_else = no_lock)]
 pub async fn pay(shop: Shop, id: u64) -> Result<String, Report<ShopError>> {
     shop.charge(id).await

@@ -1,4 +1,4 @@
-//! The version with a hand-written lock.
+//! The handler before adopting distlock, with a hand-written lock.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::shop::Shop;
 const RELEASE: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then redis.call('DEL', KEYS[1]) end";
 
-/// Ships a parcel under the lock `order:<id>`, which nothing renews.
+/// Ships a parcel while holding the `order:<id>` lock. The lock is never renewed.
 pub async fn ship(shop: &Shop, id: u64) -> Result<String, Report<ShopError>> {
     let key = format!("order:{id}");
     let token = Uuid::new_v4().to_string();

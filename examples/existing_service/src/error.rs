@@ -1,4 +1,4 @@
-//! The service's errors, and their HTTP responses.
+//! The service's errors and their HTTP responses.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use actix_web::HttpResponse;
 use distlock::LockError;
 use error_stack::Report;
 
-/// Says why a request has failed.
+/// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ShopError {
-    /// The client should send the request again, after this pause.
+    /// The client should retry the request after this delay.
     #[error("try again later")]
     Unavailable(Duration),
     /// Any other failure.
@@ -17,8 +17,8 @@ pub enum ShopError {
     Internal,
 }
 
-/// Converts a lock error for `or_else`. `Report` belongs to another crate, so it can't implement
-/// `From<LockError>`.
+/// Converts a lock error for `or_else`. We can't implement `From<LockError>` for `Report`, because
+/// both types are defined in other crates.
 pub fn no_lock<T>(error: LockError) -> Result<T, Report<ShopError>> {
     let context = match error.retry_after() {
         Some(pause) => ShopError::Unavailable(pause),
@@ -27,7 +27,8 @@ pub fn no_lock<T>(error: LockError) -> Result<T, Report<ShopError>> {
     Err(Report::new(error).change_context(context))
 }
 
-/// Returns the response to a result. A report may name hosts and keys, so only the log gets it.
+/// Converts a result to an HTTP response. Error reports can contain host names and keys, so they
+/// are logged instead of being sent to the client.
 pub fn respond(result: Result<String, Report<ShopError>>) -> HttpResponse {
     let report = match result {
         Ok(body) => return HttpResponse::Ok().body(body),

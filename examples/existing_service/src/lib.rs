@@ -2,8 +2,8 @@
 //! distlock. `docs/start/existing-service.md` and the recipes quote this code, and the tests
 //! run it.
 //!
-//! [`before`] and [`after`] are the two versions of the handler. [`recipes`] has the switch from
-//! other locks.
+//! [`before`] and [`after`] are the two versions of the handler. [`recipes`] shows how to migrate
+//! from other kinds of locks.
 
 #![allow(
     clippy::missing_errors_doc,

@@ -1,7 +1,7 @@
-//! One replica of the shop: `existing-service before` or `existing-service after`.
+//! Runs one replica of the shop. Start it as `existing-service before` or `existing-service after`.
 //!
-//! It reads `REDIS_URL` and, in the version `after`, `DISTLOCK_URL`. It listens on a free port, and
-//! prints its address.
+//! Both versions read `REDIS_URL`, and `after` also reads `DISTLOCK_URL`. The server listens on a
+//! free port and prints its address.
 
 use std::error::Error;
 use std::net::TcpListener;
@@ -59,7 +59,7 @@ async fn serve_after(listener: TcpListener, redis_url: String) -> Result<(), Box
         sigterm.recv().await;
         // Accepted requests still need locks, and the load balancer may send a few more.
         sleep(Duration::from_secs(5)).await;
-        // The workers still run, so their functions can finish. The server stops after this.
+        // Shut down the locks while the workers are still running, so that calls can finish.
         locks.shutdown(Duration::from_secs(20)).await;
     };
     let server = HttpServer::new(app).shutdown_signal(stop);
@@ -67,7 +67,7 @@ async fn serve_after(listener: TcpListener, redis_url: String) -> Result<(), Box
     Ok(())
 }
 
-/// Opens the connection of one worker.
+/// Opens a Redis connection for one worker.
 async fn connect(redis_url: String) -> redis::RedisResult<Shop> {
     Shop::connect(&redis_url).await
 }
@@ -79,11 +79,11 @@ fn routes(config: &mut ServiceConfig) {
         .route("/orders/{id}/pay", web::post().to(pay));
 }
 
-/// Answers 202 if the payment is slow. The client then repeats the request to get its receipt.
+/// Returns 202 if the payment is slow. The client then repeats the request to get its receipt.
 async fn pay(shop: Data<Shop>, id: Path<u64>) -> HttpResponse {
     let payment = after::pay(Shop::clone(&shop), *id);
 
-    // The timeout is longer than `wait`, so that a payment that can't start gets its 503.
+    // The timeout is longer than `wait`, so a payment that can't start returns 503 instead of 202.
     match timeout(Duration::from_secs(3), payment).await {
         Ok(paid) => respond(paid),
         Err(_) => HttpResponse::Accepted().finish(),

@@ -1,5 +1,5 @@
-//! The switch from an advisory lock and from a cron crate, and the error types of tonic and
-//! actix-web.
+//! Recipes for migrating from an advisory lock or a cron crate, and for converting lock errors to
+//! tonic and actix-web errors.
 
 use std::time::SystemTime;
 
@@ -14,12 +14,12 @@ use crate::shop::Shop;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Imports a tenant's data under both locks, for the deployment in which old replicas still run.
+/// Imports a tenant's data while holding both locks. Use this until all old replicas have stopped.
 #[distributed_lock(key = "import:<tenant>", wait = "1m", on_drop = finish)]
 pub async fn import(database: PgPool, tenant: i64) -> Result<(), Error> {
-    // Remove these lines in the next deployment. They take the lock of the old replicas.
+    // Acquire the lock that the old replicas use. Remove these lines in the next deployment.
     let mut advisory = database.acquire().await?;
-    advisory.close_on_drop(); // frees the advisory lock, however this function ends
+    advisory.close_on_drop(); // releases the advisory lock no matter how this function exits
     let lock = sqlx::query("SELECT pg_advisory_lock($1)").bind(tenant);
     lock.execute(&mut *advisory).await?;
 
@@ -36,7 +36,7 @@ async fn run_import(database: &PgPool, tenant: i64) -> Result<(), Error> {
 pub async fn refresh(shop: &Shop, locks: &LockManager) -> Result<(), Report<ShopError>> {
     let guard = match locks.lock("prices").acquire().await {
         Ok(guard) => Some(guard),
-        // The store is down. Two refreshes at once do no harm, so go on without the lock.
+        // The store is down. Concurrent refreshes are harmless, so continue without the lock.
         Err(LockError::Store { .. }) => None,
         Err(error) => return no_lock(error),
     };
@@ -50,11 +50,11 @@ async fn refresh_prices(shop: &Shop) -> Result<(), Report<ShopError>> {
     shop.query(cmd("INCR").arg("refreshes")).await
 }
 
-/// Writes the nightly report from `first_due` on. Until then, the old scheduler writes it.
+/// Writes the nightly report, starting at `first_due`. The old scheduler handles earlier runs.
 #[scheduled(key = "report", cron = "0 2 * * *", due = due, or_else = no_lock)]
 pub async fn report(shop: Shop, first_due: SystemTime) -> Result<(), Report<ShopError>> {
     if due < first_due {
-        return Ok(()); // the old replicas run this due time
+        return Ok(()); // the old replicas handle this run
     }
     write_report(&shop).await
 }
@@ -69,7 +69,7 @@ async fn write_report(shop: &Shop) -> Result<(), Report<ShopError>> {
     reason = "`or_else` passes it by value"
 )]
 pub fn to_status<T>(error: LockError) -> Result<T, Status> {
-    tracing::warn!(%error); // the text names hosts and keys, so it isn't for the client
+    tracing::warn!(%error); // contains host names and keys, so don't send it to the client
 
     if let Some(pause) = error.retry_after() {
         let mut status = Status::unavailable("try again later");
@@ -84,13 +84,13 @@ pub fn to_status<T>(error: LockError) -> Result<T, Status> {
     })
 }
 
-/// Reserves a seat, for a gRPC method.
+/// Reserves a seat. Returns a `Status` on failure, so that a gRPC method can call it directly.
 #[distributed_lock(key = "seat:<seat>", or_else = to_status)]
 pub async fn reserve(seat: u32) -> Result<String, Status> {
     Ok(format!("seat {seat} is reserved"))
 }
 
-/// Runs any work under a lock, as the generic wrapper of an existing service does.
+/// Runs `work` while holding a lock. This can replace an existing service's generic lock helper.
 pub async fn with_lock<T>(
     locks: &LockManager,
     key: &str,
@@ -115,7 +115,8 @@ pub fn to_actix<T>(error: LockError) -> actix_web::Result<T> {
     Err(actix_web::error::InternalError::from_response("no lock", response).into())
 }
 
-/// Sends one mail. The error of actix-web isn't `Send`, so this function can't outlive its caller.
+/// Sends a welcome email once. actix-web's error type isn't `Send`, so this function can't keep
+/// running after its caller is canceled.
 #[once(key = "welcome:<user>", wait = "2s", on_drop = cancel, or_else = to_actix)]
 pub async fn welcome(user: u64) -> actix_web::Result<String> {
     Ok(format!("welcome, user {user}"))

@@ -1,5 +1,5 @@
-//! The work, which is the same in both versions. Redis stands in for the database and for the
-//! payment provider.
+//! The business logic, which both versions share. Redis stands in for the database and the payment
+//! provider.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::error::ShopError;
 pub struct Shop(MultiplexedConnection);
 
 impl Shop {
-    /// Connects. The connection belongs to the current Tokio runtime.
+    /// Connects to Redis. The connection is tied to the current Tokio runtime.
     pub async fn connect(url: &str) -> redis::RedisResult<Shop> {
         let timeout = Some(Duration::from_secs(30));
         let config = AsyncConnectionConfig::new()
@@ -33,8 +33,8 @@ impl Shop {
         reply.change_context(ShopError::Internal)
     }
 
-    /// Ships a parcel of an order. The caller must hold the order's lock. Concurrent calls for one
-    /// order increment the counter `overlaps`.
+    /// Ships one of an order's parcels. The caller must hold the order's lock. Concurrent calls for
+    /// the same order increment the `overlaps` counter.
     pub async fn ship(&self, id: u64) -> Result<String, Report<ShopError>> {
         let at_work = format!("at-work:{id}");
         if self.query::<u64>(cmd("INCR").arg(&at_work)).await? > 1 {
@@ -46,7 +46,7 @@ impl Shop {
         Ok(format!("a parcel of order {id} is shipped"))
     }
 
-    /// Charges an order, and waits until the key `approved:<id>` confirms the charge.
+    /// Charges an order, and waits until the `approved:<id>` key confirms the charge.
     pub async fn charge(&self, id: u64) -> Result<String, Report<ShopError>> {
         self.query::<()>(cmd("INCR").arg(format!("charges:{id}")))
             .await?;

@@ -1,5 +1,5 @@
-//! A payment endpoint that commits its work, its lock and its response in one transaction, with
-//! `sqlx`.
+//! A payment endpoint that uses a single `sqlx` transaction to hold its lock, do its work and save
+//! its response.
 //!
 //! `DATABASE_URL=postgres://.. cargo run -p order-service --example transaction`
 
@@ -24,8 +24,8 @@ async fn pay(
 ) -> Result<Response, Error> {
     let mut transaction = database.begin().await?;
 
-    // No other call gets the lock before this transaction ends, even if this process is paused for
-    // longer than the ttl.
+    // No other call can acquire the lock until this transaction ends, even if this process is
+    // paused for longer than `ttl`.
     postgres::sqlx_hold!(&mut transaction, &lease).await?;
 
     let insert =
@@ -33,7 +33,7 @@ async fn pay(
     let id: i64 = insert.fetch_one(&mut *transaction).await?;
     let mut response = (StatusCode::CREATED, format!("receipt {id}")).into_response();
 
-    // The response is committed together with the work, so a retry gets it if the work was done.
+    // Commit the response together with the work, so that a retry can always replay it.
     postgres::sqlx_save!(
         &mut transaction,
         &lease,
@@ -44,7 +44,7 @@ async fn pay(
     Ok(response)
 }
 
-/// Sends one payment three times at once. Returns the receipts.
+/// Sends three concurrent requests for the same payment, and returns the receipts.
 pub(crate) async fn tap_three_times(url: &str) -> Result<[String; 3], Failure> {
     let database = PgPool::connect(url).await?;
     sqlx::query("CREATE TABLE IF NOT EXISTS receipts (id bigserial, cents bigint)")
@@ -57,11 +57,11 @@ pub(crate) async fn tap_three_times(url: &str) -> Result<[String; 3], Failure> {
         .build()
         .await?;
 
-    // This example has no login. Your scope is the id of the authenticated customer.
+    // This example has no authentication. In your service, use the customer's ID as the scope.
     let once = IdempotencyLayer::new(locks.clone(), "api", |_| Some("anonymous".to_owned()));
 
-    // sqlx 0.8 leaves a transaction open if `begin()` is dropped, so the handler goes on after a
-    // lost lock. `sqlx_hold!` makes that safe.
+    // sqlx 0.8 leaves a transaction open if `begin()` is dropped, so let the handler finish even if
+    // the lock is lost. `sqlx_hold!` makes this safe.
     let once = once
         .required(true)
         .wait(Duration::from_secs(60))

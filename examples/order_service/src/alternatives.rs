@@ -1,4 +1,5 @@
-//! Four ways to reserve stock without a lock. `docs/start/which-attribute.md` says when to use them.
+//! Four ways to reserve stock without a distributed lock. `docs/start/which-attribute.md` explains
+//! when to use them.
 //!
 //! Each returns the remaining stock, or [`Error::NotEnough`].
 
@@ -67,7 +68,8 @@ pub async fn by_row_lock(store: &Store, sku: &str, count: i64) -> Result<i64, Er
     Ok(left)
 }
 
-/// Checks and decrements in one atomic statement. This is simplest, if the rule fits in SQL.
+/// Checks and decrements the stock in one atomic statement. This is the simplest approach if you
+/// can express the check in SQL.
 ///
 /// # Errors
 ///
@@ -83,18 +85,18 @@ pub async fn by_statement(store: &Store, sku: &str, count: i64) -> Result<i64, E
 
     match rows.first() {
         Some(row) => Ok(row.try_get(0)?),
-        // No row has matched. The query tells an unknown item from too little stock.
+        // No row matched. Query again to find out whether the item is unknown or low on stock.
         None => store.stock(sku).await.and(Err(Error::NotEnough("stock"))),
     }
 }
 
-/// Checks and decrements a stock that is kept in Redis. Redis runs a script atomically.
+/// Checks and decrements a stock count in Redis. Redis runs scripts atomically.
 const TAKE: &str = r"
 -- KEYS[1]: how many pieces there are. ARGV[1]: how many to take. Returns how many are left, or -1 where there are fewer.
 if tonumber(redis.call('GET', KEYS[1]) or 0) < tonumber(ARGV[1]) then return -1 end
 return redis.call('DECRBY', KEYS[1], ARGV[1])";
 
-/// Checks and decrements in one Lua script on Redis.
+/// Checks and decrements the stock in Redis with a single Lua script.
 ///
 /// # Errors
 ///
@@ -114,7 +116,7 @@ pub async fn by_script(redis: &MultiplexedConnection, sku: &str, count: i64) -> 
     }
 }
 
-/// Returns the Redis key under which [`by_script`] finds the stock.
+/// Returns the Redis key that [`by_script`] uses for an item's stock count.
 pub fn stock_key(sku: &str) -> String {
     format!("stock-count:{sku}")
 }

@@ -27,7 +27,7 @@ impl App {
     ///
     /// # Errors
     ///
-    /// If one of them can't be reached.
+    /// Fails if the database or the lock store is unreachable.
     pub async fn connect(config: ServeConfig) -> Result<App, Failure> {
         warn_of_gaps(&config);
 
@@ -43,8 +43,8 @@ impl App {
         })
     }
 
-    /// Returns how long a request may hold its locks. distlock leaves half of this time to the
-    /// function after `recover`, which is enough for a charge and a wait for the database. A
+    /// Returns how long a request may hold its locks. After `recover` runs, distlock leaves half of
+    /// this time for the function, which is enough to make a charge and wait for the database. A
     /// request that takes longer is stuck, and must not block others.
     pub(crate) fn max_hold(&self) -> Duration {
         let longest = self
@@ -53,7 +53,7 @@ impl App {
             .saturating_add(self.store.patience())
             .saturating_mul(2);
 
-        // distlock refuses a `max_hold` below the ttl.
+        // distlock rejects a `max_hold` that is shorter than `ttl`.
         longest.max(self.config.ttl)
     }
 
@@ -76,11 +76,11 @@ impl App {
     }
 }
 
-/// Validates the lock options at startup. Otherwise the first request would fail on a mistake.
+/// Validates the lock options at startup, so that mistakes are caught before the first request.
 ///
 /// # Errors
 ///
-/// [`LockError::InvalidOption`].
+/// Returns [`LockError::InvalidOption`] if `ttl` or `wait` is invalid.
 pub async fn check_lock_options(config: &ServeConfig) -> Result<(), LockError> {
     LockManager::in_memory()
         .lock("check")

@@ -66,14 +66,15 @@ pub struct ServeConfig {
 }
 
 impl ServeConfig {
-    /// Returns the time after which the provider's list proves whether a charge was made.
+    /// Returns how long to wait before concluding that a charge the provider doesn't list was never
+    /// made.
     pub fn settle_after(&self) -> Duration {
         self.settle_after.unwrap_or(self.longest_charge())
     }
 
-    /// Returns the longest time from sending a request until the provider lists its charge. We
-    /// assume that a request arrives within the provider's timeout, and that the provider lists the
-    /// charge within another timeout.
+    /// Returns the maximum delay between sending a request and the provider listing its charge. We
+    /// allow one `provider_timeout` for the request to arrive, and another for the charge to
+    /// appear.
     pub fn longest_charge(&self) -> Duration {
         self.provider_timeout.saturating_mul(2)
     }
@@ -96,7 +97,7 @@ pub struct ProviderConfig {
     pub lose_rate: f64,
 }
 
-/// The shortest and the longest time that a charge takes.
+/// The minimum and maximum duration of a charge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delay(pub RangeInclusive<Duration>);
 
@@ -141,8 +142,8 @@ fn delay(text: &str) -> Result<Delay, String> {
 mod tests {
     use super::*;
 
-    /// A request may be on its way for nearly the whole time-out, and the provider then needs its
-    /// own time.
+    /// A request can be in transit for almost the whole timeout, and the provider then needs more
+    /// time to process it.
     #[test]
     fn a_payment_is_settled_after_two_time_outs() {
         let arguments = ["order-service", "serve", "--provider-timeout", "7s"];

@@ -1,4 +1,4 @@
-//! The service's errors, and their HTTP responses.
+//! The service's errors and their HTTP responses.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::provider::Unreachable;
 use crate::store;
 
-/// The reason why a request has failed.
+/// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The lock couldn't be acquired, or was lost.
@@ -25,13 +25,13 @@ pub enum Error {
     /// returns [`LockError::DifferentRequest`].
     #[error("an earlier request was a different one")]
     DifferentRequest,
-    /// The provider made no charge.
+    /// The provider definitely didn't charge the card.
     #[error("the payment provider made no charge: {0}")]
     NotCharged(String),
-    /// The provider didn't answer, so it may have made the charge.
+    /// The provider didn't respond, so the card may or may not have been charged.
     #[error("the payment provider didn't answer: {0}")]
     NoAnswer(String),
-    /// The request for the provider's list of charges has failed.
+    /// The request for the provider's list of charges failed.
     #[error(transparent)]
     Provider(#[from] Unreachable),
     /// The stock or the balance is too low.
@@ -51,22 +51,22 @@ pub enum Error {
         /// The parser's error message.
         why: String,
     },
-    /// The request has timed out, and was cancelled. Its work may be partly or fully done.
+    /// The request timed out and was canceled. Its work may be partly or fully done.
     #[error("it took too long and was stopped; it may be done in part or as a whole")]
     TimedOut,
-    /// The payment's task has panicked.
+    /// The payment task panicked.
     #[error("the payment was stopped by a mistake of ours")]
     Stopped,
     /// A database error.
     #[error("database: {0}")]
     Store(#[from] sqlx::Error),
-    /// An error of Redis, if the stock is kept there.
+    /// A Redis error. This only occurs when the stock is stored in Redis.
     #[error("redis: {0}")]
     Redis(#[from] redis::RedisError),
 }
 
 impl Error {
-    /// Returns a short name of the error, for metrics and for clients.
+    /// Returns a short name for the error, which is used in metrics and responses.
     pub fn kind(&self) -> &'static str {
         match self {
             Error::Lock(LockError::Busy { .. }) => "busy",
@@ -89,11 +89,12 @@ impl Error {
         }
     }
 
-    /// Returns the HTTP status. An `IdempotencyLayer` saves a 404, and a 409 without `Retry-After`,
-    /// so only final errors get those statuses.
+    /// Returns the HTTP status. `IdempotencyLayer` saves and replays any 404, and any 409 without
+    /// `Retry-After`, so those responses are reserved for permanent errors.
     pub fn status(&self) -> StatusCode {
         match self {
-            // A lost lock gets 503, because a retry finds out what was done.
+            // A lost lock maps to 503 below, because a retry will find out whether the work was
+            // done.
             Error::Lock(error) if !error.is_lost() => StatusCode::from_u16(error.http_status())
                 .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
             Error::NotEnough(_) => StatusCode::CONFLICT,
@@ -110,8 +111,8 @@ impl Error {
         }
     }
 
-    /// Returns the message for the client. The error's own text is only for the log, because it may
-    /// name hosts, processes and customers.
+    /// Returns the message to send to the client. The full error is only logged, because it can
+    /// identify hosts, processes and customers.
     fn message(&self) -> String {
         match self {
             Error::Lock(LockError::Busy { .. }) => {
@@ -144,7 +145,7 @@ impl Error {
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Error::Lock(error) => error.retry_after(),
-            // A retry looks for the charge, which the provider may list already.
+            // Retry soon, because the provider may already list the charge.
             Error::NoAnswer(_) => Some(Duration::from_secs(1)),
             Error::Late
             | Error::DifferentRequest

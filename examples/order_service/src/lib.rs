@@ -1,8 +1,9 @@
 //! An order service that charges each order once, however often the customer taps "pay". It uses
 //! distlock in front of a database and a payment provider.
 //!
-//! Start reading at `pay`. `store` is the database, `service` is the HTTP API, and `provider` is a
-//! slow and unreliable payment provider. `alternatives` reserves stock without a lock.
+//! Start with the `pay` module. `store` is the database layer, `service` is the HTTP API, and
+//! `provider` is a slow and unreliable mock payment provider. `alternatives` shows how to reserve
+//! stock without a distributed lock.
 
 #![cfg_attr(
     test,
@@ -28,5 +29,5 @@ pub mod app;
 pub mod observe;
 pub mod config;
 
-/// An error that ends the process.
+/// A fatal error, which makes the process exit.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;

@@ -1,4 +1,4 @@
-//! Logs on stderr, and metrics for Prometheus.
+//! Logging to stderr and Prometheus metrics.
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use tracing_subscriber::EnvFilter;
 use crate::error::Error;
 use crate::pay::Receipt;
 
-/// The histogram buckets of all durations, in seconds: lock waits, lock holds and requests.
+/// The histogram buckets, in seconds, for lock wait times, lock hold times and request durations.
 const BUCKETS: &[f64] = &[
     0.001, 0.005, 0.02, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0,
 ];
@@ -24,7 +24,7 @@ static METRICS: OnceLock<PrometheusHandle> = OnceLock::new();
 pub fn start() {
     let filter =
         EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,sqlx=warn"));
-    // This fails if a subscriber is installed already, and that one is kept.
+    // This fails if a subscriber is already installed, in which case we keep using it.
     let _ = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
@@ -48,7 +48,7 @@ async fn keep_up(handle: &'static PrometheusHandle) {
     }
 }
 
-/// Serves `GET /metrics`: the service's metrics, and those of distlock's feature `metrics-0_25`.
+/// Serves `GET /metrics`, which includes the metrics from distlock's `metrics-0_25` feature.
 pub async fn metrics() -> impl IntoResponse {
     let text = METRICS
         .get()
@@ -57,7 +57,8 @@ pub async fn metrics() -> impl IntoResponse {
     ([("content-type", "text/plain; version=0.0.4")], text)
 }
 
-/// Counts and times requests. The label is the route, because a path would make a series per order.
+/// Counts and times requests. They are labeled by route, because labeling by path would create a
+/// time series for every order.
 pub async fn count(request: Request, next: Next) -> Response {
     let route = request
         .extensions()

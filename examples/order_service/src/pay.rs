@@ -1,8 +1,9 @@
-//! Paying an order once, with a provider that has no idempotency keys. This is the part to copy.
+//! Pays an order once, even though the provider doesn't support idempotency keys. This is the
+//! module to copy.
 //!
-//! distlock marks the order in its store before the charge begins. If that attempt ends without a
-//! receipt, the order is in doubt: the next call asks the provider for the charge, and charges only
-//! when it is certain that there is none.
+//! Before the charge begins, distlock records the attempt in its store. If the attempt ends without
+//! a receipt, the order is *in doubt*: the card may or may not have been charged. The next call
+//! checks with the provider, and only charges the card once it is certain that no charge was made.
 
 use distlock::{Doubt, Recovery};
 use serde::{Deserialize, Serialize};
@@ -14,26 +15,27 @@ use crate::provider::Charged;
 /// The proof that an order is paid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
-    /// The order's id.
+    /// The order ID.
     pub order: String,
-    /// The provider's id of the charge.
+    /// The charge ID that the provider assigned.
     pub charge: String,
 }
 
 impl App {
-    /// Pays an order. However often a customer asks, and on however many devices, the card is
-    /// charged once.
+    /// Pays an order. The card is charged once, even if the customer retries or uses several
+    /// devices.
     ///
     /// # Errors
     ///
-    /// The README has a table of the errors. After most of them, the client may retry the request.
+    /// See the README for a table of errors. Most of them can be retried.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped during the charge, the order is in doubt. The router's
     /// `FinishLayer` prevents that when a client disconnects.
     pub async fn pay(&self, order: &str, amount: i64) -> Result<Receipt, Error> {
-        // These checks come before the lock, so that their errors don't leave the order in doubt.
+        // Validate before acquiring the lock, so that a failed check doesn't leave the order in
+        // doubt.
         let stored = self.store.order(order).await?;
         if stored.amount != amount {
             return Err(Error::Invalid("the amount is not the order's"));
@@ -63,7 +65,7 @@ impl App {
         self.charge(order, amount).await
     }
 
-    /// Asks the provider for a charge, without any protection.
+    /// Charges the card, with no protection against duplicates.
     pub(crate) async fn charge(&self, order: &str, amount: i64) -> Result<Receipt, Error> {
         match self.provider.charge(order, amount).await {
             Charged::Yes(charge) => self.save_receipt(order, charge).await,
@@ -72,7 +74,7 @@ impl App {
         }
     }
 
-    /// Resolves an order in doubt whose customer hasn't retried. This never charges.
+    /// Resolves an in-doubt order that the customer hasn't retried. This never charges the card.
     pub(crate) async fn recover_payment(
         &self,
         order: &str,
@@ -81,8 +83,8 @@ impl App {
         self.locks.recover(doubt, self.find_charge(order)).await
     }
 
-    /// Looks for the charge of an interrupted attempt. If there is one, this marks the order as
-    /// paid, which that attempt may not have done.
+    /// Checks whether an interrupted attempt charged the card. If so, marks the order as paid,
+    /// because the attempt may have stopped before updating the database.
     async fn find_charge(&self, order: &str) -> Result<Option<Receipt>, Error> {
         match self.provider.charges_for(order).await?.into_iter().next() {
             Some(found) => Ok(Some(self.save_receipt(order, found.charge).await?)),

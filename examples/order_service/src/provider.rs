@@ -28,13 +28,13 @@ use crate::config::ProviderConfig;
 /// A charge that was made. It can't be undone.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Charge {
-    /// The charge's id.
+    /// The charge ID.
     pub charge: String,
-    /// The id of the order that was charged.
+    /// The ID of the order that was charged.
     pub order: String,
     /// The amount, in cents.
     pub amount: i64,
-    /// The time of the charge, in milliseconds since 1970.
+    /// The time of the charge, in milliseconds since the Unix epoch.
     pub at_ms: u64,
 }
 
@@ -66,7 +66,7 @@ struct Books {
 ///
 /// # Errors
 ///
-/// If the address can't be bound.
+/// Fails if the address can't be bound.
 pub async fn serve(config: ProviderConfig) -> Result<(), Failure> {
     let listener = TcpListener::bind(&config.listen).await?;
     println!("listening on http://{}", listener.local_addr()?);
@@ -82,8 +82,8 @@ pub async fn serve(config: ProviderConfig) -> Result<(), Failure> {
     Ok(axum::serve(listener, router).await?)
 }
 
-/// Serves `POST /charge`. The charge runs in a spawned task, so that it goes on after the client
-/// has disconnected, as at a real provider.
+/// Serves `POST /charge`. The charge runs in a spawned task so that it continues even if the client
+/// disconnects, as it would with a real provider.
 async fn charge(
     State(provider): State<Arc<Provider>>,
     Json(wanted): Json<Wanted>,
@@ -95,7 +95,7 @@ async fn charge(
             StatusCode::INTERNAL_SERVER_ERROR,
             Json(json!({ "charged": false })),
         ),
-        // The task has panicked, so it is unknown whether the charge was made.
+        // The task panicked, so we don't know whether the charge was made.
         Err(_) => (
             StatusCode::INTERNAL_SERVER_ERROR,
             Json(json!({ "error": "a mistake of ours" })),
@@ -123,7 +123,7 @@ async fn under_way(State(provider): State<Arc<Provider>>) -> Json<BTreeMap<Strin
 }
 
 impl Provider {
-    /// Charges after the delay. Until then, the list of charges doesn't show the request.
+    /// Makes the charge after the configured delay. The charge isn't listed until then.
     async fn charge(&self, wanted: Wanted) -> Option<String> {
         let Wanted { order, amount } = wanted;
         self.with_books(|books| *books.under_way.entry(order.clone()).or_default() += 1);

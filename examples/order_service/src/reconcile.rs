@@ -16,15 +16,16 @@ use crate::provider::Charge;
 /// instance can take the lock after this time.
 const LONGEST: Duration = Duration::from_secs(60 * 60);
 
-/// What the reconciliation has found.
+/// The results of a reconciliation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Report {
-    /// Whether this call has run the reconciliation. If not, another call was running it.
+    /// Whether this call ran the reconciliation. This is `false` if another call was already
+    /// running it.
     pub ran: bool,
-    /// The number of payments in doubt that this run has resolved.
+    /// The number of in-doubt payments that this run resolved.
     pub settled: usize,
-    /// The number of payments that stay in doubt, because they are too recent, recovery failed, or
-    /// their key is unknown.
+    /// The number of payments that are still in doubt, because they are too recent, recovery
+    /// failed, or their key wasn't recognized.
     pub unsettled: usize,
     /// Orders that were charged more than once, and need a refund.
     pub charged_twice: Vec<String>,
@@ -33,8 +34,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Turns a busy lock into a skipped run, because the lock's holder is doing the job. Any other
-    /// lock error, such as an unreachable store or a lost lock, is returned: the job isn't done.
+    /// Skips the run if the lock is busy, because the holder is already doing the work. Other lock
+    /// errors, such as an unreachable store or a lost lock, are returned to the caller.
     fn skipped_if_busy(why: LockError) -> Result<Report, Error> {
         if !matches!(why, LockError::Busy { .. }) {
             return Err(why.into());
@@ -45,12 +46,13 @@ impl Report {
     }
 }
 
-/// Compares the orders with the provider's charges, and settles the payments in doubt.
-/// `POST /reconcile` calls this, too.
+/// Compares the orders with the provider's charges, and resolves in-doubt payments. Both the
+/// nightly job and `POST /reconcile` call this function.
 ///
 /// # Errors
 ///
-/// A lock, database or provider error. A busy lock is no error: the run is skipped.
+/// Returns a lock, database or provider error. If the lock is busy, the run is skipped without an
+/// error.
 #[distributed_lock(
     key = "reconcile",
     global,
@@ -110,11 +112,11 @@ impl Report {
     }
 }
 
-/// Runs the reconciliation at each due time, on one of the instances. Returns at shutdown.
+/// Runs the reconciliation on schedule, on one instance at a time. Returns at shutdown.
 ///
 /// # Errors
 ///
-/// If the interval is invalid.
+/// Fails if the interval is invalid.
 #[scheduled(key = "reconcile", every = app.config.reconcile_every, attempts = 3, max_hold = LONGEST, manager = app.locks)]
 pub async fn nightly(app: Arc<App>) -> Result<(), Error> {
     let report = reconcile(&app).await?;

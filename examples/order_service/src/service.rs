@@ -25,31 +25,31 @@ use crate::config::{Protection, ServeConfig};
 use crate::error::Error;
 use crate::{observe, reconcile};
 
-/// The time at shutdown in which accepted requests can still acquire locks.
+/// How long accepted requests can still acquire locks after a shutdown begins.
 const DRAIN: Duration = Duration::from_secs(5);
 
-/// The time that the last payment gets at shutdown to save its outcome.
+/// Extra time during a shutdown for the last payment to save its outcome.
 const AFTER_THE_LAST_PAYMENT: Duration = Duration::from_secs(5);
 
 /// Serves until SIGINT or SIGTERM. Prints `listening on http://..` first.
 ///
-/// After the signal, the server accepts no more connections, and drains for up to five seconds.
-/// Then requests that wait for a lock get 503, and payments in progress get the provider's timeout
-/// to finish. A few seconds after that timeout, this function returns even if clients are still
-/// connected.
+/// After the signal, the server stops accepting connections and drains for up to five seconds.
+/// Requests that are still waiting for a lock then fail with 503, and running payments have up to
+/// `provider_timeout` to finish. A few seconds later, this function returns even if clients are
+/// still connected.
 ///
 /// # Errors
 ///
-/// If the address can't be bound, or the database or the lock store can't be reached.
+/// Fails if the address can't be bound, or the database or the lock store can't be reached.
 pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
-    // The check takes a lock. It comes before the metrics start, so that they don't count it.
+    // This check acquires a lock, so run it first to keep that lock out of the metrics.
     app::check_lock_options(&config).await?;
     observe::start();
 
     let listener = TcpListener::bind(&config.listen).await?;
     let app = Arc::new(App::connect(config).await?);
 
-    // Until its handler exists, a signal kills the process. So the handlers come before the server.
+    // Install the signal handlers before serving, because an unhandled signal kills the process.
     let mut sigterm = signal(SignalKind::terminate())?;
     let mut sigint = signal(SignalKind::interrupt())?;
     println!("listening on http://{}", listener.local_addr()?);
@@ -89,7 +89,7 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
 
 /// Returns the router with all routes.
 pub fn router(app: Arc<App>) -> Router {
-    // This service has no login. Yours returns the id of the authenticated customer.
+    // This example has no authentication. In your service, use the customer's ID as the scope.
     let once = IdempotencyLayer::new(app.locks.clone(), "api", |_| Some("anonymous".to_owned()));
     let once = once
         .required(true)
@@ -112,11 +112,11 @@ pub fn router(app: Arc<App>) -> Router {
         .route("/stock/{sku}", get(handlers::stock))
         .route("/stock/{sku}/reserve", post(handlers::reserve))
         .route("/health", get(handlers::health))
-        // A payment that has begun goes on if its client disconnects. The timeout must be outside
-        // of this layer. Inside, it would cancel the payment.
+        // Let a running payment finish even if its client disconnects. The timeout must wrap this
+        // layer, or it would cancel the payment.
         .route_layer(FinishLayer::new())
         .route_layer(from_fn_with_state(app.clone(), in_time))
-        // The routes below have no timeout, because a reconciliation may take long.
+        // The routes below have no timeout, because a reconciliation can take a long time.
         .route("/reconcile", post(handlers::reconcile))
         .route("/metrics", get(observe::metrics))
         .fallback(async || Error::NotFound("path"))

@@ -1,5 +1,5 @@
-//! Stock that is reserved under a lock. [`alternatives`](crate::alternatives) shows how to do it
-//! without one.
+//! Reserves stock while holding a lock. [`alternatives`](crate::alternatives) shows how to do the
+//! same without a distributed lock.
 
 use distlock::{FencingToken, distributed_lock};
 use sqlx::Row;
@@ -56,8 +56,8 @@ pub async fn set(app: &App, sku: &str, count: i64) -> Result<(), Error> {
 }
 
 impl Store {
-    /// Sets the stock, and saves the fencing token. So a reservation by a stale lock holder can't
-    /// overwrite the new count.
+    /// Sets the stock and saves the fencing token, so that a stale lock holder can't overwrite the
+    /// new count.
     ///
     /// # Errors
     ///
@@ -86,9 +86,9 @@ impl Store {
             .ok_or(Error::NotFound("stock"))
     }
 
-    /// Reads the stock as the holder of its lock, and saves the fencing token in the same
-    /// statement. So the read sees all writes of earlier holders, and the database rejects their
-    /// later writes.
+    /// Reads the stock and saves the fencing token in a single statement. The caller must hold the
+    /// item's lock. The read sees everything that previous holders have written, and the database
+    /// rejects any further writes from them.
     ///
     /// # Errors
     ///
@@ -104,7 +104,8 @@ impl Store {
 
         match rows.first() {
             Some(row) => Ok(row.try_get(0)?),
-            // No row has matched. The query tells an unknown item from a stale token.
+            // No row matched. Query again to find out whether the item is unknown or the token is
+            // stale.
             None => self.stock(sku).await.and(Err(Error::Late)),
         }
     }

@@ -1,4 +1,4 @@
-//! The database: `SQLite` in a file, or Postgres.
+//! The database layer, which supports `SQLite` and PostgreSQL.
 
 mod orders;
 
@@ -11,7 +11,7 @@ use crate::error::Error;
 
 pub use orders::Order;
 
-/// The connection pool of the database.
+/// The database connection pool.
 #[derive(Clone, Debug)]
 pub struct Store {
     pub(crate) pool: AnyPool,
@@ -37,11 +37,11 @@ impl Kind {
 }
 
 impl Store {
-    /// Connects, and creates the missing tables.
+    /// Connects to the database and creates any missing tables.
     ///
     /// # Errors
     ///
-    /// If the database can't be reached.
+    /// Fails if the database can't be reached.
     pub async fn open(url: &str) -> sqlx::Result<Store> {
         sqlx::any::install_default_drivers();
 
@@ -81,7 +81,8 @@ impl Store {
     async fn make_tables(&self) -> sqlx::Result<()> {
         let mut transaction = match self.kind {
             Kind::Sqlite => {
-                // In WAL mode, readers don't block the writer. A transaction can't set the mode.
+                // In WAL mode, readers don't block the writer. The mode can't be changed inside a
+                // transaction.
                 sqlx::raw_sql("PRAGMA journal_mode = WAL")
                     .execute(&self.pool)
                     .await?;
@@ -102,8 +103,9 @@ impl Store {
         transaction.commit().await
     }
 
-    /// Begins a transaction that reads and then writes. On `SQLite`, it takes the write lock at
-    /// once. Otherwise its first write would fail if another transaction had written meanwhile.
+    /// Begins a transaction that reads and then writes. On `SQLite`, it acquires the write lock up
+    /// front. Otherwise, its first write would fail if another transaction had written in the
+    /// meantime.
     pub(crate) async fn begin(&self) -> sqlx::Result<sqlx::Transaction<'static, sqlx::Any>> {
         match self.kind {
             Kind::Sqlite => self.pool.begin_with("BEGIN IMMEDIATE").await,
@@ -129,7 +131,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// If the query fails, or takes more than two seconds.
+    /// Returns an error if the query fails or takes more than two seconds.
     pub async fn ping(&self) -> sqlx::Result<()> {
         let ping = sqlx::query("SELECT 1").execute(&self.pool);
         tokio::time::timeout(Duration::from_secs(2), ping)
@@ -139,7 +141,8 @@ impl Store {
     }
 }
 
-/// Returns [`Error::Late`] if a conditional write has changed no row: another call was faster.
+/// Returns [`Error::Late`] if a conditional write changed no rows, which means that another call
+/// got there first.
 pub(crate) fn taken(rows: u64) -> Result<(), Error> {
     if rows == 0 { Err(Error::Late) } else { Ok(()) }
 }
@@ -154,10 +157,9 @@ pub(crate) fn is_away(why: &sqlx::Error) -> bool {
     }
 }
 
-/// Returns whether an error code is transient. Postgres has codes of five characters, which begin
-/// with a class: 08 is a connection failure, 40 a transaction rollback, 53 a lack of resources, and
-/// 57 an operator's intervention. In the lowest byte of a code of `SQLite`, 5 is busy and 6 is
-/// locked.
+/// Returns whether an error code is transient. PostgreSQL codes have five characters, and the first
+/// two are the class: 08 (connection failure), 40 (transaction rollback), 53 (insufficient
+/// resources) or 57 (operator intervention). For `SQLite`, the low byte is 5 (busy) or 6 (locked).
 fn says_away(code: &str) -> bool {
     match code.len() {
         5 => ["08", "40", "53", "57"]

@@ -1,4 +1,4 @@
-//! Transfers money between two accounts, under the locks of both.
+//! Transfers money between two accounts while holding both accounts' locks.
 //!
 //! Within one database, a transaction that locks both rows would be enough. You need distributed
 //! locks if the accounts are in two databases.
@@ -16,7 +16,7 @@ use crate::store::{Store, taken};
 pub struct Transfer {
     /// The account that pays.
     pub from: String,
-    /// The account that gets the money.
+    /// The account that receives the money.
     pub to: String,
     /// The amount, in cents.
     pub amount: i64,
@@ -81,7 +81,7 @@ async fn move_money(
     Ok(transaction.commit().await?)
 }
 
-/// Writes an account's balance as the holder of its lock.
+/// Writes an account's balance. The caller must hold the account's lock.
 ///
 /// # Errors
 ///
@@ -137,7 +137,7 @@ impl Store {
         }))
     }
 
-    /// Adds an account, and returns its id.
+    /// Adds an account and returns its ID.
     ///
     /// # Errors
     ///
@@ -164,7 +164,8 @@ impl Store {
             .ok_or(Error::NotFound("account"))
     }
 
-    /// Reads an account's balance as the holder of its lock: see [`Store::enter_stock`].
+    /// Reads an account's balance and saves the fencing token, like [`Store::enter_stock`]. The
+    /// caller must hold the account's lock.
     ///
     /// # Errors
     ///
@@ -181,7 +182,8 @@ impl Store {
 
         match rows.first() {
             Some(row) => Ok(row.try_get(0)?),
-            // No row has matched. The query tells an unknown account from a stale token.
+            // No row matched. Query again to find out whether the account is unknown or the token
+            // is stale.
             None => self.balance(id).await.and(Err(Error::Late)),
         }
     }
@@ -191,8 +193,8 @@ impl Store {
 mod tests {
     use super::*;
 
-    /// distlock looks at the lease before each poll of a function. This is about what comes after,
-    /// in the same poll.
+    /// distlock checks the lease each time before it polls a function. This test covers a lease
+    /// that expires after that check, during the poll.
     #[tokio::test]
     async fn money_is_not_moved_under_a_lease_that_is_over() {
         let folder = tempfile::tempdir().unwrap();
@@ -224,7 +226,8 @@ mod tests {
         assert_eq!(app.store.balance(&transfer.to).await.unwrap(), 0);
     }
 
-    /// As after a crash between the commit and the save, or if Redis has forgotten the result.
+    /// This happens if the process crashes between committing and saving the result, or if Redis
+    /// loses the result.
     #[tokio::test]
     async fn money_is_moved_once_even_if_distlock_has_forgotten_it() {
         let folder = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Payments with less protection than [`App::pay`], which the drill compares. Don't copy them.
+//! Less safe versions of [`App::pay`], which the fault test uses for comparison. Don't copy them.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use crate::pay::Receipt;
 ///
 /// Returns the same errors as [`App::pay`].
 pub async fn pay(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, Error> {
-    // `FinishLayer` finishes only a `#[once]` function. The other payments run in a spawned task,
-    // so that they also survive a disconnect, and the drill's comparison is fair.
+    // `FinishLayer` only protects `#[once]` functions. To keep the comparison fair, run the other
+    // variants in a spawned task so that they also survive a disconnect.
     let task = match app.config.protection {
         // With `DeviceKey`, the router's `IdempotencyLayer` handles the key.
         Protection::None | Protection::DeviceKey => {

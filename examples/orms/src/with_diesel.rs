@@ -1,4 +1,4 @@
-//! With Diesel and diesel-async.
+//! Pays an order using Diesel and diesel-async.
 
 use diesel::sql_query;
 use diesel::sql_types::{BigInt, Text};
@@ -25,8 +25,8 @@ pub async fn pay(mut connection: AsyncPgConnection, id: i64) -> Result<String, E
     connection.transaction(work).await
 }
 
-/// Executes a statement of distlock. Call it only in a transaction: outside of one, the statement
-/// protects nothing. Diesel has no transaction type that could enforce this.
+/// Executes a distlock statement. Only call this inside a transaction, or the statement won't
+/// protect anything. Diesel has no transaction type that could enforce this rule.
 async fn send(
     transaction: &mut AsyncPgConnection,
     statement: postgres::Statement,

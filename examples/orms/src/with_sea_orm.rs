@@ -1,4 +1,4 @@
-//! With `SeaORM`.
+//! Pays an order using `SeaORM`.
 
 use distlock::{LockError, distributed_lock, postgres};
 use sea_orm::{
@@ -26,8 +26,8 @@ pub async fn pay(database: DatabaseConnection, id: i64) -> Result<String, Error>
     Ok(receipt)
 }
 
-/// Executes a statement of distlock. It accepts only a transaction, because the statement would
-/// protect nothing on the pool.
+/// Executes a distlock statement. This function requires a transaction, because the statement
+/// wouldn't protect anything if it ran directly on the pool.
 async fn send(
     transaction: &DatabaseTransaction,
     statement: postgres::Statement,

@@ -1,4 +1,4 @@
-//! With sqlx 0.9.
+//! Pays an order using sqlx 0.9.
 
 use distlock::{distributed_lock, postgres};
 use sqlx::PgPool;

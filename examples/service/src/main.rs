@@ -1,5 +1,5 @@
-//! A complete service to start from: a payment with its reconciling job, a webhook, a leader,
-//! health checks and a graceful shutdown. Run it with `cargo run -p service`.
+//! A complete service to use as a template. It has payments, a reconciliation job, a webhook,
+//! leader election, health checks and graceful shutdown. Run it with `cargo run -p service`.
 
 mod shop;
 
@@ -33,7 +33,7 @@ async fn main() -> anyhow::Result<()> {
     let outbox = locks.lock("outbox").ttl(Duration::from_secs(30));
     let leader = tokio::spawn(outbox.lead(relay_outbox));
 
-    // If the job or the leader ends, shut down as after SIGTERM, and let the platform restart us.
+    // If the job or the leader task exits, shut down gracefully and let the platform restart us.
     let stop = async {
         tokio::select! {
             _ = sigterm => Ok(()),
@@ -45,14 +45,14 @@ async fn main() -> anyhow::Result<()> {
     serve(&locks, listener, app(&locks)?, stop).await
 }
 
-/// Connects to `DISTLOCK_URL` in the background, so that the service also starts in an outage.
+/// Connects to `DISTLOCK_URL` in the background, so the service starts even if the store is down.
 fn connect() -> anyhow::Result<LockManager> {
     let mut builder = LockManager::builder()
         .env()
-        .ttl(Duration::from_secs(5)) // how long the locks of a crashed replica stay
+        .ttl(Duration::from_secs(5)) // how long a crashed replica's locks take to expire
         .migrate(true); // creates the tables on PostgreSQL and MySQL
 
-    // A folder only locks one machine, so only a debug build under `cargo run` falls back to it.
+    // File locks only cover one machine, so only default to them in a debug `cargo run`.
     let is_set = |name| env::var_os(name).is_some();
     if cfg!(debug_assertions) && is_set("CARGO") && !is_set("DISTLOCK_URL") && !is_set("ADDRESS") {
         let folder = env::current_dir()?.join("target").join("locks");
@@ -84,7 +84,7 @@ fn app(locks: &LockManager) -> Result<Router, LockError> {
         .merge(api)
         .merge(health)
         .route("/webhook", post(webhook))
-        .layer(FinishLayer::new())) // a request that has begun a charge survives a disconnect
+        .layer(FinishLayer::new())) // lets a charge finish even if the client disconnects
 }
 
 async fn ping_store(State(locks): State<LockManager>) -> Result<(), LockError> {
@@ -113,17 +113,17 @@ async fn pay(order: u64, cents: u64) -> Result<String, PayError> {
     shop::charge(order, cents).await
 }
 
-/// Looks for the charges of interrupted payments that nobody has retried.
+/// Checks whether interrupted payments went through, in case their clients never retry.
 #[scheduled(key = "reconcile", every = "1h", ttl = "1m", max_hold = "30m")]
 async fn reconcile(locks: LockManager) -> Result<(), LockError> {
     for doubt in locks.doubts("order:").await? {
-        // As a `String`, the id would also match another function's key, such as `order:4:refund`.
+        // Parse the ID as a number. A `String` would also match keys such as `order:4:refund`.
         let Some(order) = doubt.key_part::<u64>("order:<order>", "order") else {
             tracing::warn!(doubt.key, "this key isn't a payment, so it stays in doubt");
             continue;
         };
 
-        // One order that fails must not keep the others in doubt.
+        // Log errors and continue, so that one failure doesn't block the remaining orders.
         match locks.recover(&doubt, shop::find_charge(order)).await {
             Ok(outcome) => tracing::info!(doubt.key, ?outcome, "looked for a payment"),
             Err(error) => tracing::warn!(doubt.key, %error, "the payment stays in doubt"),
@@ -149,7 +149,7 @@ async fn handle_event(id: String) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Runs on the leader. A shutdown lets it finish its current message.
+/// Runs only on the leader. During a shutdown, it finishes the current message before returning.
 async fn relay_outbox(lease: Lease) {
     tracing::info!("this replica leads");
     loop {
@@ -176,7 +176,7 @@ async fn serve<F: Future>(
     drop(accepting);
     _ = timeout(Duration::from_secs(5), server.join_next()).await;
 
-    // Now waiting calls get an error, and running functions may finish and send their responses.
+    // Fail the calls that are still waiting, and give running calls time to finish and respond.
     let grace = Duration::from_secs(20);
     _ = tokio::join!(locks.shutdown(grace), timeout(grace, server.join_next()));
     outcome

@@ -1,7 +1,7 @@
 //! Stand-ins for your own code: authentication, the database, the payment provider and a queue.
 //!
-//! The provider keeps its charges in `target/charges.txt`, so replicas that run in one folder share
-//! it. Like a real provider, it charges an order as often as it is asked.
+//! The provider records charges in `target/charges.txt`, so replicas that run in the same directory
+//! see the same charges. Like a real provider, it makes a new charge for every request.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -46,7 +46,7 @@ impl IntoResponse for PayError {
     }
 }
 
-/// Takes every client for customer 1. Check the request's credentials here.
+/// Treats every client as customer 1. Check the request's credentials here.
 pub(crate) async fn authenticate(mut request: Request) -> Request {
     request.extensions_mut().insert(Customer { id: 1 });
     request
@@ -61,13 +61,13 @@ pub(crate) async fn price(customer: Customer, order: u64) -> Result<u64, PayErro
     }
 }
 
-/// Charges the card, and returns the receipt a second later. The card of order 13 is declined.
+/// Charges the card, and returns the receipt a second later. Order 13 is always declined.
 pub(crate) async fn charge(order: u64, cents: u64) -> Result<String, PayError> {
     if order == 13 {
         return Err(PayError::Declined);
     }
 
-    // Send the order's id with the charge, so that `find_charge` can search for it.
+    // Send the order ID with the charge, so that `find_charge` can search for it.
     let receipt = format!("order {order}: {cents} cents\n");
     fs::create_dir_all("target")?;
     let mut charges = File::options().create(true).append(true).open(CHARGES)?;
@@ -89,7 +89,7 @@ pub(crate) async fn find_charge(order: u64) -> Result<Option<String>, PayError> 
     Ok(receipts.find(|receipt| receipt.starts_with(&format!("order {order}:"))))
 }
 
-/// Returns the id of a webhook's event. Verify the sender's signature here.
+/// Returns the ID of a webhook event. Verify the sender's signature here.
 pub(crate) fn verify_event(body: &str) -> Result<String, StatusCode> {
     if body.starts_with("evt_") {
         Ok(body.to_owned())
@@ -98,7 +98,7 @@ pub(crate) fn verify_event(body: &str) -> Result<String, StatusCode> {
     }
 }
 
-/// Waits for the next message of the outbox.
+/// Waits for the next message in the outbox.
 pub(crate) async fn next_message() -> String {
     sleep(Duration::from_secs(30)).await;
     "an order has shipped".to_owned()

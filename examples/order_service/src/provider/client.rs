@@ -16,10 +16,10 @@ pub struct Client {
     url: String,
 }
 
-/// The outcome of a request for a charge.
+/// The outcome of a charge request.
 #[derive(Debug)]
 pub enum Charged {
-    /// The charge was made, and has this id.
+    /// The charge succeeded. Contains the charge ID.
     Yes(String),
     /// The charge wasn't made and never will be: the provider said so, or the connection failed.
     No(String),
@@ -27,7 +27,7 @@ pub enum Charged {
     Unknown(String),
 }
 
-/// The request for the provider's list of charges has failed.
+/// The request for the provider's list of charges failed.
 #[derive(Debug, thiserror::Error)]
 #[error("the payment provider can't be asked for its charges")]
 pub struct Unreachable(#[from] reqwest::Error);
@@ -47,7 +47,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// If the HTTP client can't be initialized.
+    /// Fails if the HTTP client can't be initialized.
     pub fn new(url: &str, timeout: Duration) -> reqwest::Result<Client> {
         // A retry, a redirect or a proxy could send a charge twice, or to another server. This
         // build uses only HTTP/1, on which reqwest doesn't retry, but a Cargo feature could change
@@ -82,17 +82,17 @@ impl Client {
                 Err(why) => Charged::Unknown(why.to_string()),
             },
             Ok(response) => refused(response).await,
-            // Without a connection, the request was never sent.
+            // The connection failed, so the request was never sent.
             Err(why) if why.is_connect() => Charged::No(why.to_string()),
             Err(why) => Charged::Unknown(why.to_string()),
         }
     }
 
-    /// Returns the charges of an order, oldest first.
+    /// Returns an order's charges, oldest first.
     ///
     /// # Errors
     ///
-    /// If the request fails.
+    /// Returns [`Unreachable`] if the request fails.
     pub async fn charges_for(&self, order: &str) -> Result<Vec<Charge>, Unreachable> {
         let request = self
             .http
@@ -105,7 +105,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// If the request fails.
+    /// Returns [`Unreachable`] if the request fails.
     pub async fn charges(&self) -> Result<Vec<Charge>, Unreachable> {
         let request = self.http.get(format!("{}/charges", self.url));
         Ok(request.send().await?.error_for_status()?.json().await?)

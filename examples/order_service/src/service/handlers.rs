@@ -162,12 +162,12 @@ pub(super) async fn reserve(
     Ok(Json(json!({ "sku": sku, "left": left })))
 }
 
-/// Runs the nightly reconciliation on demand, however recent the last run is.
+/// Runs the nightly reconciliation on demand, even if it ran recently.
 pub(super) async fn reconcile(State(app): Shared) -> Result<Json<Report>, Error> {
     reconcile::reconcile(&app).await.map(Json)
 }
 
-/// Checks this instance and its database. It leaves out the lock store, because reads work without
+/// Checks this instance and its database. The lock store isn't checked, because reads work without
 /// locks, and restarting this instance wouldn't bring the store back.
 pub(super) async fn health(State(app): Shared) -> Told {
     app.store.ping().await?;

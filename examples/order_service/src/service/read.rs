@@ -1,5 +1,5 @@
-//! Extractors that validate a request. They reject it with the service's own error format, and
-//! refuse names that the database can't store.
+//! Extractors that validate requests and report problems in the service's own error format. They
+//! also reject names that the database can't store.
 
 use axum::Json;
 use axum::extract::rejection::JsonRejection;
@@ -11,7 +11,7 @@ use serde::de::{DeserializeOwned, Error as _};
 
 use crate::error::Error;
 
-/// The maximum length of a name in bytes. A lock key with such a name stays within the key limit.
+/// The maximum length of a name in bytes, chosen so that lock keys stay within distlock's limit.
 const LONGEST_NAME: usize = 200;
 
 /// A JSON body.
@@ -38,7 +38,7 @@ impl From<JsonRejection> for Error {
     }
 }
 
-/// The only parameter of a path. An invalid name gets 404.
+/// A route's single path parameter. Invalid names are rejected with 404.
 pub(super) struct Id(pub(super) String);
 
 impl<S: Send + Sync> FromRequestParts<S> for Id {
@@ -54,7 +54,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Id {
     }
 }
 
-/// A validated name in a body.
+/// A validated name in a request body.
 #[derive(Deserialize)]
 #[serde(try_from = "String")]
 pub(super) struct Name(pub(super) String);

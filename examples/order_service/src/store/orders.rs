@@ -5,17 +5,17 @@ use sqlx::Row;
 use super::Store;
 use crate::error::Error;
 
-/// A row of the table `orders`.
+/// A row in the `orders` table.
 #[derive(Clone, Debug)]
 pub struct Order {
     /// The amount to pay, in cents.
     pub amount: i64,
-    /// The id of the charge, if the order is paid.
+    /// The charge ID, if the order is paid.
     pub charge: Option<String>,
 }
 
 impl Store {
-    /// Adds an order, and returns its id.
+    /// Adds an order and returns its ID.
     ///
     /// # Errors
     ///
@@ -61,7 +61,7 @@ impl Store {
         Ok(())
     }
 
-    /// Reads the ids of all paid orders.
+    /// Reads the IDs of all paid orders.
     ///
     /// # Errors
     ///
