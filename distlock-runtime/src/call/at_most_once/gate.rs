@@ -479,8 +479,8 @@ fn settle_for(attempt: &MarkedAttempt, earlier: &DatedMark) -> Result<Duration, 
     let (Some(settle), true) = (attempt.lease.settings().settle, is_same_request) else {
         attempt.report(
             "refused",
-            "the key is in doubt, so the function didn't run; call `resolve` if the work was done, \
-             or `forget_doubt` if it wasn't",
+            "the key is in doubt, so the function didn't run; check whether the work was done, \
+             then call `resolve` or `forget_doubt`",
         );
         return Err(earlier.in_doubt(attempt.lease.key(), None));
     };
