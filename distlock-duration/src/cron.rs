@@ -64,7 +64,7 @@ pub fn parse(text: &str) -> Result<Expression, String> {
         .join(" ")
         .to_uppercase();
     if text.len() > MAX_EXPRESSION_BYTES {
-        return Err("has more than 1,000 bytes".to_owned());
+        return Err("is longer than the limit of 1,000 bytes".to_owned());
     }
 
     let text = names::shortened(&text);
@@ -85,8 +85,8 @@ pub fn parse(text: &str) -> Result<Expression, String> {
 }
 
 fn nickname(name: &str) -> Result<Expression, &'static str> {
-    let unknown = "is no known nickname; write `@hourly`, `@daily`, `@weekly`, `@monthly` or \
-                   `@yearly`";
+    let unknown = "is not a supported nickname; use `@hourly`, `@daily`, `@weekly`, `@monthly` \
+                   or `@yearly`";
     Ok(Expression {
         pattern: read(name, DateMatch::DayOrWeekday).ok_or(unknown)?,
         text: name.to_owned(),
@@ -116,20 +116,21 @@ fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
         DateMatch::DayOrWeekday
     };
     let pattern = read(&fields.join(" "), date_match).ok_or_else(|| {
-        mistakes::wrong_field(&fields).unwrap_or_else(|| "can't be read".to_owned())
+        mistakes::wrong_field(&fields).unwrap_or_else(|| "could not be parsed".to_owned())
     })?;
 
     let is_ambiguous =
         !needs_both && !weekday.starts_with('+') && steps.iter().any(|(step, _)| step.is_some());
     let warning = if is_ambiguous {
         Some(
-            "it is due on each of its days and on each of its weekdays; if a date must match both, \
-             write `+` before the weekday"
+            "the job runs when either the day of the month or the weekday matches; to require \
+             both, write `+` before the weekday"
                 .to_owned(),
         )
     } else if weekdays::has_open_step(weekday) {
         Some(
-            "a step from one weekday counts up to Sunday, as 7; write a list such as `MON,WED,FRI`"
+            "a step that starts from a single weekday can include Sunday, which counts as day 7; \
+             list the days explicitly, as in `MON,WED,FRI`"
                 .to_owned(),
         )
     } else {
@@ -145,8 +146,8 @@ fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
             .find(|(field, (name, size, _))| !asks_for_both(name) && has_step_above(field, *size));
         long.map(|(_, (name, ..))| {
             format!(
-                "the step of its {name} is too long, so only the first {name} counts; for a fixed \
-                 period, use `every`"
+                "the step for the {name} is larger than the field's range, so only the \
+                 starting {name} matches; to run at a fixed interval, use `every`"
             )
         })
     };

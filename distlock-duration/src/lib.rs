@@ -3,7 +3,7 @@
 //! The `cron` feature adds a parser for cron expressions.
 //!
 //! Each error message says what is wrong and how to fix it. It is phrased as the end of a sentence
-//! whose subject is the input, such as "lacks a unit; write ..".
+//! whose subject is the input, such as "is missing a unit; write ..".
 
 #[cfg(feature = "cron")]
 pub mod cron;
@@ -13,8 +13,8 @@ use std::time::Duration;
 use humantime::DurationError;
 
 const OUT_OF_RANGE: &str = "is out of range";
-const NOT_ISO: &str =
-    "is not a duration of ISO 8601; write it as in `\"PT30S\"`, `\"PT1H30M\"` or `\"P1D\"`";
+const NOT_ISO: &str = "is not a valid ISO 8601 duration; expected a value such as `\"PT30S\"`, \
+                       `\"PT1H30M\"` or `\"P1D\"`";
 
 /// Parses a duration that includes its units, such as `1m 30s`.
 ///
@@ -24,7 +24,7 @@ const NOT_ISO: &str =
 pub fn parse(text: &str) -> Result<Duration, String> {
     let text = trimmed(text);
     if text.starts_with('-') {
-        return Err("can't be negative; write it as in `\"30s\"`".to_owned());
+        return Err("can't be negative; use a duration such as `\"30s\"`".to_owned());
     }
 
     if is_one_year(text) {
@@ -37,7 +37,7 @@ pub fn parse(text: &str) -> Result<Duration, String> {
         }
         _ => sum(terms(text).into_iter().map(term)).map_err(|problem| {
             with_last_unit(text).map_or(problem, |whole| {
-                format!("lacks a unit at its end; write `\"{whole}\"`")
+                format!("is missing a unit after the last number; write `\"{whole}\"`")
             })
         }),
     }
@@ -111,7 +111,8 @@ fn iso_part(part: &str, units: &str) -> Result<Duration, String> {
             // `any` consumes the units up to the match, which enforces their order.
             Ok(unit) if allowed.any(|allowed| allowed == unit) => term(text),
             Ok('m' | 'y') if units == "wd" => Err(
-                "has months or years, whose length varies; write `\"PT10M\"` for minutes, or days"
+                "uses months or years, which vary in length; use days instead, or a value such as \
+                 `\"PT10M\"` for minutes"
                     .to_owned(),
             ),
             _ => Err(NOT_ISO.to_owned()),
@@ -138,21 +139,23 @@ fn term(text: &str) -> Result<Duration, String> {
     let unit = text.trim_matches(|c: char| !c.is_alphabetic());
     // `M` is ambiguous: a month to humantime, and a minute in ISO 8601's `PT10M`.
     if unit == "M" {
-        return Err("has the unknown unit `M`; write `m` for minutes, or `month`".to_owned());
+        return Err(
+            "has the unknown unit `M`; use `m` for minutes or `month` for months".to_owned(),
+        );
     }
 
     humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|error| match error {
         DurationError::UnknownUnit { value, .. } if unit.is_empty() => {
-            format!("lacks a unit; write `\"{value}s\"` or `\"{value}ms\"`")
+            format!("is missing a unit; write `\"{value}s\"` or `\"{value}ms\"`")
         }
         DurationError::UnknownUnit { start, end, .. } => {
             format!(
-                "has the unknown unit `{}`; write `ms`, `s`, `m` or `h`",
+                "has the unknown unit `{}`; use `ms`, `s`, `m` or `h`",
                 text.get(start..end).unwrap_or(unit)
             )
         }
         DurationError::NumberOverflow => OUT_OF_RANGE.to_owned(),
-        _ => "is not a duration; write it as in `\"30s\"` or `\"1m 30s\"`".to_owned(),
+        _ => "is not a duration; expected a value such as `\"30s\"` or `\"1m 30s\"`".to_owned(),
     })
 }
 

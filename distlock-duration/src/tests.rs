@@ -37,7 +37,7 @@ fn each_notation_is_read() {
 #[test]
 fn a_mistake_is_named() {
     for (part, texts) in [
-        ("lacks a unit", &["30", "1m 30"][..]),
+        ("is missing a unit", &["30", "1m 30"][..]),
         ("write `\"1h30m\"`", &["1h30"]),
         ("unknown unit `Parsecs`", &["30 Parsecs"]),
         (

@@ -142,8 +142,8 @@ pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Res
     {
         args.errors.at(
             &reference,
-            "an idempotent call saves what it returns, and a reference can't be saved; return an \
-             owned value",
+            "an idempotent function can't return a reference, because its result has to be saved; \
+             return an owned value",
         );
     }
 
@@ -183,8 +183,8 @@ fn sharing(args: &mut Args) {
     if mode.is_some() {
         args.reject(
             "permits",
-            "`mode` and `permits` can't be combined; `mode = read` lets any number of calls hold \
-             the lock at the same time, `permits = 5` lets five",
+            "`mode` and `permits` can't be combined; use `mode = read` to allow any number of \
+             concurrent readers, or `permits = 5` to allow up to five concurrent calls",
         );
     }
 
@@ -196,8 +196,8 @@ fn sharing(args: &mut Args) {
 
     for name in ["fencing_token", "idempotent"] {
         let message = format!(
-            "`{name}` can't be combined with `{shared_by}`, which lets several calls hold the lock \
-             at the same time; keep one of them"
+            "`{name}` can't be combined with `{shared_by}`, which lets several calls hold the \
+             lock at the same time; remove one of the two arguments"
         );
         args.reject(name, message);
     }
@@ -212,7 +212,8 @@ fn saving(args: &mut Args) {
     if !cfg!(feature = "idempotent") {
         args.reject(
             "idempotent",
-            "`idempotent` needs the Cargo feature `idempotent` of distlock, which is on by default",
+            "`idempotent` requires distlock's `idempotent` feature, a default feature that is \
+             disabled in this build; enable it in Cargo.toml",
         );
     }
 
@@ -221,8 +222,8 @@ fn saving(args: &mut Args) {
             args.reject(
                 name,
                 format!(
-                    "`{name}` belongs to a saved result; add `idempotent = \"24h\"`, or leave it \
-                     out"
+                    "`{name}` only applies to functions that save their result; add \
+                     `idempotent = \"24h\"`, or remove `{name}`"
                 ),
             );
         }
@@ -234,7 +235,7 @@ fn name_in_place_of_key(args: &mut Args) {
     if args.name("name").is_some() && !args.is_present("key") && !args.is_present("keys") {
         args.reject(
             "name",
-            "`name` identifies a saved result, and not the lock; did you mean `key`?",
+            "`name` identifies a saved result, not the lock; did you mean `key`?",
         );
 
         args.invalidate("name");
@@ -248,7 +249,10 @@ fn result_name(_: &str, value: &Expr) -> Result<Expr, String> {
     if Literal::of(value).is_none_or(|literal| literal.text().is_some_and(is_name)) {
         return Ok(value.clone());
     }
-    Err("`name` takes a text of 1 to 1,024 bytes, as in `name = \"pay\"`".to_owned())
+    Err(
+        "`name` must be a non-blank string of at most 1,024 bytes, as in `name = \"pay\"`"
+            .to_owned(),
+    )
 }
 
 /// Checks a value that must be a closure.
@@ -265,7 +269,7 @@ fn closure(name: &str, value: &Expr) -> Result<Expr, String> {
 fn expression(name: &str, value: &Expr) -> Result<Expr, String> {
     if Literal::of(value).is_some() {
         return Err(format!(
-            "`{name}` takes no literal; write for instance `{name} = {}`",
+            "`{name}` can't be a literal; use an expression, as in `{name} = {}`",
             example(name)
         ));
     }
@@ -294,26 +298,29 @@ pub(crate) fn binding(args: &mut Args, name: &str, function: &Function) -> Optio
 
     let message = match (ident, text) {
         (Some(ident), _) if function.names().contains(&ident.to_string()) => {
-            format!("`{ident}` would hide the parameter `{ident}`; choose another name")
+            format!(
+                "a variable named `{ident}` would shadow the parameter `{ident}`; choose a \
+                 different name"
+            )
         }
         (Some(ident), _)
             if function.shape.returns_future()
                 && !returning::can_use_lease(&function.body, ident) =>
         {
             format!(
-                "a function that returns its future has `{ident}` only inside its `async` blocks, \
-                 and none of them uses it; do the work in an `async move {{ .. }}`"
+                "in a function that returns a future, `{ident}` is only available inside `async` \
+                 blocks; move the code that uses `{ident}` into an `async move {{ .. }}` block"
             )
         }
         (Some(ident), _) => return Some(ident.clone()),
         (None, Some(text)) if name != "due" && millis(&text).is_ok() => format!(
-            "`{name}` takes a name for a variable; to set how long the lock is leased, write \
+            "`{name}` expects a variable name; to set the duration of the lease, write \
              `ttl = \"{text}\"`"
         ),
         (None, Some(text)) if syn::parse_str::<Ident>(&text).is_ok() => {
-            format!("`{name}` takes a name without quotes; write `{name} = {text}`")
+            format!("`{name}` expects a variable name without quotes; write `{name} = {text}`")
         }
-        (None, _) => format!("`{name}` takes a name for a variable, as in `{name} = {name}`"),
+        (None, _) => format!("`{name}` expects a variable name, as in `{name} = {name}`"),
     };
 
     args.errors.at(&value, message);
@@ -324,8 +331,8 @@ pub(crate) fn binding(args: &mut Args, name: &str, function: &Function) -> Optio
 pub(crate) fn returned(function: &Function, errors: &mut Errors) {
     if let Some(work) = returning::output(&function.sig).and_then(types::unfinished_work) {
         let message = format!(
-            "the work of the returned `{work}` would run without the lock; finish it inside the \
-             function, or lock the function that does it"
+            "the returned `{work}` would do its work after the lock is released; finish the work \
+             inside this function, or lock the function that does the work"
         );
         errors.at(&work, message);
     }
@@ -341,7 +348,8 @@ pub(crate) fn bindings<'a>(
     for bound in specs.flat_map(|spec| spec.lease.iter().chain(&spec.fencing_token)) {
         if seen.contains(&bound) {
             let message = format!(
-                "another argument already creates a variable `{bound}`; choose a different name"
+                "another argument already declares a variable named `{bound}`; choose a different \
+                 name"
             );
             errors.at(bound, message);
         }

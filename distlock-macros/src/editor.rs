@@ -91,7 +91,9 @@ pub(crate) fn expand(
     let body = &function.body;
     function.body = quote_mixed! {
         #[cfg(not(rust_analyzer))]
-        const _: () = ::core::panic!("distlock took the compiler for rust-analyzer, because of its file name");
+        const _: () = ::core::panic!(
+            "distlock mistook the compiler for rust-analyzer because of its executable's name"
+        );
         #names
         #(#variables)*
         let _ = async { #patterns #(#values)* };

@@ -69,7 +69,7 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
     let misplaced = |_| {
         Error::new(
             Span::call_site(),
-            "`scheduled` belongs on an `async fn` with a body",
+            "`#[scheduled]` can only be applied to an `async fn` with a body",
         )
     };
     let mut function: Function = syn::parse2(item).map_err(misplaced)?;
@@ -78,8 +78,8 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
     if let Some(lock) = take_locks(&mut function).first() {
         args.errors.at(
             &lock.args,
-            "this lock would be held between the runs, too; lock a function that the job calls, or \
-             swap the two attributes if that is meant",
+            "this lock would stay held between runs of the job; lock a function that the job \
+             calls instead. If you do want to hold the lock between runs, swap the two attributes",
         );
     }
 
@@ -88,8 +88,8 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
         .iter()
         .find(|attr| is_called(attr, "scheduled"))
     {
-        let message = "a function can have only one schedule; move its work into a plain function, \
-                       and call that from two scheduled functions with different keys";
+        let message = "a function can have only one schedule; move the work into a helper \
+                       function, and call it from two scheduled functions with different keys";
         args.errors.at(second, message);
     }
 
@@ -100,7 +100,7 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
 
     if !args.is_present("key") {
         args.errors
-            .missing("`key` is missing: name the job, as in `key = \"report\"`");
+            .missing("`key` is missing; give the job a name, as in `key = \"report\"`");
         args.invalidate("key");
     }
 
@@ -123,7 +123,7 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
     let incomplete = || {
         Error::new(
             Span::call_site(),
-            "the arguments of `scheduled` are incomplete",
+            "`#[scheduled]` is missing required arguments",
         )
     };
     errors
@@ -136,9 +136,9 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
 fn signature(sig: &Signature) -> syn::Result<()> {
     if sig.asyncness.is_none() {
         let message = format!(
-            "only an `async fn` can be scheduled; write `async fn {}`; if it is async already, \
-             another attribute has changed it: move `#[scheduled(..)]` above that, or move the \
-             function out of `#[async_trait]`",
+            "only an `async fn` can be scheduled; write `async fn {}`. If the function is already \
+             async, another attribute has rewritten it, so move `#[scheduled(..)]` above that \
+             attribute, or move the function out of `#[async_trait]`",
             sig.ident
         );
         return Err(Error::new_spanned(sig.fn_token, message));
@@ -153,7 +153,8 @@ fn signature(sig: &Signature) -> syn::Result<()> {
     match sig.receiver().filter(is_mutable) {
         Some(receiver) => Err(Error::new_spanned(
             receiver,
-            "all runs share `self`; write `&self` or `self: Arc<Self>`",
+            "`self` can't be mutable, because all runs of the job share it; use `&self` or \
+             `self: Arc<Self>`",
         )),
         None => Ok(()),
     }
@@ -176,17 +177,19 @@ fn times(args: &mut Args) -> Option<Times> {
     match (args.value("every"), args.value("cron"), args.value("tz")) {
         _ if !args.is_present("every") && !args.is_present("cron") => {
             args.errors.missing(
-                "the schedule is missing: write `every = \"1h\"` or `cron = \"0 2 * * *\"`",
+                "the schedule is missing; add an argument such as `every = \"1h\"` or \
+                 `cron = \"0 2 * * *\"`",
             );
         }
         (Some(_), Some(_), _) => args.reject(
             "cron",
-            "`every` and `cron` can't be combined; keep one of them",
+            "`every` and `cron` can't be combined; remove one of them",
         ),
         (Some(_), _, Some(_)) => {
             args.reject(
                 "tz",
-                "`every` counts from 1970 in UTC; for a local time, write `cron` in its place",
+                "`tz` can't be combined with `every`, whose intervals are counted from the Unix \
+                 epoch in UTC; to run at a local time, use `cron` instead of `every`",
             );
         }
         (_, Some(expression), tz) => {

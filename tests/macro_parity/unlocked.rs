@@ -25,7 +25,7 @@ fn a_compiler_that_is_named_like_rust_analyzer_builds_nothing() {
     ] {
         let errors = Compiler { program, ..RUSTC }.library(code).rendered();
 
-        let expected = "error[E0080]: evaluation panicked: distlock took the compiler for";
+        let expected = "error[E0080]: evaluation panicked: distlock mistook the compiler for";
         assert!(errors.contains(expected), "{errors}");
     }
 }

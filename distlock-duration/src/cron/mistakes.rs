@@ -2,10 +2,10 @@
 
 use super::{FIELDS, read_field};
 
-pub(super) const NO_DATE: &str = "matches no date";
+pub(super) const NO_DATE: &str = "doesn't match any date";
 
-pub(super) const WRONG_COUNT: &str = "needs five fields: minute, hour, day, month and weekday, as in \
-                                      `0 2 * * *`, or six that begin with the second";
+pub(super) const WRONG_COUNT: &str = "needs five fields (minute, hour, day, month and weekday, as \
+                                      in `0 2 * * *`), or six with the seconds first";
 
 /// Returns the error message for the first invalid field. `fields` begins with the second.
 pub(super) fn wrong_field(fields: &[&str]) -> Option<String> {
@@ -15,26 +15,30 @@ pub(super) fn wrong_field(fields: &[&str]) -> Option<String> {
 
     if *name == "day" && field.contains("L-") {
         return Some(format!(
-            "has `{field}` as its day, and no offset from the last day is supported; write `L` for \
-             the last day, or a range such as `25-28`, and let the job itself skip the other days"
+            "has `{field}` as its day, but offsets from the last day of the month aren't \
+             supported; use `L` for the last day, or use a range such as `25-28` and check the \
+             date inside the job"
         ));
     }
 
     Some(backward_range(index, field).unwrap_or_else(|| {
-        format!("has `{field}` as its {name}; write {values}, or `*`, a list, a range or a step")
+        format!(
+            "has the invalid value `{field}` as its {name}; expected a value ({values}), `*`, a \
+             list, a range or a step"
+        )
     }))
 }
 
 /// Returns the error message for an invalid sixth word. That may be a command, so it isn't quoted.
 pub(super) fn wrong_sixth_word(word: &str) -> String {
     if word == "L" {
-        return "has only `L` as its weekday; write `SAT` for each Saturday, as Quartz reads it, or \
-                a form such as `FRIL` for the last Friday of the month"
+        return "has a bare `L` as its weekday; write `SAT` for every Saturday (which is what `L` \
+                means in Quartz), or a value such as `FRIL` for the last Friday of the month"
             .to_owned();
     }
 
-    let advice = "has no weekday as its sixth field; write `SUN` to `SAT`, or `*`, a list or a \
-                  range, and leave out a command or a comment";
+    let advice = "has an invalid weekday in its sixth field; use `SUN` to `SAT`, `*`, a list or a \
+                  range, and remove any trailing command or comment";
     backward_range(5, word).unwrap_or_else(|| advice.to_owned())
 }
 
@@ -47,9 +51,9 @@ fn backward_range(index: usize, field: &str) -> Option<String> {
     ranges.find(|(from, to)| !is_valid(*from, *to) && is_valid(*to, *from))?;
 
     let (name, ..) = FIELDS.get(index)?;
-    let fix = "split it, as in `22-23,0-2` or `FRI-SUN,MON`";
+    let fix = "split the range in two, as in `22-23,0-2` or `FRI-SUN,MON`";
     Some(format!(
-        "has `{field}` as its {name}, and a range can't run backwards; {fix}"
+        "has `{field}` as its {name}, but a range can't run backwards; {fix}"
     ))
 }
 
@@ -58,32 +62,32 @@ fn backward_range(index: usize, field: &str) -> Option<String> {
 pub(super) fn other_format(words: &[&str]) -> Option<String> {
     let advice = match words {
         [first, ..] if first.contains('=') => {
-            "leave out the variable, and set a time zone with `tz`"
+            "remove the variable assignment, and use `tz` if you need a time zone"
         }
         [first, ..]
             if *first == "@EVERY"
                 || crate::parse(&first.to_lowercase()).is_ok_and(|time| !time.is_zero()) =>
         {
-            "for a fixed period, use `every`"
+            "to run at a fixed interval, use `every`"
         }
         _ if words
             .iter()
             .any(|word| word.starts_with(',') || word.ends_with(',')) =>
         {
-            "remove the space from its list"
+            "remove the spaces around the commas"
         }
         [first, ..] if first.starts_with('@') || !words.iter().skip(6).all(|it| is_numeric(it)) => {
-            "leave out the command or the comment"
+            "remove the trailing command or comment"
         }
         // AWS has `?` as its day or its weekday. With a leading second, those would be the hour and
         // the month, where `?` is invalid. So no expression is valid in both formats.
         [_, _, day, _, weekday, year]
             if [*day, *weekday].contains(&"?") || year.len() >= 4 && year.starts_with("20") =>
         {
-            "leave out the year, and write weekdays by name"
+            "remove the year field, and write weekdays by name"
         }
         [_, _, _, _, _, _, year] if *year != "*" => {
-            "leave out the year, or write `*` for it, and let the job itself skip other years"
+            "remove the year field or set it to `*`, and check the year inside the job"
         }
         _ => return None,
     };

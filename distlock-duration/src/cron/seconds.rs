@@ -64,11 +64,15 @@ impl<'a> Fields<'a> {
         }
 
         if let Some(message) = mistakes::wrong_field(&[second, minute, hour, day, month]) {
-            return Err(format!("{message}; its first field is the second"));
+            return Err(format!(
+                "{message} (this expression starts with a seconds field)"
+            ));
         }
 
         if operator == "|" && (is_unset(day) || is_unset(weekday)) {
-            return Err("has `|`, which needs both a day and a weekday; leave it out".to_owned());
+            return Err(
+                "uses `|`, which needs both a day and a weekday; remove the `|`".to_owned(),
+            );
         }
 
         Ok(Fields {
@@ -139,7 +143,8 @@ impl<'a> Fields<'a> {
             return mistakes::NO_DATE.to_owned();
         }
         format!(
-            "has days that schedulers read differently; write {}",
+            "is ambiguous because schedulers interpret its day and weekday fields differently; \
+             write {}",
             choices.join("; or ")
         )
     }
@@ -148,7 +153,7 @@ impl<'a> Fields<'a> {
     fn choice(&self, form: &Fields<'_>, dialects: &[Dialect]) -> String {
         let rule = match form.operator {
             "+" => " if both the day and the weekday must match,",
-            "|" => " if either of the day and the weekday may match,",
+            "|" => " if either the day or the weekday may match,",
             _ => "",
         };
 
@@ -157,8 +162,8 @@ impl<'a> Fields<'a> {
             match dialect {
                 Dialect::Cron if self.has_nth_weekday() => names.push("Quartz"),
                 // Quartz takes a weekday only with `?` as the day.
-                Dialect::Cron if self.day == "?" => names.extend(["the crate `cron`", "Quartz"]),
-                Dialect::Cron => names.push("the crate `cron`"),
+                Dialect::Cron if self.day == "?" => names.extend(["the `cron` crate", "Quartz"]),
+                Dialect::Cron => names.push("the `cron` crate"),
                 Dialect::Spring => names.push("Spring"),
                 Dialect::Croner if has_open_step(self.weekday) => {
                     names.push("`croner` before 5.1.3");
@@ -172,7 +177,7 @@ impl<'a> Fields<'a> {
         // `tokio-cron-scheduler` is built on `croner`, so without this note its users would choose
         // this form.
         let exception = if form.operator == "|" && self.operator.is_empty() {
-            " by default, but not in `tokio-cron-scheduler`, which needs both"
+            " by default (but not in `tokio-cron-scheduler`, which requires both to match)"
         } else {
             ""
         };
@@ -218,8 +223,9 @@ impl<'a> Fields<'a> {
         let mut days = self.day.split(',');
         let day = days.find(|day| ["28W", "29W", "30W", "31W"].contains(day))?;
         Some(format!(
-            "if `{day}` is a Sunday that ends its month, it is due on the Friday before, unlike in \
-             Spring; for the last working day, write `LW`"
+            "if `{day}` falls on a Sunday that is the last day of the month, the job runs on the \
+             previous Friday, unlike in Spring; to run on the last working day of each month, use \
+             `LW`"
         ))
     }
 

@@ -113,10 +113,10 @@ fn a_step_of_seconds_counts_from_its_start() {
 fn a_day_with_a_weekday_gets_a_form_for_both_and_for_either() {
     assert_eq!(
         parse("0 0 9 1-7 * Mon").unwrap_err(),
-        "has days that schedulers read differently; write `0 0 9 1-7 * +MON` if both the day and \
-         the weekday must match, as in the crate `cron` and Spring; or `0 0 9 1-7 * |MON` if \
-         either of the day and the weekday may match, as in `croner` by default, but not in \
-         `tokio-cron-scheduler`, which needs both"
+        "is ambiguous because schedulers interpret its day and weekday fields differently; write \
+         `0 0 9 1-7 * +MON` if both the day and the weekday must match, as in the `cron` crate and \
+         Spring; or `0 0 9 1-7 * |MON` if either the day or the weekday may match, as in `croner` \
+         by default (but not in `tokio-cron-scheduler`, which requires both to match)"
     );
     for (text, runs) in [
         ("0 0 9 1-7 * Mon", &[12, 124][..]),
@@ -231,27 +231,30 @@ fn the_advice_for_a_bare_l_is_accepted() {
 #[test]
 fn a_mistake_beside_seconds_is_named() {
     for (text, cause) in [
-        ("0 2 * * ? *", "leave out the year"),
-        ("0 18 ? * MON-FRI *", "leave out the year"),
-        ("0 10 1 * ? 2027-2030", "leave out the year"),
-        ("0 2 * * * 2027", "leave out the year"),
-        ("0 0 2 * * ? 2027", "leave out the year, or write `*`"),
-        ("0 0 2 * * * * *", "or six that begin with the second"),
-        ("60 0 2 * * *", "`60` as its second; write 0 to 59"),
-        ("0 2 * * MON *", "its first field is the second"),
-        ("0 0 2 L-3 * ?", "no offset from the last day"),
-        ("0 2 L-3 * *", "no offset from the last day"),
-        ("0 0 2 ? * L", "write `SAT` for each Saturday"),
-        ("0 0 2 * * Mondays", "no weekday as its sixth field"),
-        ("0 0 2 1 * |", "no weekday as its sixth field"),
-        ("0 0 2 1 * |+MON", "no weekday as its sixth field"),
+        ("0 2 * * ? *", "remove the year field"),
+        ("0 18 ? * MON-FRI *", "remove the year field"),
+        ("0 10 1 * ? 2027-2030", "remove the year field"),
+        ("0 2 * * * 2027", "remove the year field"),
+        ("0 0 2 * * ? 2027", "remove the year field or set it to `*`"),
+        ("0 0 2 * * * * *", "or six with the seconds first"),
+        (
+            "60 0 2 * * *",
+            "`60` as its second; expected a value (0 to 59)",
+        ),
+        ("0 2 * * MON *", "starts with a seconds field"),
+        ("0 0 2 L-3 * ?", "offsets from the last day"),
+        ("0 2 L-3 * *", "offsets from the last day"),
+        ("0 0 2 ? * L", "write `SAT` for every Saturday"),
+        ("0 0 2 * * Mondays", "invalid weekday in its sixth field"),
+        ("0 0 2 1 * |", "invalid weekday in its sixth field"),
+        ("0 0 2 1 * |+MON", "invalid weekday in its sixth field"),
         ("0 0 2 ? * FRI-MON", "a range can't run backwards"),
         ("0 0 2 * * |MON", "needs both a day and a weekday"),
-        ("0 0 2 30 2 ?", "matches no date"),
-        ("0 0 2 30 2 +1", "matches no date"),
-        ("0 2 * * * ./secret", "leave out a command"),
-        ("0 2 * * * login secret", "leave out the command"),
-        ("0 0 2 * * 1 ./secret", "leave out the command"),
+        ("0 0 2 30 2 ?", "doesn't match any date"),
+        ("0 0 2 30 2 +1", "doesn't match any date"),
+        ("0 2 * * * ./secret", "remove any trailing command"),
+        ("0 2 * * * login secret", "remove the trailing command"),
+        ("0 0 2 * * 1 ./secret", "remove the trailing command"),
     ] {
         let error = parse(text).unwrap_err();
         assert!(error.contains(cause), "`{text}` {error}");
@@ -262,7 +265,7 @@ fn a_mistake_beside_seconds_is_named() {
 #[test]
 fn a_surprising_field_gets_a_warning() {
     for (text, advice) in [
-        ("*/90 * * * * *", "the step of its second is too long"),
+        ("*/90 * * * * *", "the step for the second is larger"),
         ("0 0 9 31W * ?", "unlike in Spring"),
     ] {
         let warning = parse(text).unwrap().warning.unwrap_or_default();

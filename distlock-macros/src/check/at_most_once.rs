@@ -21,8 +21,8 @@ pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
     if !args.is_present("recover") {
         args.reject(
             "settle",
-            "`settle` says when to believe `recover`; add `recover = find_charge(id)`, or leave it \
-             out",
+            "`settle` has no effect without `recover`; add a call such as \
+             `recover = find_charge(id)`, or remove `settle`",
         );
     }
 
@@ -30,35 +30,37 @@ pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
         && !args.is_present("idempotent")
     {
         let message = format!(
-            "`{name}` needs a saved result to tell finished work from interrupted work; add \
-             `idempotent = \"24h\"`"
+            "`{name}` requires `idempotent`, because it uses the saved result to tell whether a \
+             call finished; add `idempotent = \"24h\"`"
         );
         args.errors.at(&name, message);
     }
 
     if !args.is_present("settle") {
-        let message = "`recover` needs `settle`: a request of the interrupted attempt may still be \
-                       on its way, so `None` proves nothing at first; add how long its effect can \
-                       take to appear, as in `settle = \"20s\"`";
+        let message = "`recover` requires `settle`, because a request from an interrupted call \
+                       can still take effect after `recover` returns `None`; set `settle` to the \
+                       longest time that the effect can take to become visible, as in \
+                       `settle = \"20s\"`";
         args.reject("recover", message);
     }
 
     let recover = args.value("recover");
     if recover.as_ref().is_some_and(is_no_call) {
-        let message = "`recover` takes a call that can use the parameters, without `.await`, as in \
-                       `recover = find_charge(id)`";
+        let message = "`recover` expects a function call without `.await`, as in \
+                       `recover = find_charge(id)`; the call can use this function's parameters";
         args.errors.at(&recover, message);
     }
 
     if !is_asked_for {
         args.reject(
             "keep_doubt",
-            "`keep_doubt` says how long interrupted work stays blocked; add `at_most_once`, or \
-             leave it out",
+            "`keep_doubt` sets how long a key stays blocked after an interrupted call, so it \
+             requires `at_most_once`; add `at_most_once`, or remove `keep_doubt`",
         );
         args.reject(
             "definite",
-            "`definite` names the errors that leave no doubt; add `at_most_once`, or leave it out",
+            "`definite` lists the errors that are safe to retry, and has no effect without \
+             `at_most_once`; add `at_most_once`, or remove `definite`",
         );
     }
 
@@ -89,8 +91,8 @@ fn check_pattern(pattern: &Pat, has_guard: bool, errors: &mut Errors) {
         }
         Pat::Paren(paren) => check_pattern(&paren.pat, has_guard, errors),
         Pat::Ident(name) if name.subpat.is_none() && (is_capital(&name.ident) || !has_guard) => {
-            let message = "a lone name can match every error; write the variant with its type, as \
-                           in `PayError::Declined`, or a guard, as in \
+            let message = "a bare identifier in a pattern can match every error; qualify the \
+                           variant, as in `PayError::Declined`, or add a guard, as in \
                            `error if error.is_declined()`";
             errors.at(name, message);
         }

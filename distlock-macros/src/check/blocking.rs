@@ -19,23 +19,26 @@ pub(crate) fn check(args: &mut Args, function: &Function, kind: Kind) {
     if function.shape != Shape::Blocking {
         args.reject(
             "blocking",
-            format!("`blocking` is for a synchronous function, and `{name}` is async; remove it"),
+            format!(
+                "`blocking` is only for synchronous functions, but `{name}` is async; remove \
+                 `blocking`"
+            ),
         );
     } else if args.name("blocking").is_some() {
         cannot_be_stopped(args);
     } else if !args.is_present("blocking") {
         let message = if seems_future(&function.sig.output) {
             format!(
-                "a function that returns its future must say so in its return type; write \
+                "this return type looks like a future, but distlock doesn't recognize it; write \
                  `async fn {name}`, or return `impl Future<Output = ..>`, \
-                 `Pin<Box<dyn Future<Output = ..>>>` or `BoxFuture<..>`; if it returns no future, \
-                 add `blocking`"
+                 `Pin<Box<dyn Future<Output = ..>>>` or `BoxFuture<..>`. If the type isn't a \
+                 future, add `blocking`"
             )
         } else {
             format!(
-                "only an `async fn` can wait for a lock without blocking; write `async fn {name}`, \
-                 or add `blocking` to the attribute if it is synchronous; if it is async already, \
-                 move `#[{ours}(..)]` above the other attribute, which has changed it"
+                "expected an async function; write `async fn {name}`, or add `blocking` to the \
+                 attribute to lock a synchronous function. If the function is already async, \
+                 another attribute has rewritten it, so move `#[{ours}(..)]` above that attribute"
             )
         };
         args.errors.at(&function.sig.fn_token, message);
@@ -46,15 +49,16 @@ pub(crate) fn check(args: &mut Args, function: &Function, kind: Kind) {
 fn cannot_be_stopped(args: &mut Args) {
     args.reject(
         "on_drop",
-        "a `blocking` call can't be dropped, and always runs to its end; remove `on_drop`",
+        "a `blocking` call can't be dropped and always runs to completion; remove `on_drop`",
     );
     args.invalidate("on_drop");
 
     if let Some(on_lost) = args.value("on_lost")
         && ON_LOST.parse(&on_lost) == Ok(Word::Cancel)
     {
-        let message = "nothing can stop a `blocking` function; remove `on_lost`, add \
-                       `lease = lease`, and call `lease.ensure_held()?` between its steps";
+        let message = "a `blocking` function can't be canceled; remove `on_lost`, add \
+                       `lease = lease`, and call `lease.ensure_held()?` between steps to check \
+                       that the lock is still held";
         args.errors.at(&on_lost, message);
     }
 }
@@ -89,7 +93,7 @@ mod tests {
             )
             .to_string();
             assert!(
-                message.contains("say so in its return type"),
+                message.contains("return type looks like a future"),
                 "`{ty}`: {message}"
             );
         }

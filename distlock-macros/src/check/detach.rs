@@ -12,7 +12,8 @@ use crate::parse::function::Function;
 use crate::syntax::returning::Shape;
 use crate::syntax::{params, types};
 
-const WHY: &str = "with `on_drop = finish` the function may outlive its caller, so it can't borrow";
+const WHY: &str = "with `on_drop = finish`, the function may outlive its caller, so it can't \
+                   borrow";
 
 /// Returns the first `on_drop = finish` among the attributes of a function. It applies to all its
 /// locks.
@@ -34,7 +35,10 @@ pub(crate) fn check(function: &Function, top: &Spec, errors: &mut Errors) {
     }
 
     let or_layer = match spec.kind {
-        Kind::Once => ", or remove `on_drop`, and let `FinishLayer` finish the whole request",
+        Kind::Once => {
+            ". Alternatively, remove `on_drop` and use `FinishLayer` to run the whole request to \
+             completion"
+        }
         Kind::Lock => "",
     };
 

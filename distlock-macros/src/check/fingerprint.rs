@@ -99,10 +99,12 @@ pub(crate) fn skipped(args: &mut Args, function: &Function) -> Vec<Ident> {
                 .map(|meant| format!("; did you mean `{meant}`?"))
                 .unwrap_or_default();
             let known = key::known(&names);
-            let message = format!("there is no `{name}` to skip ({known}){guess}");
+            let message = format!("unknown parameter `{name}` in `skip(..)` ({known}){guess}");
             args.errors.at(name, message);
         } else if written.contains(&text) {
-            let message = format!("`{name}` is in `fingerprint`, too; remove one of the two");
+            let message = format!(
+                "`{name}` appears in both `skip(..)` and `fingerprint`; remove it from one of them"
+            );
             args.errors.at(name, message);
         }
     }

@@ -80,7 +80,7 @@ pub(crate) fn check(args: &mut Args, function: &Function) -> Option<Keys> {
     if !args.is_present("key") && !args.is_present("keys") {
         let example = example("key");
         args.errors.missing(format!(
-            "`key` is missing: say what is locked, as in `key = {example}`"
+            "`key` is missing; specify what to lock, as in `key = {example}`"
         ));
     }
 
@@ -88,7 +88,7 @@ pub(crate) fn check(args: &mut Args, function: &Function) -> Option<Keys> {
         (Some(_), Some(_)) => {
             args.reject(
                 "keys",
-                "`key` and `keys` can't be combined; name all keys in `keys`",
+                "`key` and `keys` can't be combined; list all of the keys in `keys`",
             );
             None
         }
@@ -103,7 +103,7 @@ fn check_all(keys: Expr, args: &mut Args, function: &Function) -> Option<Keys> {
         Expr::Array(list) if list.elems.is_empty() => {
             args.errors.at(
                 &list,
-                "`keys` is empty; say what is locked, as in \
+                "`keys` is empty; list the keys to lock, as in \
                  `keys = [\"account:<from>\", \"account:<to>\"]`",
             );
             None
@@ -138,7 +138,8 @@ fn repeated(keys: &ExprArray, errors: &mut Errors) {
         if seen.contains(&text) {
             errors.at(
                 key,
-                "this key is already in `keys`; name another parameter in it, or remove it",
+                "this key appears more than once in `keys`; remove the duplicate, or change it to \
+                 use a different parameter",
             );
         }
         seen.push(text);
@@ -170,7 +171,10 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
     };
 
     let Some(text) = literal.string() else {
-        let message = format!("`{name}` takes templates, as in `\"order:<id>\"`, or expressions");
+        let message = format!(
+            "`{name}` only accepts string templates, such as `\"order:<id>\"`, and non-literal \
+             expressions"
+        );
         args.errors.at(&key, message);
         return None;
     };
@@ -208,8 +212,8 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
         && let Some(Placeholder { shown, .. }) = placeholders(&pieces).find(by_call)
     {
         let message = format!(
-            "`global` means one lock for all arguments, but the key has the placeholder `{shown}`; \
-             remove one of the two"
+            "`global` means that all calls share one lock, but the key contains the placeholder \
+             `{shown}`; remove either `global` or the placeholder"
         );
         args.errors.at(&global, message);
     }
@@ -242,10 +246,10 @@ fn too_long_or_empty(pieces: &[Piece]) -> Option<String> {
     let fixed: usize = fixed.sum();
 
     if pieces.is_empty() {
-        Some("the key is empty; say what is locked, as in `key = \"order:<id>\"`".to_owned())
+        Some("the key is empty; specify what to lock, as in `key = \"order:<id>\"`".to_owned())
     } else if fixed > MAX_KEY_BYTES {
         Some(format!(
-            "the key is too long; it has {fixed} bytes, and at most {MAX_KEY_BYTES} are allowed"
+            "the key is too long: it is {fixed} bytes, but the limit is {MAX_KEY_BYTES}"
         ))
     } else {
         None
@@ -267,8 +271,8 @@ fn unknown_names(placeholder: &Placeholder, function: &Function) -> Vec<String> 
     let ambiguous = variables.iter().filter(|name| function.is_ambiguous(name));
     let ambiguous = ambiguous.map(|name| {
         format!(
-            "two parameters, of which a macro made one, are called `{name}`, as in the placeholder \
-             `{shown}`; rename one"
+            "the placeholder `{shown}` is ambiguous, because a macro generated a second parameter \
+             named `{name}`; rename one of the parameters"
         )
     });
 
@@ -280,7 +284,9 @@ fn unknown_names(placeholder: &Placeholder, function: &Function) -> Vec<String> 
 
 fn unknown_name(name: &str, shown: &str, function: &Function) -> String {
     if name == "self" {
-        return format!("the function has no `self` for the placeholder `{shown}` in the key");
+        return format!(
+            "the key placeholder `{shown}` uses `self`, but this function has no `self` parameter"
+        );
     }
 
     let names = function.names();
@@ -289,13 +295,13 @@ fn unknown_name(name: &str, shown: &str, function: &Function) -> String {
         .or_else(|| {
             let field = format!("{}.{name}", possible_struct(function)?);
             Some(format!(
-                "; for a field, write `{}`",
+                "; if you meant a field, write `{}`",
                 shown.replacen(name, &field, 1)
             ))
         })
         .unwrap_or_default();
     format!(
-        "there is no `{name}` for the placeholder `{shown}` in the key ({}){guess}",
+        "unknown parameter `{name}` in the key placeholder `{shown}` ({}){guess}",
         known(&names)
     )
 }
@@ -317,7 +323,7 @@ fn possible_struct(function: &Function) -> Option<String> {
 pub(crate) fn known(names: &[String]) -> String {
     let list: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
     match list.as_slice() {
-        [] => "the function has no parameter with a name".to_owned(),
+        [] => "the function has no named parameters".to_owned(),
         [name] => format!("the only parameter is {name}"),
         names => format!("the parameters are {}", names.join(", ")),
     }

@@ -47,16 +47,19 @@ fn reject_conflicts(args: &mut Args) {
     let is_read = args
         .value("mode")
         .is_some_and(|mode| MODE.parse(&mode) == Ok(Word::Read));
-    let shared = "lets several calls hold the lock at the same time";
+    let shared = "would let several calls hold the lock at the same time";
     for (name, conflicts, reason) in [
         ("permits", true, shared),
         ("mode", is_read, shared),
-        ("min_hold", true, "is needless beside a saved result"),
+        ("min_hold", true, "is redundant when the result is saved"),
     ] {
         if conflicts && args.is_present(name) {
             args.reject(
                 name,
-                format!("this `{name}` {reason}; remove it, or write `#[distributed_lock]`"),
+                format!(
+                    "`#[once]` doesn't support this `{name}` setting, which {reason}; remove \
+                     `{name}`, or use `#[distributed_lock]` instead"
+                ),
             );
             args.invalidate(name);
         }

@@ -44,32 +44,30 @@ pub(crate) fn parse(name: &str, value: &Expr) -> Result<Value, String> {
 
     let within = |range: RangeInclusive<u64>, rule: &str| match duration(name, literal)? {
         millis if range.contains(&millis) => Ok(Value::Millis(millis)),
-        _ => Err(format!("`{name}` is out of range; {rule}")),
+        _ => Err(format!("`{name}` {rule}")),
     };
     match (name, literal.lit) {
-        ("ttl", _) => within(
-            MIN_TTL_MILLIS..=DAY_MILLIS,
-            "a lease lasts from 100ms to 24h",
-        ),
-        ("wait", _) => within(0..=DAY_MILLIS, "a call waits for at most 24h"),
-        ("settle", _) => within(0..=DAY_MILLIS, "it is at most 24h"),
+        ("ttl", _) => within(MIN_TTL_MILLIS..=DAY_MILLIS, "must be between 100ms and 24h"),
+        ("wait", _) => within(0..=DAY_MILLIS, "must be at most 24h"),
+        ("settle", _) => within(0..=DAY_MILLIS, "must be at most 24h"),
         ("min_hold", _) => within(
             0..=DAY_MILLIS / 2,
-            "it is at most 12h. For a job, use `#[scheduled]`",
+            "must be at most 12h; to run a job periodically, use `#[scheduled]`",
         ),
-        ("max_hold", _) => within(MIN_TTL_MILLIS..=u64::MAX, "it is at least 100ms"),
-        ("start_within", _) => within(1_000..=u64::MAX, "it is at least 1s"),
+        ("max_hold", _) => within(MIN_TTL_MILLIS..=u64::MAX, "must be at least 100ms"),
+        ("start_within", _) => within(1_000..=u64::MAX, "must be at least 1s"),
         ("idempotent", Lit::Bool(_)) => Err(
-            "`idempotent` says for how long the result is kept, as in `idempotent = \"24h\"`"
+            "`idempotent` expects a duration that sets how long to keep the result, as in \
+             `idempotent = \"24h\"`"
                 .to_owned(),
         ),
         ("idempotent", _) => within(
             MIN_KEEP_MILLIS..=MAX_KEEP_MILLIS,
-            "a result is kept for 1s to 365 days",
+            "must be between 1s and 365 days",
         ),
         ("keep_doubt", _) => within(
             MIN_KEEP_MILLIS..=MAX_KEEP_MILLIS,
-            "a doubt is kept for 1s to 365 days",
+            "must be between 1s and 365 days",
         ),
         ("every", _) => every(literal),
         ("attempts", _) => attempts(literal),
@@ -78,22 +76,21 @@ pub(crate) fn parse(name: &str, value: &Expr) -> Result<Value, String> {
         ("backoff", _) => backoff(literal),
         // `watchdog` and `reentrant` are left.
         (_, Lit::Bool(flag)) => Ok(Value::Flag(flag.value)),
-        _ => Err(format!("`{name}` is `true` or `false`")),
+        _ => Err(format!("`{name}` must be `true` or `false`")),
     }
 }
 
 fn every(literal: &Literal<'_>) -> Result<Value, String> {
     if literal.text().is_some_and(|text| seems_cron(&text)) {
         return Err(
-            "`every` takes a duration; for a cron expression, write `cron` in its place".to_owned(),
+            "`every` expects a duration; to use a cron expression, replace `every` with `cron`"
+                .to_owned(),
         );
     }
 
     let millis = duration("every", literal)?;
     if !(1_000..=MAX_KEEP_MILLIS).contains(&millis) || millis % 1_000 != 0 {
-        return Err(
-            "`every` is out of range; it takes whole seconds, from 1s to 365 days".to_owned(),
-        );
+        return Err("`every` must be a whole number of seconds between 1s and 365 days".to_owned());
     }
 
     Ok(Value::Millis(millis))
@@ -102,7 +99,7 @@ fn every(literal: &Literal<'_>) -> Result<Value, String> {
 fn attempts(literal: &Literal<'_>) -> Result<Value, String> {
     match number("attempts", "runs", literal)?.base10_parse() {
         Ok(count @ 1..=100) if !literal.negative => Ok(Value::Count(count)),
-        _ => Err("`attempts` is out of range; a due time is tried from 1 to 100 times".to_owned()),
+        _ => Err("`attempts` must be between 1 and 100".to_owned()),
     }
 }
 
@@ -118,7 +115,7 @@ fn duration(name: &str, literal: &Literal<'_>) -> Result<u64, String> {
                 ["ms", "s"]
             };
             Err(format!(
-                "`{name}` is a duration with its unit; write `{name} = \"{number}{small}\"` or \
+                "`{name}` expects a duration with a unit; write `{name} = \"{number}{small}\"` or \
                  `{name} = \"{number}{large}\"`"
             ))
         }
@@ -131,26 +128,24 @@ fn duration(name: &str, literal: &Literal<'_>) -> Result<u64, String> {
 fn retry(literal: &Literal<'_>) -> Result<Value, String> {
     match number("retry", "tries", literal)?.base10_parse() {
         _ if literal.negative => {
-            Err("`retry` can't be negative; `retry = 0` tries once".to_owned())
+            Err("`retry` can't be negative; use `retry = 0` to try only once".to_owned())
         }
         Ok(count) => Ok(Value::Count(count)),
-        Err(_) => Err(format!(
-            "`retry` is out of range; it is at most {}",
-            u32::MAX
-        )),
+        Err(_) => Err(format!("`retry` must be at most {}", u32::MAX)),
     }
 }
 
 fn permits(literal: &Literal<'_>) -> Result<Value, String> {
     match number("permits", "holders", literal)?.base10_parse() {
         _ if literal.negative => {
-            Err("`permits` can't be negative; a lock has from 1 to 10,000".to_owned())
+            Err("`permits` can't be negative; it must be between 1 and 10,000".to_owned())
         }
         Ok(0) => Err(
-            "`permits = 0` would let nobody hold the lock; a lock has from 1 to 10,000".to_owned(),
+            "with `permits = 0`, no call could acquire the lock; use a value between 1 and 10,000"
+                .to_owned(),
         ),
         Ok(count) if count <= MAX_PERMITS => Ok(Value::Count(count)),
-        _ => Err("`permits` is out of range; a lock has from 1 to 10,000".to_owned()),
+        _ => Err("`permits` must be between 1 and 10,000".to_owned()),
     }
 }
 
@@ -173,7 +168,7 @@ fn number<'a>(name: &str, counted: &str, literal: &Literal<'a>) -> Result<&'a Li
 
 fn backoff(literal: &Literal<'_>) -> Result<Value, String> {
     let text = literal.text().ok_or(
-        "`backoff` takes the first and the longest delay, as in `backoff = \"50ms..800ms\"`",
+        "`backoff` expects an initial and a maximum delay, as in `backoff = \"50ms..800ms\"`",
     )?;
     let (first, max) = delays(&text).map_err(|problem| format!("`backoff` {problem}"))?;
     Ok(Value::Delays(first, max))
@@ -186,8 +181,8 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], errors: &mut Errors) {
         if find("idempotent").is_some() {
             errors.at(
                 min_hold,
-                "`min_hold` can't be combined with `idempotent`, which already prevents a repeat; \
-                 keep one of them",
+                "`min_hold` can't be combined with `idempotent`, which already prevents the \
+                 function from running again; remove one of the two arguments",
             );
         }
 
@@ -196,8 +191,8 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], errors: &mut Errors) {
             && 2 * hold > *limit
         {
             let message = format!(
-                "`min_hold` can be at most half of `{name}`, so that it also holds after a crash; \
-                 raise `{name}`, or leave it out"
+                "`min_hold` must be at most half of `{name}`, so that the lock doesn't expire too \
+                 early after a crash; increase or remove `{name}`"
             );
             errors.at(min_hold, message);
         }
@@ -210,17 +205,14 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], errors: &mut Errors) {
     if let (Value::Millis(hold), Some((_, Value::Millis(ttl)))) = (hold, find("ttl"))
         && hold < ttl
     {
-        errors.at(
-            max_hold,
-            "`max_hold` is shorter than `ttl`; make it at least as long",
-        );
+        errors.at(max_hold, "`max_hold` must be at least as long as `ttl`");
     }
 
     if let Some((_, Value::Flag(false))) = find("watchdog") {
         errors.at(
             max_hold,
-            "`max_hold` can't be combined with `watchdog = false`; without renewals, `ttl` already \
-             limits your function",
+            "`max_hold` can't be combined with `watchdog = false`, because without renewals `ttl` \
+             already limits how long the function can run; remove one of the two arguments",
         );
     }
 }
@@ -246,7 +238,7 @@ mod tests {
         for beyond in [parse_quote!(10_001), parse_quote!(5_000_000_000)] {
             assert_eq!(
                 judged(&beyond),
-                Err("`permits` is out of range; a lock has from 1 to 10,000".to_owned())
+                Err("`permits` must be between 1 and 10,000".to_owned())
             );
         }
     }

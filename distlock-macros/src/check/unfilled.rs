@@ -119,11 +119,12 @@ impl StringLiteral {
             .shown;
 
         let replacement = match self.position {
-            Position::Concat => "`format!(..)` in place of `concat!(..)`".to_owned(),
+            Position::Concat => "`format!(..)` instead of `concat!(..)`".to_owned(),
             Position::Value | Position::Format => format!("`{}`", self.replacement(&pieces)),
         };
         Some(format!(
-            "`{shown}` isn't filled in here, because this key is an expression; write {replacement}"
+            "the placeholder `{shown}` won't be filled in, because this key is an expression \
+             rather than a template; write {replacement}"
         ))
     }
 
@@ -226,7 +227,7 @@ mod tests {
             ),
             (
                 r#"concat!("order:", "{id}")"#,
-                "`format!(..)` in place of `concat!(..)`",
+                "`format!(..)` instead of `concat!(..)`",
             ),
             (r#"custom!(id, "order:<id>")"#, r#"`"order:{id}"`"#),
             (

@@ -44,9 +44,11 @@ impl Varying {
     ) -> Option<String> {
         let id = likely_id(function);
         let shared = match self {
-            Self::Never if function.has_params() => "no parameter, so all calls",
+            Self::Never if function.has_params() => {
+                "doesn't use any of the function's parameters, so all calls"
+            }
             // If no parameter looks like an id, the object is probably what should be locked.
-            Self::ByObject if id.is_some() => "only `self`, so all calls on one object",
+            Self::ByObject if id.is_some() => "only uses `self`, so all calls on the same object",
             _ => return None,
         };
 
@@ -54,8 +56,8 @@ impl Varying {
             .map(|name| format!(", as in `{}`", show(name)))
             .unwrap_or_default();
         Some(format!(
-            "the key names {shared} would share one lock; name a parameter{example}, or add \
-             `global` if that is meant"
+            "the key {shared} would share one lock; include a parameter in the key{example}, or \
+             add `global` if this is intended"
         ))
     }
 }

@@ -149,7 +149,7 @@ impl Args {
 
             self.mark_present(names, name);
             let message = format!(
-                "arguments have names here; write `{name} = {}`",
+                "expected a named argument; write `{name} = {}`",
                 value.to_token_stream()
             );
             return Err(Error::new_spanned(value, message));
@@ -207,7 +207,7 @@ impl Args {
         if place.is_some() {
             return Err(Error::new_spanned(
                 name,
-                format!("`{name}` is given twice; keep one of them"),
+                format!("`{name}` is specified more than once; remove the duplicate"),
             ));
         }
 
@@ -264,7 +264,7 @@ fn definite(name: &Ident, input: ParseStream<'_>) -> syn::Result<Definite> {
     equals_sign(name, input)?;
     if input.peek(Token![|]) {
         return Err(input.error(
-            "`definite` takes a pattern, and no closure; write \
+            "`definite` expects a pattern, not a closure; for example, write \
              `definite = error if error.is_declined()`",
         ));
     }
@@ -280,9 +280,9 @@ fn definite(name: &Ident, input: ParseStream<'_>) -> syn::Result<Definite> {
 /// Parses `(name, name)`.
 fn names_in_parentheses(name: &Ident, input: ParseStream<'_>) -> syn::Result<Vec<Ident>> {
     if !input.peek(token::Paren) {
-        let message = "`skip` takes parameters in parentheses, as in `skip(db, request_id)`; to \
-                       skip a call when the lock is busy, write `or_else = |error| ..`, and check \
-                       `error.is_busy()` in it";
+        let message = "`skip` expects parameter names in parentheses, as in \
+                       `skip(db, request_id)`. If you want to skip the call when the lock is \
+                       busy, add `or_else = |error| ..` and check `error.is_busy()` in the closure";
         return Err(Error::new_spanned(name, message));
     }
 
@@ -325,12 +325,12 @@ fn flag(name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
 
     // Leaving `at_most_once` out doesn't turn it off in `#[once]`.
     let message = if name == "at_most_once" {
-        "`at_most_once` has no value: it is on wherever it is written, and always in `#[once]`; for \
-         work that is safe to repeat after a failure, write \
-         `#[distributed_lock(.., idempotent = \"24h\")]` without it"
+        "`at_most_once` doesn't take a value; write it on its own to enable it. It is always \
+         enabled in `#[once]`, so if the work is safe to repeat after a failure, use \
+         `#[distributed_lock(.., idempotent = \"24h\")]` without `at_most_once`"
             .to_owned()
     } else {
-        format!("`{name}` has no value; write `{name}` alone, or leave it out")
+        format!("`{name}` doesn't take a value; write just `{name}`, or remove it")
     };
     Err(Error::new_spanned(name, message))
 }
@@ -384,12 +384,12 @@ mod tests {
         assert_eq!(
             messages(tokens),
             [
-                "`key` is given twice; keep one of them",
-                "unknown argument `timeout`; how long the lease lasts is `ttl`, how long to wait \
-                 for the lock is `wait`, how long to hold it at most is `max_hold`",
+                "`key` is specified more than once; remove the duplicate",
+                "unknown argument `timeout`; use `ttl` for the lease duration, `wait` for how long \
+                 to wait for the lock, or `max_hold` for the maximum time to hold it",
                 "`retry` needs a value, as in `retry = 3`",
                 "expected a `,` before the next argument",
-                "`global` has no value; write `global` alone, or leave it out",
+                "`global` doesn't take a value; write just `global`, or remove it",
             ]
         );
     }
@@ -400,7 +400,7 @@ mod tests {
         assert!(args.value("key").is_some() && args.name("global").is_some());
         assert_eq!(
             messages(quote!(r#key = "a", key = "b")),
-            ["`key` is given twice; keep one of them"]
+            ["`key` is specified more than once; remove the duplicate"]
         );
         assert_eq!(
             messages(quote!(r#retry)),

@@ -8,7 +8,7 @@ pub(crate) const DAY_MILLIS: u64 = 24 * 60 * 60 * 1000;
 pub(crate) fn millis(text: &str) -> Result<u64, String> {
     let duration = distlock_duration::parse(text)?;
     if duration.subsec_nanos() % 1_000_000 != 0 {
-        return Err("is not a whole number of milliseconds".to_owned());
+        return Err("must be a whole number of milliseconds".to_owned());
     }
 
     u64::try_from(duration.as_millis()).map_err(|_| "is out of range".to_owned())
@@ -17,20 +17,24 @@ pub(crate) fn millis(text: &str) -> Result<u64, String> {
 /// Parses `"50ms..800ms"` into the first and the maximum delay, in milliseconds.
 pub(crate) fn delays(text: &str) -> Result<(u64, u64), String> {
     let Some((first, max)) = text.split_once("..") else {
-        return Err("lacks the longest delay; write both, as in `\"50ms..800ms\"`".to_owned());
+        return Err(
+            "is missing the maximum delay; specify both the initial and the maximum delay, as in \
+             `\"50ms..800ms\"`"
+                .to_owned(),
+        );
     };
 
     let named =
-        |part: &str| millis(part).map_err(|problem| format!("is wrong: `{part}` {problem}"));
+        |part: &str| millis(part).map_err(|problem| format!("is invalid: `{part}` {problem}"));
     let first = named(first)?;
     let max = named(max)?;
 
     if first < 1 {
-        Err("starts too low; the first delay is at least 1ms".to_owned())
+        Err("must have an initial delay of at least 1ms".to_owned())
     } else if max < first {
-        Err("is the wrong way round; the first delay is the shorter one".to_owned())
+        Err("has its delays in the wrong order; put the shorter delay first".to_owned())
     } else if max > DAY_MILLIS {
-        Err("is out of range; no delay is longer than 24h".to_owned())
+        Err("can't have a delay longer than 24h".to_owned())
     } else {
         Ok((first, max))
     }
@@ -62,8 +66,8 @@ mod tests {
     #[test]
     fn durations_need_a_unit_and_whole_milliseconds() {
         let table = [
-            ("30", "lacks a unit"),
-            ("1m 30", "lacks a unit"),
+            ("30", "is missing a unit"),
+            ("1m 30", "is missing a unit"),
             ("30 parsecs", "unknown unit `parsecs`"),
             ("5M", "unknown unit `M`"),
             ("1500us", "whole number of milliseconds"),
@@ -83,10 +87,10 @@ mod tests {
         assert_eq!(delays("50ms..800ms"), Ok((50, 800)));
         assert_eq!(delays("1s .. 1s"), Ok((1000, 1000)));
         let table = [
-            ("50ms", "lacks the longest delay"),
-            ("50..800ms", "`50` lacks a unit"),
+            ("50ms", "is missing the maximum delay"),
+            ("50..800ms", "`50` is missing a unit"),
             ("0ms..1s", "at least 1ms"),
-            ("2s..1s", "wrong way round"),
+            ("2s..1s", "in the wrong order"),
             ("1s..25h", "longer than 24h"),
             ("1s..=2s", "`=2s` is not a duration"),
         ];

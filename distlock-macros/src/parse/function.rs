@@ -45,7 +45,8 @@ impl Parse for Function {
         let vis = input.parse()?;
         if !starts_function(input) {
             return Err(start.error(
-                "this attribute belongs on an `async fn`; put it on each function to be locked",
+                "this attribute can only be applied to functions; put it on each `async fn` that \
+                 you want to lock",
             ));
         }
 
@@ -261,8 +262,8 @@ fn lockable(sig: &Signature, rest: ParseStream<'_>) -> syn::Result<Shape> {
 
     if let Some(abi) = &sig.abi {
         let message = format!(
-            "an `extern` function can't be locked; lock a Rust function that does the work, and \
-             call that from `{name}`"
+            "an `extern` function can't be locked; move the work into a locked Rust function, and \
+             call that function from `{name}`"
         );
         return Err(Error::new_spanned(abi, message));
     }
@@ -286,7 +287,7 @@ pub(crate) fn mocked(item: &TokenStream) -> Option<Error> {
         return None;
     }
 
-    let message = "`#[automock]` can't copy a method with `#[distributed_lock]`; remove \
+    let message = "`#[automock]` can't mock a method that has `#[distributed_lock]`; remove \
                    `#[automock]`, and declare the mock with `mockall::mock!`";
     Some(Error::new(Span::call_site(), message))
 }
@@ -311,14 +312,14 @@ mod tests {
                 quote!(
                     struct S;
                 ),
-                "belongs on an `async fn`",
+                "only be applied to functions",
             ),
-            (quote!(unsafe impl S {}), "belongs on an `async fn`"),
+            (quote!(unsafe impl S {}), "only be applied to functions"),
             (
                 quote!(
                     const X: u8 = 1;
                 ),
-                "belongs on an `async fn`",
+                "only be applied to functions",
             ),
             (
                 quote!(

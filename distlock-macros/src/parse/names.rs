@@ -74,11 +74,11 @@ const JOB_ALIASES: &[(&str, &[&str])] = &[
 const JOB_ADVICE: &[(&[&str], &str)] = &[
     (
         &["min_hold", "lock_at_least_for", "idempotent"],
-        "each due time runs once without it; leave it out",
+        "a job already runs only once per scheduled time, so remove this argument",
     ),
     (
         &["global"],
-        "the key of a job needs no placeholder; leave it out",
+        "a job's key doesn't need a placeholder, so remove this argument",
     ),
 ];
 
@@ -208,25 +208,26 @@ const ALIASES: &[(&str, &[&str])] = &[
 const ADVICE: &[(&[&str], &str)] = &[
     (
         &["timeout"],
-        "how long the lease lasts is `ttl`, how long to wait for the lock is `wait`, how long to \
-         hold it at most is `max_hold`",
+        "use `ttl` for the lease duration, `wait` for how long to wait for the lock, or \
+         `max_hold` for the maximum time to hold it",
     ),
     (
         &["rate", "rate_limit"],
-        "for ten calls a second, write `permits = 10, min_hold = \"1s\"` and a `wait`",
+        "to set a rate limit of ten calls per second, for example, write \
+         `permits = 10, min_hold = \"1s\"` and set `wait`",
     ),
     (
         &["prefix"],
-        "set one prefix for all keys, with `LockManager::builder().prefix(..)`",
+        "to set a prefix for all keys, use `LockManager::builder().prefix(..)`",
     ),
     (
         &["every", "interval", "schedule", "cron"],
-        "to run a job at each due time on one replica, write \
-         `#[scheduled(key = \"report\", every = \"1h\")]`",
+        "to run a job on a schedule on only one replica, use `#[scheduled(key = \"report\", every \
+         = \"1h\")]`",
     ),
     (
         &["skip_all"],
-        "to compare no parameter of a retry, write `fingerprint = ()`",
+        "to turn off parameter comparison for retries, write `fingerprint = ()`",
     ),
     (
         &["skip_if_busy", "on_busy", "try_lock", "nowait"],
@@ -270,7 +271,10 @@ impl Names {
                 .iter()
                 .map(|(name, _)| format!("`{name}`"))
                 .collect();
-            return format!("unknown argument `{name}`; there are {}", list.join(", "));
+            return format!(
+                "unknown argument `{name}`; expected one of {}",
+                list.join(", ")
+            );
         };
 
         let value = MODE

@@ -78,8 +78,7 @@ impl<'a> Parser<'a> {
             '<' => self.placeholder(tail, first, '>'),
             '{' => self.placeholder(tail, first, '}'),
             '>' | '}' => self.problems.push(format!(
-                "`{first}` closes no placeholder in the key; write `{first}{first}` for the \
-                 character itself"
+                "unmatched `{first}` in the key; write `{first}{first}` for a literal `{first}`"
             )),
             _ => self.literal(first),
         }
@@ -110,8 +109,8 @@ impl<'a> Parser<'a> {
 
         let (problem, rest) = first_failure.unwrap_or_else(|| {
             let problem = format!(
-                "`{open}{tail}` is not closed in the key; add `{close}`, or write `{open}{open}` \
-                 for the character itself"
+                "unclosed placeholder `{open}{tail}` in the key; add `{close}`, or write \
+                 `{open}{open}` for a literal `{open}`"
             );
             (problem, "")
         });
@@ -124,8 +123,8 @@ impl<'a> Parser<'a> {
         let text = text.trim();
         if text.is_empty() {
             return Err(format!(
-                "the placeholder `{shown}` in the key is empty; name a parameter, as in `{{id}}` \
-                 or `<id>`"
+                "the placeholder `{shown}` in the key is empty; add a parameter name, as in \
+                 `{{id}}` or `<id>`"
             ));
         }
 
@@ -151,7 +150,10 @@ impl<'a> Parser<'a> {
     fn expression(&self, text: &str) -> syn::Result<Expr> {
         match syn::parse2(hygiene::as_generated(LitStr::new(text, self.span).parse()?))? {
             // In `format_args!`, `a = b` would be a named argument, and not a value.
-            Expr::Assign(_) => Err(syn::Error::new(self.span, "an assignment has no value")),
+            Expr::Assign(_) => Err(syn::Error::new(
+                self.span,
+                "assignments are not allowed here",
+            )),
             expr => Ok(expr),
         }
     }
@@ -165,14 +167,14 @@ impl<'a> Parser<'a> {
             {
                 let sign = &before[before.len() - 1..];
                 self.problems.push(format!(
-                    "`{sign}{shown}` in the key is a placeholder of other languages; write \
-                     `{shown}`, or `{sign}<{text}>` if the `{sign}` belongs to the key"
+                    "`{sign}{shown}` is not valid placeholder syntax in a key; write `{shown}`, \
+                     or `{sign}<{text}>` if you want a literal `{sign}` before the value"
                 ));
             }
             Some(Piece::Placeholder(Placeholder { shown: before, .. })) => {
                 self.problems.push(format!(
-                    "there must be something between `{before}` and `{shown}` in the key, as in \
-                     `{before}:{shown}`, or different values would make the same key"
+                    "the key needs a separator between `{before}` and `{shown}`, as in \
+                     `{before}:{shown}`; otherwise, different values could produce the same key"
                 ));
             }
             _ => {}
@@ -190,18 +192,18 @@ fn no_expression(shown: &str, error: &syn::Error) -> String {
         Ident::parse_any.parse_str(name).is_ok() && syn::parse_str::<Ident>(name).is_err();
     if is_keyword {
         return format!(
-            "`{name}` in the placeholder `{shown}` in the key is a keyword; a parameter is called \
-             `r#{name}`"
+            "`{name}` in the key placeholder `{shown}` is a Rust keyword; write `r#{name}` to \
+             refer to a parameter with that name"
         );
     }
 
-    format!("the placeholder `{shown}` in the key is not an expression: {error}")
+    format!("the placeholder `{shown}` in the key is not a valid expression: {error}")
 }
 
 fn no_format(shown: &str, format: &str) -> String {
     format!(
-        "the placeholder `{shown}` in the key has the unknown format `{format}`; formats are as in \
-         `{{:04}}` or `{{:?}}`"
+        "the placeholder `{shown}` in the key has the unknown format `{format}`; use a Rust \
+         format specifier such as `{{:04}}` or `{{:?}}`"
     )
 }
 

@@ -124,8 +124,10 @@ impl Words {
             .canonical(&written)
             .or_else(|| suggest::nearest(&written, self.all()));
         Err(match meant {
-            Some(meant) => format!("`{option}` is {listed}; did you mean `{option} = {meant}`?"),
-            None => format!("`{option}` is {listed}"),
+            Some(meant) => {
+                format!("`{option}` must be {listed}; did you mean `{option} = {meant}`?")
+            }
+            None => format!("`{option}` must be {listed}"),
         })
     }
 
@@ -176,8 +178,9 @@ mod tests {
             (parse_quote!(mutex), "exclusive"),
         ];
         for (written, meant) in table {
-            let message =
-                format!("`mode` is `exclusive`, `read` or `write`; did you mean `mode = {meant}`?");
+            let message = format!(
+                "`mode` must be `exclusive`, `read` or `write`; did you mean `mode = {meant}`?"
+            );
             assert_eq!(MODE.parse(&written), Err(message));
         }
     }
@@ -193,7 +196,7 @@ mod tests {
         ] {
             assert_eq!(
                 MODE.parse(&written),
-                Err("`mode` is `exclusive`, `read` or `write`".to_owned())
+                Err("`mode` must be `exclusive`, `read` or `write`".to_owned())
             );
         }
     }

@@ -9,7 +9,8 @@ use crate::parse::literal::Literal;
 pub(super) fn check(args: &mut Args) {
     args.reject(
         "cron",
-        "`cron` needs the Cargo feature `cron` of distlock; turn it on, or write `every`",
+        "`cron` requires distlock's `cron` feature; enable it in Cargo.toml, or use `every` \
+         instead",
     );
 }
 
@@ -74,8 +75,9 @@ fn zone(name: &str) -> Result<(), String> {
         match city
             .or_else(|| crate::parse::suggest::nearest(name, names.iter().map(String::as_str)))
         {
-            Some(meant) => format!("`tz` names no time zone; did you mean `{meant}`?"),
-            None => "`tz` names no time zone; write one such as `\"Europe/Berlin\"`".to_owned(),
+            Some(meant) => format!("`tz` is not a known time zone; did you mean `{meant}`?"),
+            None => "`tz` is not a known time zone; use an IANA name such as `\"Europe/Berlin\"`"
+                .to_owned(),
         },
     )
 }

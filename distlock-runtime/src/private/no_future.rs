@@ -38,8 +38,8 @@ pub struct ReturnedFuture;
 /// The trait bound on [`no_future`], which provides the compiler's error message.
 #[diagnostic::on_unimplemented(
     message = "this `blocking` function returns a future, which would run without the lock",
-    note = "remove `blocking`, and write an `async fn`, or return `impl Future<Output = ..>` or \
-            `Pin<Box<dyn Future<Output = ..>>>`"
+    note = "remove `blocking`, and either make the function `async` or declare its return type as \
+            `impl Future<Output = ..>` or `Pin<Box<dyn Future<Output = ..>>>`"
 )]
 pub trait NoFuture {}
 

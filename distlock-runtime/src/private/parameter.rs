@@ -14,16 +14,18 @@ use crate::call::Argument;
 
 /// A type that `#[once]` can include in its fingerprint.
 #[diagnostic::on_unimplemented(
-    message = "`#[once]` compares this parameter with that of a retry, and `{Self}` can't be \
-               serialized",
-    label = "this needs `Serialize`",
-    note = "if it wraps the request, as `Json<T>` does, unwrap it with a pattern: `Json(body): \
-            Json<T>`",
-    note = "if it says what work to do, add `#[derive(serde::Serialize)]` to its type",
-    note = "only if it says nothing about the work, as a pool or a client, add it to `skip(..)` in \
-            the attribute",
+    message = "`{Self}` can't be serialized, so `#[once]` can't check that a retry passes the \
+               same value for this parameter",
+    label = "this parameter must implement `Serialize`",
+    note = "if the type is a wrapper around the request, such as `Json<T>`, destructure it: \
+            `Json(body): Json<T>`",
+    note = "if the parameter describes the work to do, add `#[derive(serde::Serialize)]` to its \
+            type",
+    note = "add the parameter to `skip(..)` only if it doesn't affect what work is done (for \
+            example, a connection pool or a client)",
     note = "if you skip a connection or an executor, begin and commit the transaction inside this \
-            function: after a rollback by the caller, retries would get `Ok` for work that was undone"
+            function; otherwise, if the caller rolls back, retries will return `Ok` for work that \
+            was undone"
 )]
 pub trait InFingerprint {}
 
@@ -80,10 +82,10 @@ impl<T> Unserializable<T> {
 
     /// Causes the compiler warning.
     #[deprecated(
-        note = "the key may show only a part of this parameter, and the rest can't be compared, so a \
-                call with another amount in it gets the first call's result; add \
-                `#[derive(serde::Serialize)]` to its type; only if the key shows all of it, add it \
-                to `skip(..)` instead"
+        note = "the key may contain only a part of this parameter, and distlock can't compare the \
+                rest, so a call that differs in another field (such as an amount) would receive \
+                the first call's result. Add `#[derive(serde::Serialize)]` to the parameter's \
+                type. Use `skip(..)` instead only if the key contains the entire value"
     )]
     pub fn in_key(&self, argument: Argument) -> Argument {
         argument

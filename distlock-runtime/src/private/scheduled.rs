@@ -11,7 +11,7 @@ use crate::{JobRun, LockError, LockRequest, Schedule, events};
 #[diagnostic::on_unimplemented(
     message = "a scheduled function can't return `{Self}`",
     label = "return `()` or `Result<(), E>`",
-    note = "to use a value, store or send it in the function"
+    note = "if the job produces a value, store it or send it to a channel instead of returning it"
 )]
 pub trait JobOutput {
     /// Converts the return value of one run to its outcome.
@@ -47,7 +47,7 @@ impl<E: Display> JobOutput for Result<(), E> {
 #[diagnostic::on_unimplemented(
     message = "a scheduled function can't return `{Self}`",
     label = "return `()` or `Result<(), E>`",
-    note = "to use a value, store or send it in the function"
+    note = "if the job produces a value, store it or send it to a channel instead of returning it"
 )]
 pub trait JobResult: Sized {
     /// The conversion functions for this type. If [`JobOutput`] were a supertrait instead, the
@@ -66,13 +66,13 @@ impl<E: JobError> JobResult for Result<(), E> {
 
 /// A valid error type for a scheduled function that has no `or_else`.
 #[diagnostic::on_unimplemented(
-    message = "a scheduled function returns a `LockError` if its schedule can't start, and \
+    message = "a scheduled function returns a `LockError` if its schedule can't start, but \
                `{Self}` can't be made of one",
-    label = "its error needs `Display` and `From<LockError>`",
-    note = "if `{Self}` is a type of another crate, convert the error in the attribute: \
+    label = "the error type must implement `Display` and `From<LockError>`",
+    note = "if `{Self}` is defined in another crate, convert the error in the attribute: \
             `or_else = |error| Err(..)`",
-    note = "if it is your own type, add `impl From<distlock::LockError> for ..` (`#[from]` with \
-            thiserror)"
+    note = "if you own the error type, add `impl From<distlock::LockError> for ..` (or use \
+            `#[from]` with thiserror)"
 )]
 pub trait JobError: Display {
     /// Converts the error that prevented the schedule from starting.
@@ -123,9 +123,9 @@ pub struct Owned<T>(pub T);
 
 /// A valid argument type for a scheduled function.
 #[diagnostic::on_unimplemented(
-    message = "each run of a scheduled function gets a clone of its arguments, and `{Self}` isn't \
-               `Clone`",
-    note = "put it into an `Arc`, or pass a reference"
+    message = "the arguments of a scheduled function are cloned for each run, but `{Self}` \
+               doesn't implement `Clone`",
+    note = "wrap the argument in an `Arc`, or pass a reference"
 )]
 pub trait JobArgument {
     /// Clones the argument for one run.

@@ -5,97 +5,104 @@
 
 /// Warns that an idempotent function runs in its caller's transaction.
 #[deprecated(
-    note = "this idempotent function works in its caller's transaction, so after a rollback it \
-            would replay the result of work that was undone; begin and commit the transaction \
-            inside the function, or add `lease = lease` and save the result in the transaction \
-            with `distlock::postgres::save` or `sqlx_save!`; if this is no database transaction, \
-            add `#[allow(deprecated)]`"
+    note = "this idempotent function runs in its caller's transaction, so after a rollback, \
+            retries would receive the saved result of work that was undone. Begin and commit the \
+            transaction inside the function, or add `lease = lease` and save the result in the \
+            transaction with `distlock::postgres::save` or `sqlx_save!`. If this parameter isn't \
+            a database transaction, add `#[allow(deprecated)]`"
 )]
 pub const fn result_survives_rollback() {}
 
 /// Warns that another attribute sees a generated name instead of a parameter's pattern.
 #[deprecated(
-    note = "this whole argument has to move into the locked body, so the attribute below ours sees \
-            a generated name in place of its pattern, and may log all of it; move that attribute \
-            above ours, or give the parameter a plain name"
+    note = "distlock has to replace this pattern with a generated name to move the argument into \
+            the locked body, so the attribute below distlock's may log the entire argument; move \
+            that attribute above distlock's, or use a plain parameter name instead of a pattern"
 )]
 pub const fn pattern_is_hidden() {}
 
 /// Warns that a parameter isn't compared before a result is replayed.
 #[deprecated(
-    note = "this parameter is in neither the key nor the fingerprint, so a call with another value \
-            gets the first call's result; add it to `fingerprint = (..)`; only if it says nothing \
-            about the work, as a request id, add it to `skip(..)` instead"
+    note = "this parameter is in neither the key nor the fingerprint, so a call with a different \
+            value would receive the first call's result. Add the parameter to \
+            `fingerprint = (..)`. Use `skip(..)` instead only if the parameter doesn't affect \
+            what work is done (for example, a request ID)"
 )]
 pub const fn parameter_is_ignored() {}
 
 /// Warns that a key contains the current time or a random value.
 #[deprecated(
-    note = "this value differs in a retry, so the retry has another key, and the work runs again; \
-            make the key of what stays the same, such as the order's id; if this is meant, compute \
-            the value in the caller, and pass it as a parameter"
+    note = "this value changes on every call, so a retry would use a different key and repeat the \
+            work. Build the key from stable values, such as the order ID. If this is intended, \
+            compute the value in the caller and pass it as a parameter"
 )]
 pub const fn key_differs_in_each_call() {}
 
 /// Warns that a key contains a request ID in addition to the ID of the work.
 #[deprecated(
-    note = "if a retry has another request id, it has another key, and the work runs again; replace \
-            it by an id that each retry repeats and that new work doesn't, such as the refund's id \
-            in your database; if this one is such an id, call it `idempotency_key`"
+    note = "the key contains a request ID, so a retry with a new request ID would use a different \
+            key and repeat the work. Use an ID that is unique to the operation and stays the same \
+            across retries, such as the refund's ID in your database. If this ID already works \
+            that way, rename it to `idempotency_key`"
 )]
 pub const fn key_has_a_request_id() {}
 
 /// Warns that a compared parameter has a new value in each retry.
 #[deprecated(
-    note = "a retry with another value here gets `DifferentRequest` until the result expires, and \
-            then the work runs again; if the value says nothing about the work, move it to \
-            `skip(..)`; if another value means new work, it belongs into the key, as \
-            `idempotency_key`; a changed key forgets earlier calls"
+    note = "if this value changes in a retry, the retry fails with `DifferentRequest` until the \
+            saved result expires, and after that the work runs again. If the value doesn't affect \
+            what work is done, move it to `skip(..)`. If a new value means new work, name it \
+            `idempotency_key` and put it in the key. Note that after you change the key, earlier \
+            calls are no longer recognized"
 )]
 pub const fn parameter_differs_in_a_retry() {}
 
 /// Warns that `self` isn't compared in a `#[once]` method, although it may describe the request.
 #[deprecated(
-    note = "`self` isn't compared, so a call with another amount in it gets the first call's result; \
-            if `self` is only a service, add it to `skip(..)`; if it says what work to do, write \
-            `fingerprint = (self.amount, ..)` with those fields and with the parameters; a new \
-            fingerprint refuses the retries of earlier calls"
+    note = "`self` isn't compared between calls, so a call with different data in `self` (such as \
+            an amount) would receive the first call's result. If `self` is just a service, add it \
+            to `skip(..)`. If its fields describe the work, list those fields and the parameters \
+            in `fingerprint = (self.amount, ..)`. Note that after you change the fingerprint, \
+            retries of earlier calls are rejected"
 )]
 pub const fn receiver_is_ignored() {}
 
 /// Warns that `definite = _` treats every error as definite.
 #[deprecated(
-    note = "this says that no error leaves an effect, not even a timeout, so each retry runs the \
-            work again; name the errors that prove it, as in `definite = PayError::Declined`; if \
-            all of them do, write `definite = _ if true`"
+    note = "this pattern treats every error, even a timeout, as proof that the function had no \
+            effect, so a retry could repeat the work. List only the errors that prove nothing \
+            happened, as in `definite = PayError::Declined`. If that is true of every error, \
+            write `definite = _ if true`"
 )]
 pub const fn every_error_is_definite() {}
 
 /// Warns that `settle` is shorter than a second.
 #[deprecated(
-    note = "an interrupted request can take effect later than this, and then the work runs twice; \
-            give the provider's timeout plus the delay of its search, as in `settle = \"20s\"`; if \
-            less than a second is meant, write it as a `Duration`"
+    note = "`settle` is less than a second, and the work can run twice if an interrupted request \
+            takes effect after that time. Set `settle` to your provider's timeout plus the time \
+            it takes for a change to appear in lookups, as in `settle = \"20s\"`. If you do want \
+            less than a second, pass a `Duration`"
 )]
 pub const fn settle_is_tiny() {}
 
 /// Warns that an idempotent function returns `bool`.
 #[deprecated(
-    note = "`false` is saved and replayed like any other result, so a failure is never tried again; \
-            return a `Result`, whose `Err` isn't saved, and whose `Ok` may be a `bool`"
+    note = "`false` is saved and replayed like any other result, so a call that fails by \
+            returning `false` never runs again; return a `Result` (such as `Result<bool, E>`) and \
+            report failures as `Err`, which isn't saved"
 )]
 pub const fn failure_is_saved() {}
 
 /// Warns about a cron expression that runs every minute of an hour, such as `* 2 * * *`.
 #[deprecated(
-    note = "`*` as the minute runs the job 60 times in each of these hours; write `0` for one run, or `0-59` \
-            if each minute is meant"
+    note = "`*` in the minute field runs the job 60 times in each matching hour; use `0` to run \
+            it once, or `0-59` if you do want it to run every minute"
 )]
 pub const fn job_runs_each_minute() {}
 
 /// Warns about a cron expression that runs every second of a minute, such as `* 0 2 * * *`.
 #[deprecated(
-    note = "`*` as the second runs the job 60 times in each of these minutes; write `0` for one run, \
-            or `0-59` if each second is meant"
+    note = "`*` in the seconds field runs the job 60 times in each matching minute; use `0` to \
+            run it once, or `0-59` if you do want it to run every second"
 )]
 pub const fn job_runs_each_second() {}

@@ -56,17 +56,26 @@ fn what_is_wrong_with_a_template_is_named() {
     let table = [
         ("order:<>", "`<>` in the key is empty"),
         ("order:{ }", "`{ }` in the key is empty"),
-        ("order:<id", "`<id` is not closed in the key; add `>`"),
-        ("order:{id>", "`{id>` is not closed in the key; add `}`"),
-        ("order:id>", "`>` closes no placeholder"),
-        ("order:id}", "`}` closes no placeholder"),
+        (
+            "order:<id",
+            "unclosed placeholder `<id` in the key; add `>`",
+        ),
+        (
+            "order:{id>",
+            "unclosed placeholder `{id>` in the key; add `}`",
+        ),
+        ("order:id>", "unmatched `>` in the key"),
+        ("order:id}", "unmatched `}` in the key"),
         ("<a><b>", "between `<a>` and `<b>`"),
-        ("<1 +>", "`<1 +>` in the key is not an expression: "),
+        ("<1 +>", "`<1 +>` in the key is not a valid expression: "),
         ("{id:zz}", "the unknown format `zz`"),
         ("{id:}", "the unknown format ``"),
         ("{id:p}", "the unknown format `p`"),
         ("{id:width$}", "the unknown format `width$`"),
-        ("<a b>:<id>", "`<a b>` in the key is not an expression: "),
+        (
+            "<a b>:<id>",
+            "`<a b>` in the key is not a valid expression: ",
+        ),
     ];
     for (template, part) in table {
         let problems = shown(template).err().unwrap_or_default();
