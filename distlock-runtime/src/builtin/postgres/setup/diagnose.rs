@@ -45,7 +45,7 @@ async fn hosts(target: &Arc<Target>) -> Result<Vec<Finding>> {
         let servers = census.writable.join(" and ");
         findings.push(Finding::error(
             "replicas",
-            format!("{servers} accept writes, so a lock can have two holders"),
+            format!("{servers} accept writes, so two processes can hold the same lock"),
             "stop or demote the former primary, and list only one primary and its standbys in the \
              URL",
         ));
