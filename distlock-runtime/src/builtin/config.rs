@@ -123,7 +123,10 @@ impl StoreConfig {
             .filter(|prefix| *prefix != PREFIX)
             .unwrap_or_default();
         if prefix.len() > 64 {
-            Err(invalid("prefix", "it may have at most 64 bytes"))
+            Err(invalid(
+                "prefix",
+                "the prefix must be at most 64 bytes long",
+            ))
         } else {
             Ok(prefix)
         }
@@ -146,8 +149,9 @@ impl StoreConfig {
             // `LockManager::from_env` doesn't read the variable, so processes would disagree.
             Some(EmptyPrefix::InVariable) => Err(invalid(
                 "prefix",
-                "DISTLOCK_STORE_PREFIX is empty, which would mean the default `lock:`; for bare keys \
-                 without a prefix, unset it, and write `?keys=bare&prefix=` in the URL",
+                "DISTLOCK_STORE_PREFIX is empty, which selects the default prefix `lock:`; to use \
+                 bare keys without a prefix, unset the variable and add `?keys=bare&prefix=` to \
+                 the URL",
             )),
         }
     }
@@ -160,12 +164,13 @@ impl StoreConfig {
             return Ok(url);
         };
 
-        let keys =
-            KeyLayout::parse(&keys).map_err(|why| invalid("url", format!("its `keys`: {why}")))?;
+        let keys = KeyLayout::parse(&keys)
+            .map_err(|why| invalid("url", format!("invalid `keys` parameter: {why}")))?;
         if self.keys.replace(keys).is_some_and(|own| own != keys) {
             return Err(invalid(
                 "keys",
-                "the URL has another layout than the builder or the file",
+                "the key layout in the URL differs from the layout set in the builder or the \
+                 configuration file; set it in only one place",
             ));
         }
 
@@ -185,7 +190,8 @@ impl StoreConfig {
         {
             return Err(invalid(
                 "prefix",
-                "the URL has another one than the builder, the file or `DISTLOCK_STORE_PREFIX`",
+                "the prefix in the URL differs from the prefix set in the builder, the \
+                 configuration file or `DISTLOCK_STORE_PREFIX`; set it in only one place",
             ));
         }
 
@@ -196,7 +202,7 @@ impl StoreConfig {
         if prefix.as_deref() == Some("") && !shares_keys {
             return Err(invalid(
                 "url",
-                "its `prefix` is empty; write one, or remove the parameter",
+                "the `prefix` parameter is empty; give it a value or remove it",
             ));
         }
 
@@ -212,12 +218,12 @@ impl StoreConfig {
             }
             (None, None) => {}
             (None, Some(key)) if key == "bare" => {
-                return Err(invalid("url", "write `keys=bare`, not `key=bare`"));
+                return Err(invalid("url", "expected `keys=bare`, found `key=bare`"));
             }
             _ => {
                 return Err(invalid(
                     "url",
-                    "its parameters `cert` and `key` belong together, and one of them is missing",
+                    "the `cert` and `key` parameters must be used together, but only one is set",
                 ));
             }
         }
@@ -265,7 +271,7 @@ impl StoreConfig {
             if !ignores.contains(&setting) {
                 return Err(invalid(
                     option,
-                    format!("{store} doesn't have it; {}", setting.purpose()),
+                    format!("{store} doesn't support this option; {}", setting.purpose()),
                 ));
             }
             warn!(target: "distlock", "the builder's `{option}` has no effect on {store}");
@@ -324,7 +330,7 @@ impl KeyLayout {
         match text.to_ascii_lowercase().as_str() {
             "tagged" => Ok(KeyLayout::Tagged),
             "bare" => Ok(KeyLayout::Bare),
-            _ => Err("write `bare` or `tagged`".to_owned()),
+            _ => Err("expected `bare` or `tagged`".to_owned()),
         }
     }
 }
@@ -374,24 +380,22 @@ impl Setting {
     /// Returns the part of an error that says which stores support the setting.
     fn purpose(self) -> &'static str {
         match self {
-            Setting::Prefix => {
-                "it is for Redis and etcd; every store takes `?prefix=` in its URL, and PostgreSQL \
-                 also has `schema`"
-            }
-            Setting::Keys => "bare keys are for Redis",
-            Setting::Schema => "only PostgreSQL has one: use a URL that begins with `postgres://`",
-            Setting::PoolSize => "only PostgreSQL has a pool of a fixed size",
+            Setting::Prefix => "use `?prefix=` in the URL instead, or `schema` on PostgreSQL",
+            Setting::Keys => "bare keys are only available on Redis",
+            Setting::Schema => "schemas are only available on PostgreSQL, with a `postgres://` URL",
+            Setting::PoolSize => "only PostgreSQL uses a fixed-size connection pool",
             Setting::ConnectTimeout | Setting::Credentials => {
-                "it is for stores that distlock connects to"
+                "the option only applies when distlock opens the connection to the store"
             }
             Setting::Tls => {
-                "it uses no TLS, and certificates are for a URL with TLS, such as `rediss://` or \
-                 `postgres://`"
+                "no TLS connection is made, so remove the certificates or use a URL such as \
+                 `rediss://` or `postgres://`"
             }
             Setting::ReplicaAcks => {
-                "it is for the replicas of Redis; PostgreSQL has `synchronous_standby_names`"
+                "the option only applies to Redis replicas (on PostgreSQL, use \
+                 `synchronous_standby_names`)"
             }
-            Setting::SkipCheck => "these checks are for Redis",
+            Setting::SkipCheck => "server checks only apply to Redis",
         }
     }
 }

@@ -34,7 +34,7 @@ pub(crate) fn check_name(name: &str, text: &str) -> Result<(), String> {
 /// Warns about a suspicious prefix or schema that comes from a variable, a file or a flag.
 pub(crate) fn warn_of_setting(name: &str, text: &str) {
     let is_encoded = text.split('%').skip(1).any(starts_with_byte);
-    let encoding = ('%', "percent-encoding, which only a URL decodes");
+    let encoding = ('%', "percent-encoding, which is only decoded in a URL");
     let trace = is_encoded.then_some(encoding);
     if let Some(trace) = trace.or_else(|| doubt_in_name(name, text)) {
         warn_of(name, trace, &in_parameter(name));
@@ -47,7 +47,8 @@ pub(super) fn check_parameters(url: &str) -> Result<(), LockError> {
         // In a Sentinel URL, the service name follows the `#`.
         let value = parameter.value.split('#').next().unwrap_or_default();
         if let name @ ("prefix" | "schema") = parameter.name {
-            check_name(name, value).map_err(|why| invalid("url", format!("its `{name}` {why}")))?;
+            check_name(name, value)
+                .map_err(|why| invalid("url", format!("the `{name}` parameter {why}")))?;
             if let Some(trace) = doubt_in_name(name, value) {
                 warn_of(name, trace, &in_parameter(name));
             }
@@ -61,7 +62,7 @@ pub(super) fn check_parameters(url: &str) -> Result<(), LockError> {
 pub(super) fn check_path(path: &str) -> Result<(), LockError> {
     if let Some(trace) = accident_in(path) {
         let reason = refusal(trace, "there");
-        return Err(invalid("url", format!("its path {reason}")));
+        return Err(invalid("url", format!("the path {reason}")));
     }
 
     if let Some(trace) = doubt_in_path(path) {
@@ -73,7 +74,7 @@ pub(super) fn check_path(path: &str) -> Result<(), LockError> {
 /// Finds a character that no name would contain on purpose.
 fn accident_in(text: &str) -> Option<Trace> {
     let inside = find(text, |character, rest| match character {
-        '\r' => Some("a carriage return, as a file with Windows line endings has"),
+        '\r' => Some("a carriage return (probably from a file with Windows line endings)"),
         '\n' => Some("a line break"),
         '\u{feff}' => Some("a byte order mark"),
         '$' if rest.starts_with(['{', '(']) => Some(VARIABLE),
@@ -88,20 +89,23 @@ fn accident_in(text: &str) -> Option<Trace> {
 fn around(text: &str) -> Option<Trace> {
     let edges = [text.chars().next()?, text.chars().next_back()?];
     if let Some(space) = edges.into_iter().find(|edge| edge.is_whitespace()) {
-        return Some((space, "white space around it"));
+        return Some((space, "leading or trailing whitespace"));
     }
     if edges.iter().all(|edge| QUOTES.contains(edge)) {
-        return Some((edges[0], "a quote around it"));
+        return Some((edges[0], "a quote at its start or end"));
     }
 
     // The opening quote may be in front of the URL.
     let is_unpaired = edges.contains(&'"') && text.matches('"').count() % 2 == 1;
-    is_unpaired.then_some(('"', "a quote around it"))
+    is_unpaired.then_some(('"', "a quote at its start or end"))
 }
 
 fn doubt_in_name(name: &str, text: &str) -> Option<Trace> {
     let is_list = name == "schema" && text.contains(',');
-    let list = is_list.then_some((',', "a list, as `search_path` has"));
+    let list = is_list.then_some((
+        ',',
+        "a list of schemas (as in `search_path`) instead of a single name",
+    ));
     list.or_else(|| doubt_in(text))
 }
 
@@ -109,7 +113,9 @@ fn doubt_in_name(name: &str, text: &str) -> Option<Trace> {
 fn doubt_in_path(path: &str) -> Option<Trace> {
     let of_part = |part: &str| match part {
         "~" => Some(('~', "a `~` that wasn't expanded")),
-        _ if part.trim_matches(' ') != part => Some((' ', "white space at the edge of a name")),
+        _ if part.trim_matches(' ') != part => {
+            Some((' ', "a name with leading or trailing whitespace"))
+        }
         _ => around(part),
     };
     doubt_in(path).or_else(|| path.split('/').find_map(of_part))
@@ -120,12 +126,14 @@ fn doubt_in(text: &str) -> Option<Trace> {
     let is_name = |character: char| character.is_ascii_alphabetic() || character == '_';
     let inside = find(text, |character, rest| match character {
         _ if character.is_whitespace() && rest.starts_with('#') => Some("a comment"),
-        ';' => Some("a comment or a further command"),
+        ';' => Some("a comment or a second shell command"),
         '$' if rest.starts_with(is_name) => Some(VARIABLE),
         '<' if rest.contains('>') => Some("a placeholder"),
         '&' if rest.contains('=') => Some("a parameter"),
         '?' if rest.is_empty() => Some("a stray separator"),
-        ',' | '\\' if rest.is_empty() => Some("the end of a line from a list or a script"),
+        ',' | '\\' if rest.is_empty() => {
+            Some("a trailing comma or backslash copied from a list or a script")
+        }
         // The joiners U+200C and U+200D are part of the spelling of several scripts.
         '\u{a0}' | '\u{ad}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2060}' => {
             Some("an invisible character")
@@ -178,8 +186,9 @@ fn in_parameter(name: &str) -> String {
 
 fn refusal((character, what): Trace, place: &str) -> String {
     format!(
-        "has {what}, so this process would exclude no other; remove that, or, if your data is \
-         under this name, {}",
+        "contains {what}, so this process wouldn't share locks with processes that use the \
+         intended name. Correct the value or, if your data is already stored under this exact \
+         name, {}",
         encode(character, place)
     )
 }
@@ -199,8 +208,8 @@ fn warn_of(name: &str, (character, what): Trace, place: &str) {
     warn!(
         target: "distlock",
         advice,
-        "the store's {name} may have {what}; if other processes write it differently, this one \
-         doesn't exclude them"
+        "the store's {name} appears to contain {what}; this process won't share locks with \
+         processes that spell the {name} differently"
     );
 }
 
@@ -220,7 +229,7 @@ mod tests {
             ("\"shop:", "a quote", "%22"),
             ("'shop:'", "a quote", "%27"),
             ("“shop:”", "a quote", "%E2%80%9C"),
-            ("shop: ", "white space", "%20"),
+            ("shop: ", "whitespace", "%20"),
             ("${APP}:", "a variable", "%24"),
             ("$(APP):", "a variable", "%24"),
             ("%app%:", "a variable", "%25"),
@@ -248,7 +257,7 @@ mod tests {
             ("$APP:", "a variable"),
             ("MSSQL$PROD", "a variable"),
             ("<app>:", "a placeholder"),
-            ("shop:,", "the end of a line"),
+            ("shop:,", "a trailing comma"),
             ("locks&prefix=a:", "a parameter"),
             ("shop?", "a stray separator"),
             ("shop\u{200b}:", "invisible"),

@@ -50,9 +50,10 @@ pub(super) fn open_redlock(
 
 /// Creates a store with the connection settings of the application's own client.
 pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
-    config
-        .certificates
-        .none_for("a client of the `redis` crate has its own certificates")?;
+    config.certificates.none_for(
+        "a client passed to `redis_client` uses its own certificates; configure them on \
+            that client instead",
+    )?;
 
     let info = configure(own.get_connection_info().clone());
     #[cfg(feature = "tls-no-provider")]
@@ -97,9 +98,10 @@ fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, Loc
         Deployment::Redlock(servers) => servers.iter().all(is_tls),
     };
     if !has_tls {
-        config
-            .certificates
-            .none_for("the URL asks for no TLS; begin it with `rediss`")?;
+        config.certificates.none_for(
+            "certificates are set, but the URL has no TLS scheme; use `rediss` instead \
+                of `redis`",
+        )?;
     }
 
     #[cfg(feature = "tls-no-provider")]
@@ -136,7 +138,8 @@ fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, Loc
         Deployment::Redlock(_) if config.replica_acks > 0 => {
             return Err(invalid(
                 "replica_acks",
-                "over several servers a majority of them is what confirms a lock",
+                "Redlock confirms each lock with a majority of its servers, not with replicas; \
+                 remove this option",
             ));
         }
         Deployment::Redlock(servers) => {
@@ -172,7 +175,7 @@ fn setup(config: &StoreConfig) -> Result<Setup, LockError> {
     if prefix.contains(['{', '}']) {
         return Err(invalid(
             "prefix",
-            "it must not contain braces, which mark the part of a name that decides on its slot",
+            "the prefix must not contain braces, because Redis uses them for hash tags",
         ));
     }
 

@@ -32,9 +32,9 @@ macro_rules! with_feature {
                     concat!(
                         "`",
                         $feature,
-                        "://` needs the feature `",
+                        "://` requires distlock's `",
                         $feature,
-                        "` of distlock"
+                        "` feature"
                     ),
                 ))
             }
@@ -65,7 +65,8 @@ static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
             Arc::new(|_| {
                 Err(invalid(
                     "url",
-                    "`file://` is only for Unix and Windows; use a server, or `memory://` in tests",
+                    "`file://` is only supported on Unix and Windows; use a server such as Redis, \
+                     or `memory://` in tests",
                 ))
             }),
         ),
@@ -115,7 +116,7 @@ impl Source {
             Source::Redlock(urls) => redis::open_redlock(&urls, &config),
             Source::RedisClient(client) => redis::open_client(&client, &config),
             Source::Store(store) => config
-                .check("a store of your own", &[], HARMLESS)
+                .check("a custom store", &[], HARMLESS)
                 .map(|()| store),
         }
     }
@@ -137,7 +138,8 @@ pub(crate) fn register(
     if !is_scheme || schemes.contains_key(&scheme) {
         return Err(invalid(
             "scheme",
-            "it must be a new name of letters, digits, `+`, `-` and `.`, without `://`",
+            "the scheme must not be registered already, and may only contain letters, digits, \
+             `+`, `-` and `.` (leave out `://`)",
         ));
     }
 
@@ -160,8 +162,8 @@ pub(crate) fn register(
 
 fn open_url(url: &str, config: StoreConfig) -> Opened {
     if url.contains(" #") || url.contains("\t#") {
-        let reason = "it has a comment; move that to a line of its own, or write a `#` that you \
-                      mean as `%23`";
+        let reason = "the URL contains a comment; move the comment to its own line, or encode the \
+            `#` as `%23` if it is part of the URL";
         return Err(invalid("url", reason));
     }
 
@@ -177,24 +179,26 @@ fn open_url(url: &str, config: StoreConfig) -> Opened {
         .map(|scheme| format!("`{scheme}://`"))
         .collect();
     let fix = match url.split_once(':') {
-        Some(("jdbc", _)) => "remove `jdbc:`: ",
+        Some(("jdbc", _)) => "; remove `jdbc:`",
         Some((scheme, _)) if scheme.starts_with("mysql") || scheme.starts_with("mariadb") => {
-            "write `mysql://` without the name of a driver: "
+            "; use `mysql://` without a driver name"
         }
         Some((scheme, _)) if scheme.starts_with("postgres") => {
-            "write `postgres://` without the name of a driver: "
+            "; use `postgres://` without a driver name"
         }
-        Some((drive, _)) if drive.len() == 1 => "write `file://` before a folder: ",
-        _ if url.starts_with('/') => "write `file://` before a folder: ",
+        Some((drive, _)) if drive.len() == 1 => {
+            "; to use a directory, put `file://` before its path"
+        }
+        _ if url.starts_with('/') => "; to use a directory, put `file://` before its path",
         _ if is_connection_string(url) => {
-            "write a URL such as `postgres://user@host/database?prefix=billing&sslmode=require` \
-             instead of `name=value` pairs: "
+            "; use a URL such as `postgres://user@host/database?prefix=billing&sslmode=require` \
+             instead of `name=value` pairs"
         }
         _ => "",
     };
     Err(invalid(
         "url",
-        format!("{fix}it must begin with one of {}", known.join(", ")),
+        format!("the URL must begin with one of {}{fix}", known.join(", ")),
     ))
 }
 
@@ -268,7 +272,10 @@ pub(crate) fn prefix_in_use(url: &str, setting: Option<&str>) -> Option<String> 
 
 fn open_memory(config: &StoreConfig) -> Opened {
     if !is_memory(config.url()) {
-        return Err(invalid("url", "`memory://` takes nothing behind it"));
+        return Err(invalid(
+            "url",
+            "unexpected text after `memory://`; remove the host, path or unsupported parameter",
+        ));
     }
     config.check("`memory://`", &[], HARMLESS)?;
 
@@ -300,7 +307,7 @@ mod tests {
             let expected = if is_on {
                 "`wrong`".to_owned()
             } else {
-                format!("needs the feature `{feature}`")
+                format!("requires distlock's `{feature}` feature")
             };
             assert!(error.contains(&expected), "{error}");
         }

@@ -104,8 +104,8 @@ impl Syntax {
 
         if url.location.ends_with('&') && !url.query.is_empty() {
             let reason = format!(
-                "it has `&?`; write only `?` before the first setting, as in `{}`. If your data \
-                 is stored under a name that ends with `&`, write that `&` as `%26`",
+                "the URL contains `&?`; use only `?` before the first setting, as in `{}`. If \
+                 your data is stored under a name that ends with `&`, encode that `&` as `%26`",
                 self.example
             );
             return Err(invalid("url", reason));
@@ -187,15 +187,15 @@ impl Syntax {
     fn rejection(&self, first: &Candidate<'_>, stored_data: &str) -> LockError {
         let is_known = self.role_in_any_case(first.name) != Role::Unknown;
         let setting = match first.part {
-            Part::Password | Part::Login => "a setting next to its password".to_owned(),
-            _ if is_known && is_word(first.name) => format!("its setting `{}`", first.name),
-            _ => "one of its settings".to_owned(),
+            Part::Password | Part::Login => "a setting next to the password".to_owned(),
+            _ if is_known && is_word(first.name) => format!("the setting `{}`", first.name),
+            _ => "one of the URL's settings".to_owned(),
         };
 
         let reason = format!(
-            "{setting} follows a wrong separator. Write `?` before the first setting and a plain \
-             `&` before each of the others, as in `{}`. If the text is meant to be part of a \
-             value, write its `=` as `%3D`{stored_data}",
+            "{setting} has the wrong separator before it. Use `?` before the first setting and a \
+             plain `&` before each of the others, as in `{}`. If the text is meant to be part of \
+             a value, write its `=` as `%3D`{stored_data}",
             self.example
         );
         invalid("url", reason)
@@ -211,7 +211,7 @@ impl Syntax {
                 continue;
             }
 
-            let mut reason = format!("write `{meant}=` in lower case and without spaces");
+            let mut reason = format!("`{meant}=` must be written in lowercase and without spaces");
             if LOCATION_SETTINGS.contains(&meant.as_str()) {
                 reason += &stored_without_setting("Correcting the name");
             }
@@ -307,9 +307,9 @@ fn is_word(name: &str) -> bool {
 fn stored_data(misplaced: &[Candidate<'_>]) -> String {
     if misplaced.iter().any(|it| it.part == Part::Location) {
         return ". If a program has already run with this URL, its locks and results are stored \
-                under a name that includes the misplaced text. Correcting the separator or \
-                deleting the setting moves them, so finished work can run again. Writing `%3D` \
-                keeps them where they are"
+            under a name that includes the misplaced text. Correcting the separator or deleting \
+            the setting changes that name, so finished work can run again. To keep using the \
+            existing data, write `%3D` instead"
             .to_owned();
     }
 
@@ -328,9 +328,9 @@ fn stored_data(misplaced: &[Candidate<'_>]) -> String {
 /// Explains the effect of a `correction` that makes a setting for the location of data take effect.
 fn stored_without_setting(correction: &str) -> String {
     format!(
-        ". If a program has already run with this URL, it stored its data without the misplaced \
-         prefix or other location setting. {correction} moves its locks and results: it no longer \
-         sees the old ones, so finished work can run again. Deleting that setting keeps them where \
-         they are"
+        ". If a program has already run with this URL, it ignored the prefix or other setting \
+        that selects where data is stored. {correction} makes that setting take effect, so the \
+        program will no longer see its existing locks and results, and finished work can run \
+        again. To keep using the existing data, delete the setting instead"
     )
 }

@@ -91,7 +91,8 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
     if topology == SchemeTopology::Standalone {
         if hosts.contains(',') {
             return bad_url(
-                "several hosts are for `redis-sentinel://`, `redis-cluster://` and `redlock://`",
+                "a URL with several hosts must use `redis-sentinel://`, `redis-cluster://` or \
+                 `redlock://`",
             );
         }
         return Ok(Deployment::One(server(&hosts)?));
@@ -119,9 +120,10 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
                 primary: first()?,
             })
         }
-        SchemeTopology::Cluster if !matches!(path, "" | "/" | "/0") => {
-            bad_url("a cluster has no databases but 0, so there can't be a number behind the hosts")
-        }
+        SchemeTopology::Cluster if !matches!(path, "" | "/" | "/0") => bad_url(
+            "Redis Cluster supports only database 0; remove the database number from the \
+                URL",
+        ),
         SchemeTopology::Cluster => Ok(Deployment::Cluster {
             template: first()?,
             seeds: hosts,
@@ -149,14 +151,16 @@ fn encode_login(login: &str) -> String {
 fn several_hosts(hosts: &str, login: &str, default_port: u16) -> Result<Vec<Host>, LockError> {
     if login.matches('@').count() > 1 {
         return bad_url(
-            "user and password stand in front of all hosts, once, and an `@` in them is written \
-             `%40`",
+            "the username and password must appear only once, before the first host; \
+            if either contains an `@`, encode it as `%40`",
         );
     }
 
     let hosts = Host::list(hosts, default_port)?;
     if let Some(number) = repeated(&hosts) {
-        return bad_url(format!("its server no. {number} stands there twice"));
+        return bad_url(format!(
+            "host number {number} is a duplicate; list each host only once"
+        ));
     }
 
     Ok(hosts)
@@ -173,7 +177,8 @@ pub(super) fn redlock(urls: &[String]) -> Result<Deployment, LockError> {
             _ => Err(invalid(
                 "redlock",
                 format!(
-                    "server no. {number} of a Redlock is a service; name its servers one by one"
+                    "URL number {number} refers to a group of servers; give each Redlock \
+                    server its own URL"
                 ),
             )),
         }
@@ -187,7 +192,7 @@ pub(super) fn redlock(urls: &[String]) -> Result<Deployment, LockError> {
     match repeated(&addresses) {
         Some(number) => Err(invalid(
             "redlock",
-            format!("server no. {number} stands there twice; each server has one vote"),
+            format!("server number {number} is a duplicate; list each Redlock server only once"),
         )),
         None => quorum(servers),
     }
@@ -201,16 +206,14 @@ fn bad_url<T>(reason: impl Into<String>) -> Result<T, LockError> {
 fn scheme(given: &str) -> Result<String, LockError> {
     let scheme = given.to_ascii_lowercase();
     if !SCHEMES.contains(&scheme.as_str()) {
-        return bad_url(
-            "that of a Redis server must begin with `redis://`, `rediss://` or `redis+unix://`",
-        );
+        return bad_url("a Redis URL must begin with `redis://`, `rediss://` or `redis+unix://`");
     }
 
     let scheme = scheme
         .replacen("valkey", "redis", 1)
         .replacen("redlock", "redis-redlock", 1);
     if scheme.starts_with("rediss") && !cfg!(feature = "tls-no-provider") {
-        return bad_url(format!("`{scheme}://` needs the feature `tls` of distlock"));
+        return bad_url(format!("`{scheme}://` requires distlock's `tls` feature"));
     }
 
     Ok(scheme)
@@ -232,11 +235,11 @@ fn split_off_service<'a>(
     topology: SchemeTopology,
 ) -> Result<&'a str, LockError> {
     if url.location.contains('@') {
-        return bad_url(format!("it has an `@` behind its hosts; {ENCODE}"));
+        return bad_url(format!("unexpected `@` after the hosts; {ENCODE}"));
     }
     if url.location.contains('#') && !url.query.is_empty() {
         return bad_url(format!(
-            "the query (`?..`) has to stand in front of the name of the service (`#..`); {ENCODE}"
+            "the query (`?..`) must come before the service name (`#..`); also {ENCODE}"
         ));
     }
 
@@ -251,9 +254,9 @@ fn split_off_service<'a>(
     match service {
         // The `redis` crate reads `#insecure` as an option that turns certificate checks off.
         "insecure" if topology == SchemeTopology::Standalone => bad_url(INSECURE),
-        _ if service.contains('@') => bad_url(format!("it has an `@` behind its `#`; {ENCODE}")),
+        _ if service.contains('@') => bad_url(format!("unexpected `@` after the `#`; {ENCODE}")),
         _ if service.is_empty() || topology == SchemeTopology::Sentinel => Ok(service),
-        _ => bad_url("a name (`#..`) is for `redis-sentinel://`, where it is that of the service"),
+        _ => bad_url("a service name (`#..`) is only allowed in a `redis-sentinel://` URL"),
     }
 }
 
@@ -262,7 +265,7 @@ fn service_name(name: &str) -> Result<String, LockError> {
     if name.is_empty() {
         let form = "`redis-sentinel://[user:password@]host[:port],..[/db]#service`";
         return bad_url(format!(
-            "the name of the service is missing: it has the form {form}"
+            "the Sentinel service name is missing; expected {form}"
         ));
     }
 
@@ -272,9 +275,9 @@ fn service_name(name: &str) -> Result<String, LockError> {
         .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
     {
         return bad_url(
-            "the name of the service, behind `#`, may only have letters, digits, `.`, `-` and `_`; \
-             write all settings before the `#`, as in \
-             `redis-sentinel://host?prefix=billing:&protocol=resp2#service`",
+            "the service name after `#` may only contain letters, digits, `.`, `-` and \
+            `_`; put all settings before the `#`, as in \
+            `redis-sentinel://host?prefix=billing:&protocol=resp2#service`",
         );
     }
 
@@ -293,11 +296,8 @@ fn info(url: &str, has_protocol: bool) -> Result<ConnectionInfo, LockError> {
         .unwrap_or(url)
         .into_connection_info()
         .map_err(|error| {
-            let form = "it has the form `redis://[user:password@]host[:port][/db]`";
-            invalid(
-                "url",
-                format!("{form}, and can't be read otherwise: {error}"),
-            )
+            let form = "expected the form `redis://[user:password@]host[:port][/db]`";
+            invalid("url", format!("failed to parse the URL: {error}; {form}"))
         })?;
 
     if let (Some(_), ConnectionAddr::Tcp(host, port)) = (plain, info.addr().clone()) {
@@ -341,8 +341,8 @@ fn quorum(all: Vec<ConnectionInfo>) -> Result<Deployment, LockError> {
     let servers = all.len();
     if servers < 3 {
         let reason = format!(
-            "it needs at least three independent servers, and there are {servers}: of fewer, none \
-             may fail. Add servers, or use one with `redis://`"
+            "Redlock needs at least three independent servers to tolerate a failure, but \
+                found {servers}; add servers, or use a single server with `redis://`"
         );
         return Err(invalid("redlock", reason));
     }
@@ -350,7 +350,7 @@ fn quorum(all: Vec<ConnectionInfo>) -> Result<Deployment, LockError> {
     if servers > MAX_SERVERS {
         return Err(invalid(
             "redlock",
-            format!("at most {MAX_SERVERS} servers are possible"),
+            format!("Redlock supports at most {MAX_SERVERS} servers"),
         ));
     }
 
@@ -358,7 +358,8 @@ fn quorum(all: Vec<ConnectionInfo>) -> Result<Deployment, LockError> {
         warn!(
             target: "distlock",
             servers,
-            "an even number of servers survives no more losses than one less would"
+            "Redlock has an even number of servers; use an odd number, because the extra server \
+             doesn't improve fault tolerance"
         );
     }
 

@@ -212,7 +212,7 @@ fn each_url_of_a_redlock_is_checked() {
 
 #[test]
 fn the_error_says_what_happens_to_stored_data() {
-    let (deleting, encoding) = ("Deleting that setting keeps", "Writing `%3D` keeps");
+    let (deleting, encoding) = ("delete the setting instead", "write `%3D` instead");
     for (url, advice) in [
         ("redis://h?timeout=5;ssl=true", None),
         ("redis://h/0&prefix=a:", None),

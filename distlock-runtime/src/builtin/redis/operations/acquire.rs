@@ -355,7 +355,7 @@ impl Connection {
 
         let remaining = match remaining {
             Value::Int(NO_EXPIRY) if holder.is_empty() => {
-                let found = "a value that is not a string, or an empty one";
+                let found = "an empty string or a value that is not a string";
                 return Err(StoreError::foreign(found).at(index));
             }
             // Many other libraries' locks have no expiry, like redis-py's by default, or receive it

@@ -35,7 +35,8 @@ impl Connection {
                 findings
             }
             Err(error) => {
-                let fix = "grant `+info`; it shows the version, eviction, persistence and replicas";
+                let fix = "grant `+info` to the Redis user so that distlock can check the \
+                    server's version, eviction policy, persistence and replicas";
                 vec![Finding::unknown("settings", error.to_string(), fix)]
             }
         };
@@ -68,7 +69,7 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
 
     let version = match (info.field("valkey_version"), info.field("redis_version")) {
         (Some(version), _) => format!("Valkey {version}"),
-        (None, version) => format!("Redis {}", version.unwrap_or("of an unknown version")),
+        (None, version) => format!("Redis {}", version.unwrap_or("(unknown version)")),
     };
 
     // Without a memory limit, no policy evicts anything yet.
@@ -120,8 +121,8 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
         if info.field(field).is_none() || field == "aof_enabled" && info.is_loading() {
             *finding = Finding::unknown(
                 finding.check,
-                format!("`INFO` doesn't tell `{field}` now"),
-                "look it up at the server",
+                format!("`{field}` is not currently available from `INFO`"),
+                "check this value directly on the server",
             );
         }
     }
@@ -137,37 +138,45 @@ fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
         .unwrap_or_default();
 
     match (connected, replication) {
-        (0, Replication::Acks(0) | Replication::Quorum) => {
-            Finding::ok("replicas", "none, so no failover loses a lock")
-        }
+        (0, Replication::Acks(0) | Replication::Quorum) => Finding::ok(
+            "replicas",
+            "no replicas are connected, so locks can't be lost in a failover",
+        ),
         (_, Replication::Quorum) => Finding::warning(
             "replicas",
-            format!("{connected}, and a promoted one may vote for a second holder"),
-            "run the servers of Redlock without replicas",
+            format!(
+                "{connected} connected; a promoted replica could grant a lock that is already \
+                held"
+            ),
+            "run Redlock servers without replicas",
         ),
         (_, Replication::Acks(0)) => Finding::warning(
             "replicas",
             format!(
-                "{connected}, which confirm nothing, so a failover can lose a lock or a result"
+                "{connected} connected, but distlock doesn't wait for replicas to confirm \
+                writes, so a failover can lose a lock or a result"
             ),
             "set `replica_acks` in your services, or use fencing tokens",
         ),
         (_, Replication::Acks(acks)) if acks > connected => Finding::error(
             "replicas",
-            format!("{connected}, and `replica_acks` is {acks}, so no lock is granted"),
+            format!(
+                "{connected} connected, but `replica_acks` is {acks}, so no lock can be \
+                acquired"
+            ),
             "connect more replicas, or lower `replica_acks`",
         ),
         (_, Replication::Acks(acks)) if acks < connected => Finding::warning(
             "replicas",
             format!(
-                "{connected}, of which {acks} confirm each lock, so a failover to another one can \
-                 lose a lock or a result"
+                "{connected} connected, but only {acks} must confirm each lock, so a failover \
+                to another replica can lose a lock or a result"
             ),
             "set `replica_acks` to the number of replicas, or use fencing tokens",
         ),
         (_, Replication::Acks(acks)) => Finding::ok(
             "replicas",
-            format!("{connected}, of which {acks} confirm each lock"),
+            format!("{connected} connected, and {acks} must confirm each lock"),
         ),
     }
 }
@@ -182,10 +191,10 @@ fn isolation(info: &Info<'_>, replication: Replication) -> Option<Finding> {
     is_exposed.then(|| {
         Finding::warning(
             "replicas",
-            "an isolated primary keeps granting locks, so a lock can have two holders until the \
-             partition heals",
-            "set `min-replicas-to-write 1` and `min-replicas-max-lag 3` on each server, and run \
-             two replicas, or set `replica_acks`",
+            "during a network partition, an isolated primary keeps granting locks, so a lock can \
+             have two holders until the network recovers",
+            "either set `replica_acks`, or run two replicas and set `min-replicas-to-write 1` and \
+             `min-replicas-max-lag 3` on each server",
         )
     })
 }

@@ -33,7 +33,7 @@ impl Connection {
         match &self.endpoint.primary {
             // Writes to a former primary are lost, so there is nothing to release.
             Some(primary) if primary.has_moved() => Err(StoreError::unanswered(format!(
-                "{} is not the primary any more",
+                "{} is no longer the primary",
                 self.address()
             ))),
             _ => self.release(lock).await,
@@ -247,5 +247,7 @@ impl Connection {
 
 /// Returns the error for a missing reply.
 pub(crate) fn too_few<T>() -> Result<T> {
-    Err(StoreError::unanswered("the server answered too few"))
+    Err(StoreError::unanswered(
+        "the server sent fewer replies than expected",
+    ))
 }

@@ -47,7 +47,7 @@ impl Connection {
             }
 
             let remaining = duration(*remaining).ok_or_else(|| {
-                StoreError::foreign("a value without an expiry, or of another type")
+                StoreError::foreign("a value with no expiry or an unexpected type")
             })?;
             let holder = holder(&value, mode(kind));
             status.holders.push(Holder {

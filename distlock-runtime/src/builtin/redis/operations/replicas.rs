@@ -116,8 +116,8 @@ impl Replicas {
             return Ok(());
         }
         Err(StoreError::transient(format!(
-            "{} may be isolated: most sentinels don't answer, and {confirmed} of {} replicas \
-             confirmed the renewal",
+            "{} may be isolated by a network partition: a majority of the sentinels can't be \
+             reached, and only {confirmed} of {} replicas confirmed the renewal",
             connection.address(),
             self.count
         )))
@@ -180,7 +180,8 @@ impl Replicas {
         let enough = match replies.pop().unwrap_or(Ok(Value::Nil)) {
             Ok(Value::Int(count)) if count >= i64::from(self.count) => Ok(()),
             Ok(Value::Int(count)) => Err(StoreError::transient(format!(
-                "{count} of {} replicas of {} confirmed the lock within {}ms, so it does not count",
+                "only {count} of {} replicas of {} confirmed the lock within {}ms, which is fewer \
+                 than `replica_acks` requires",
                 self.count,
                 connection.address(),
                 wait_time.as_millis()
@@ -204,8 +205,8 @@ impl Replicas {
     /// Returns the error for a `WAIT` that got no reply in time.
     fn timed_out(&self, connection: &Connection, wait_time: Duration) -> StoreError {
         StoreError::unanswered(format!(
-            "{} did not say in time how many of {} replicas confirmed the lock within {}ms, so it \
-             does not count",
+            "{} did not report in time whether {} replica(s) had confirmed the lock within {}ms, \
+             so the lock is treated as unconfirmed",
             connection.address(),
             self.count,
             wait_time.as_millis()
@@ -225,7 +226,7 @@ fn are_held(
     for ((script, _), renewed) in replies {
         if connection.int_reply(renewed, script)? != 1 {
             let text = format!(
-                "a lock was gone from {} before replicas confirmed it",
+                "a lock disappeared from {} before the replicas confirmed it",
                 connection.address()
             );
             return Err(StoreError::transient(text));

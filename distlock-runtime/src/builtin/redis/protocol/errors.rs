@@ -37,8 +37,8 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
             StoreError::permanent(text)
         }
         ErrorKind::Extension if error.code() == Some("NOFENCE") => StoreError::permanent(format!(
-            "`{}` holds no fencing token, or one more than a day ahead of the server's clock; if \
-             that clock is right, delete the key",
+            "the Redis key `{}` holds no fencing token, or its token is more than a day ahead of \
+             the server's clock; check that the clock is correct, then delete the key",
             error.detail().unwrap_or_default()
         )),
         _ if matches!(error.code(), Some("WRONGPASS" | "NOAUTH" | "DENIED")) => {
@@ -63,8 +63,8 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
 const QUOTED: &str = ", with args beginning with";
 
 /// The end of the error message for a connection that the server closed instead of replying.
-pub(crate) const CLOSING_PROXY: &str =
-    "as a proxy does that lacks a command; docs/stores/redis.md says what a proxy must pass on";
+pub(crate) const CLOSING_PROXY: &str = "so it may be a proxy that doesn't support a required \
+    command; see docs/stores/redis.md for the commands that a proxy must forward";
 
 /// The description of an error that [`with_hint_at_start`] has made.
 const CLOSED_AT_START: &str = "the server closed the new connection";
@@ -95,8 +95,8 @@ pub(crate) fn explain_with(
         .any(|text| mentions(&error, text));
     if is_unknown && let Some(command) = failed_command(&error, script) {
         let text = format!(
-            "{address} doesn't allow `{command}` in scripts, which this lock needs; see \
-             docs/stores/redis.md"
+            "{address} doesn't allow `{command}` in scripts, but this lock requires that \
+                command; see docs/stores/redis.md"
         );
         return StoreError::permanent(text).with_source(error);
     }
@@ -105,7 +105,10 @@ pub(crate) fn explain_with(
         return explain(error, address);
     };
     let detail = error.detail().unwrap_or_default();
-    let text = format!("{address} refused our user, who lacks {right}: {detail}");
+    let text = format!(
+        "{address} denied access because the Redis user is missing {right}: \
+        {detail}"
+    );
     StoreError::permanent(text).with_source(error)
 }
 
@@ -127,8 +130,8 @@ fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> O
     let detail = error.detail()?;
     if detail.contains("can't run this command") {
         return Some(match failed_command(error, script) {
-            Some(command) => format!("the right `+{}`", command.to_ascii_lowercase()),
-            None => "one of the rights that waiting and fencing tokens need".to_owned(),
+            Some(command) => format!("the ACL permission `+{}`", command.to_ascii_lowercase()),
+            None => "one of the ACL permissions required for `wait` and fencing tokens".to_owned(),
         });
     }
 
@@ -137,10 +140,10 @@ fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> O
     }
 
     if detail.contains("the keys") || detail.contains("a key") {
-        return Some(format!("the right `~{prefix}*`"));
+        return Some(format!("the ACL permission `~{prefix}*`"));
     }
     (detail.contains("the channels") || detail.contains("a channel"))
-        .then(|| format!("the right `&{prefix}*`"))
+        .then(|| format!("the ACL permission `&{prefix}*`"))
 }
 
 /// Converts an error that happened while connecting, when no command can have run.
@@ -158,11 +161,11 @@ impl DialError for RedisError {
 pub(crate) fn not_connected_within(time: Duration, address: &str) -> StoreError {
     // A port without TLS mistakes the handshake for the start of a command, and waits for the rest.
     let hint = if address.ends_with("(TLS)") {
-        "; it is down, or this port has no TLS"
+        "; the server may be down, or TLS may not be enabled on this port"
     } else {
         ""
     };
-    let text = format!("{address} could not be connected to within {time:?}{hint}");
+    let text = format!("failed to connect to {address} within {time:?}{hint}");
     StoreError::transient(blame_port("Redis", address, text))
 }
 
@@ -193,50 +196,58 @@ fn describe(error: &RedisError, address: &str) -> String {
     }
     if lacks_hello(error) {
         return format!(
-            "{address} doesn't know the command HELLO; add `?protocol=resp2` to the URL"
+            "{address} doesn't support the HELLO command; add `?protocol=resp2` to the \
+            URL"
         );
     }
     if error.code() == Some("NOAUTH") {
-        return format!("{address} wants a password, as in `redis://user:password@host` (NOAUTH)");
+        return format!(
+            "{address} requires a password (NOAUTH); add it to the URL, as in \
+            `redis://user:password@host`"
+        );
     }
     if is_about_certificates(error) {
-        let fix = "check the URL's `cacert`, `cert` and `key`, or `root_certificates` and \
-                   `client_certificate` of the builder";
+        let fix = "check `cacert`, `cert` and `key` in the URL, or `root_certificates` and \
+            `client_certificate` on the builder";
         return format!(
-            "{address} can't be trusted, or does not trust us: {error}{}; {fix}",
+            "the TLS handshake with {address} failed: {error}{}; {fix}",
             certificates::hint(&error.to_string())
         );
     }
     if error.is_io_error() {
-        return format!("the connection to {address} broke or could not be made ({error})");
+        return format!(
+            "the connection to {address} was lost or could not be established \
+            ({error})"
+        );
     }
 
     match (error.code(), unquoted(error)) {
         (Some("MOVED"), Some(detail)) => {
             format!(
-                "{address} is a node of a cluster, which is connected to by `redis-cluster://`: it \
-                 answered MOVED {detail}"
+                "{address} is a Redis Cluster node (it returned MOVED {detail}); connect with \
+                a `redis-cluster://` URL"
             )
         }
         (Some("NOPERM"), Some(detail)) => {
             format!(
-                "{address} refused our user, who lacks a right: {detail}; docs/stores/redis.md \
-                 lists all that are needed"
+                "{address} denied access because the Redis user is missing an ACL permission: \
+                {detail}; see docs/stores/redis.md for the required permissions"
             )
         }
         (_, Some(detail)) if detail.contains("scripting engine") => {
             format!(
-                "{address} runs no scripts, which this lock needs: load Valkey's module for Lua \
-                 ({detail})"
+                "{address} can't run Lua scripts, which this lock requires ({detail}); load \
+                Valkey's Lua module"
             )
         }
         (_, Some(detail)) if detail.contains("cluster support disabled") => {
             format!(
-                "{address} is no node of a cluster; `redis://` is for a single server ({detail})"
+                "{address} is not a Redis Cluster node ({detail}); use `redis://` for a \
+                single server"
             )
         }
-        (Some(code), Some(detail)) => format!("{address} answered {code} {detail}"),
-        (Some(code), None) => format!("{address} answered {code}"),
+        (Some(code), Some(detail)) => format!("{address} returned an error: {code} {detail}"),
+        (Some(code), None) => format!("{address} returned an error: {code}"),
         _ => format!("{address}: {error}"),
     }
 }
@@ -245,7 +256,8 @@ fn describe(error: &RedisError, address: &str) -> String {
 fn describe_stranger(error: &RedisError, address: &str) -> Option<String> {
     match error.kind() {
         ErrorKind::Parse => Some(format!(
-            "what answers at {address} is no Redis server, or speaks another protocol"
+            "{address} sent a reply that is not valid in the Redis protocol; check that it is a \
+             Redis server"
         )),
         ErrorKind::Io if error.to_string().starts_with(CLOSED_AT_START) => Some(format!(
             "{address} closed the connection {}",
@@ -303,8 +315,8 @@ pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) ->
         // `describe` names the other kind of server.
         (Some((_, server)), _) if server != "Redis" => String::new(),
         (_, ConnectionAddr::TcpTls { .. }) => {
-            "; it may require a client certificate, or not trust ours, so check \
-             `client_certificate`"
+            "; the server may require a client certificate or may not trust the configured \
+             certificate, so check `client_certificate`"
                 .to_owned()
         }
         (None, ConnectionAddr::Tcp(..)) => {

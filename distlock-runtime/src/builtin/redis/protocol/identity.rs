@@ -54,12 +54,13 @@ impl Identity {
             return Ok(());
         }
 
-        let only_exclusive = "with `keys=bare` there are only exclusive locks, because other \
-            programs expect a string at the key; use a second lock manager without that setting";
+        let only_exclusive = "`keys=bare` supports only exclusive locks, because other programs \
+            expect the key to hold a string; use a second lock manager without that setting";
         let (option, reason) = match lock.mode {
             LockMode::Exclusive if lock.key.starts_with(BARE_HELPERS) => (
                 "key",
-                "with `keys=bare` it must not begin with `distlock:{`, as distlock's own keys do",
+                "with `keys=bare`, a key must not begin with `distlock:{`, which is reserved for \
+                 distlock's internal keys",
             ),
             LockMode::Exclusive => return Ok(()),
             LockMode::Read => ("mode", only_exclusive),
@@ -75,10 +76,15 @@ impl Identity {
     pub(crate) fn layout_finding(&self) -> Finding {
         let prefix = OneLine(&self.prefix);
         let found = match self.layout {
-            KeyLayout::Tagged => format!("tagged: the lock `k` is the key `{prefix}{{k}}`"),
-            KeyLayout::Bare => format!(
-                "bare: the lock `k` is the key `{prefix}k`, which it shares with any `SET NX` lock"
-            ),
+            KeyLayout::Tagged => {
+                format!("tagged: a lock named `k` is stored in the Redis key `{prefix}{{k}}`")
+            }
+            KeyLayout::Bare => {
+                format!(
+                    "bare: a lock named `k` is stored in the Redis key `{prefix}k`, and is \
+                    shared with any program that locks that key with `SET NX`"
+                )
+            }
         };
         Finding::ok("keys", found)
     }

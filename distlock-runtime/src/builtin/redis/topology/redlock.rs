@@ -89,14 +89,14 @@ impl Store for Redlock {
     }
 
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
-        let only_exclusive = "over several independent servers there are none but exclusive locks, \
-                              since no server knows of all holders; leave `mode` and `permits` \
-                              out, or use one server, Sentinel or a cluster";
+        let only_exclusive = "Redlock supports only exclusive locks, because no single server \
+            knows all the holders; remove `mode` and `permits`, or use a single server, Sentinel \
+            or a cluster";
         let (option, reason) = match lock.mode {
             LockMode::Exclusive if lock.idempotent => (
                 "idempotent",
-                "over several independent servers no result can be saved in one step with the \
-                 release; use one server, Sentinel or a cluster",
+                "Redlock can't save a result and release the lock atomically; use a single \
+                 server, Sentinel or a cluster",
             ),
             LockMode::Exclusive => return self.setup.identity.check(lock),
             LockMode::Read => ("mode", only_exclusive),
@@ -453,7 +453,7 @@ impl Redlock {
             return Ok(None);
         }
         Err(StoreError::transient(
-            "the clocks of the servers are more than a day apart; set them right",
+            "the Redlock servers' clocks are more than a day apart; synchronize them",
         ))
     }
 

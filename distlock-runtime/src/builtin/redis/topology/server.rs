@@ -139,7 +139,8 @@ impl Servers for Server {
             return Ok(());
         }
         Err(StoreError::transient(format!(
-            "the clock of {} is more than a day behind that of another node; set both right",
+            "the clock on {} is more than a day behind another node's clock; synchronize the \
+             clocks",
             self.address()
         )))
     }
@@ -415,7 +416,8 @@ impl Server {
             warn!(
                 target: "distlock",
                 %error,
-                "can't notify waiting callers, so they poll: slower, but still safe"
+                "can't notify waiting callers, so they will poll instead, which is slower but \
+                 still safe"
             );
         }
     }

@@ -192,16 +192,17 @@ impl<S: Servers> RedisStore<S> {
         }
 
         let (text, index) = match &refused {
-            Ok(AcquireReply::Refused { refusal, .. }) => {
-                (format!("{} holds a lock", refusal.holder), refusal.index)
-            }
-            Ok(AcquireReply::Done(_)) => ("the work was done before".to_owned(), 0),
+            Ok(AcquireReply::Refused { refusal, .. }) => (
+                format!("one of the locks is held by {}", refusal.holder),
+                refusal.index,
+            ),
+            Ok(AcquireReply::Done(_)) => ("the work has already been done".to_owned(), 0),
             Ok(AcquireReply::Granted(_)) => return refused,
             Err(error) => (error.to_string(), error.index()),
         };
 
         Err(StoreError::unsettled(format!(
-            "{text}; whether the others could be released isn't known"
+            "{text}; failed to release the call's other locks, so they may still be held"
         ))
         .at(index))
     }

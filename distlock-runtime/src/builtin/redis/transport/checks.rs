@@ -39,8 +39,8 @@ impl Connection {
         let config = &self.endpoint.setup.config;
 
         if !self.link.capabilities.has_scripts {
-            let text = "this Valkey runs no scripts, so a call that has to wait fails; load its \
-                        module for Lua";
+            let text = "this Valkey server can't run Lua scripts, so calls that have to wait for \
+                a lock will fail; load Valkey's Lua module";
             self.warn(ServerCheck::Scripts, text);
         }
 
@@ -59,12 +59,12 @@ impl Connection {
             Ok(Value::VerbatimString { text, .. }) => text,
             // The next connection tries again.
             Err(error) if error.is_io_error() => {
-                return debug!(target: "distlock", address, %error, "the server was not inspected");
+                return debug!(target: "distlock", address, %error, "server check failed");
             }
             _ => {
-                let text = "the server's eviction and persistence can't be checked, because it \
-                    doesn't answer INFO; grant `+info`, or check them yourself and \
-                    call `skip_check(ServerCheck::Eviction)`";
+                let text = "can't check the server's eviction and persistence settings because \
+                    the INFO command failed; grant `+info` to the Redis user, or check the \
+                    settings yourself and call `skip_check(ServerCheck::Eviction)`";
                 return self.warn(ServerCheck::Eviction, text);
             }
         };
@@ -128,8 +128,8 @@ impl Connection {
         let of_read = errors.get(1).and_then(Option::as_ref);
         if self.identity().is_bare() && of_read.is_some_and(is_forbidden_key) {
             return Err(StoreError::permanent(format!(
-                "with `keys=bare`, our user also needs distlock's own keys; add `~{}distlock:*` to \
-                 its ACL",
+                "with `keys=bare`, the Redis user also needs access to distlock's internal keys; \
+                 add `~{}distlock:*` to the user's ACL",
                 self.identity().prefix
             ))
             .because(Cause::IncompleteRights));
@@ -142,12 +142,12 @@ impl Connection {
             // A user who may not even `SET` is read-only, and can still inspect locks.
             (Some(error), _) if error.code() == Some("NOPERM") => Ok(()),
             (Some(_), _) => Err(StoreError::permanent(format!(
-                "{} doesn't know the command SET; if it is a sentinel, write \
+                "{} doesn't support the SET command; if it is a sentinel, use \
                  `redis-sentinel://host#service`",
                 self.address()
             ))),
             (None, Some(error)) => Err(StoreError::permanent(format!(
-                "a lock couldn't be renewed or released: {}",
+                "the server rejected a command that is needed to renew or release locks: {}",
                 self.explain(error)
             ))
             .because(Cause::IncompleteRights)),
@@ -210,11 +210,14 @@ impl Info<'_> {
         {
             let text = if self.is_too_old() {
                 format!(
-                    "Redis {version} is older than 6.0, which distlock needs; upgrade to 7.0 or \
-                     later"
+                    "Redis {version} is older than 6.0, the minimum version that distlock \
+                    supports; upgrade to 7.0 or later"
                 )
             } else {
-                format!("Redis {version} is older than 7.0, with which distlock is tested")
+                format!(
+                    "Redis {version} is older than 7.0, the oldest version that distlock is \
+                    tested with"
+                )
             };
             findings.push((ServerCheck::Version, text));
         }
@@ -224,24 +227,25 @@ impl Info<'_> {
             .filter(|policy| *policy != "noeviction")
         {
             let text = format!(
-                "Redis has `maxmemory-policy {policy}`: when memory is short, it deletes held \
-                 locks, saved results and marks, so work runs again; set `noeviction`, or leave a service without that setting such as \
-                 ElastiCache Serverless"
+                "Redis is configured with `maxmemory-policy {policy}`, so when memory \
+                    runs low it can evict held locks, saved results and records of started \
+                    attempts, and work can run twice; set `noeviction` as the policy, or switch \
+                    services if yours doesn't allow that (ElastiCache Serverless doesn't)"
             );
             findings.push((ServerCheck::Eviction, text));
         }
 
         if self.field("role") == Some("slave") {
-            let text = "this Redis is a replica, and refuses locks until it is promoted; connect \
-                        to its primary";
+            let text = "this Redis server is a replica and can't grant locks until it is \
+                promoted; connect to its primary";
             findings.push((ServerCheck::Role, text.to_owned()));
         }
 
         if self.field("aof_enabled") == Some("0") && !self.is_loading() {
-            let text = "Redis has `appendonly no`: after a restart, two callers can hold the same \
-                        lock, and saved results are gone; set `appendonly yes`, or, on a service \
-                        without that setting such as ElastiCache, have replicas confirm locks with \
-                        `replica_acks`";
+            let text = "Redis is configured with `appendonly no`, so a restart can lose saved \
+                results and let two callers hold the same lock; set `appendonly yes`, or use \
+                replicas with `replica_acks` if your service (such as ElastiCache) doesn't have \
+                that setting";
             findings.push((ServerCheck::Persistence, text.to_owned()));
         }
 

@@ -145,7 +145,7 @@ impl Connection {
     /// Returns the error for a reply of the wrong shape. The command may have run.
     pub(crate) fn unexpected(&self, reply: &Value) -> StoreError {
         StoreError::unanswered(format!(
-            "{} answered {reply:?}, which makes no sense here",
+            "{} sent an unexpected reply: {reply:?}",
             self.address()
         ))
     }

@@ -88,7 +88,8 @@ impl Connector {
         let is_insecure = |info: &ConnectionInfo| {
             matches!(info.addr(), ConnectionAddr::TcpTls { insecure: true, .. })
         };
-        let fix = "remove `#insecure` from the client's URL, and trust the server's authority";
+        let fix = "remove `#insecure` from the client's URL, and trust the CA that signed the \
+            server's certificate";
         if servers.iter().any(is_insecure)
             && let Some(warning) = Trust::Unchecked.warning(fix)
         {
@@ -103,7 +104,7 @@ impl Connector {
         Finding::of_transport(
             servers.iter().all(is_tls),
             hosts,
-            "turn TLS on at the server, and write `rediss` in the URL",
+            "enable TLS on the server, and use a `rediss` scheme in the URL",
         )
     }
 
@@ -183,7 +184,10 @@ impl Connector {
             )));
         }
 
-        StoreError::transient(format!("the subscription at {} ended", endpoint.address))
+        StoreError::transient(format!(
+            "the pub/sub connection to {} was closed",
+            endpoint.address
+        ))
     }
 
     /// Returns the findings that need a further connection or a lookup. `subscribes` says whether
@@ -203,9 +207,9 @@ impl Connector {
         {
             findings.push(Finding::unknown(
                 "replicas",
-                "its name has several addresses; if they lead to different servers, a lock can have \
-                 two holders",
-                "use a name that leads to the primary alone",
+                "the host name resolves to several addresses; if they belong to different \
+                 servers, a lock can have two holders",
+                "use a host name that resolves only to the primary",
             ));
         }
 
@@ -309,7 +313,8 @@ async fn moved(endpoint: &Endpoint) {
 pub(crate) fn waiters_poll(error: &StoreError) -> Finding {
     Finding::warning(
         "permissions",
-        format!("waiting calls poll, which is slower: {error}"),
-        "grant `+publish +subscribe` and the channels",
+        format!("waiting calls can't be notified and must poll, which is slower: {error}"),
+        "grant `+publish +subscribe` to the Redis user, along with access to distlock's channels \
+         (`&lock:*` with the default prefix)",
     )
 }

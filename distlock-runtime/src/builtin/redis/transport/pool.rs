@@ -135,7 +135,7 @@ impl Pool {
         connection.ok_or_else(|| {
             let address = &self.connector.endpoint.address;
             StoreError::transient(format!(
-                "the runtime ended while it was connecting to {address}"
+                "the Tokio runtime shut down while connecting to {address}"
             ))
         })
     }

@@ -107,7 +107,9 @@ async fn connect_once<T: Send, F: Future<Output = Result<T, RedisError>> + Send>
         let error = errors
             .into_iter()
             .min_by_key(|error| (error.is_connection_refusal(), error.is_io_error()));
-        with_hint(error.unwrap_or_else(|| std::io::Error::other("the host has no address").into()))
+        with_hint(error.unwrap_or_else(|| {
+            std::io::Error::other("the host name did not resolve to any address").into()
+        }))
     })
 }
 
@@ -153,9 +155,7 @@ async fn secure(tls: &Tls, host: &str, tcp: TcpStream) -> std::io::Result<Option
         _ if has_fallback => return Ok(None),
         (Err(error), _) => return Err(Error::other(error)),
         (_, Err(_)) => {
-            return Err(Error::other(
-                "TLS can't be set up for the name of this host",
-            ));
+            return Err(Error::other("the host name is not a valid TLS server name"));
         }
     };
 

@@ -45,9 +45,9 @@ const HARMLESS: &[&str] = &[
 ];
 
 /// The error for a URL that turns the verification of certificates off.
-pub(super) const INSECURE: &str = "it turns off the verification of certificates; trust the \
-     server's authority with `root_certificates`, or pass a client with the redis crate's \
-     `tls-rustls-insecure` to `redis_client`";
+pub(super) const INSECURE: &str = "certificate verification can't be disabled in the URL; trust \
+    the server's CA with `root_certificates`, or enable the `redis` crate's `tls-rustls-insecure` \
+    feature and pass your own client to `redis_client`";
 
 /// Returns the syntax of the URLs that have `scheme`, which must be in lower case.
 pub(crate) fn syntax(scheme: &str) -> Syntax {
@@ -92,7 +92,7 @@ impl Query {
         let mut user = None;
         let mut password = None;
         for parameter in url.parameters() {
-            let wrong = |why: &str| bad_url(format!("its `{}` {why}", parameter.name));
+            let wrong = |why: &str| bad_url(format!("the `{}` parameter {why}", parameter.name));
             match (
                 parameter.name,
                 parameter.value.to_ascii_lowercase().as_str(),
@@ -100,7 +100,7 @@ impl Query {
                 ("protocol", value @ ("2" | "resp2" | "3" | "resp3")) => {
                     protocol = format!("?protocol={value}");
                 }
-                ("protocol", _) => return wrong("is `resp2` or `resp3`"),
+                ("protocol", _) => return wrong("must be `resp2` or `resp3`"),
                 (name @ ("sentinel_user" | "sentinel_password"), _) if has_sentinels => {
                     let slot = if name == "sentinel_user" {
                         &mut user
@@ -111,12 +111,12 @@ impl Query {
                         .decode_utf8_lossy()
                         .into_owned();
                     if value.is_empty() || slot.replace(value).is_some() {
-                        return wrong("is empty, or there twice");
+                        return wrong("is empty or appears more than once");
                     }
                 }
                 ("ssl" | "tls" | "ssl_cert_reqs", "true" | "required" | "cert_required") => {
                     if !has_tls {
-                        return wrong("asks for TLS, so it must begin with `rediss://`");
+                        return wrong("requests TLS, so the URL must begin with `rediss://`");
                     }
                 }
                 ("ssl_cert_reqs", "none" | "cert_none") => return bad_url(INSECURE),
@@ -133,7 +133,7 @@ impl Query {
             (None, Some(password)) => login.set_password(password),
             (Some(user), Some(password)) => login.set_username(user).set_password(password),
             (Some(_), None) => {
-                return bad_url("there is a `sentinel_user` without a `sentinel_password`");
+                return bad_url("`sentinel_user` is set without a `sentinel_password`");
             }
         };
 

@@ -79,19 +79,22 @@ fn each_mistake_is_named_without_what_may_be_a_password() {
         ("redis-cluster://u:secret@h1,,h2", "no. 2 has no name"),
         (
             "redis-cluster://u:secret@h1,h1:6379",
-            "no. 2 stands there twice",
+            "number 2 is a duplicate",
         ),
-        ("redis-cluster://u:secret@h1/3", "no databases"),
-        ("redis-cluster://h1#secret", "is for `redis-sentinel://`"),
+        ("redis-cluster://u:secret@h1/3", "only database 0"),
+        (
+            "redis-cluster://h1#secret",
+            "only allowed in a `redis-sentinel://`",
+        ),
         (
             "redis-sentinel://u:secret@h1,h2/0",
-            "the name of the service is missing",
+            "service name is missing",
         ),
         (
             "redis-sentinel://h1#s?sentinel_password=secret",
-            "in front of the name",
+            "before the service name",
         ),
-        ("redis-sentinel://h1#my service", "may only have"),
+        ("redis-sentinel://h1#my service", "may only contain"),
         (
             "redis-sentinel://u:secret@h1,h2:0#s",
             "no. 2 has no port from 1 to 65535",
@@ -107,7 +110,7 @@ fn each_mistake_is_named_without_what_may_be_a_password() {
         ),
         (
             "redis-sentinel://h1?protocol=secret#s",
-            "is `resp2` or `resp3`",
+            "must be `resp2` or `resp3`",
         ),
         (
             "redis-sentinel://h1?sentinel_pasword=secret#s",
@@ -115,11 +118,11 @@ fn each_mistake_is_named_without_what_may_be_a_password() {
         ),
         (
             "redis-sentinel://h1?sentinel_password=#s",
-            "`sentinel_password` is empty",
+            "`sentinel_password` parameter is empty",
         ),
         (
             "redis-sentinel://h1?sentinel_password=secret&sentinel_password=b#s",
-            "there twice",
+            "more than once",
         ),
         (
             "redis-sentinel://h1?sentinel_user=secret#s",
@@ -127,10 +130,10 @@ fn each_mistake_is_named_without_what_may_be_a_password() {
         ),
         (
             "redlock://u:secret@a,u:secret@b,u:secret@c",
-            "in front of all hosts",
+            "before the first host",
         ),
         ("redlock://secret:x,b,c", "no. 1 has no port"),
-        ("redlock://secret,secret,c", "twice"),
+        ("redlock://secret,secret,c", "is a duplicate"),
         ("redlock://", "no. 1 has no name"),
     ] {
         let text = read(url).unwrap_err().to_string();

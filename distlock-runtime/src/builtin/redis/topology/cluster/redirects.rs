@@ -89,7 +89,7 @@ impl<'a> Redirects<'a> {
     ) -> Result<Self> {
         let lock = locks
             .first()
-            .ok_or_else(|| StoreError::permanent("no lock was asked for"))?;
+            .ok_or_else(|| StoreError::permanent("the request contains no locks"))?;
         let slot = cluster.slot(lock.key);
         let node = cluster.owner(slot, search).await?;
         Ok(Redirects {
@@ -196,8 +196,8 @@ impl<'a> Redirects<'a> {
             let slot = self.slot;
             let migrating = || {
                 format!(
-                    "slot {slot} is on its way from one node of the cluster to another, and what \
-                     is asked for may be on both: {error}"
+                    "slot {slot} is migrating between cluster nodes, so the requested keys \
+                    may be split across both nodes: {error}"
                 )
             };
             let error = match Redirect::of(&error) {
@@ -211,7 +211,8 @@ impl<'a> Redirects<'a> {
                     StoreError::unanswered(migrating())
                 }
                 Some(Redirect::Moved(address)) => StoreError::transient(format!(
-                    "{} says that slot {slot} of the cluster is at {address}, which says otherwise",
+                    "the cluster's nodes disagree about which node serves slot {slot}: {} \
+                     redirected the request to {address}, which doesn't claim that slot",
                     self.node.address()
                 )),
                 _ => error,

@@ -68,7 +68,7 @@ impl Node {
         if self.server.pool.is_ready() {
             let silent = self.is_silent();
             if silent {
-                self.failed(&StoreError::unanswered("it does not answer"));
+                self.failed(&StoreError::unanswered("the server is not responding"));
             }
             return !silent;
         }
@@ -157,8 +157,8 @@ impl Node {
                 target: "distlock",
                 server = self.server.address(),
                 %error,
-                "one of the servers doesn't answer, or refuses requests; locks now need a majority \
-                 of the others"
+                "a Redlock server is not responding or is rejecting requests; locks now depend on \
+                 the remaining servers to reach a quorum"
             );
         }
     }
@@ -169,7 +169,7 @@ impl Node {
             self.fails_since.store(0, Ordering::Relaxed);
             if self.logged.swap(false, Ordering::Relaxed) {
                 let server = self.server.address();
-                info!(target: "distlock", server, "one of the servers answers again");
+                info!(target: "distlock", server, "a Redlock server is responding again");
             }
         }
     }

@@ -190,7 +190,7 @@ impl LockValue {
     }
 
     /// Records that a `SET` is about to be sent. Returns `false` if the value is closed.
-    #[must_use = "nothing may be sent if this says no"]
+    #[must_use = "the command must not be sent if this returns `false`"]
     pub(super) fn begin_set(&self, server: usize) -> bool {
         self.with(server, |copy| {
             // Check under the mutex. A release that closes the value after this check reads
@@ -206,7 +206,7 @@ impl LockValue {
     }
 
     /// Records that the `SET` is about to be resent. Returns `false` if the value is closed.
-    #[must_use = "nothing may be sent if this says no"]
+    #[must_use = "the command must not be sent if this returns `false`"]
     pub(super) fn begin_resend(&self, server: usize) -> bool {
         self.with(server, |copy| {
             copy.resent = !self.closed.load(Ordering::SeqCst);

@@ -73,7 +73,7 @@ impl Votes {
     pub(super) fn not_asked(&mut self, node: usize) {
         self.failed.push((
             node,
-            StoreError::transient("it is not connected or has not answered lately"),
+            StoreError::transient("the server is not connected or has not responded recently"),
         ));
     }
 
@@ -107,7 +107,7 @@ impl Votes {
     pub(super) fn unanswered(&self, nodes: &[impl fmt::Debug]) -> StoreError {
         let mut reasons = Vec::new();
         if self.no > 0 {
-            reasons.push(format!("{} said no", self.no));
+            reasons.push(format!("{} rejected the request", self.no));
         }
 
         let name = |node: usize| {
@@ -124,7 +124,7 @@ impl Votes {
         }
 
         let text = format!(
-            "of {} servers {} are needed, but {}",
+            "failed to reach a Redlock quorum ({} servers, {} required): {}",
             self.nodes,
             self.quorum(),
             reasons.join("; ")
@@ -328,7 +328,7 @@ mod tests {
             let error = count.unanswered(&[0; 5]);
             assert_eq!(error.is_transient(), transient, "{answers}: {error}");
             assert_eq!(
-                error.to_string().contains("said no"),
+                error.to_string().contains("rejected the request"),
                 answers.contains('n'),
                 "{answers}: {error}"
             );

@@ -61,7 +61,7 @@ pub(super) async fn acquire(
 
     if !begin_all(&requests, index, LockValue::begin_set) {
         return Err(StoreError::transient(
-            "the attempt was over before there was a connection",
+            "the attempt to acquire the lock ended before a connection was established",
         ));
     }
 

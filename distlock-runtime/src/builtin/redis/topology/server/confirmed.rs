@@ -77,8 +77,10 @@ impl Server {
 
             let released = self.run_all(&RELEASE, &locks).await;
             if released.iter().any(Result::is_err) {
-                let text =
-                    format!("{unconfirmed}; whether it could be released again is not known");
+                let text = format!(
+                    "{unconfirmed}; releasing the unconfirmed lock also failed, so it may still \
+                     be held"
+                );
                 return Err(StoreError::unsettled(text));
             }
             Err(unconfirmed.nothing_done())

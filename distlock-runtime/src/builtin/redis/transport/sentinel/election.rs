@@ -197,8 +197,10 @@ impl<C: Clone> PrimaryElection<C> {
             .iter()
             .zip(sentinels)
             .map(|(vote, name)| match vote {
-                Some(Vote::For(address, _)) => format!("the sentinel {name} names {address}"),
-                Some(Vote::Unknown) => format!("the sentinel {name} does not know the service"),
+                Some(Vote::For(address, _)) => {
+                    format!("the sentinel {name} reports {address} as the primary")
+                }
+                Some(Vote::Unknown) => format!("the sentinel {name} does not monitor this service"),
                 Some(Vote::Failed(failure)) => failure.to_string(),
                 None => format!("the sentinel {name} did not answer in time"),
             });
@@ -209,7 +211,10 @@ impl<C: Clone> PrimaryElection<C> {
             .map(|Candidate { address, role, .. }| match role {
                 RoleCheck::Pending => format!("{address} did not answer in time"),
                 RoleCheck::Primary(_) => {
-                    format!("{address} is out of date: others were named with a later epoch")
+                    format!(
+                        "{address} is an outdated primary: a sentinel reported another server \
+                         with a later epoch"
+                    )
                 }
                 RoleCheck::Rejected(failure) => failure.to_string(),
             });
@@ -352,9 +357,9 @@ mod tests {
             .explain("m", &names)
             .to_string();
         for part in [
-            "h1 names A:6379",
+            "h1 reports A:6379",
             "it is down",
-            "h3 does not know",
+            "h3 does not monitor",
             "h4 did not answer",
             "it is a replica",
         ] {

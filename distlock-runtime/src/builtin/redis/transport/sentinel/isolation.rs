@@ -118,8 +118,9 @@ impl Service {
             "check the network; to prevent two holders, set `replica_acks`, or \
              `min-replicas-to-write 1` on the servers"
         };
-        let text = "this process may be isolated with a Redis primary that has been replaced: most \
-            sentinels don't answer, and no replica acknowledges the primary's writes";
+        let text = "this process may be isolated by a network partition and still be using a \
+            former Redis primary: a majority of the sentinels can't be reached, and no replica is \
+            acknowledging the primary's writes";
         error!(target: "distlock", %address, service = self.name, advice, "{text}");
     }
 }

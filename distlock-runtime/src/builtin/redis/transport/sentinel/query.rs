@@ -49,7 +49,7 @@ pub(super) async fn vote(sentinel: &Link, service: &str) -> Result<Vote, RedisEr
 
     let address = address_in(&address).ok_or((
         ErrorKind::UnexpectedReturnType,
-        "it answers as no sentinel does",
+        "the server's reply is not a valid Sentinel reply",
     ))?;
     Ok(Vote::For(address, epoch_in(&next()?)))
 }
@@ -59,7 +59,8 @@ pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) 
     let address = format!("the sentinel {}", sentinel.addr());
     if error.code() == Some("NOAUTH") {
         let text = format!(
-            "{address} wants a password, as in `?sentinel_user=..&sentinel_password=..` (NOAUTH)"
+            "{address} requires a password (NOAUTH); add \
+                `?sentinel_user=..&sentinel_password=..` to the URL"
         );
         return StoreError::permanent(text);
     }
@@ -92,7 +93,7 @@ pub(super) async fn primary(
         Some("master") => Ok((link, reply)),
         Some("slave") => Err(StoreError::transient(format!("{address} is a replica"))),
         role => Err(StoreError::transient(format!(
-            "{address} is no primary, but a {}",
+            "expected {address} to be a primary, but it is a {}",
             role.unwrap_or("server without a role")
         ))),
     }

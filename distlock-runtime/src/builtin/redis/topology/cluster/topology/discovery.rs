@@ -75,7 +75,7 @@ impl Cluster {
 
         boxed(self.refresh_all(MIN_INTERVAL, timeout)).await?;
         self.known_owner(slot).ok_or_else(|| {
-            StoreError::transient(format!("of {self:?}, no node is known to have slot {slot}"))
+            StoreError::transient(format!("no known node serves slot {slot} in {self:?}"))
         })
     }
 
@@ -94,7 +94,7 @@ impl Cluster {
         let owners = self.owners();
         if owners.is_empty() {
             return Err(StoreError::transient(format!(
-                "of {self:?}, no node is known to have slots"
+                "no known node serves any slots in {self:?}"
             )));
         }
 
@@ -212,7 +212,7 @@ impl Cluster {
     /// than `age`.
     pub(crate) async fn refresh_all(&self, age: Duration, within: Duration) -> Result<()> {
         let late =
-            |_| StoreError::transient(format!("{self:?} could not be found out about in time"));
+            |_| StoreError::transient(format!("timed out discovering the nodes in {self:?}"));
         timeout(within, boxed(self.refresh(usize::MAX, age, within)))
             .await
             .map_err(late)?
@@ -298,14 +298,17 @@ impl Cluster {
     fn explain(&self, views: &[View], failures: &[StoreError]) -> StoreError {
         let mut reasons: Vec<_> = failures.iter().map(StoreError::to_string).collect();
         if !views.is_empty() {
-            reasons.push("nobody has any slots yet".to_owned());
+            reasons.push("no slots have been assigned yet".to_owned());
         }
         if reasons.is_empty() {
-            reasons.push("none of them answered in time".to_owned());
+            reasons.push("no node responded in time".to_owned());
         }
         reasons.dedup();
 
-        let text = format!("{self:?} can't be found out about: {}", reasons.join("; "));
+        let text = format!(
+            "failed to discover the nodes in {self:?}: {}",
+            reasons.join("; ")
+        );
         if views.is_empty()
             && !failures.is_empty()
             && failures.iter().all(|failure| !failure.is_transient())
