@@ -104,7 +104,8 @@ impl Downloads {
             }
             if budget.failed > before.failed {
                 return Err(StoreError::transient(
-                    "the reads of other saved results fail, and this one waits for them",
+                    "failed to read the saved result because the read is queued behind other \
+                     reads that are failing",
                 ));
             }
 

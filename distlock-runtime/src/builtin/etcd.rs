@@ -154,7 +154,7 @@ fn read(config: &StoreConfig) -> Result<Target, LockError> {
     if hosts.contains('/') {
         return Err(invalid(
             "url",
-            "etcd takes no path; to choose where the keys are, write `?prefix=`",
+            "an etcd URL can't have a path; use `?prefix=` to choose where the keys are stored",
         ));
     }
 
@@ -212,9 +212,9 @@ mod tests {
             ("etcd://a?timeout=1", "`timeout`"),
             (
                 "etcds://a?cacert=/missing",
-                "`cacert` must be a readable file, and the file `/missing` can't be read",
+                "failed to read the file `/missing` specified by `cacert`",
             ),
-            ("etcds://a?cacert=/dev/zero", "larger than 4 MiB"),
+            ("etcds://a?cacert=/dev/zero", "size limit of 4 MiB"),
             ("etcd://a?prefix=a?cacert=b", "`prefix` is ambiguous"),
             ("etcds://a?cert=Cargo.toml", "belong together"),
             ("etcd://a?cacert=Cargo.toml", "`etcds://`"),

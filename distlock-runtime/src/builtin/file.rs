@@ -75,12 +75,13 @@ fn diagnose_location(root: &Path) -> Option<Finding> {
         .flat_map(|folder| folder.canonicalize())
         .find(|folder| root.starts_with(folder))?;
 
-    let found =
-        "the folder is a temporary one, which the system may empty, or keep apart for each service";
+    let found = "locks are stored in a temporary directory, which the system may clear or make \
+        private to each service";
     let fix = if cfg!(windows) {
-        r"use a folder below `AppData\Local`, or one below `C:\ProgramData` that its users may modify"
+        "use a directory under `AppData\\Local`, or one under `C:\\ProgramData` that every user \
+         who shares the locks can modify"
     } else {
-        "use a folder below `/var/lib` or `~/.local/state`"
+        "use a directory under `/var/lib` or `~/.local/state`"
     };
     Some(Finding::warning("persistence", found, fix))
 }
@@ -89,8 +90,8 @@ fn diagnose_location(root: &Path) -> Option<Finding> {
 /// pass unnoticed.
 fn root_is_gone() -> io::Error {
     io::Error::other(
-        "the store's folder was deleted or unmounted, with all locks and results; restore it, or \
-         create it again",
+        "the store's directory was deleted or unmounted, so all locks and saved results are \
+         missing; restore or recreate the directory",
     )
 }
 
@@ -123,8 +124,8 @@ fn explain(path: &Path, error: &io::Error) -> StoreError {
             StoreError::transient(format!("{text}; free some space on this disk"))
         }
         PermissionDenied | ReadOnlyFilesystem => StoreError::permanent(format!(
-            "{text}; this user must be able to write in the folder and below it, and to enter its \
-             parents"
+            "{text}; the current user must be able to write to the store's directory and \
+             everything in it, and to traverse its parent directories"
         )),
         InvalidFilename | InvalidInput | IsADirectory | NotADirectory | Unsupported => {
             StoreError::permanent(text)
@@ -132,7 +133,7 @@ fn explain(path: &Path, error: &io::Error) -> StoreError {
         #[cfg(unix)]
         _ if error.raw_os_error() == Some(rustix::io::Errno::LOOP.raw_os_error()) => {
             StoreError::permanent(format!(
-                "{text}; distlock follows no symbolic link inside its folder"
+                "{text}; distlock doesn't follow symbolic links inside the store's directory"
             ))
         }
         _ => StoreError::transient(text),

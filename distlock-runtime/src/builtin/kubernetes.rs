@@ -90,7 +90,8 @@ fn read(
     if parsed.login.is_some() {
         return Err(invalid(
             "url",
-            "Kubernetes takes no password; write `?token_file=`, or use the `credentials` callback",
+            "Kubernetes doesn't support a username or password in the URL; provide a token with \
+             `?token_file=` or the `credentials` callback",
         ));
     }
 
@@ -135,8 +136,8 @@ fn read(
     if namespace.len() > 63 || namespace.contains('.') || !lease::is_name(&namespace) {
         return Err(invalid(
             "url",
-            "write `kubernetes://<namespace>`, with lower-case letters, digits and `-`; an address \
-             goes into `?server=`",
+            "expected `kubernetes://<namespace>`, where the namespace has up to 63 lowercase \
+             letters, digits or hyphens; to set the API server's address, use `?server=`",
         ));
     }
 
@@ -173,7 +174,8 @@ fn explicit_server(
     {
         return Err(invalid(
             "url",
-            "write the path of `server` once, behind the last host, and without a query",
+            "the `server` parameter has an invalid path; specify the path only once, after the \
+             last host, and without a query string",
         ));
     }
 
@@ -181,11 +183,11 @@ fn explicit_server(
         host.name == "localhost" || host.name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     };
     if !is_tls && (!hosts.iter().all(is_local) || config.certificates.option().is_some()) {
-        let exception = "only a proxy on this machine, such as `kubectl proxy`, may have \
-            `http://`, without certificates";
+        let exception = "`http://` is allowed only for a local proxy such as `kubectl proxy`, \
+            and only if no certificates are configured";
         return Err(invalid(
             "url",
-            format!("the `server` must use `https://`; {exception}"),
+            format!("the `server` parameter must use `https://`; {exception}"),
         ));
     }
 
@@ -199,8 +201,8 @@ fn pod_server(variable: impl Fn(&str) -> Option<String>) -> Result<Host, LockErr
         (Some(name), Some(port)) => Ok(Host { name, port }),
         _ => Err(invalid(
             "url",
-            "this process runs in no pod; start `kubectl proxy` and add \
-             `?server=http://127.0.0.1:8001`, or add \
+            "this process is not running in a pod, so the URL must specify the API server; start \
+             `kubectl proxy` and add `?server=http://127.0.0.1:8001`, or add \
              `?server=https://host:6443&token_file=..&cacert=..`",
         )),
     }
@@ -304,7 +306,7 @@ mod tests {
     #[test]
     fn mistakes_name_their_fix() {
         for (url, is_in_pod, expected) in [
-            ("kubernetes://shop", false, "runs in no pod"),
+            ("kubernetes://shop", false, "not running in a pod"),
             ("kubernetes://shop", true, "`/no/account/token` is missing"),
             ("kubernetes://?server=a", true, "<namespace>"),
             (

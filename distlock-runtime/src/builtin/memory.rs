@@ -225,8 +225,8 @@ impl Store for MemoryStore {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 target: "distlock",
-                "locks are kept in memory (`memory://` or `in_memory`): they exclude nobody in \
-                 another process; in a service, connect to a store that all replicas share"
+                "locks are kept in memory (`memory://` or `in_memory`), so they aren't shared \
+                 with other processes; in production, connect to a store that all replicas share"
             );
         }
     }
@@ -350,7 +350,7 @@ impl Store for MemoryStore {
 
     fn diagnose(&self, _: Duration) -> Boxed<'_, Vec<Finding>> {
         let found =
-            "locks are kept in memory (`memory://`), which excludes nothing outside one process";
+            "locks are kept in memory (`memory://`), so they aren't shared with other processes";
         boxed(async move {
             vec![Finding::error(
                 "store",

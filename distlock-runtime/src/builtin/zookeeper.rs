@@ -73,7 +73,7 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
     if is_tls && !cfg!(feature = "zookeeper-tls") {
         return Err(invalid(
             "url",
-            "`zookeepers://` needs the feature `zookeeper-tls` of distlock",
+            "`zookeepers://` requires distlock's `zookeeper-tls` Cargo feature",
         ));
     }
 
@@ -84,7 +84,7 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
     if root.contains(',') {
         return Err(invalid(
             "url",
-            "write the path once, behind the last server: `h1,h2,h3/path`",
+            "specify the path only once, after the last server, as in `h1,h2,h3/path`",
         ));
     }
 
@@ -95,7 +95,8 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
         Some(_) => {
             return Err(invalid(
                 "url",
-                "on ZooKeeper, `prefix` is the path; remove one of them",
+                "the URL has both a path and a `prefix` parameter, which mean the same thing for \
+                 ZooKeeper; remove one of them",
             ));
         }
     };
@@ -111,7 +112,7 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
     if !(6..=100_000).contains(&seconds) {
         return Err(invalid(
             "url",
-            "`session_timeout` must be from 6 to 100000 seconds",
+            "`session_timeout` must be between 6 and 100000 seconds",
         ));
     }
 
@@ -121,7 +122,8 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
         Some("sasl") => {
             return Err(invalid(
                 "url",
-                "`auth=sasl` needs `user:password@`, or the `credentials` callback",
+                "`auth=sasl` requires a username and password; add `user:password@` to the URL, \
+                 or use the `credentials` callback",
             ));
         }
         Some(_) => return Err(invalid("url", "`auth` must be `digest` or `sasl`")),
@@ -137,8 +139,8 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
     if is_tls && config.certificates.roots.is_none() {
         return Err(invalid(
             "url",
-            "`zookeepers://` needs the server's authority; write `?cacert=`, or call \
-             `root_certificates`",
+            "`zookeepers://` requires a CA certificate to verify the server; add `?cacert=` to \
+             the URL, or call `root_certificates`",
         ));
     }
 
@@ -164,12 +166,12 @@ mod tests {
             ),
             ("zookeeper://a?prefix=shop:", "a:2181 /shop: "),
             ("zookeeper://a/x?prefix=y", "remove one"),
-            ("zookeeper://a/x//y", "the path"),
-            ("zookeeper://a/..", "the path"),
-            ("zookeeper://a/x,b/x", "behind the last server"),
+            ("zookeeper://a/x//y", "the ZooKeeper path"),
+            ("zookeeper://a/..", "the ZooKeeper path"),
+            ("zookeeper://a/x,b/x", "after the last server"),
             ("zookeeper://a?auth=sasl", "`user:password@`"),
-            ("zookeeper://a?session_timeout=5", "from 6"),
-            ("zookeeper://a?session_timeout=1m", "from 6"),
+            ("zookeeper://a?session_timeout=5", "between 6"),
+            ("zookeeper://a?session_timeout=1m", "between 6"),
             ("zookeeper://a?auth=kerberos", "`digest` or `sasl`"),
             ("zookeeper://a?cacert=Cargo.toml", "`zookeepers://`"),
         ] {

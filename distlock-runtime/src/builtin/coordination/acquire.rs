@@ -128,7 +128,9 @@ impl<S: Service> CoordinatedStore<S> {
             contended,
         };
         if let Some(lock) = lock.filter(|lock| lock.fenced) {
-            let gone = || StoreError::transient("the lock ended before it had a fencing token");
+            let gone = || {
+                StoreError::transient("the lock was lost before its fencing token could be issued")
+            };
             grant.fencing_token = Some(boxed(self.mint(lock)).await?.ok_or_else(gone)?);
         }
 

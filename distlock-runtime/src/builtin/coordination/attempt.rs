@@ -162,7 +162,7 @@ impl<S: Service> CoordinatedStore<S> {
 
         debug_assert!(
             position <= view.nodes.len(),
-            "the caller stands in the queue or at its end"
+            "the caller's position must not be past the end of the queue"
         );
         let ahead = view.nodes.get(..position).unwrap_or_default();
         let remaining = self.observations.remaining(lock.key, ahead, Time::now());
@@ -370,7 +370,7 @@ impl<S: Service> CoordinatedStore<S> {
 /// Returns the error for a compare-and-swap loop that has used up its rounds.
 pub(super) fn lost_races() -> StoreError {
     StoreError::transient(format!(
-        "other callers changed the lock {MAX_ROUNDS} times during one request"
+        "gave up after other callers modified the lock {MAX_ROUNDS} times during a single request"
     ))
 }
 

@@ -59,7 +59,8 @@ impl StoredBase {
     pub(crate) fn parse(value: &[u8], last: Option<&str>, version: String) -> Result<StoredBase> {
         let damaged = || {
             StoreError::permanent(
-                "the stored base of the fencing tokens is no number; restore or delete it",
+                "the stored base value for fencing tokens is not a valid number; restore or \
+                 delete that value (see docs/reference/formats.md for its location)",
             )
         };
         let number = |text: &str| text.trim().parse().map_err(|_| damaged());
@@ -175,7 +176,8 @@ fn sum(base: i64, revision: i64) -> i128 {
 
 fn used_up() -> StoreError {
     StoreError::permanent(
-        "the store's fencing tokens have passed 2^53, or its revision is too large to make one",
+        "failed to issue a fencing token: either the tokens have exceeded the maximum of 2^53, \
+         or the store's revision number is too large to derive a token from",
     )
 }
 

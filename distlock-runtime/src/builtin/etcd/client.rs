@@ -259,7 +259,7 @@ impl MemberConnection {
         }
         .ok_or_else(|| {
             Failure::Broken(broken(format!(
-                "its answer, with HTTP status {}, isn't one of etcd",
+                "received a response with HTTP status {} that is not a valid etcd response",
                 response.status()
             )))
         })
@@ -318,24 +318,24 @@ impl Failure {
             Failure::Status { code, message } => (code, message),
         };
 
-        let text = format!("{name} answered: {message}");
+        let text = format!("{name} returned an error: {message}");
         let fixes = [
             (
                 "space exceeded",
-                "run etcd with `--auto-compaction-retention`, then compact, defragment and disarm \
-                 the alarm",
+                "run etcd with `--auto-compaction-retention`, then compact the history, \
+                 defragment the database and disarm the alarm",
             ),
             (
                 "permission denied",
-                "our user needs `readwrite` on the prefix of distlock's keys",
+                "grant the etcd user `readwrite` permission on distlock's key prefix",
             ),
             (
                 "user name is empty",
-                "write a user and a password into the URL",
+                "add a username and password to the URL",
             ),
             (
                 "too many operations",
-                "distlock needs the default of `--max-txn-ops`, 128",
+                "set etcd's `--max-txn-ops` to at least 128, which is the default",
             ),
         ];
 
@@ -369,12 +369,13 @@ impl Failure {
         match self {
             Failure::Broken(Broken { why, .. }) if why.contains("ertificate") => {
                 StoreError::permanent(format!(
-                    "{name} refused our client certificate, or wants one ({why})"
+                    "{name} rejected the client certificate, or requires one and none was sent \
+                     ({why})"
                 ))
             }
             Failure::Broken(Broken { why, .. }) => StoreError::transient(format!(
-                "{name} closed the connection ({why}); check that the port is etcd's, and \
-                 whether it expects TLS or a client certificate from another authority"
+                "{name} closed the connection ({why}); check that etcd is listening on this \
+                 port, and whether it requires TLS or a client certificate from a different CA"
             )),
             status @ Failure::Status { .. } => status.explain(name),
         }

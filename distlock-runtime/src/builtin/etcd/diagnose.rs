@@ -31,7 +31,11 @@ pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {
     ];
     let judged = checked.map(|(check, finding)| {
         finding.unwrap_or_else(|error| {
-            Finding::unknown(check, error.to_string(), "look it up with `etcdctl`")
+            Finding::unknown(
+                check,
+                error.to_string(),
+                "check this manually with `etcdctl`",
+            )
         })
     });
     judged
@@ -66,11 +70,12 @@ async fn compaction(client: &Client, time: Duration) -> Result<Finding> {
         .unwrap_or_default();
     if !alarms.alarms.is_empty() {
         let fix = format!(
-            "{fix}, then compact, defragment and disarm; `etcdctl alarm list` has the cause"
+            "find the cause with `etcdctl alarm list`; if etcd is out of space, {fix}, then \
+             compact the history, defragment the database and disarm the alarm"
         );
         return Ok(Finding::error(
             "compaction",
-            "etcd has raised an alarm, and takes no writes",
+            "etcd has raised an alarm and is rejecting writes",
             fix,
         ));
     }
@@ -84,16 +89,24 @@ async fn compaction(client: &Client, time: Duration) -> Result<Finding> {
     ]);
     let revision = match client.txn(&first, time).await {
         Err(error) if error.is(Cause::Compacted) => {
-            return Ok(Finding::ok("compaction", "the history is compacted"));
+            return Ok(Finding::ok(
+                "compaction",
+                "etcd's history has been compacted",
+            ));
         }
         answer => answer?.revision(),
     };
 
     Ok(if revision < LONG_HISTORY {
-        Finding::ok("compaction", format!("only {revision} revisions so far"))
+        Finding::ok(
+            "compaction",
+            format!("etcd has only {revision} revisions, so compaction isn't needed yet"),
+        )
     } else {
-        let found =
-            format!("none of {revision} revisions was compacted; a full database takes no locks");
+        let found = format!(
+            "etcd has {revision} revisions and has never been compacted; if its database fills \
+             up, locks can't be acquired"
+        );
         Finding::warning("compaction", found, fix)
     })
 }

@@ -192,6 +192,6 @@ impl Client {
 
 /// Logs the error for one lease, and returns whether the others would fail, too.
 fn is_outage(error: &StoreError) -> bool {
-    debug!(target: "distlock", %error, "an empty lease was not revoked");
+    debug!(target: "distlock", %error, "failed to revoke an empty etcd lease");
     error.is_transient()
 }

@@ -313,7 +313,9 @@ impl LeaseGrant {
         match self.0.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(lease))) => Ok(*lease),
             Ok(Some(Err(error))) => Err(error.clone().nothing_done()),
-            _ => Err(StoreError::transient("the store's thread has ended")),
+            _ => Err(StoreError::transient(
+                "the store's background thread has stopped",
+            )),
         }
     }
 }

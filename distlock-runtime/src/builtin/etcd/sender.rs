@@ -164,7 +164,11 @@ impl Etcd {
         });
 
         let answer = timeout(time, answered).await.map_err(|_| late())?;
-        answer.unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
+        answer.unwrap_or_else(|_| {
+            Err(StoreError::unanswered(
+                "the store's background thread has stopped",
+            ))
+        })
     }
 }
 
@@ -326,12 +330,15 @@ impl Client {
 
         match answer {
             Ok(answer) if !answer.succeeded && !txn.compare.is_empty() => {
-                let text = format!("a lease on {} was closed for further keys", self.target);
+                let text = format!(
+                    "the shared lease that this request used on {} no longer accepts new keys",
+                    self.target
+                );
                 Err(StoreError::transient(text).because(Cause::LeaseNotFound))
             }
             // Reject a short reply, because a missing part would read as a key without nodes.
             Ok(answer) if answer.answers.len() != txn.success.len() => Err(StoreError::unanswered(
-                format!("{} left out a part of its answer", self.target),
+                format!("{} returned an incomplete response", self.target),
             )),
             answer => answer,
         }

@@ -472,7 +472,7 @@ impl Service for Etcd {
             );
             let (overdue, empty) = self.sweeping.run(boxed(pass)).await;
             if let Err(error) = overdue.and(empty) {
-                debug!(target: "distlock", %error, "overdue or empty leases were not revoked");
+                debug!(target: "distlock", %error, "failed to revoke overdue or empty etcd leases");
             }
 
             sleep(MAINTENANCE).await;

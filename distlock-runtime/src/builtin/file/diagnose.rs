@@ -16,7 +16,7 @@ const MAX_SAMPLES: usize = 100;
 const CHECK: &str = "file system";
 
 const FIX: &str =
-    "use a local disk or a named volume; processes on several machines need another store";
+    "use a local disk or a named volume; to share locks between machines, use a different store";
 
 pub(super) fn diagnose(tree: &Tree) -> Vec<Finding> {
     [
@@ -31,7 +31,7 @@ pub(super) fn diagnose(tree: &Tree) -> Vec<Finding> {
 
 /// Returns the finding that replaces all others if the checks couldn't run.
 pub(super) fn unchecked(cause: &io::Error) -> Finding {
-    let found = format!("the folder can't be checked ({cause})");
+    let found = format!("failed to check the store's directory ({cause})");
     Finding::unknown(CHECK, found, FIX)
 }
 
@@ -73,18 +73,18 @@ fn rights(tree: &Tree) -> Option<Finding> {
                 Access::READ_OK
             };
             match access(&path, needed) {
-                Err(rustix::io::Errno::ACCESS) => Some((Severity::Error, "this user", path)),
+                Err(rustix::io::Errno::ACCESS) => Some((Severity::Error, "the current user", path)),
                 _ => (is_shared && found.mode() & 0o040 == 0).then_some((
                     Severity::Warning,
-                    "the folder's group",
+                    "the directory's group",
                     path,
                 )),
             }
         });
 
     let (severity, who, path) = problems.max()?;
-    let fix = "put all users into the folder's group, and run `chgrp -R <group>` and \
-        `chmod -R g+rwX` on the folder";
+    let fix = "add every user who shares the locks to the directory's group, then run \
+        `chgrp -R <group>` and `chmod -R g+rwX` on the directory";
     Some(Finding::problem(
         severity,
         "permissions",
@@ -107,7 +107,7 @@ fn file_system(folder: &Path) -> Finding {
 fn file_system(_: &Path) -> Finding {
     Finding::unknown(
         CHECK,
-        "distlock recognizes network file systems only on Linux",
+        "distlock can only detect network file systems on Linux",
         FIX,
     )
 }
@@ -115,7 +115,7 @@ fn file_system(_: &Path) -> Finding {
 /// Returns the finding for a file system, given its magic number from `statfs(2)`.
 #[cfg(target_os = "linux")]
 fn judge(magic: i128) -> Finding {
-    let keep = "use a folder on a disk, or a volume";
+    let keep = "use a directory on a local disk or a container volume";
     let shared = match magic {
         0x6969 => "NFS",
         0x517B | 0xFF53_4D42 | 0xFE53_4D42 => "SMB",
@@ -124,13 +124,14 @@ fn judge(magic: i128) -> Finding {
         0x5346_414F | 0x6B41_4653 => "AFS",
         0x0BD0_0BD0 | 0x0116_1970 | 0x7461_636F | 0x4750_4653 => "a cluster file system",
         0x6573_5546 => "FUSE",
-        0x6A65_6A63 => "a bind mount of Docker Desktop",
+        0x6A65_6A63 => "a Docker Desktop bind mount",
         0x786F_4256 | 0x7C7C_6673 | 0xBACB_ACBC => "a virtual machine's shared folder",
         // tmpfs and ramfs.
         0x0102_1994 | 0x8584_58F6 => {
             return Finding::warning(
                 CHECK,
-                "the folder is in memory, so a reboot loses saved results",
+                "the directory is on an in-memory file system, so saved results will be lost on \
+                 reboot",
                 keep,
             );
         }
@@ -138,19 +139,20 @@ fn judge(magic: i128) -> Finding {
         0x794C_7630 => {
             return Finding::warning(
                 CHECK,
-                "the folder is in a container's own layer, which others don't share",
+                "the directory is in the container's writable layer, so its locks aren't shared \
+                 with other containers",
                 keep,
             );
         }
         // ext2 to ext4, XFS, Btrfs, ZFS, F2FS, bcachefs, JFS, ReiserFS, NILFS and UBIFS.
         0xEF53 | 0x5846_5342 | 0x9123_683E | 0x2FC1_2FC1 | 0xF2F5_2010 | 0xCA45_1A4E
         | 0x3153_464A | 0x5265_4973 | 0x3434 | 0x2405_1905 => {
-            return Finding::ok(CHECK, "the folder is on a local disk");
+            return Finding::ok(CHECK, "the directory is on a local disk");
         }
         _ => {
             let found = format!(
-                "the folder is on a file system of the unknown type {magic:#x}; if that is shared, \
-                 a lock can have two holders"
+                "the directory is on an unrecognized file system (type {magic:#x}); if the file \
+                 system is shared between machines, a lock can have two holders"
             );
             return Finding::unknown(CHECK, found, FIX);
         }
@@ -158,7 +160,10 @@ fn judge(magic: i128) -> Finding {
 
     Finding::error(
         CHECK,
-        format!("the folder is on {shared}, where caches and clocks can give a lock two holders"),
+        format!(
+            "the directory is on {shared}, where caching and clock skew can cause a lock to have \
+             two holders"
+        ),
         FIX,
     )
 }

@@ -86,9 +86,9 @@ impl Threads {
         let started = thread::Builder::new()
             .name("distlock-disk".to_owned())
             .spawn(work);
-        started
-            .map(drop)
-            .map_err(|error| io::Error::other(format!("no thread can be started: {error}")))
+        started.map(drop).map_err(|error| {
+            io::Error::other(format!("failed to start a thread for disk I/O: {error}"))
+        })
     }
 
     /// Waits for a job. Returns `None` after [`IDLE_TIMEOUT`].

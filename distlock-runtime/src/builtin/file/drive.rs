@@ -10,7 +10,7 @@ use crate::store::Finding;
 
 const CHECK: &str = "file system";
 
-const FIX: &str = "use a local disk with NTFS; processes on several machines need another store";
+const FIX: &str = "use a local NTFS drive; to share locks between machines, use a different store";
 
 /// Fails if a folder, which needn't exist yet, is known to be on a network drive.
 pub(super) fn refuse_network(folder: &Path) -> io::Result<()> {
@@ -34,23 +34,25 @@ pub(super) fn diagnose(folder: &Path, test_file: &Path) -> Finding {
             .err()
             .map(|error| unchecked(&error))
     };
-    risk(folder).or_else(unwritable).unwrap_or_else(|| match try_to_link(test_file) {
-        Ok(()) => Finding::ok(CHECK, "the folder is on a local drive"),
-        Err(error) => Finding::unknown(
-            CHECK,
-            format!(
-                "the folder's drive makes no hard link ({error}); if it has FAT, a power failure \
-                 can lose saved results"
+    risk(folder)
+        .or_else(unwritable)
+        .unwrap_or_else(|| match try_to_link(test_file) {
+            Ok(()) => Finding::ok(CHECK, "the directory is on a local drive"),
+            Err(error) => Finding::unknown(
+                CHECK,
+                format!(
+                    "failed to create a hard link in the directory ({error}); if the drive is \
+                     formatted as FAT, saved results can be lost in a power failure"
+                ),
+                FIX,
             ),
-            FIX,
-        ),
-    })
+        })
 }
 
 pub(super) fn unchecked(cause: &impl Display) -> Finding {
     let found = format!(
-        "the folder's drive can't be checked ({cause}); if it is shared, a lock can have two \
-         holders"
+        "failed to check which kind of drive the directory is on ({cause}); if it is a network \
+         drive, a lock can have two holders"
     );
     Finding::unknown(CHECK, found, FIX)
 }

@@ -146,8 +146,8 @@ impl Folder {
         if locked.is_none() || lock()?.is_some() {
             return Err(io::Error::new(
                 ErrorKind::Unsupported,
-                "`flock` doesn't exclude others on its file system, so a lock could have two \
-                 holders; use a local disk, and with Docker Desktop a named volume",
+                "`flock` doesn't provide mutual exclusion on this file system, so a lock could \
+                 have two holders; use a local disk, or a named volume if you use Docker Desktop",
             ));
         }
 
@@ -536,7 +536,8 @@ impl Temporary<'_> {
             Err(Errno::EXIST) => Ok(false),
             Err(Errno::PERM | Errno::OPNOTSUPP) => Err(io::Error::new(
                 ErrorKind::Unsupported,
-                "its file system allows no hard links; use another one",
+                "the file system doesn't support hard links; use a directory on a file system \
+                 that does",
             )),
             linked => Ok(linked.map(|()| true)?),
         }

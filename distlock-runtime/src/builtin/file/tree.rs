@@ -78,8 +78,8 @@ impl Tree {
             create_all(&self.root, 0o700)?;
             let root = self.root.metadata()?;
             if !root.is_dir() || root.mode() & 0o002 != 0 {
-                let fix = "it must be a folder in which not every user may write; name a new \
-                    folder, and distlock creates it";
+                let fix = "the path must be a directory that is not world-writable; if you \
+                    specify a path that doesn't exist yet, distlock creates a suitable directory";
                 return Err(io::Error::new(ErrorKind::InvalidInput, fix));
             }
             self.has_seen_root.store(true, Ordering::Relaxed);

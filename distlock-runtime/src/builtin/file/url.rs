@@ -6,8 +6,8 @@ use crate::builtin::paste;
 use crate::types::error::invalid;
 
 /// The error message for a network share or a mapped drive on Windows.
-pub(super) const ON_NETWORK: &str = "the folder is on a network drive, where caches and clocks can \
-    give a lock two holders; use a local disk, or another store";
+pub(super) const ON_NETWORK: &str = "the directory is on a network drive, where caching and \
+    clock skew can cause a lock to have two holders; use a local disk or a different store";
 
 /// Returns the absolute path in a URL. Relative paths are rejected, because processes in different
 /// working directories wouldn't exclude each other.
@@ -21,7 +21,7 @@ pub(super) fn path(url: &str, is_windows: bool) -> Result<String, LockError> {
     } else {
         return Err(invalid(
             "url",
-            "`file://` needs an absolute path, and so three slashes, as in \
+            "a `file://` URL requires an absolute path; use three slashes, as in \
              `file:///var/lib/shop/locks`",
         ));
     };
@@ -29,7 +29,8 @@ pub(super) fn path(url: &str, is_windows: bool) -> Result<String, LockError> {
     if location.contains(['?', '#']) {
         return Err(invalid(
             "url",
-            "`file://` takes only `?prefix=`; in its path, write `?` as `%3F` and `#` as `%23`",
+            "a `file://` URL supports only the `?prefix=` parameter; if the path contains `?` or \
+             `#`, encode `?` as `%3F` and `#` as `%23`",
         ));
     }
     paste::check_path(&location)?;
@@ -46,7 +47,7 @@ pub(super) fn path(url: &str, is_windows: bool) -> Result<String, LockError> {
     {
         Some(character) => Err(invalid(
             "url",
-            format!("Windows allows no `{character}` in the name of a folder"),
+            format!("Windows doesn't allow `{character}` in a directory name"),
         )),
         None => Ok(path.replace('/', "\\")),
     }
@@ -71,7 +72,8 @@ fn windows_path(location: &str) -> Result<String, LockError> {
         // There may be a quote or a variable before the drive letter, or in its place.
         _ => paste::check_path(&path).and(Err(invalid(
             "url",
-            r"`file://` needs an absolute path on a local drive, as in `file://C:\shop\locks`",
+            "a `file://` URL requires an absolute path on a local drive, as in \
+             `file://C:\\shop\\locks`",
         ))),
     }
 }
@@ -121,8 +123,8 @@ mod tests {
             (r"%LOCALAPPDATA%\locks", "a variable"),
             (r"$env:LOCALAPPDATA\locks", "absolute path"),
             (r#""C:\locks""#, "a quote"),
-            (r"C:\locks%22", "allows no `\"`"),
-            (r"C:\locks:stream", "allows no `:`"),
+            (r"C:\locks%22", "doesn't allow `\"`"),
+            (r"C:\locks:stream", "doesn't allow `:`"),
         ] {
             let error = path(&format!("file://{location}"), true).unwrap_err();
             assert!(error.to_string().contains(cause), "{location}: {error}");

@@ -246,7 +246,7 @@ impl Backend for Files {
 
 impl fmt::Debug for Files {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the folder `{}`", self.folder.records.display())
+        write!(f, "the directory `{}`", self.folder.records.display())
     }
 }
 
@@ -266,7 +266,7 @@ fn swap(
 
     // Windows would refuse the change with the same error as for a file that is in use.
     if old.is_some() && path.metadata()?.permissions().readonly() {
-        let reason = "it is read-only";
+        let reason = "the file is read-only";
         return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
     }
 
@@ -328,7 +328,8 @@ fn try_all_steps(path: &Path) -> io::Result<()> {
     if !excludes {
         return Err(io::Error::new(
             ErrorKind::Unsupported,
-            "its file system lets two writers open one lock file; use a local disk",
+            "the file system allows two writers to open the same lock file, so locking isn't \
+             safe; use a local disk",
         ));
     }
 
@@ -372,7 +373,10 @@ fn keys(subfolder: &Path, scan: layout::Scan) -> io::Result<Vec<String>> {
             // sweep.
             let bytes = match (read_record(&path, MAX_HEAD_BYTES), search) {
                 (bytes, Search::Held) => bytes.map_err(|error| {
-                    io::Error::new(error.kind(), format!("its file `{name}`: {error}"))
+                    io::Error::new(
+                        error.kind(),
+                        format!("failed to read the file `{name}`: {error}"),
+                    )
                 })?,
                 (bytes, Search::Expired) => bytes.unwrap_or_default(),
             };

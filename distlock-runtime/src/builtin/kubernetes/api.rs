@@ -36,11 +36,12 @@ const MIN_RETRY_TIME: Duration = Duration::from_millis(100);
 const MAX_DATE: Duration = Duration::from_secs(1_000 * 365 * 24 * 60 * 60);
 
 /// The fix in an error about a missing right.
-pub(super) const ROLE: &str = "a Role must grant `create` on `leases`, and `get`, `patch` and \
-    `delete` on the Lease of each key; fencing tokens need the Lease \
-    `distlock-tokens`, too";
+pub(super) const ROLE: &str = "the user's Role must grant `create` on `leases`, and `get`, \
+    `patch` and `delete` on each key's Lease (and on the `distlock-tokens` Lease if you use \
+    fencing tokens)";
 
-const THROTTLED: &str = "API Priority and Fairness, or a proxy, limits our requests";
+const THROTTLED: &str =
+    "requests are being throttled by Kubernetes API Priority and Fairness or by a proxy";
 
 /// The client for the Leases of one namespace.
 pub(super) struct Kubernetes {
@@ -183,7 +184,10 @@ impl Kubernetes {
         let found = self.call_path("/version", Call::get(time)).await?;
         let version = found.and_then(|found| found.text("/gitVersion").map(str::to_owned));
         version.ok_or_else(|| {
-            StoreError::permanent(format!("{} tells no version", self.cluster.target))
+            StoreError::permanent(format!(
+                "{} did not report its version",
+                self.cluster.target
+            ))
         })
     }
 
@@ -304,7 +308,9 @@ impl Kubernetes {
 
         match timeout(time, task).await {
             Ok(Ok(response)) => response,
-            Ok(Err(_)) => Err(StoreError::unanswered("the store's thread has ended")),
+            Ok(Err(_)) => Err(StoreError::unanswered(
+                "the store's background thread has stopped",
+            )),
             Err(_) => Err(connection.timed_out(time)),
         }
     }
@@ -318,7 +324,8 @@ impl Kubernetes {
         if asked > time / 2 && !is_of_holder {
             let seconds = asked.as_secs() + 1;
             let text = format!(
-                "{} has asked for a pause, which lasts another {seconds}s; {THROTTLED}",
+                "{} asked this client to back off, so requests are paused for another \
+                 {seconds}s; {THROTTLED}",
                 self.cluster.target
             );
             return Err(StoreError::transient(text));
@@ -374,7 +381,7 @@ pub(super) fn parse(server: &Target, response: &Response) -> Result<Option<Found
         _ => Err(explain(
             server,
             response.status(),
-            detail("/message").unwrap_or("no reason"),
+            detail("/message").unwrap_or("no reason given"),
         )),
     }
 }
@@ -385,17 +392,18 @@ fn explain(name: &Target, status: StatusCode, message: &str) -> StoreError {
     let text = format!("{name} answered {status}: {message}");
     let with_fix = |fix| StoreError::permanent(format!("{text}; {fix}"));
     match status.as_u16() {
-        401 => with_fix("the token is wrong or has expired"),
+        401 => with_fix("the bearer token is invalid or has expired"),
         403 if message.contains("system:anonymous") => {
-            with_fix("no token was sent, so check `token_file`")
+            with_fix("no bearer token was sent, so check the URL's `token_file` parameter")
         }
         403 if message.contains("cannot list") => {
-            with_fix("a Role must grant `list` on `leases` for this")
+            with_fix("this operation requires a Role that grants `list` on `leases`")
         }
         403 if message.contains("cannot") => with_fix(ROLE).because(Cause::Forbidden),
-        403 if message.contains("exceeded quota") => {
-            with_fix("raise the ResourceQuota, or `forget` saved results").because(Cause::Full)
-        }
+        403 if message.contains("exceeded quota") => with_fix(
+            "raise the namespace's ResourceQuota for Leases, or delete saved results with `forget`",
+        )
+        .because(Cause::Full),
         429 => StoreError::transient(format!("{name} answered {status}: {THROTTLED}")),
         400..500 => StoreError::permanent(text),
         _ => StoreError::unanswered(text),

@@ -202,7 +202,7 @@ impl Http1 {
 /// Starts HTTP/1.1 on a stream. The connection ends when the returned sender is dropped.
 async fn sender(Stream { socket, peer, .. }: Stream) -> Result<Sender> {
     let failed =
-        |error| StoreError::transient(format!("{} could not be connected to ({error})", peer.name));
+        |error| StoreError::transient(format!("failed to connect to {} ({error})", peer.name));
     let (sender, connection) = handshake(TokioIo::new(socket)).await.map_err(failed)?;
     tokio::spawn(connection);
     Ok(sender)

@@ -79,7 +79,7 @@ impl Cluster {
     pub(super) async fn read_token(&self) -> Result<Option<String>> {
         let unreadable = |error| {
             StoreError::permanent(format!(
-                "the file of `token_file`, or the pod's token, can't be read: {error}"
+                "failed to read the token from `token_file` or the pod's service account: {error}"
             ))
         };
 

@@ -145,7 +145,7 @@ impl Found {
     pub(super) fn version(&self) -> Result<String> {
         match self.text("/metadata/resourceVersion") {
             None | Some("") => Err(StoreError::unanswered(
-                "Kubernetes answered with a Lease that has no `resourceVersion`",
+                "Kubernetes returned a Lease without a `resourceVersion`",
             )),
             Some(version) => Ok(version.to_owned()),
         }

@@ -75,7 +75,7 @@ impl Kubernetes {
 
         let what = name.map_or("Leases".to_owned(), |name| format!("the Lease `{name}`"));
         Err(StoreError::permanent(format!(
-            "our user cannot {verb} {what} in `{}`; {ROLE}",
+            "the Kubernetes user cannot {verb} {what} in namespace `{}`; {ROLE}",
             self.cluster.namespace
         )))
     }
@@ -113,8 +113,8 @@ impl Kubernetes {
 
     /// Returns a finding if our rights can't be checked without a key.
     pub(super) fn unchecked_rights(&self) -> Option<Finding> {
-        let found =
-            "our user's rights can't be listed, so they are tried at the first use of each key";
+        let found = "the Kubernetes user's permissions can't be listed, so distlock will check \
+            them the first time each key is used";
         matches!(*self.rights.lock(), Rights::Tried(_))
             .then(|| Finding::unknown("permissions", found, ROLE))
     }

@@ -140,7 +140,7 @@ impl Kubernetes {
         let delete = |found| async move {
             match self.delete_if_expired(&found, time).await {
                 Err(error) if !error.is_transient() => {
-                    debug!(target: "distlock", %error, "an expired Lease was not deleted");
+                    debug!(target: "distlock", %error, "failed to delete an expired Lease");
                     Ok(())
                 }
                 deleted => deleted,
@@ -215,8 +215,10 @@ impl Service for Kubernetes {
             LockMode::Permits(_) => "permits",
         };
 
-        let reason = "a Kubernetes Lease has one holder; use Redis, PostgreSQL, etcd or ZooKeeper"
-            .to_owned();
+        let reason =
+            "a Kubernetes Lease can have only one holder; for read locks or semaphores, use \
+             Redis, PostgreSQL, etcd or ZooKeeper"
+                .to_owned();
         Err(Unsupported { option, reason })
     }
 
@@ -353,7 +355,8 @@ impl Service for Kubernetes {
             )
         };
 
-        let changed = || StoreError::transient("the Lease has changed meanwhile");
+        let changed =
+            || StoreError::transient("the Lease was modified concurrently by another request");
         self.call(&format!("/{}", lease::name(&self.key(lock))), call)
             .await?
             .map(|_| true)
@@ -467,7 +470,7 @@ impl Service for Kubernetes {
             Err(error) => Finding::unknown(
                 "version",
                 error.to_string(),
-                "look it up with `kubectl version`",
+                "check the version manually with `kubectl version`",
             ),
         };
 
@@ -512,7 +515,7 @@ impl Service for Kubernetes {
         loop {
             let sweep = self.delete_expired(MAINTENANCE / 20);
             let leases = self.sweeping.run(sweep).await.unwrap_or_else(|error| {
-                debug!(target: "distlock", %error, "expired Leases were not deleted");
+                debug!(target: "distlock", %error, "failed to delete expired Leases");
                 0
             });
 

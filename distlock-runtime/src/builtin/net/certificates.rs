@@ -61,15 +61,13 @@ impl Pem {
                 .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut self.text))
             {
                 Ok(length) if length as u64 > MAX_FILE_BYTES => {
-                    return Err(self.wrong("it is larger than 4 MiB"));
+                    return Err(self.wrong("the contents exceed the size limit of 4 MiB"));
                 }
                 Ok(_) => self.is_pipe = path.metadata().is_ok_and(|file| !file.is_file()),
                 Err(error) => {
                     let file = Pem::shown(path);
-                    let reason = format!(
-                        "`{name}` must be a readable file, and the file{file} can't be read: \
-                         {error}"
-                    );
+                    let reason =
+                        format!("failed to read the file{file} specified by `{name}`: {error}");
                     return Err(invalid(self.option, reason));
                 }
             }
@@ -105,7 +103,7 @@ impl Pem {
         let name = if *name == self.option {
             String::new()
         } else {
-            format!(" of `{name}`")
+            format!(" specified by `{name}`")
         };
         invalid(
             self.option,
@@ -153,10 +151,11 @@ impl Certificates {
 /// Returns an empty string for other errors.
 pub(crate) fn hint(error: &str) -> &'static str {
     if error.contains("UnsupportedCertVersion") {
-        "; the certificate is X.509 version 1: issue one of version 3, with a `subjectAltName`"
+        "; X.509 version 1 certificates are not supported, so issue a version 3 certificate with \
+         a `subjectAltName`"
     } else if error.contains("CaUsedAsEndEntity") {
-        "; the server uses the certificate of an authority as its own: issue one with \
-         `basicConstraints=CA:FALSE`"
+        "; the server is using a CA certificate as its server certificate, so issue a new one \
+         with `basicConstraints=CA:FALSE`"
     } else {
         ""
     }

@@ -88,7 +88,10 @@ impl CredentialsProvider {
             Ok(Ok(Ok(Err(error)))) => format!("failed: {error}"),
             Ok(Err(_)) => "panicked".to_owned(),
             Ok(Ok(Err(_))) | Err(_) => {
-                format!("is too slow for the `connect_timeout` of {connect_timeout:?}")
+                format!(
+                    "took too long; it must return within three quarters of the \
+                     `connect_timeout` of {connect_timeout:?}"
+                )
             }
         };
         Err(StoreError::transient(format!(

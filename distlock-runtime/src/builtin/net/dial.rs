@@ -64,7 +64,9 @@ pub(crate) async fn dial<C, E: DialError + Send, F: Future<Output = Result<C, E>
 pub(crate) async fn resolve(host: impl ToSocketAddrs) -> io::Result<Vec<SocketAddr>> {
     let addresses: Vec<_> = lookup_host(host).await?.collect();
     if addresses.is_empty() {
-        Err(io::Error::other("the host has no address"))
+        Err(io::Error::other(
+            "the host name did not resolve to any address",
+        ))
     } else {
         Ok(addresses)
     }

@@ -40,7 +40,8 @@ pub(crate) const MAX_BODY_BYTES: usize = 256 << 20;
 
 /// The message for a request that can't be built. It replaces the error of `http`, which would
 /// quote the header with the token.
-pub(crate) const BAD_TOKEN: &str = "the token has characters that HTTP doesn't allow";
+pub(crate) const BAD_TOKEN: &str =
+    "the authentication token contains characters that aren't allowed in an HTTP header";
 
 pub(crate) const USER_AGENT: &str = concat!("distlock/", env!("CARGO_PKG_VERSION"));
 
@@ -70,7 +71,7 @@ pub(crate) struct Broken {
 
 impl Broken {
     pub(crate) fn explain(&self, server: &str) -> StoreError {
-        StoreError::interrupted(format!("the connection to {server} broke ({})", self.why))
+        StoreError::interrupted(format!("the connection to {server} failed ({})", self.why))
     }
 }
 
@@ -198,15 +199,15 @@ impl Target {
     fn not_connected(&self, host: &Host, error: &io::Error) -> StoreError {
         let why = error.to_string();
         let fix = match error.kind() {
-            io::ErrorKind::UnexpectedEof => "; check whether this port has TLS",
-            _ if why.contains("UnknownIssuer") => "; name the server's authority with `?cacert=`",
+            io::ErrorKind::UnexpectedEof => "; check whether the server uses TLS on this port",
+            _ if why.contains("UnknownIssuer") => {
+                "; set `?cacert=` to the certificate of the CA that signed the server's \
+                 certificate"
+            }
             _ => hint(&why),
         };
 
-        let text = format!(
-            "{} at {host} could not be connected to ({why}){fix}",
-            self.store
-        );
+        let text = format!("failed to connect to {} at {host} ({why}){fix}", self.store);
         if is_about_certificates(error) {
             StoreError::permanent(text)
         } else {
@@ -228,9 +229,8 @@ impl Http2 {
             .max_local_error_reset_streams(None)
             .enable_push(false);
 
-        let failed = |error| {
-            StoreError::transient(format!("{} could not be connected to ({error})", peer.name))
-        };
+        let failed =
+            |error| StoreError::transient(format!("failed to connect to {} ({error})", peer.name));
         let (sender, connection) = builder.handshake(socket).await.map_err(failed)?;
         let driver = tokio::spawn(async { drop(connection.await) });
 
@@ -311,7 +311,7 @@ pub(crate) async fn read_into(stream: &mut RecvStream, body: &mut Vec<u8>) -> Re
 
     body.extend_from_slice(&chunk);
     if body.len() > MAX_BODY_BYTES {
-        Err(broken("the answer is too long"))
+        Err(broken("the response is too large"))
     } else {
         Ok(true)
     }

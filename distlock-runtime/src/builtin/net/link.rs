@@ -116,7 +116,7 @@ impl<C> Link<C> {
             Ok(Some(Ok(connection))) => Ok(connection.clone()),
             Ok(Some(Err(error))) => Err(error.clone()),
             _ => Err(StoreError::transient(
-                "the store's thread has ended, or could not be started",
+                "the store's background thread has stopped or could not be started",
             )),
         }
     }
@@ -125,7 +125,7 @@ impl<C> Link<C> {
     pub(crate) async fn get_within(&self, time: Duration) -> Result<Arc<Connection<C>>> {
         let late = |_| {
             Err(StoreError::transient(format!(
-                "{} could not be connected to within {time:?}",
+                "failed to connect to {} within {time:?}",
                 self.name
             )))
         };

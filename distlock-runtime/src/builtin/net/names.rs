@@ -226,14 +226,18 @@ impl Names {
         });
         let watch = move || match runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime.block_on(rounds),
-            Err(error) => debug!(target: "distlock", %error, "host names aren't watched"),
+            Err(error) => {
+                debug!(target: "distlock", %error, "failed to start watching for DNS changes");
+            }
         };
 
         let builder = thread::Builder::new().name("distlock-names".to_owned());
         match builder.spawn(watch) {
             Ok(_) => *running = Some(alive),
             // The next connection tries again.
-            Err(error) => debug!(target: "distlock", %error, "host names aren't watched"),
+            Err(error) => {
+                debug!(target: "distlock", %error, "failed to start watching for DNS changes");
+            }
         }
     }
 }
@@ -298,7 +302,9 @@ async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial, several
     };
 
     let found = handshake(PERIOD, boxed(better_address(trial, from, &answer))).await;
-    let to = match found.unwrap_or_else(|| Err(StoreError::transient("it doesn't answer"))) {
+    let to = match found
+        .unwrap_or_else(|| Err(StoreError::transient("the new server did not answer")))
+    {
         Ok(to) => to,
         Err(error) => {
             let had_warned = peers
@@ -306,8 +312,8 @@ async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial, several
                 .get_mut(key)
                 .is_none_or(|peer| std::mem::replace(&mut peer.has_warned, true));
             if !had_warned {
-                let text = "the store's name has moved to a server that this process can't use; \
-                    staying with the old one";
+                let text = "the store's host name now resolves to a server that this process \
+                    can't use; staying connected to the old server";
                 let advice = "if other processes get locks from the new server, a lock can have \
                     two holders: stop writes on the old one, and fix this process's login";
                 warn!(target: "distlock", host, %from, %error, advice, "{text}");
@@ -316,7 +322,10 @@ async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial, several
         }
     };
 
-    info!(target: "distlock", host, %from, %to, "the store's name has moved; following it");
+    info!(
+        target: "distlock", host, %from, %to,
+        "the store's host name now resolves to a different server; switching to that server"
+    );
     // Record the destination before waking the connections, so that their successors go there.
     let left = {
         let mut peers = peers.lock();

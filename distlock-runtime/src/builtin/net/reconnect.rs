@@ -83,6 +83,9 @@ impl<C: Usable> Reconnect<C> {
 /// Returns the current Tokio runtime, or an error that says that one is needed.
 pub(crate) fn runtime() -> Result<Handle, StoreError> {
     Handle::try_current().map_err(|_| {
-        StoreError::permanent("no Tokio runtime is running here; one with I/O and time is needed")
+        StoreError::permanent(
+            "no Tokio runtime is running on this thread; call distlock from a Tokio runtime that \
+             has I/O and timers enabled",
+        )
     })
 }

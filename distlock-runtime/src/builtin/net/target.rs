@@ -63,7 +63,7 @@ impl Parsed {
         if url.location.contains('@') || url.query.contains('@') {
             return Err(invalid(
                 "url",
-                format!("it has an `@` behind its hosts; {ENCODE}"),
+                format!("the URL contains an `@` after the host list; {ENCODE}"),
             ));
         }
 
@@ -102,7 +102,8 @@ impl Target {
         let certificates = &config.certificates;
         if tls.is_none() {
             certificates.none_for(&format!(
-                "the URL asks for no TLS; begin it with `{}s://`",
+                "a certificate is configured, but the URL doesn't enable TLS; use the `{}s://` \
+                 scheme",
                 store.to_ascii_lowercase()
             ))?;
         }
@@ -150,7 +151,7 @@ impl Target {
     /// Returns the finding on whether the connections are encrypted.
     pub(crate) fn transport(&self) -> Finding {
         let fix = format!(
-            "turn TLS on at the servers, and write `{}s://`",
+            "enable TLS on the servers, and use `{}s://` in the URL",
             self.store.to_ascii_lowercase()
         );
         Finding::of_transport(
@@ -171,7 +172,8 @@ impl Target {
         // A silent server has left no error.
         if errors.len() < self.hosts.len() {
             reasons.push(format!(
-                "{self} did not answer within {:?}; a server without a quorum doesn't either",
+                "{self} did not answer within {:?}; check that the servers are reachable and \
+                 have a quorum",
                 self.connect_timeout
             ));
         }
@@ -188,7 +190,8 @@ impl Target {
         }
 
         StoreError::permanent(format!(
-            "{error}; the password ends in a line break, so remove that where it is set"
+            "{error}; the configured password ends in a line break, which you probably need to \
+             remove"
         ))
     }
 
@@ -211,8 +214,12 @@ impl Target {
         let user = credentials
             .user
             .or_else(|| self.login.clone().map(|(user, _)| user));
-        let no_user =
-            || StoreError::permanent("neither the URL nor the `credentials` callback names a user");
+        let no_user = || {
+            StoreError::permanent(
+                "no username was provided; add one to the URL, or return one from the \
+                 `credentials` callback",
+            )
+        };
         Ok(Some((user.ok_or_else(no_user)?, credentials.password)))
     }
 }

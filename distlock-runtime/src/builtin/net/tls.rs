@@ -36,12 +36,12 @@ impl Trust {
     pub(crate) fn warning(self, fix: &str) -> Option<Finding> {
         let found = match self {
             Trust::Unchecked | Trust::Anybody => {
-                "TLS checks neither the certificate nor the host name, so any server can pose as \
-                 this one"
+                "TLS is enabled, but neither the certificate nor the host name is verified, so \
+                 an attacker could impersonate the server"
             }
             Trust::Authority => {
-                "TLS doesn't check the host name, so any server with a certificate from the same \
-                 authority can pose as this one"
+                "TLS is enabled, but the host name isn't verified, so anyone with a certificate \
+                 from the same CA could impersonate the server"
             }
             Trust::AuthorityAndName => return None,
         };
@@ -124,7 +124,8 @@ impl Tls {
                 loaded.is_outdated = true;
                 tracing::warn!(
                     target: "distlock", %error,
-                    "new certificates can't be used, so the old ones stay"
+                    "failed to reload the TLS certificates; continuing to use the previous \
+                     certificates"
                 );
             }
         }

@@ -11,7 +11,7 @@ use crate::types::error::{LockError, invalid};
 
 /// The advice given in an error about a URL that may contain an unencoded password.
 pub(crate) const ENCODE: &str =
-    "percent-encode special characters in the password, such as `@` as `%40`";
+    "percent-encode special characters in the password (for example, write `@` as `%40`)";
 
 /// The parts of `scheme://credentials@location?query`, still percent-encoded.
 pub(crate) struct Url<'a> {
@@ -97,28 +97,41 @@ impl Parameter<'_> {
     /// Returns the error for a parameter that the store doesn't know.
     pub(crate) fn unsupported(&self) -> LockError {
         if self.name.starts_with("amp;") {
-            return invalid("url", "it has `&amp;`, as in XML; write `&`");
+            return invalid(
+                "url",
+                "the URL contains the XML escape `&amp;`; replace it with `&`",
+            );
         }
         if self.may_be_secret {
             return invalid(
                 "url",
-                format!("it has an unknown parameter; remove it, or {ENCODE}"),
+                format!(
+                    "the URL has an unknown parameter, which may be part of the password; remove \
+                     the parameter, or {ENCODE}"
+                ),
             );
         }
 
         // Name the replacement for parameters of other clients. Dropping one of these would put the
         // locks elsewhere, or turn TLS off.
         let fix = match self.name {
-            "db" | "database" => "write the database into the path, after the host",
+            "db" | "database" => "specify the database in the URL's path, after the host",
             "sslaccept" | "tls" => {
-                "write `ssl-mode=VERIFY_IDENTITY` for MySQL, or use the scheme for TLS"
+                "to enable TLS, use `ssl-mode=VERIFY_IDENTITY` for MySQL, or the store's TLS \
+                 scheme, such as `rediss://`"
             }
-            "currentSchema" | "search_path" => "write `schema=` for PostgreSQL",
-            _ => "correct or remove it, see the store's page in docs/stores",
+            "currentSchema" | "search_path" => "use `schema=` to choose a PostgreSQL schema",
+            _ => {
+                "correct or remove it (the store's page in docs/stores lists the supported \
+                 parameters)"
+            }
         };
         invalid(
             "url",
-            format!("its parameter `{:.64}` is not supported; {fix}", self.name),
+            format!(
+                "the URL parameter `{:.64}` is not supported; {fix}",
+                self.name
+            ),
         )
     }
 }
@@ -161,8 +174,12 @@ pub(crate) fn take_parameters<const N: usize>(
             .is_some_and(|(_, rest)| rest.contains('='));
         let is_odd = value.contains(['?', '@', '#']) || has_parameter;
         if is_odd || slot.replace(decoded(value)?).is_some() {
-            let fix = "give it once, write `&` between parameters, and percent-encode `?@#=` in it";
-            return Err(invalid("url", format!("its `{name}` is ambiguous; {fix}")));
+            let fix = "specify it only once, separate parameters with `&`, and percent-encode \
+                any `?`, `@`, `#` or `=` in its value";
+            return Err(invalid(
+                "url",
+                format!("the URL parameter `{name}` is ambiguous; {fix}"),
+            ));
         }
     }
 
@@ -177,8 +194,12 @@ pub(crate) fn take_parameters<const N: usize>(
 /// Percent-decodes a part of a URL.
 pub(crate) fn decoded(text: &str) -> Result<String, LockError> {
     let text = percent_decode_str(text).decode_utf8();
-    text.map(String::from)
-        .map_err(|_| invalid("url", "a percent-encoded part of it isn't UTF-8"))
+    text.map(String::from).map_err(|_| {
+        invalid(
+            "url",
+            "a percent-encoded part of the URL is not valid UTF-8",
+        )
+    })
 }
 
 /// A server's name or IP address, and its port. An IPv6 address has no brackets.
@@ -193,28 +214,28 @@ impl Host {
     pub(crate) fn list(text: &str, default_port: u16) -> Result<Vec<Host>, LockError> {
         let host = |(text, number): (&str, usize)| {
             let form =
-                "each must be `host` or `host:port`, with commas between them, and without a path";
+                "expected a comma-separated list of `host` or `host:port` entries, without a path";
             let wrong = |why| {
                 Err(invalid(
                     "url",
-                    format!("its server no. {number} {why}: {form}"),
+                    format!("server {number} in the URL {why}; {form}"),
                 ))
             };
 
             let (name, port) = host_and_port(text.trim());
             match port.map_or(Ok(default_port), str::parse) {
-                _ if name.is_empty() => wrong("has no name"),
+                _ if name.is_empty() => wrong("has no host name"),
                 _ if !name
                     .chars()
                     .all(|c| c.is_ascii_alphanumeric() || "._-:".contains(c)) =>
                 {
-                    wrong("can't be read")
+                    wrong("has an invalid host name")
                 }
                 Ok(port @ 1..) => Ok(Host {
                     name: name.to_ascii_lowercase(),
                     port,
                 }),
-                _ => wrong("has no port from 1 to 65535"),
+                _ => wrong("has an invalid port (must be between 1 and 65535)"),
             }
         };
         text.split(',').zip(1..).map(host).collect()

@@ -201,7 +201,7 @@ pub enum Search {
 /// Returns the error for a record that can't be parsed. `place` comes from [`Backend::locate`].
 pub(crate) fn damaged(place: &str) -> StoreError {
     StoreError::permanent(format!(
-        "{place} is damaged, or a later version of distlock wrote it; it may have had a saved \
-         result, so delete it only if that work may run again"
+        "{place} is damaged, or was written by a newer version of distlock; it may contain a \
+         saved result, so delete it only if the work is safe to run again"
     ))
 }

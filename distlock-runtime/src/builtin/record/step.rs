@@ -168,7 +168,9 @@ impl<B: Backend> Steps<B> {
 
         let error = loop {
             if is_gone() && !has_written {
-                break StoreError::transient("the caller is gone");
+                break StoreError::transient(
+                    "the request was canceled because its caller stopped waiting",
+                );
             }
 
             let attempt = async {
@@ -193,7 +195,8 @@ impl<B: Backend> Steps<B> {
             if Instant::now() + 2 * Duration::from_millis(MAX_PAUSE_MILLIS) >= deadline {
                 let place = self.backend.locate(conflict);
                 break StoreError::transient(format!(
-                    "other processes keep {place} busy; one of them may be paused"
+                    "the update timed out because other processes keep {place} busy; one of \
+                     those processes may be paused"
                 ));
             }
 

@@ -124,7 +124,9 @@ impl<B: Backend> RecordStore<B> {
         let thread = self
             .threads
             .get(usize::from(hash) % self.threads.len())
-            .ok_or_else(|| StoreError::permanent("the store has no thread"))?;
+            .ok_or_else(|| {
+                StoreError::permanent("the store has no background thread to run the request")
+            })?;
 
         let task = spawn_with_output(&thread.runtime, async move { timeout(time, work).await });
         let answer = match &self.timers {
@@ -134,7 +136,9 @@ impl<B: Backend> RecordStore<B> {
 
         match answer {
             Some(Ok(Ok(answer))) => answer,
-            Some(Err(_)) => Err(StoreError::unanswered("the store's thread has ended")),
+            Some(Err(_)) => Err(StoreError::unanswered(
+                "the store's background thread has stopped",
+            )),
             _ => Err(StoreError::unanswered(format!(
                 "{self:?} did not answer within {time:?}"
             ))),
@@ -153,7 +157,9 @@ impl<B: Backend> RecordStore<B> {
             Box::new(move |records, locks, now| Box::new(rule(records, locks, now)));
         match boxed(self.erased_step(kind, locks, rule)).await?.downcast() {
             Ok(output) => Ok(*output),
-            Err(_) => Err(StoreError::permanent("a step has lost its output")),
+            Err(_) => Err(StoreError::permanent(
+                "internal error: a store operation returned a value of an unexpected type",
+            )),
         }
     }
 
@@ -213,9 +219,11 @@ impl<B: Backend> RecordStore<B> {
         let first = move |records: &mut [Record], locks: &[Lock<'_>], now| {
             Some(rule(records.first_mut()?, locks.first()?, now))
         };
-        self.step(kind, &[lock], first)
-            .await?
-            .ok_or_else(|| StoreError::permanent("a step has lost its record"))
+        self.step(kind, &[lock], first).await?.ok_or_else(|| {
+            StoreError::permanent(
+                "internal error: a store operation did not receive the key's record",
+            )
+        })
     }
 
     /// Deletes the mark of a call whose result is saved. After a failure, distlock tries again.
@@ -274,7 +282,7 @@ impl<B: Backend> RecordStore<B> {
             let swept = sweeping.run(boxed(self.sweep(from.take()))).await;
             let deleted;
             (deleted, from) = swept.unwrap_or_else(|error| {
-                debug!(target: "distlock", %error, "expired records were not searched for");
+                debug!(target: "distlock", %error, "failed to search for expired records");
                 (0, None)
             });
 
@@ -301,7 +309,7 @@ impl<B: Backend> RecordStore<B> {
                 match outcome {
                     Ok(()) => deleted += 1,
                     Err(error) => {
-                        debug!(target: "distlock", %error, "an expired record was not deleted");
+                        debug!(target: "distlock", %error, "failed to delete an expired record");
                     }
                 }
             }
@@ -510,7 +518,10 @@ impl<B: Backend> Store for RecordStore<B> {
                         Ok(_) => {}
                         Err(error) if error.is_transient() => return Err(error),
                         Err(error) => {
-                            warn!(target: "distlock", %error, "a lock is missing from the list");
+                            warn!(
+                                target: "distlock", %error,
+                                "failed to read a lock, so it is missing from the list"
+                            );
                         }
                     }
                 }

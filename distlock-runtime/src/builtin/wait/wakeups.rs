@@ -123,8 +123,8 @@ impl Wakeups {
             } else {
                 warn!(
                     target: "distlock", %error,
-                    "can't subscribe to notifications, so waiting callers poll: slower, but still \
-                     safe"
+                    "can't subscribe to notifications; waiting calls will poll for the lock \
+                     instead, which is slower but still safe"
                 );
             }
 

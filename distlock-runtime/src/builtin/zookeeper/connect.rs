@@ -194,9 +194,8 @@ impl Ensemble {
             };
 
             let name = format!("ZooKeeper at {host}");
-            let late = || {
-                StoreError::transient(format!("{name} could not be connected to within {time:?}"))
-            };
+            let late =
+                || StoreError::transient(format!("failed to connect to {name} within {time:?}"));
 
             for address in self.addresses(host, turn / hosts.len()).await {
                 let sent = Time::now();
@@ -347,8 +346,9 @@ impl Ensemble {
         if let Some(tls) = &self.target.tls {
             crate::builtin::net::tls::install_provider()
                 .map_err(|error| StoreError::permanent(error.to_string()))?;
-            let unusable =
-                |error| StoreError::permanent(format!("the certificates can't be used: {error}"));
+            let unusable = |error| {
+                StoreError::permanent(format!("failed to load the TLS certificates: {error}"))
+            };
             return Ok(connector.with_tls(tls_options(&tls.certificates()).map_err(unusable)?));
         }
 
@@ -373,8 +373,9 @@ impl Ensemble {
         if granted < asked && client.session_id().0 != self.session_id() {
             warn!(
                 target: "distlock", ?asked, ?granted,
-                "ZooKeeper grants a shorter session, which limits `ttl`; raise its \
-                 `maxSessionTimeout`, or lower `?session_timeout=`"
+                "ZooKeeper granted a shorter session timeout than requested, which lowers the \
+                 maximum `ttl`; raise the server's `maxSessionTimeout`, or lower \
+                 `?session_timeout=` in the URL"
             );
         }
 
@@ -399,11 +400,11 @@ fn tls_options(
 async fn diagnose(host: &Host, name: &str) -> StoreError {
     StoreError::transient(
         match TcpStream::connect((host.name.as_str(), host.port)).await {
-            Err(why) => format!("{name} could not be connected to ({why})"),
+            Err(why) => format!("failed to connect to {name} ({why})"),
             Ok(_) => format!(
-                "{name} closed the connection; check that the port is ZooKeeper's, that the \
-                 server has a quorum and is below `maxClientCnxns`, and that the TLS settings and \
-                 certificates match"
+                "{name} closed the connection; check that ZooKeeper is listening on this port, \
+                 that it has a quorum and hasn't reached `maxClientCnxns`, and that your TLS \
+                 settings and certificates match the server's"
             ),
         },
     )

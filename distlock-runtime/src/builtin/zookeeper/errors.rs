@@ -24,20 +24,21 @@ pub(super) fn explain(error: Error, name: &str) -> StoreError {
             return StoreError::interrupted(format!("the connection to {name} was closed"));
         }
         Error::NoAuth => with_fix(
-            "check the login: a znode below the root belongs to another identity, or the root's \
-             ACL lacks `crw`",
+            "check the login credentials: either a znode under distlock's root belongs to a \
+             different user, or the root's ACL doesn't grant the `crw` permissions",
         ),
         Error::AuthFailed => with_fix(
-            "check the user, the password and `auth`; from 3.9.6 on, `auth=sasl` needs \
-             `zookeeper.fips-mode=false`",
+            "check the username, the password and the `auth` parameter; on ZooKeeper 3.9.6 and \
+             later, `auth=sasl` requires `zookeeper.fips-mode=false`",
         ),
         Error::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION) => StoreError::permanent(format!(
-            "{name} allows our session no ephemeral znode; with `localSessionsEnabled`, set \
-             `localSessionsUpgradingEnabled=true`"
+            "{name} doesn't allow this session to create ephemeral znodes; if the server uses \
+             `localSessionsEnabled`, also set `localSessionsUpgradingEnabled=true`"
         )),
-        Error::InvalidAcl => {
-            with_fix("the server has accepted no login; check `auth`, and its `authProvider`")
-        }
+        Error::InvalidAcl => with_fix(
+            "the session is not authenticated, so check the URL's `auth` parameter and the \
+             server's `authProvider` setting",
+        ),
         Error::Unimplemented => with_fix("distlock needs ZooKeeper 3.6 or later"),
         Error::BadArguments(_) | Error::QuotaExceeded | Error::NoChildrenForEphemerals => {
             StoreError::permanent(text)

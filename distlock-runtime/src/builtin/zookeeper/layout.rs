@@ -39,8 +39,8 @@ impl Layout {
         if !path.split('/').all(is_name) || path.len() > MAX_NAME_BYTES {
             return Err(invalid(
                 "url",
-                "the path must be names of printable ASCII between single slashes, in at most 200 \
-                 bytes",
+                "the ZooKeeper path must be at most 200 bytes of printable ASCII, and can't \
+                 contain spaces, `//`, or a `.` or `..` segment",
             ));
         }
 

@@ -376,5 +376,5 @@ fn node(path: String, entry: Entry, stat: &Stat) -> Node {
 }
 
 fn unexpected() -> Error {
-    Error::UnexpectedError("the answer doesn't fit the request".to_owned())
+    Error::UnexpectedError("the response doesn't match the request".to_owned())
 }

@@ -79,22 +79,25 @@ pub(super) async fn diagnose(
         }
         _ => Finding::unknown(
             "replicas",
-            "`/zookeeper/config` can't be read",
-            "look them up in `zoo.cfg`",
+            "failed to read the list of servers from `/zookeeper/config`",
+            "check the list of servers in `zoo.cfg` manually",
         ),
     };
 
     let asked = ensemble.session_timeout;
     let granted = session.client.session_timeout();
     let session = if granted < asked {
-        let found = format!("{granted:?} where {asked:?} is asked for, which limits `ttl`");
+        let found = format!(
+            "ZooKeeper granted a session timeout of {granted:?} instead of the requested \
+             {asked:?}, which lowers the maximum `ttl`"
+        );
         Finding::warning(
             "session",
             found,
-            "raise the server's `maxSessionTimeout`, or lower `?session_timeout=`",
+            "raise the server's `maxSessionTimeout`, or lower `?session_timeout=` in the URL",
         )
     } else {
-        Finding::ok("session", format!("it lasts for {granted:?}"))
+        Finding::ok("session", format!("the session timeout is {granted:?}"))
     };
 
     vec![
@@ -116,8 +119,9 @@ async fn version(target: &Target, time: Duration) -> Finding {
 
     Finding::unknown(
         "version",
-        "no server answers `srvr` without TLS",
-        "make sure that it is 3.6 or later",
+        "the version is unknown, because distlock can only read it from a server that accepts \
+         the `srvr` command without TLS",
+        "make sure that the servers run ZooKeeper 3.6 or later",
     )
 }
 

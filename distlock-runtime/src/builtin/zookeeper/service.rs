@@ -124,7 +124,7 @@ impl ZooKeeper {
                     return true;
                 };
                 connection.sweep(&folders).await.unwrap_or_else(|error| {
-                    debug!(target: "distlock", %error, "expired results were not deleted");
+                    debug!(target: "distlock", %error, "failed to delete expired results");
                     false
                 })
             };
@@ -142,7 +142,7 @@ impl ZooKeeper {
 fn check_length(result: &str) -> Result<()> {
     if result.len() > MAX_RECORD_BYTES {
         return Err(StoreError::permanent(format!(
-            "ZooKeeper takes records of up to {MAX_RECORD_BYTES} bytes"
+            "the record is too large to store in ZooKeeper; the limit is {MAX_RECORD_BYTES} bytes"
         )));
     }
     Ok(())
@@ -183,8 +183,9 @@ impl Service for ZooKeeper {
         }
 
         let reason = format!(
-            "a lock ends with its ZooKeeper session of {session:?}, so it can be at most {:?}; \
-             raise `?session_timeout=` in the URL, and the server's `maxSessionTimeout`",
+            "`ttl` can be at most {:?}, because a lock must expire before the ZooKeeper session \
+             timeout of {session:?}; raise both `?session_timeout=` in the URL and the server's \
+             `maxSessionTimeout`",
             session.saturating_sub(MARGIN)
         );
         Err(Unsupported {
@@ -439,8 +440,9 @@ impl Service for ZooKeeper {
     fn charge(&self, key: &str, used: usize) -> Result<usize> {
         // 60 bytes cover a node's name, its sequence number and the length prefix of the path.
         let bytes = self.ensemble.layout.parent(key).len() + 60;
-        let full = "this process has as many locks and waiters as one ZooKeeper session can have; \
-            use shorter keys, or another lock manager";
+        let full = "this lock manager has too many held locks and waiting calls for one \
+            ZooKeeper session; use shorter keys, which take up less space, or create an \
+            additional lock manager";
         if used + bytes <= MAX_SESSION_BYTES {
             Ok(bytes)
         } else {
@@ -517,7 +519,8 @@ impl Call<'_> {
         // Force a reconnect, which renews the session directly at the leader.
         session.close();
         Err(StoreError::interrupted(format!(
-            "{} hasn't confirmed the session lately",
+            "{} hasn't recently confirmed that the session is alive, so the session might expire \
+             before the lock does",
             session.name
         )))
     }

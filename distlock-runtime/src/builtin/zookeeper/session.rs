@@ -176,8 +176,9 @@ impl Session {
         }
 
         Err(StoreError::permanent(format!(
-            "ZooKeeper grants sessions of {granted:?}, and a ttl of {ttl:?} needs {MARGIN:?} more; \
-             raise its `maxSessionTimeout`, or lower the ttl"
+            "ZooKeeper granted a session timeout of {granted:?}, but the timeout must be at \
+             least {MARGIN:?} longer than the `ttl` of {ttl:?}; raise the server's \
+             `maxSessionTimeout`, or lower `ttl`"
         )))
     }
 

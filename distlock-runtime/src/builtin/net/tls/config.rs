@@ -25,7 +25,7 @@ pub(super) fn config(
     certificates: &Certificates,
     provider: Arc<CryptoProvider>,
 ) -> Result<ClientConfig, LockError> {
-    let unusable = |error: Error| invalid("url", format!("TLS can't be set up: {error}"));
+    let unusable = |error: Error| invalid("url", format!("failed to set up TLS: {error}"));
 
     let authorities = if matches!(trust, Trust::Unchecked | Trust::Anybody) {
         None
@@ -40,7 +40,7 @@ pub(super) fn config(
         Some(verifier.map_err(|error| {
             invalid(
                 "root_certificates",
-                format!("no authority is known here: {error}"),
+                format!("no trusted CA certificates were found: {error}"),
             )
         })?)
     };
@@ -86,7 +86,7 @@ impl Certificates {
         let pair = CertifiedKey::from_der(chain, private_key, &provider);
         pair.map(drop).map_err(|error| {
             key.wrong(&format!(
-                "certificate and key can't be used together: {error}"
+                "the client certificate and private key can't be used together: {error}"
             ))
         })
     }
@@ -102,7 +102,9 @@ fn roots(pem: &Pem) -> Result<RootCertStore, LockError> {
     let mut store = RootCertStore::empty();
     for certificate in chain(pem)? {
         store.add(certificate).map_err(|error| {
-            pem.wrong(&format!("one of them is no certificate to trust: {error}"))
+            pem.wrong(&format!(
+                "one of the certificates is not a valid CA certificate: {error}"
+            ))
         })?;
     }
     Ok(store)
@@ -120,22 +122,24 @@ fn chain(pem: &Pem) -> Result<Vec<CertificateDer<'static>>, LockError> {
     match CertificateDer::pem_slice_iter(&pem.text).collect::<Result<Vec<_>, _>>() {
         Ok(found) if found.len() >= begun.max(1) => Ok(found),
         Ok(_) if begun == 0 => Err(pem.wrong(&format!(
-            "there is no certificate in PEM form in it; {}",
+            "found no certificate in PEM format; {}",
             form_of(&text)
         ))),
-        _ => Err(pem.wrong(&format!("it is damaged; {}", form_of(&text)))),
+        _ => Err(pem.wrong(&format!("the PEM data is malformed; {}", form_of(&text)))),
     }
 }
 
 fn private_key(pem: &Pem) -> Result<PrivateKeyDer<'static>, LockError> {
     let text = String::from_utf8_lossy(&pem.text);
     if text.contains("ENCRYPTED") {
-        return Err(pem.wrong("the key is encrypted; remove its password with `openssl pkey`"));
+        return Err(
+            pem.wrong("the private key is encrypted; remove its password with `openssl pkey`")
+        );
     }
 
     PrivateKeyDer::from_pem_slice(&pem.text).map_err(|_| {
         pem.wrong(&format!(
-            "the key is no private key in PEM form; {}",
+            "found no valid private key in PEM format; {}",
             form_of(&text)
         ))
     })
@@ -144,13 +148,13 @@ fn private_key(pem: &Pem) -> Result<PrivateKeyDer<'static>, LockError> {
 /// Returns advice for a text that isn't valid PEM.
 fn form_of(text: &str) -> &'static str {
     if text.contains(" -----BEGIN") || text.contains("\t-----BEGIN") {
-        "its lines are indented, as in YAML, so remove the white space before them"
+        "remove the indentation from the PEM lines, which may have been copied from YAML"
     } else if text.contains("----------BEGIN") {
         "a line break is missing between an `END` line and the next `BEGIN` line"
     } else if text.contains("-----BEGIN") {
-        "check that it is complete, and of the right kind"
+        "check that the PEM data is complete, and that the certificate and key aren't swapped"
     } else {
-        "decode it if it is in base64, DER or UTF-16"
+        "if the data is encoded as base64, DER or UTF-16, convert it to plain PEM text"
     }
 }
 

@@ -31,8 +31,9 @@ pub(crate) fn install_provider() -> Result<Arc<CryptoProvider>, LockError> {
     let provider = available().ok_or_else(|| {
         invalid(
             "url",
-            "TLS needs a rustls `CryptoProvider`, and none is installed; before you connect, call \
-             `install_default()` on yours, such as `rustls::crypto::aws_lc_rs::default_provider()`",
+            "TLS requires a rustls `CryptoProvider`, but none is installed; before you connect, \
+             call `install_default()` on a provider such as \
+             `rustls::crypto::aws_lc_rs::default_provider()`",
         )
     })?;
 
