@@ -30,7 +30,7 @@ async fn set(redis: &redis::Client, value: &str, token: FencingToken) -> redis::
 async fn main() -> Result<(), Box<dyn Error>> {
     let Ok(url) = std::env::var("REDIS_URL") else {
         println!(
-            "this example needs a Redis: REDIS_URL=redis://127.0.0.1 cargo run --example fenced_writes"
+            "this example needs a Redis server; set `REDIS_URL`, for example to redis://127.0.0.1"
         );
         return Ok(());
     };
@@ -41,8 +41,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let late = slow
         .lease()
         .fencing_token()
-        .ok_or("a token was asked for")?;
-    println!("the slow holder has {late}, and stands still; its lease ends");
+        .ok_or("the lease has no fencing token")?;
+    println!("the first holder receives fencing token {late}, then stalls and loses the lock");
     drop(slow);
 
     let fast = locks
@@ -54,15 +54,15 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let token = fast
         .lease()
         .fencing_token()
-        .ok_or("a token was asked for")?;
+        .ok_or("the lease has no fencing token")?;
     println!(
-        "the next holder has {token}; its write is taken: {}",
+        "the second holder writes with the newer token {token} (accepted: {})",
         set(&redis, "90", token).await?
     );
     fast.release().await?;
 
     println!(
-        "the slow holder wakes and writes; that is taken: {}",
+        "the first holder resumes and writes with its stale token (accepted: {})",
         set(&redis, "100", late).await?
     );
     Ok(())

@@ -21,7 +21,7 @@ async fn geocode(address: u64, asked: Instant) -> Result<(), LockError> {
     let calls = CALLS.fetch_add(1, Ordering::SeqCst) + 1;
     MOST.fetch_max(calls, Ordering::SeqCst);
     println!(
-        "address {address:>2}: call {calls} at this time, after waiting for {:>4} ms",
+        "address {address:>2}: waited {:>4} ms for a permit (calls now running: {calls})",
         asked.elapsed().as_millis()
     );
 
@@ -48,8 +48,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 
     let most = MOST.load(Ordering::SeqCst);
-    println!("20 addresses, at most {most} calls at once in this process");
-    assert!(most <= 5, "more than five called at once");
+    println!("this process geocoded 20 addresses with at most {most} concurrent calls");
+    assert!(most <= 5, "more than five calls ran concurrently");
 
     locks.shutdown(Duration::from_secs(1)).await;
     Ok(())

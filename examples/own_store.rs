@@ -41,7 +41,7 @@ impl Map {
         ) {
             return Err(Unsupported {
                 option: "url",
-                reason: "`map://` has no TLS".to_owned(),
+                reason: "`map://` doesn't support TLS".to_owned(),
             });
         }
 
@@ -153,7 +153,7 @@ async fn main() -> Result<(), LockError> {
         prefix: String::new(),
     }))
     .await;
-    println!("the store keeps all rules");
+    println!("the store passed the conformance tests");
     Ok(())
 }
 

@@ -18,6 +18,9 @@ type AnyError = Box<dyn Error + Send + Sync>;
 /// A stand-in for the payment provider: a file with one line for each charge.
 const CHARGES: &str = "charges.txt";
 
+/// `main` kills the worker that prints this message.
+const HANGS: &str = "hangs before the receipt is saved";
+
 // `#[once]` locks the order, runs the function and saves the receipt, which later calls receive
 // instead of charging again. If the holder crashes, the lock expires after three seconds, and the
 // next call runs `find_charge` to check whether the card was charged.
@@ -28,11 +31,11 @@ async fn pay(id: u64) -> Result<String, AnyError> {
         .append(true)
         .open(CHARGES)?
         .write_all(format!("{receipt}\n").as_bytes())?;
-    println!("{} charges order {id}", process());
+    println!("{} locks order {id} and charges the card", process());
 
     // The first process to get here hangs, so that `main` can kill it before the receipt is saved.
     if File::create_new("hung").is_ok() {
-        println!("{} hangs", process());
+        println!("{} {HANGS}", process());
         std::future::pending::<()>().await;
     }
 
@@ -42,17 +45,22 @@ async fn pay(id: u64) -> Result<String, AnyError> {
 /// Asks the payment provider whether an interrupted call charged the card.
 #[allow(
     clippy::unused_async,
-    reason = "a real provider is asked over the network"
+    reason = "a real provider would be queried over the network"
 )]
 async fn find_charge(id: u64) -> Result<Option<String>, AnyError> {
     println!(
-        "{} finds order {id} in doubt, and asks the provider",
+        "{} sees that order {id} was interrupted and checks with the payment provider",
         process()
     );
-    Ok(fs::read_to_string(CHARGES)?
+    let receipt = fs::read_to_string(CHARGES)?
         .lines()
         .find(|line| line.ends_with(&format!(" {id}")))
-        .map(str::to_owned))
+        .map(str::to_owned);
+
+    if receipt.is_some() {
+        println!("{} finds the charge, so it doesn't charge again", process());
+    }
+    Ok(receipt)
 }
 
 #[tokio::main]
@@ -61,7 +69,7 @@ async fn worker(url: &str, first_order: u64) -> Result<(), AnyError> {
     locks.install()?; // makes this the lock manager for all annotated functions in the process
 
     for id in first_order..first_order + 3 {
-        println!("{} has {}", process(), pay(id).await?);
+        println!("{} gets {}", process(), pay(id).await?);
     }
 
     locks.shutdown(Duration::from_secs(1)).await;
@@ -80,6 +88,10 @@ fn main() -> Result<(), AnyError> {
 
     // Use new order IDs for each run, because the store may still hold receipts from earlier runs.
     let first_order = (UNIX_EPOCH.elapsed()?.as_millis() % 100_000_000).to_string();
+
+    println!("Three processes try to pay the same three orders. No order may be charged twice.");
+    println!("distlock lets one process charge each order, and saves the receipt for the others.");
+    println!("To simulate a crash, this demo kills the first process that makes a charge.\n");
 
     let (output, input) = std::io::pipe()?;
     let mut workers = Vec::new();
@@ -102,17 +114,17 @@ fn main() -> Result<(), AnyError> {
         let line = line?;
         println!("process {line}");
         receipts.extend(
-            line.split_once(" has ")
+            line.split_once(" gets ")
                 .map(|(_, receipt)| receipt.to_owned()),
         );
 
         for worker in workers
             .iter_mut()
-            .filter(|worker| line == format!("{} hangs", worker.id()))
+            .filter(|worker| line == format!("{} {HANGS}", worker.id()))
         {
             worker.kill()?;
             println!(
-                "process {} is killed, and the others wait for its lease to end",
+                "process {} is killed; the others wait about 3 seconds for its lock to expire\n",
                 worker.id()
             );
         }
@@ -123,7 +135,10 @@ fn main() -> Result<(), AnyError> {
         .try_for_each(|worker| worker.wait().map(drop))?;
 
     let charges = fs::read_to_string(folder.path().join(CHARGES))?;
-    println!("3 processes, 3 orders, {} charges", charges.lines().count());
+    println!(
+        "\nResult: {} charges for 3 orders.",
+        charges.lines().count()
+    );
     assert_eq!(
         charges.lines().count(),
         3,
@@ -132,8 +147,9 @@ fn main() -> Result<(), AnyError> {
 
     for charge in charges.lines() {
         let copies = receipts.iter().filter(|receipt| *receipt == charge).count();
-        assert_eq!(copies, 2, "both survivors must have {charge}");
+        assert_eq!(copies, 2, "both survivors should have received {charge}");
     }
 
+    println!("Each order was charged once, and both surviving processes got the same receipts.");
     Ok(())
 }

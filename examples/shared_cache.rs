@@ -23,14 +23,14 @@ async fn quote() -> Result<(u64, u64), LockError> {
 #[distributed_lock(key = "prices", global, mode = write, ttl = "5s", wait = "10s")]
 async fn rebuild(asked: Instant) -> Result<(), LockError> {
     println!(
-        "rebuilding, {} ms after it was asked for",
+        "rebuilding the price list after waiting {} ms for the write lock",
         asked.elapsed().as_millis()
     );
     for half in &HALVES {
         half.fetch_add(1, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    println!("rebuilt");
+    println!("finished rebuilding the price list");
     Ok(())
 }
 
@@ -42,7 +42,7 @@ async fn read_on(reader: u64, until: Instant) -> Result<u64, LockError> {
     let mut quotes = 0;
     while Instant::now() < until {
         let (first, second) = quote().await?;
-        assert_eq!(first, second, "half of the list was old and half of it new");
+        assert_eq!(first, second, "a reader saw a half-built price list");
         quotes += 1;
     }
     Ok(quotes)
@@ -70,7 +70,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     for reader in readers {
         quotes += reader.await??;
     }
-    println!("{quotes} quotes by 5 readers, none of them of a list that was being rebuilt");
+    println!("5 readers fetched {quotes} quotes, and none saw a half-built price list");
 
     locks.shutdown(Duration::from_secs(1)).await;
     Ok(())

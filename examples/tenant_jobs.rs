@@ -31,7 +31,7 @@ async fn main() -> Result<(), Error> {
 async fn report(tenant: u64, period: Duration) -> Result<(), Error> {
     // The tenant may have been removed since this replica last read the table.
     if database::is_active(tenant)? {
-        println!("report for tenant {tenant}, due at {due:?}");
+        println!("running the report for tenant {tenant}, due at {due:?}");
     }
     Ok(())
 }
@@ -53,7 +53,7 @@ async fn follow_table(locks: &LockManager) -> Result<(), Error> {
         let table = match database::read_table() {
             Ok(table) => table,
             Err(error) => {
-                eprintln!("the table can't be read: {error}");
+                eprintln!("failed to read the tenant table: {error}");
                 continue;
             }
         };
@@ -63,7 +63,7 @@ async fn follow_table(locks: &LockManager) -> Result<(), Error> {
         let previous = std::mem::replace(&mut known, running.keys().copied().collect());
         for tenant in &previous - &known {
             if let Err(error) = remove(locks, tenant).await {
-                eprintln!("the next round tries again to remove tenant {tenant}: {error}");
+                eprintln!("failed to remove tenant {tenant} (will retry): {error}");
                 known.insert(tenant);
             }
         }
@@ -109,7 +109,9 @@ mod database {
     pub(super) fn read_table() -> Result<Table, Error> {
         let mut table = Table::new();
         for line in std::fs::read_to_string("tenants.txt")?.lines() {
-            let (tenant, seconds) = line.split_once(' ').ok_or("a line needs two numbers")?;
+            let (tenant, seconds) = line
+                .split_once(' ')
+                .ok_or("expected a tenant ID and a period in seconds on each line")?;
             table.insert(tenant.parse()?, Duration::from_secs(seconds.parse()?));
         }
         Ok(table)
@@ -121,7 +123,7 @@ mod database {
 
     pub(super) fn delete_if_inactive(tenant: u64) -> Result<(), Error> {
         if !is_active(tenant)? {
-            println!("deleting the data of tenant {tenant}");
+            println!("deleting data for tenant {tenant}");
         }
         Ok(())
     }

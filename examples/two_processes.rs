@@ -58,13 +58,16 @@ async fn main() -> Outcome<()> {
         [] => parent().await,
         ["charge", ledger] => charge_all(Path::new(ledger)).await,
         ["hold"] => Ok(hold(99).await?),
-        other => Err(format!("unknown arguments {other:?}; run it without any").into()),
+        other => Err(format!("unexpected arguments {other:?}; this example takes none").into()),
     }
 }
 
 async fn parent() -> Outcome<()> {
     let ledger = Ledger::new()?;
-    println!("four processes charge the same {} orders:", ORDERS.len());
+    println!(
+        "four processes try to charge the same {} orders:",
+        ORDERS.len()
+    );
 
     let ledger_path = ledger.0.to_string_lossy().into_owned();
     let mut children = Vec::new();
@@ -73,7 +76,7 @@ async fn parent() -> Outcome<()> {
     }
     for mut child in children {
         if !child.wait()?.success() {
-            return Err("a process that charges orders failed".into());
+            return Err("a worker process failed".into());
         }
     }
 
@@ -91,10 +94,10 @@ async fn parent() -> Outcome<()> {
 async fn survive_a_crash(ledger: &Path) -> Outcome<()> {
     let mut holder = start(&["hold"])?;
     let mut line = String::new();
-    BufReader::new(holder.stdout.take().ok_or("the holder has no output")?).read_line(&mut line)?;
+    BufReader::new(holder.stdout.take().ok_or("failed to capture stdout")?).read_line(&mut line)?;
 
     println!(
-        "process {} holds order 99 under a lease of {LEASE:?}, and is killed",
+        "killing process {}, which holds the lock on order 99 with a {LEASE:?} lease",
         holder.id()
     );
     holder.kill()?;
@@ -103,7 +106,7 @@ async fn survive_a_crash(ledger: &Path) -> Outcome<()> {
     let begin = Instant::now();
     charge(ledger, 99).await?;
     println!(
-        "this process got the lock {:.1} s later, when the lease had ended",
+        "the lease expired, and the main process acquired the lock after {:.1}s",
         begin.elapsed().as_secs_f64()
     );
     Ok(())
@@ -116,9 +119,9 @@ async fn charge_all(ledger: &Path) -> Outcome<()> {
             "  process {}: order {order} {}",
             std::process::id(),
             if charged {
-                "charged"
+                "charged successfully"
             } else {
-                "was charged already"
+                "was already charged"
             }
         );
     }
@@ -151,7 +154,7 @@ impl Ledger {
 impl Drop for Ledger {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            eprintln!("{} is left behind: {error}", self.0.display());
+            eprintln!("failed to remove {}: {error}", self.0.display());
         }
     }
 }

@@ -30,14 +30,14 @@ async fn main() -> Result<(), LockError> {
 async fn a_guard(locks: &LockManager) -> Result<(), LockError> {
     let guard = locks.lock("report:2026-11").acquire().await?;
     println!(
-        "holding `{}` for another {:.1?} if nothing renews it",
+        "acquired `{}`; the lease expires in {:.1?} unless it is renewed",
         guard.lease().key(),
         guard.lease().remaining()
     );
 
     let rows = gather().await;
     guard.lease().ensure_held()?;
-    println!("writing a report of {rows} rows");
+    println!("writing a report with {rows} rows");
 
     guard.release().await
 }
@@ -62,9 +62,9 @@ async fn a_future(locks: &LockManager) -> Result<(), LockError> {
 async fn a_refusal(locks: &LockManager) -> Result<(), LockError> {
     let _held = locks.lock("nightly").acquire().await?;
     match locks.lock("nightly").retry(1).acquire().await {
-        Err(error) if error.is_busy() => println!("refused: {error}"),
+        Err(error) if error.is_busy() => println!("the second call failed as expected: {error}"),
         Err(error) => return Err(error),
-        Ok(_) => unreachable!("the lock is held two lines above"),
+        Ok(_) => unreachable!("this function already holds the lock"),
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ pub enum ShopError {
     #[error("try again later")]
     Unavailable(Duration),
     /// Any other failure.
-    #[error("the request has failed")]
+    #[error("the request failed")]
     Internal,
 }
 

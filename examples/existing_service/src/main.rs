@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(io::stderr).init();
-    let redis_url = env::var("REDIS_URL").map_err(|_| "set REDIS_URL")?;
+    let redis_url = env::var("REDIS_URL").map_err(|_| "REDIS_URL must be set")?;
 
     let listener = TcpListener::bind("127.0.0.1:0")?;
     println!("http://{}", listener.local_addr()?);
@@ -28,7 +28,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     match env::args().nth(1).as_deref() {
         Some("before") => system.block_on(serve_before(listener, redis_url)),
         Some("after") => system.block_on(serve_after(listener, redis_url)),
-        _ => Err("name the version: `before` or `after`".into()),
+        _ => Err("expected `before` or `after` as the first argument".into()),
     }
 }
 

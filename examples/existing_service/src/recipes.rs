@@ -79,8 +79,8 @@ pub fn to_status<T>(error: LockError) -> Result<T, Status> {
     }
 
     Err(match error.http_status() {
-        400 | 422 => Status::invalid_argument("the key or the request doesn't fit"),
-        _ => Status::internal("the request has failed"),
+        400 | 422 => Status::invalid_argument("the key is invalid or was used for another request"),
+        _ => Status::internal("the request failed"),
     })
 }
 
@@ -112,7 +112,7 @@ pub fn to_actix<T>(error: LockError) -> actix_web::Result<T> {
             .finish(),
         None => actix_web::HttpResponse::InternalServerError().finish(),
     };
-    Err(actix_web::error::InternalError::from_response("no lock", response).into())
+    Err(actix_web::error::InternalError::from_response("lock error", response).into())
 }
 
 /// Sends a welcome email once. actix-web's error type isn't `Send`, so this function can't keep

@@ -43,7 +43,7 @@ impl Shop {
 
         sleep(Duration::from_millis(5)).await;
         self.query::<()>(cmd("DECR").arg(&at_work)).await?;
-        Ok(format!("a parcel of order {id} is shipped"))
+        Ok(format!("shipped a parcel for order {id}"))
     }
 
     /// Charges an order, and waits until the `approved:<id>` key confirms the charge.

@@ -82,7 +82,7 @@ pub(crate) async fn tap_three_times(url: &str) -> Result<[String; 3], Failure> {
         Ok::<_, Failure>(
             request
                 .try_clone()
-                .ok_or("no copy")?
+                .ok_or("failed to clone the request")?
                 .send()
                 .await?
                 .text()
@@ -95,10 +95,13 @@ pub(crate) async fn tap_three_times(url: &str) -> Result<[String; 3], Failure> {
     Ok(receipts.into())
 }
 
-#[allow(dead_code, reason = "a test only uses what is above")]
+#[allow(
+    dead_code,
+    reason = "a test includes this file but doesn't call `main`"
+)]
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
-    let url = std::env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL to postgres://..")?;
+    let url = std::env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL to a PostgreSQL URL")?;
     println!("{:?}", tap_three_times(&url).await?);
     Ok(())
 }

@@ -109,14 +109,18 @@ async fn locks(config: &ServeConfig) -> Result<LockManager, Failure> {
 
 fn warn_of_gaps(config: &ServeConfig) {
     if config.protection != Protection::All {
-        tracing::warn!(protection = ?config.protection, "orders may be charged twice");
+        tracing::warn!(
+            protection = ?config.protection,
+            "`--protection` is not `all`, so orders may be charged twice"
+        );
     }
 
     if config.settle_after() < config.longest_charge() {
         let needed = config.longest_charge();
         tracing::warn!(
             ?needed,
-            "payments are settled too early: a late charge may be missed, and made again"
+            "`--settle-after` is too short, so a delayed charge may be missed and repeated; \
+             use at least twice `--provider-timeout`"
         );
     }
 }
@@ -138,7 +142,7 @@ impl App {
             "memory://",
         ];
         let Role::Serve(config) = Cli::parse_from(arguments).role else {
-            panic!("another role")
+            panic!("expected the `serve` subcommand")
         };
         App::connect(config).await.unwrap()
     }

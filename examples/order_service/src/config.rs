@@ -5,62 +5,65 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-/// Orders that are paid once.
+/// An example service that uses distlock to charge each order once.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "order-service", version)]
 pub struct Cli {
-    /// Which of the two processes this one is.
+    /// The server to run.
     #[command(subcommand)]
     pub role: Role,
 }
 
-/// Which of the two processes one is.
+/// The server to run.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Role {
     /// Serves orders, accounts and stock over HTTP.
     Serve(ServeConfig),
-    /// Takes the money: slowly, and not always.
+    /// Runs a mock payment provider that is slow and sometimes fails.
     Provider(ProviderConfig),
 }
 
-/// What an instance of the service is told.
+/// The settings for an instance of the service.
 #[derive(Clone, Debug, Args)]
 pub struct ServeConfig {
-    /// Where to listen; port 0 takes a free one.
+    /// The address to listen on. Use port 0 to pick a free port.
     #[arg(long, env = "LISTEN", default_value = "127.0.0.1:0")]
     pub listen: String,
-    /// `sqlite:FILE` or `postgres://..`.
+    /// The database URL, either `sqlite:FILE` or `postgres://..`.
     #[arg(long, env = "DATABASE_URL", default_value = "sqlite:orders.db")]
     pub database: String,
-    /// The store of the locks, such as `redis://127.0.0.1?prefix=orders-prod:` or `postgres://..`.
-    /// It has to keep its data over a restart. Default: the folder `orders.db.locks`, for instances
-    /// on one machine.
+    /// The lock store's URL, such as `redis://127.0.0.1?prefix=orders-prod:` or `postgres://..`.
+    /// The store must keep its data across restarts. Defaults to the `orders.db.locks` directory,
+    /// which only works if all instances run on the same machine.
     #[arg(long, env = "DISTLOCK_URL")]
     pub locks: Option<String>,
-    /// The payment provider.
+    /// The payment provider's URL.
     #[arg(long, env = "PROVIDER_URL", default_value = "http://127.0.0.1:8081")]
     pub provider: String,
-    /// What keeps an order from being charged twice. Only the drill uses less than `all`.
+    /// How to prevent duplicate charges. Use `all`; the weaker levels exist for the fault test.
     #[arg(long, env = "PROTECTION", default_value = "all")]
     pub protection: Protection,
-    /// The lease's length. A payment survives an outage of the lock store of half this time.
+    /// How long a lock lasts unless it is renewed. A payment can survive a lock store outage that
+    /// lasts up to half this time.
     #[arg(long, env = "TTL", default_value = "10s", value_parser = humantime::parse_duration)]
     pub ttl: Duration,
-    /// How long a request stands in line for the lock before it is told to come back.
+    /// How long a request waits for a lock before the client is told to retry.
     #[arg(long, env = "WAIT", default_value = "5s", value_parser = humantime::parse_duration)]
     pub wait: Duration,
-    /// How long the provider may take to answer. Longer than the ttl: the lease is renewed
-    /// meanwhile.
+    /// How long to wait for the payment provider to respond. This can be longer than `--ttl`,
+    /// because the lock is renewed in the meantime.
     #[arg(long, env = "PROVIDER_TIMEOUT", default_value = "10s", value_parser = some_time)]
     pub provider_timeout: Duration,
-    /// How long after an interrupted payment its charge may still appear in the provider's list.
-    /// Until then, the order isn't charged again. Default: twice the provider's time-out.
+    /// How long the provider may take to list the charge from an interrupted payment. The order
+    /// isn't charged again during this time. Defaults to twice `--provider-timeout`.
     #[arg(long, env = "SETTLE_AFTER", value_parser = humantime::parse_duration)]
     pub settle_after: Option<Duration>,
-    /// How often the reconciliation runs, on one of all instances. `24h` means at midnight of UTC.
+    /// How often to run the reconciliation job. Only one instance performs each run. With `24h`,
+    /// the job runs at midnight UTC.
     #[arg(long, env = "RECONCILE_EVERY", default_value = "24h", value_parser = some_time)]
     pub reconcile_every: Duration,
-    /// The name that others read when this instance holds a lock. Give each instance its own.
+    /// The name that identifies this instance as a lock holder. Use a unique name for each
+    /// instance.
     #[arg(long, env = "OWNER")]
     pub owner: Option<String>,
 }
@@ -80,19 +83,19 @@ impl ServeConfig {
     }
 }
 
-/// What the payment provider is told.
+/// The settings for the mock payment provider.
 #[derive(Clone, Debug, Args)]
 pub struct ProviderConfig {
-    /// Where to listen; port 0 takes a free one.
+    /// The address to listen on. Use port 0 to pick a free port.
     #[arg(long, env = "LISTEN", default_value = "127.0.0.1:0")]
     pub listen: String,
-    /// How long a charge takes, `500ms` or `100ms..3s`.
+    /// How long a charge takes, as a duration (`500ms`) or a range (`100ms..3s`).
     #[arg(long, env = "DELAY", default_value = "100ms..3s", value_parser = delay)]
     pub delay: Delay,
-    /// How many of the charges fail, and are not made: 0 to 1.
+    /// The fraction of requests that fail without charging the card, from 0 to 1.
     #[arg(long, env = "FAILURE_RATE", default_value_t = 0.1)]
     pub failure_rate: f64,
-    /// How many of the charges are made, but never answered: 0 to 1.
+    /// The fraction of successful charges whose response is never sent, from 0 to 1.
     #[arg(long, env = "LOSE_RATE", default_value_t = 0.0)]
     pub lose_rate: f64,
 }
@@ -101,27 +104,27 @@ pub struct ProviderConfig {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delay(pub RangeInclusive<Duration>);
 
-/// What keeps an order from being charged twice.
+/// How the service prevents duplicate charges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Protection {
-    /// The service looks whether the order is paid, and charges.
+    /// Charges the order if it isn't marked as paid, without acquiring a lock.
     None,
-    /// The same, once for each idempotency key that a customer's device sends.
+    /// Like `none`, but deduplicates requests by the idempotency key that the device sends.
     DeviceKey,
-    /// The same, for one call at a time.
+    /// Like `none`, but holds the order's lock during the check and the charge.
     Lock,
-    /// distlock saves the receipt of the order, and nothing else remembers it.
+    /// Relies on the receipt that distlock saves, without checking the database.
     Idempotent,
-    /// The same with `recover`: the attribute alone, without a look at the database.
+    /// Like `idempotent`, but also checks with the provider after an interrupted payment.
     Recover,
-    /// All that [`App::pay`](crate::app::App::pay) does.
+    /// Like `recover`, but first checks whether the database shows the order as paid.
     All,
 }
 
 fn some_time(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).map_err(|why| why.to_string())?;
     if time.is_zero() {
-        Err("it must be more than nothing".to_owned())
+        Err("the duration must be greater than zero".to_owned())
     } else {
         Ok(time)
     }
@@ -133,7 +136,9 @@ fn delay(text: &str) -> Result<Delay, String> {
     let (shortest, longest) = (duration(shortest)?, duration(longest)?);
 
     if shortest > longest {
-        return Err(format!("`{text}` ends before it begins"));
+        return Err(format!(
+            "the range `{text}` must start with the shorter duration"
+        ));
     }
     Ok(Delay(shortest..=longest))
 }
@@ -148,7 +153,7 @@ mod tests {
     fn a_payment_is_settled_after_two_time_outs() {
         let arguments = ["order-service", "serve", "--provider-timeout", "7s"];
         let Role::Serve(config) = Cli::parse_from(arguments).role else {
-            panic!("another role")
+            panic!("expected the `serve` subcommand")
         };
         assert_eq!(config.settle_after(), Duration::from_secs(7 + 7));
     }

@@ -19,26 +19,26 @@ pub enum Error {
     Lock(#[from] LockError),
     /// A write was rejected, because this call's lease has expired and a later holder of the lock
     /// has used the row.
-    #[error("somebody who came later holds the lock; nothing was written")]
+    #[error("the write was rejected because another request has since acquired the lock")]
     Late,
     /// The idempotency key was used for a different request. Usually distlock detects that, and
     /// returns [`LockError::DifferentRequest`].
-    #[error("an earlier request was a different one")]
+    #[error("this request doesn't match an earlier request with the same key")]
     DifferentRequest,
     /// The provider definitely didn't charge the card.
-    #[error("the payment provider made no charge: {0}")]
+    #[error("the payment provider didn't charge the card: {0}")]
     NotCharged(String),
     /// The provider didn't respond, so the card may or may not have been charged.
-    #[error("the payment provider didn't answer: {0}")]
+    #[error("the payment provider didn't confirm the charge: {0}")]
     NoAnswer(String),
     /// The request for the provider's list of charges failed.
     #[error(transparent)]
     Provider(#[from] Unreachable),
     /// The stock or the balance is too low.
-    #[error("there is not enough {0}")]
+    #[error("not enough {0}")]
     NotEnough(&'static str),
     /// The order, account, stock or path doesn't exist.
-    #[error("there is no such {0}")]
+    #[error("{0} not found")]
     NotFound(&'static str),
     /// A value in the request is invalid.
     #[error("{0}")]
@@ -52,16 +52,16 @@ pub enum Error {
         why: String,
     },
     /// The request timed out and was canceled. Its work may be partly or fully done.
-    #[error("it took too long and was stopped; it may be done in part or as a whole")]
+    #[error("the request timed out, but some or all of its work may have been done")]
     TimedOut,
     /// The payment task panicked.
-    #[error("the payment was stopped by a mistake of ours")]
+    #[error("the payment was interrupted by an internal error")]
     Stopped,
     /// A database error.
-    #[error("database: {0}")]
+    #[error("database error: {0}")]
     Store(#[from] sqlx::Error),
     /// A Redis error. This only occurs when the stock is stored in Redis.
-    #[error("redis: {0}")]
+    #[error("Redis error: {0}")]
     Redis(#[from] redis::RedisError),
 }
 
@@ -116,18 +116,18 @@ impl Error {
     fn message(&self) -> String {
         match self {
             Error::Lock(LockError::Busy { .. }) => {
-                "another request is working on this; try again later".to_owned()
+                "this resource is locked by another request; try again later".to_owned()
             }
             Error::Lock(LockError::InDoubt { .. }) => {
-                "an earlier payment of this order may still be charged".to_owned()
+                "an earlier payment for this order may still go through; try again later".to_owned()
             }
             Error::Lock(LockError::InvalidKey { .. }) => {
                 "a value in the request is empty or too long".to_owned()
             }
             Error::Lock(error) if error.http_status() == 422 => Error::DifferentRequest.to_string(),
-            Error::NoAnswer(_) => "the payment provider didn't answer".to_owned(),
+            Error::NoAnswer(_) => "the payment provider didn't confirm the charge".to_owned(),
             Error::Lock(_) | Error::Provider(_) | Error::Store(_) | Error::Redis(_) => {
-                "this can't be done at the moment; try again later".to_owned()
+                "the service is temporarily unavailable; try again later".to_owned()
             }
             Error::Late
             | Error::DifferentRequest

@@ -36,7 +36,7 @@ pub fn start() {
         Ok(handle) => {
             tokio::spawn(keep_up(METRICS.get_or_init(|| handle)));
         }
-        Err(why) => tracing::debug!(%why, "metrics are recorded already"),
+        Err(why) => tracing::debug!(%why, "a metrics recorder is already installed"),
     }
 }
 

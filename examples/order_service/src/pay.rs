@@ -38,7 +38,7 @@ impl App {
         // doubt.
         let stored = self.store.order(order).await?;
         if stored.amount != amount {
-            return Err(Error::Invalid("the amount is not the order's"));
+            return Err(Error::Invalid("the amount doesn't match the order total"));
         }
 
         match stored.charge {

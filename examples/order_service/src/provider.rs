@@ -98,7 +98,7 @@ async fn charge(
         // The task panicked, so we don't know whether the charge was made.
         Err(_) => (
             StatusCode::INTERNAL_SERVER_ERROR,
-            Json(json!({ "error": "a mistake of ours" })),
+            Json(json!({ "error": "internal error" })),
         ),
     }
 }

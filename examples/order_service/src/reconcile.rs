@@ -41,7 +41,7 @@ impl Report {
             return Err(why.into());
         }
 
-        tracing::info!(%why, "the reconciliation is skipped");
+        tracing::info!(%why, "skipping the reconciliation because it is already running");
         Ok(Report::default())
     }
 }
@@ -73,7 +73,7 @@ pub async fn reconcile(app: &Arc<App>) -> Result<Report, Error> {
 
     for doubt in app.locks.doubts("order:").await? {
         let Some(order) = doubt.key_part::<Uuid>("order:<order>", "order") else {
-            tracing::warn!(doubt.key, "this is no payment's key, so it stays in doubt");
+            tracing::warn!(doubt.key, "skipping an in-doubt key that isn't a payment");
             report.unsettled += 1;
             continue;
         };
@@ -84,7 +84,7 @@ pub async fn reconcile(app: &Arc<App>) -> Result<Report, Error> {
             // A retry or an operator has resolved the order since it was listed.
             Ok(_) => {}
             Err(why) => {
-                tracing::info!(%order, error = %why, "not settled yet");
+                tracing::info!(%order, error = %why, "failed to recover the payment");
                 report.unsettled += 1;
             }
         }
@@ -101,12 +101,12 @@ impl Report {
         }
 
         for order in paid.into_iter().filter(|order| !counts.contains_key(order)) {
-            tracing::error!(order, "paid, and not charged");
+            tracing::error!(order, "the order is marked as paid but was never charged");
             self.not_charged.push(order);
         }
 
         for (order, charges) in counts.into_iter().filter(|(_, charges)| *charges > 1) {
-            tracing::error!(order, charges, "charged more than once");
+            tracing::error!(order, charges, "the order was charged more than once");
             self.charged_twice.push(order);
         }
     }
@@ -120,6 +120,6 @@ impl Report {
 #[scheduled(key = "reconcile", every = app.config.reconcile_every, attempts = 3, max_hold = LONGEST, manager = app.locks)]
 pub async fn nightly(app: Arc<App>) -> Result<(), Error> {
     let report = reconcile(&app).await?;
-    tracing::info!(?report, "reconciled");
+    tracing::info!(?report, "finished the reconciliation");
     Ok(())
 }

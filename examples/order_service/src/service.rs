@@ -82,7 +82,7 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
     );
 
     if outcome.is_err() {
-        tracing::warn!("somebody is still connected");
+        tracing::warn!("shutting down while clients are still connected");
     }
     Ok(())
 }

@@ -22,7 +22,7 @@ use crate::store::{Store, taken};
 )]
 pub async fn reserve(app: &App, sku: &str, count: i64) -> Result<i64, Error> {
     if count <= 0 {
-        return Err(Error::Invalid("one piece is the least to reserve"));
+        return Err(Error::Invalid("`count` must be at least 1"));
     }
 
     let left = app.store.enter_stock(sku, token).await? - count;
@@ -49,7 +49,7 @@ pub async fn reserve(app: &App, sku: &str, count: i64) -> Result<i64, Error> {
 )]
 pub async fn set(app: &App, sku: &str, count: i64) -> Result<(), Error> {
     if count < 0 {
-        return Err(Error::Invalid("there are no fewer than no pieces"));
+        return Err(Error::Invalid("`count` must not be negative"));
     }
 
     app.store.set_stock(sku, count, token).await

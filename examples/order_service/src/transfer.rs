@@ -41,7 +41,7 @@ pub struct Transfer {
 pub async fn transfer(app: &App, key: &str, transfer: &Transfer) -> Result<(), Error> {
     if transfer.from == transfer.to || transfer.amount <= 0 {
         return Err(Error::Invalid(
-            "a transfer has two accounts and a positive amount",
+            "a transfer requires two different accounts and a positive amount",
         ));
     }
 
@@ -70,7 +70,7 @@ async fn move_money(
         .ok_or(Error::NotEnough("money"))?;
     let sum = to_balance
         .checked_add(*amount)
-        .ok_or(Error::Invalid("no account holds so much"))?;
+        .ok_or(Error::Invalid("the recipient's balance would overflow"))?;
 
     let mut transaction = app.store.pool.begin().await?;
     write_balance(&mut transaction, from, left, token).await?;

@@ -38,8 +38,8 @@ async fn main() -> anyhow::Result<()> {
         tokio::select! {
             _ = sigterm => Ok(()),
             _ = tokio::signal::ctrl_c() => Ok(()),
-            ended = job => anyhow::bail!("the job has ended: {ended:?}"),
-            ended = leader => anyhow::bail!("the leader has ended: {ended:?}"),
+            ended = job => anyhow::bail!("the job stopped unexpectedly: {ended:?}"),
+            ended = leader => anyhow::bail!("the leader task stopped unexpectedly: {ended:?}"),
         }
     };
     serve(&locks, listener, app(&locks)?, stop).await
@@ -119,14 +119,14 @@ async fn reconcile(locks: LockManager) -> Result<(), LockError> {
     for doubt in locks.doubts("order:").await? {
         // Parse the ID as a number. A `String` would also match keys such as `order:4:refund`.
         let Some(order) = doubt.key_part::<u64>("order:<order>", "order") else {
-            tracing::warn!(doubt.key, "this key isn't a payment, so it stays in doubt");
+            tracing::warn!(doubt.key, "skipping an in-doubt key that isn't a payment");
             continue;
         };
 
         // Log errors and continue, so that one failure doesn't block the remaining orders.
         match locks.recover(&doubt, shop::find_charge(order)).await {
-            Ok(outcome) => tracing::info!(doubt.key, ?outcome, "looked for a payment"),
-            Err(error) => tracing::warn!(doubt.key, %error, "the payment stays in doubt"),
+            Ok(outcome) => tracing::info!(doubt.key, ?outcome, "checked an interrupted payment"),
+            Err(error) => tracing::warn!(doubt.key, %error, "failed to recover the payment"),
         }
     }
     Ok(())
@@ -151,7 +151,7 @@ async fn handle_event(id: String) -> Result<(), LockError> {
 
 /// Runs only on the leader. During a shutdown, it finishes the current message before returning.
 async fn relay_outbox(lease: Lease) {
-    tracing::info!("this replica leads");
+    tracing::info!("this replica is now the leader");
     loop {
         tokio::select! {
             () = lease.stopping() => break,

@@ -28,7 +28,7 @@ pub(crate) enum PayError {
     UnknownOrder,
     #[error("the card was declined")]
     Declined,
-    #[error("the provider didn't answer: {0}")]
+    #[error("the payment provider didn't respond: {0}")]
     NoAnswer(#[from] io::Error),
 }
 
@@ -39,7 +39,7 @@ impl IntoResponse for PayError {
             PayError::UnknownOrder => StatusCode::NOT_FOUND.into_response(),
             PayError::Declined => StatusCode::PAYMENT_REQUIRED.into_response(),
             PayError::NoAnswer(error) => {
-                tracing::warn!(%error, "the provider didn't answer");
+                tracing::warn!(%error, "the payment provider didn't respond");
                 StatusCode::BAD_GATEWAY.into_response()
             }
         }

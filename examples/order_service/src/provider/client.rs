@@ -29,7 +29,7 @@ pub enum Charged {
 
 /// The request for the provider's list of charges failed.
 #[derive(Debug, thiserror::Error)]
-#[error("the payment provider can't be asked for its charges")]
+#[error("failed to fetch the list of charges from the payment provider")]
 pub struct Unreachable(#[from] reqwest::Error);
 
 #[derive(Deserialize)]
@@ -121,7 +121,7 @@ async fn refused(response: Response) -> Charged {
             Charged::No(status.to_string())
         }
         _ => Charged::Unknown(format!(
-            "{status}, and not a word of whether it has charged"
+            "received {status}, which doesn't say whether the card was charged"
         )),
     }
 }

@@ -66,7 +66,7 @@ pub(super) struct Agreed {
 
 pub(super) async fn add_order(State(app): Shared, Body(order): Body<NewOrder>) -> Made {
     if order.amount <= 0 {
-        return Err(Error::Invalid("an order has a positive amount"));
+        return Err(Error::Invalid("`amount` must be greater than zero"));
     }
 
     Ok((
@@ -107,7 +107,7 @@ pub(super) async fn pay(
 
 pub(super) async fn add_account(State(app): Shared, Body(account): Body<NewAccount>) -> Made {
     if account.balance < 0 {
-        return Err(Error::Invalid("an account begins with no debt"));
+        return Err(Error::Invalid("`balance` must not be negative"));
     }
 
     Ok((

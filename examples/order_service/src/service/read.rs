@@ -50,7 +50,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Id {
             .ok()
             .map(|Path(name)| name)
             .filter(|name| is_name(name));
-        name.map(Id).ok_or(Error::NotFound("thing"))
+        name.map(Id).ok_or(Error::NotFound("resource"))
     }
 }
 
@@ -63,7 +63,8 @@ impl TryFrom<String> for Name {
     type Error = serde_json::Error;
 
     fn try_from(name: String) -> serde_json::Result<Name> {
-        let why = "a name is 1 to 200 bytes, not blank, and without control characters";
+        let why = "a name must be 1 to 200 bytes long, and can't be blank or contain control \
+                   characters";
         if is_name(&name) {
             Ok(Name(name))
         } else {
