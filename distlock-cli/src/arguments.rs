@@ -18,37 +18,43 @@ use crate::failure::BUSY;
 use crate::quoting::unmarked;
 
 const EXIT_CODES: &str = "Examples:
-  distlock status                         what needs a person, in one screen
-  distlock show order:42                  who holds this lock, and who waits
-  distlock run backup -- ./backup.sh      runs a command under a lock
-  distlock trigger report --wait          runs a scheduled job now
-  distlock pause report --for 2h          skips its due times for two hours
+  distlock status                         Find problems that need your attention
+  distlock show order:42                  See who holds a lock and who is waiting for it
+  distlock run backup -- ./backup.sh      Run a command while holding a lock
+  distlock trigger report --wait          Run a scheduled job now
+  distlock pause report --for 2h          Pause a scheduled job for two hours
 
 Exit codes:
   0    success
-  1    there was nothing to revoke, resolve or forget, or `status` or `doctor` has found a problem
-  2    wrong arguments
-  125  the store can't be reached, or refuses the request";
+  1    there was nothing to revoke, resolve or forget, or `status` or `doctor` found a problem
+  2    invalid arguments
+  125  the store is unreachable or rejected the request";
 
 const EXIT_CODES_OF_RUN: &str =
-    "The command gets DISTLOCK_KEY and, with an exclusive lock, DISTLOCK_FENCING_TOKEN.
+    "The command can read the lock's key from the DISTLOCK_KEY environment variable. If the lock \
+     is exclusive, DISTLOCK_FENCING_TOKEN is also set.
 
 Examples:
   distlock run backup --wait 10m -- ./backup.sh
   distlock run order:42 --idempotent 24h --at-most-once -- ./charge.sh 42
 
 Exit codes:
-  the command's own. A signal that ends the command ends distlock, too
-  75   the lock is busy, and the command didn't run
-  76   the lock was lost or revoked while the command ran
-  77   the key is in doubt after an earlier run with --at-most-once, and the command didn't run
-  124  the command was stopped after --max-hold
-  125  the store can't be reached, or refuses the request; the command didn't run
+  distlock normally exits with the command's exit code. If a signal terminates the command,
+  distlock terminates with the same signal. It also uses these codes:
+  75   the lock is busy, so the command didn't run
+  76   the lock was lost or revoked while the command was running
+  77   the key is in doubt after an earlier run with --at-most-once, so the command didn't run
+  124  the command was stopped because it reached --max-hold
+  125  the store is unreachable or rejected the request, so the command didn't run
   126  the command can't be executed
   127  the command doesn't exist";
 
 const HELP_OF_SCHEDULE: &str =
-    "The command gets DISTLOCK_KEY, DISTLOCK_FENCING_TOKEN, and the due time in DISTLOCK_DUE.
+    "Start the same `distlock schedule` command on each of your machines. Whenever the job is due, \
+     one of them runs it.
+
+distlock sets these environment variables for the command: DISTLOCK_KEY, DISTLOCK_FENCING_TOKEN
+and DISTLOCK_DUE (the time at which the run was due).
 
 Examples:
   distlock schedule cleanup --every 15m -- ./cleanup.sh
@@ -58,14 +64,15 @@ const HELP_OF_STATUS: &str = "Examples:
   distlock status --watch
   distlock status --json | jq .problems
 
-Exit codes, without a key:
-  0    nothing needs a person
-  1    a key is in doubt, or a job has failed, hangs or is overdue
-  125  the store can't be reached, or refuses the request";
+Exit codes (when no key is given):
+  0    no problems were found
+  1    a key is in doubt, or a job has failed or is hanging, overdue or unreadable
+  125  the store is unreachable or rejected the request";
 
 const HELP_OF_TRIGGER: &str =
-    "The run starts within a few seconds, or after a run in progress or a due time that \
-     waits. It moves no due time, and also runs while the job is paused.
+    "The triggered run normally starts within a few seconds. If another run is in progress or \
+     already due, that run goes first. Triggering a job doesn't change its schedule, and works \
+     even while the job is paused.
 
 Examples:
   distlock trigger report
@@ -73,24 +80,23 @@ Examples:
   distlock trigger report --due 2027-01-04T01:00:00Z --wait
 
 Exit codes:
-  0    the run has started or is queued; with --wait, it has succeeded
-  1    with --wait: the run has failed, was interrupted or was skipped
-  2    no job has this key, or --due is no past due time of the job
-  69   no replica has taken the trigger, so it is withdrawn
-  75   a triggered run for another period is queued
-  125  the store can't be reached, or refuses the request";
+  0    the run started or was queued (with --wait: the run succeeded)
+  1    the run failed, was interrupted or was skipped (only with --wait)
+  2    there is no job with this key, or --due is not one of the job's past due times
+  69   no replica picked up the trigger, so it was withdrawn
+  75   a triggered run is already queued for a different due time
+  125  the store is unreachable or rejected the request";
 
-/// Runs commands under a distributed lock, operates scheduled jobs, and shows, revokes and checks
-/// locks.
+/// Run commands under a distributed lock, manage scheduled jobs, and inspect or revoke locks
 #[derive(Parser)]
 #[command(name = "distlock", version, after_help = EXIT_CODES)]
 pub(crate) struct Arguments {
     #[command(subcommand)]
     pub(crate) command: Command,
-    /// Prints JSON in place of a table. It has no effect on `run`
+    /// Print JSON instead of a table. Has no effect on `run` or `schedule`
     #[arg(long, global = true)]
     pub(crate) json: bool,
-    /// Writes the whole log of the library to standard error
+    /// Print all of distlock's log messages to stderr
     #[arg(long, short, global = true)]
     pub(crate) verbose: bool,
     #[command(flatten)]
@@ -99,83 +105,84 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Runs a command while it holds a lock, like flock for many machines (Unix only)
+    /// Run a command while holding a lock, like flock but across machines (Unix only)
     #[command(after_help = EXIT_CODES_OF_RUN)]
     Run(Run),
-    /// Runs a command at each due time, on one of the machines that run this line (Unix only)
+    /// Run a command on a schedule, with one of your machines handling each run (Unix only)
     #[command(after_help = HELP_OF_SCHEDULE)]
     Schedule(Schedule),
-    /// Shows the longest holds, the keys in doubt and the jobs, in one screen
+    /// Show a summary of the longest-held locks, in-doubt keys and scheduled jobs
     #[command(after_help = HELP_OF_STATUS)]
     Status {
-        /// With a key, this is the same as `show`
+        /// Show only this key, as `distlock show` does
         #[arg(value_parser = any_key())]
         key: Option<String>,
-        /// Shows the screen again every two seconds, or less often if that is slow
+        /// Refresh the output every two seconds, or less often if the store is slow
         #[arg(long, short)]
         watch: bool,
-        /// With a key: also prints the saved result
+        /// Also print the saved result (requires a key)
         #[arg(long, requires = "key")]
         result: bool,
     },
-    /// Lists the locks that are held, the keys in doubt, or the jobs
+    /// List held locks, in-doubt keys or scheduled jobs
     #[command(after_help = "Examples:
   distlock list order:
   distlock list --in-doubt
   distlock list --jobs --json")]
     List {
-        /// Only keys that begin with this text. It is no pattern
+        /// List only the keys that begin with this prefix. Wildcards are not supported
         #[arg(default_value = "", hide_default_value = true, value_parser = any_key())]
         prefix: String,
-        /// Lists them again every two seconds, or less often if that is slow
+        /// Refresh the output every two seconds, or less often if the store is slow
         #[arg(long, short)]
         watch: bool,
-        /// Lists the keys in doubt instead: their work has begun, and has ended without a result
+        /// List in-doubt keys instead of locks. A key is in doubt if an attempt started but left no
+        /// result, so the work may or may not have been done
         #[arg(long)]
         in_doubt: bool,
-        /// Lists the scheduled jobs instead, each with its next due time and its last run
+        /// List scheduled jobs instead of locks, with each job's next due time and last run
         #[arg(long, conflicts_with = "in_doubt")]
         jobs: bool,
     },
-    /// Shows the holders, the waiters, the saved result and the doubt of a key, and the last 20
-    /// runs of a job
+    /// Show a key's holders, waiters and saved result, and whether the key is in doubt. For a job,
+    /// also show the last 20 runs
     #[command(after_help = "Examples:
   distlock show order:42 --result
   distlock show report")]
     Show {
         #[arg(value_parser = any_key())]
         key: String,
-        /// Also prints the saved result, which may contain personal data
+        /// Also print the saved result, which may contain personal data
         #[arg(long)]
         result: bool,
-        /// Shows the key again every two seconds, or less often if that is slow
+        /// Refresh the output every two seconds, or less often if the store is slow
         #[arg(long, short)]
         watch: bool,
     },
-    /// Runs a scheduled job once now, on one of its replicas
+    /// Run a scheduled job now, on one of its replicas
     #[command(after_help = HELP_OF_TRIGGER)]
     Trigger {
         #[arg(value_parser = checked_key())]
         key: String,
-        /// Redoes the period with this due time, as `show` prints it
+        /// Rerun the job for a past due time. Use the time that `distlock show` prints
         #[arg(long, value_name = "TIME", value_parser = date)]
         due: Option<SystemTime>,
-        /// Returns only when the run has ended, and exits with 1 unless it has succeeded
+        /// Wait for the run to finish, and exit with 1 if it didn't succeed
         #[arg(long, short)]
         wait: bool,
     },
-    /// Skips the due times of a scheduled job. A run in progress may finish
+    /// Pause a job, so that its scheduled runs are skipped. A run in progress is allowed to finish
     #[command(after_help = "Examples:
   distlock pause report
   distlock pause report --for 2h")]
     Pause {
         #[arg(value_parser = checked_key())]
         key: String,
-        /// Ends the pause after this time, up to 365d. Default: until `resume`
+        /// How long to pause the job, up to 365d. Default: until you run `distlock resume`
         #[arg(long = "for", value_name = "TIME", value_parser = duration)]
         time: Option<Duration>,
     },
-    /// Ends the pause of a job. Skipped due times aren't made up for
+    /// Resume a paused job. The job doesn't catch up on the runs that it skipped
     #[command(
         alias = "unpause",
         after_help = "Example:
@@ -185,10 +192,12 @@ pub(crate) enum Command {
         #[arg(value_parser = checked_key())]
         key: String,
     },
-    /// Stops the holders of a lock. The next caller gets it once they have stopped
+    /// Revoke a lock from its current holders. The next caller can acquire the lock once they have
+    /// stopped
     #[command(
-        after_help = "A job's run is then repeated, unless it was triggered or its next due time has come. To \
-                            prevent that, pause the job first.
+        after_help = "If you revoke a running job's lock, the run is repeated, unless it was \
+                      triggered manually or the next run is already due. To prevent the repeat, \
+                      pause the job first.
 
 Example:
   distlock revoke order:42 --wait"
@@ -196,33 +205,35 @@ Example:
     Revoke {
         #[arg(value_parser = any_key())]
         key: String,
-        /// Returns only when these holders have released the lock, or their leases have ended
+        /// Wait until the revoked holders have released the lock or their leases have expired
         #[arg(long, short)]
         wait: bool,
     },
-    /// Ends the doubt of a key whose work was done. Later calls get this result
+    /// Save a result for an in-doubt key whose work you know was done. Later calls return this
+    /// result
     #[command(after_help = "Example:
   distlock resolve order:42 '{\"id\":7}'")]
     Resolve {
         #[arg(value_parser = any_key())]
         key: String,
-        /// What the function would have returned in its `Ok`, as JSON: '"receipt 7"' or '{"id":7}'.
-        /// For `run`, it is null
+        /// The `Ok` value that the function would have returned, as JSON, such as '"receipt 7"' or
+        /// '{"id":7}'. If the key belongs to `distlock run`, pass null
         #[arg(value_parser = json, allow_negative_numbers = true)]
         result: Box<RawValue>,
     },
-    /// Deletes a saved result or ends a doubt, so that the next call does the work again. Refuses
-    /// while the work may still be running. Also removes a job that has left the code
+    /// Delete a saved result or clear an in-doubt key, so that the next call does the work again.
+    /// Fails if the work may still be running. Can also remove a job that you no longer run
     #[command(after_help = "Example:
   distlock forget order:42 --in-doubt
 
-A second payment needs a new key: a process that is still retrying its save can bring the result back.")]
+To repeat work on purpose, such as a second payment for an order, use a new key instead.
+A deleted result can reappear if a process is still trying to save it.")]
     Forget(Forget),
-    /// Creates or repairs the tables in PostgreSQL or MySQL
+    /// Create or repair distlock's tables in PostgreSQL or MySQL
     Migrate,
-    /// Checks the store's settings, and says what to change
+    /// Check the store's configuration and suggest fixes
     Doctor,
-    /// Prints the completions for a shell
+    /// Print a shell completion script
     Completions { shell: Shell },
 }
 
@@ -230,33 +241,33 @@ A second payment needs a new key: a process that is still retrying its save can 
 pub(crate) struct Forget {
     #[arg(value_parser = any_key())]
     pub(crate) key: String,
-    /// Only ends a doubt, and keeps a result that a call has saved meanwhile. Refuses until the
-    /// attempt's `settle` has passed
+    /// Clear the key only if it is still in doubt, and never delete a saved result. Fails if the
+    /// attempt's `settle` time hasn't passed yet
     #[arg(long)]
     pub(crate) in_doubt: bool,
-    /// Only ends the doubt about the attempt with this token, which `show` prints
+    /// Clear the key only if the in-doubt attempt has this token, which `distlock show` prints
     #[arg(long, requires = "in_doubt", value_parser = name)]
     pub(crate) token: Option<String>,
-    /// Ends the doubt although `settle` hasn't passed
+    /// Clear the in-doubt key even if the attempt's `settle` time hasn't passed yet
     #[arg(long, requires = "in_doubt")]
     pub(crate) force: bool,
 }
 
 #[derive(Args)]
 pub(crate) struct Run {
-    /// Annotated functions with the same key exclude the command
+    /// The key to lock. Annotated Rust functions with the same key use the same lock
     #[arg(value_parser = checked_key())]
     pub(crate) key: String,
-    /// How long to wait for a busy lock, such as 90s or 2h. Default: not at all
+    /// How long to wait for a busy lock, such as 90s or 2h. Default: don't wait
     #[arg(long, short, value_name = "TIME", value_parser = duration)]
     pub(crate) wait: Option<Duration>,
     /// How many commands may hold the lock at the same time
     #[arg(long, value_name = "NUMBER")]
     pub(crate) permits: Option<u32>,
-    /// Shares the lock with other readers
+    /// Acquire a read lock, which other readers can hold at the same time
     #[arg(long, conflicts_with = "permits")]
     pub(crate) read: bool,
-    /// After a success, skips the command for this time
+    /// How long to skip the command after a successful run
     #[arg(
         long,
         value_name = "TIME",
@@ -264,16 +275,17 @@ pub(crate) struct Run {
         conflicts_with_all = ["permits", "read"]
     )]
     pub(crate) idempotent: Option<Duration>,
-    /// After a crash or a failure, doesn't start the command again until somebody runs `resolve` or
-    /// `forget`, or until the time of --keep-doubt is over
+    /// After a crash or failure, don't run the command again until you run `distlock resolve` or
+    /// `distlock forget`, or until the --keep-doubt time has passed
     #[arg(long, requires = "idempotent")]
     pub(crate) at_most_once: bool,
-    /// How long a crash or a failure blocks the command if nobody decides, up to 365d. After that,
-    /// the command runs again. Default: the time of --idempotent
+    /// How long the key stays in doubt after a crash or failure, up to 365d. After this time, the
+    /// command can run again even if nobody has resolved the key. Default: the value of
+    /// --idempotent
     #[arg(long, value_name = "TIME", value_parser = duration, requires = "at_most_once")]
     pub(crate) keep_doubt: Option<Duration>,
-    /// The exit codes which prove that the command has had no effect, such as 1,64. After these, it
-    /// may run again
+    /// Exit codes that prove the command had no effect, such as 1,64. If the command exits with one
+    /// of these codes, it is allowed to run again
     #[arg(
         long,
         value_name = "CODES",
@@ -282,13 +294,14 @@ pub(crate) struct Run {
         value_parser = clap::value_parser!(u8).range(1..)
     )]
     pub(crate) definite: Vec<u8>,
-    /// Names the saved result. An annotated function with this `name` or path shares it
+    /// The name to save the result under. To share the result with an annotated Rust function, pass
+    /// the function's `name` or path
     #[arg(long, requires = "idempotent", default_value = "distlock run")]
     pub(crate) name: String,
-    /// The exit code if the lock is busy
+    /// The exit code to use if the lock is busy
     #[arg(long, short = 'E', value_name = "CODE", default_value_t = BUSY)]
     pub(crate) conflict_exit_code: u8,
-    /// Prints nothing if the lock is busy or the work is done. Errors are still printed
+    /// Print nothing if the lock is busy or the work is already done. Errors are still printed
     #[arg(long, short)]
     pub(crate) quiet: bool,
     #[command(flatten)]
@@ -297,10 +310,11 @@ pub(crate) struct Run {
 
 #[derive(Args)]
 pub(crate) struct Schedule {
-    /// Names the job. A scheduled function with the same key shares it
+    /// The key that identifies the job. A scheduled Rust function with the same key is treated as
+    /// the same job
     #[arg(value_parser = checked_key())]
     pub(crate) key: String,
-    /// Due at each multiple of this time since 1970, such as 15m
+    /// Run at this interval, such as 15m. Intervals are counted from the Unix epoch
     #[arg(
         long,
         value_name = "TIME",
@@ -309,19 +323,22 @@ pub(crate) struct Schedule {
         conflicts_with_all = ["cron", "tz"]
     )]
     pub(crate) every: Option<Duration>,
-    /// Due at these times, such as '0 2 * * *', or '30 0 2 * * *' with the second first
+    /// Run on this cron schedule, such as '0 2 * * *'. To specify seconds, add a field at the
+    /// start, as in '30 0 2 * * *'
     #[arg(long, value_name = "FIELDS")]
     pub(crate) cron: Option<String>,
-    /// The time zone of --cron, such as Europe/Berlin. Default: UTC, whatever TZ and `CRON_TZ` say
+    /// The time zone for --cron, such as Europe/Berlin. Default: UTC, even if `TZ` or `CRON_TZ` is
+    /// set
     #[arg(long, value_name = "ZONE")]
     pub(crate) tz: Option<String>,
-    /// Skips a run that can't start within this time. Default: until the next one is due
+    /// How late a run may start before it is skipped. Default: until the next run is due
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) start_within: Option<Duration>,
-    /// How often a failing run is tried, over all machines
+    /// The maximum number of attempts for a failing run, counted across all machines
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     pub(crate) attempts: u32,
-    /// How often to ask the store for triggers, up to 30m, or `off`. Default: 1s
+    /// How often to poll the store for manual triggers: an interval of up to 30m, or `off`.
+    /// Default: 1s
     #[arg(long, value_name = "TIME", value_parser = interval)]
     pub(crate) trigger_poll: Option<Interval>,
     #[command(flatten)]
@@ -330,22 +347,25 @@ pub(crate) struct Schedule {
 
 #[derive(Args)]
 pub(crate) struct Program {
-    /// About how long the lock stays held after a crash. It is renewed while the command runs
+    /// Roughly how long the lock stays held after a crash. The lock is renewed automatically while
+    /// the command runs
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "30s")]
     pub(crate) ttl: Duration,
-    /// Stops a command that runs for longer than this
+    /// Stop the command if it runs for longer than this
     #[arg(long, value_name = "TIME", value_parser = limit)]
     pub(crate) max_hold: Option<Duration>,
-    /// The time from SIGTERM to SIGKILL when the command is stopped. The end of the lease cuts it
-    /// short
+    /// How long to wait between SIGTERM and SIGKILL when stopping the command. SIGKILL is sent
+    /// sooner if the lease is about to expire
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10s")]
     pub(crate) kill_after: Duration,
-    /// On the first SIGTERM, lets a running command finish, and counts it by its exit code. A second
-    /// signal is forwarded. The command gets no controlling terminal. Under systemd, set
-    /// `KillMode=mixed` and a long `TimeoutStopSec`
+    /// On the first SIGTERM, let the running command finish, and use its exit code to decide
+    /// whether it succeeded. A second signal is forwarded to the command. With this option, the
+    /// command has no controlling terminal. Under systemd, set `KillMode=mixed` and a long
+    /// `TimeoutStopSec`
     #[arg(long)]
     pub(crate) drain: bool,
-    /// The program and its arguments. No shell reads them. Options of distlock stand before it
+    /// The program to run and its arguments, which are not interpreted by a shell. Put distlock's
+    /// own options before the program
     #[arg(trailing_var_arg = true, required = true)]
     pub(crate) command: Vec<OsString>,
 }
@@ -356,12 +376,12 @@ pub(crate) struct Program {
 #[derive(Args)]
 #[command(next_help_heading = "Store")]
 pub(crate) struct Store {
-    /// Such as `redis://host`. Other users can see an argument, so pass a password in the variable
-    /// [env: DISTLOCK_URL]
+    /// The store's URL, such as `redis://host`. If it contains a password, use the environment
+    /// variable instead, because other users can see command-line arguments [env: DISTLOCK_URL]
     #[arg(long, global = true)]
     pub(crate) url: Option<String>,
-    /// The `prefix` of your services on Redis and etcd, with its colon. Default: `lock:` [env:
-    /// DISTLOCK_STORE_PREFIX]
+    /// The key prefix that your services use on Redis or etcd, including any trailing colon.
+    /// Default: `lock:` [env: DISTLOCK_STORE_PREFIX]
     #[arg(
         long = "store-prefix",
         id = "store-prefix",
@@ -370,22 +390,23 @@ pub(crate) struct Store {
         value_parser = prefix
     )]
     pub(crate) prefix: Option<String>,
-    /// How many replicas of Redis must confirm a lock [env: DISTLOCK_REPLICA_ACKS]
+    /// How many Redis replicas must confirm a lock [env: DISTLOCK_REPLICA_ACKS]
     #[arg(long, global = true, value_name = "NUMBER")]
     pub(crate) replica_acks: Option<u32>,
-    /// The name that others see for this holder. Default: host/pid [env: DISTLOCK_OWNER]
+    /// The name to show as the lock's holder. Default: host/pid [env: DISTLOCK_OWNER]
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) owner: Option<String>,
-    /// How long to wait for a connection, and for an answer. Default: 3s [env: DISTLOCK_TIMEOUT]
+    /// The timeout for connecting to the store, and for each request. Default: 3s [env:
+    /// DISTLOCK_TIMEOUT]
     #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
     pub(crate) timeout: Option<Duration>,
-    /// The authorities to trust, in PEM [env: DISTLOCK_CACERT]
+    /// The CA certificates to trust, in PEM format [env: DISTLOCK_CACERT]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
-    /// The client certificate, in PEM [env: DISTLOCK_CERT]
+    /// The client certificate, in PEM format [env: DISTLOCK_CERT]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) cert: Option<PathBuf>,
-    /// Its private key, in PEM [env: DISTLOCK_CERT_KEY]
+    /// The client certificate's private key, in PEM format [env: DISTLOCK_CERT_KEY]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) cert_key: Option<PathBuf>,
 }
@@ -443,7 +464,8 @@ impl Arguments {
                 > program.command.len() + 1
         {
             if !key.starts_with('-') {
-                let text = "the key is missing before `--`; check the variable that it comes from";
+                let text = "the key is missing before `--`; if it comes from a shell variable, \
+                            check that the variable is set";
                 return Err(Arguments::command().error(ErrorKind::MissingRequiredArgument, text));
             }
 
@@ -479,18 +501,21 @@ fn checked_key() -> impl TypedValueParser<Value = String> {
 /// another lock, and exclude nobody.
 fn name(text: &str) -> Result<String, &'static str> {
     if text.is_empty() {
-        Err("it is empty; check the variable that it comes from")
+        Err("the value is empty; if it comes from a shell variable, check that the variable is set")
     } else if text.contains('\r') {
         Err(
-            "it has a carriage return; convert the script or the file that it comes from to Unix \
-             line endings",
+            "the value contains a carriage return; convert the script or file that it comes from \
+             to Unix line endings",
         )
     } else if text.contains('\u{feff}') {
-        Err("it has a byte order mark; save the file that it comes from as UTF-8 without one")
+        Err(
+            "the value contains a byte order mark (BOM); save the file that it comes from as UTF-8 \
+             without a BOM",
+        )
     } else if unquoted(text) != text {
         Err(
-            "it has white space or quotes around it, which would be part of the lock's name; \
-             remove them",
+            "the value has whitespace or quotes around it, which would become part of the lock's \
+             key; remove them",
         )
     } else {
         Ok(text.to_owned())
@@ -515,7 +540,8 @@ fn prefix(text: &str) -> Result<String, String> {
 
     let prefix = name(text).map_err(|why| {
         format!(
-            "{why}. If your data is under this prefix, percent-encode it in `?prefix=` of the URL"
+            "{why}. If your existing data uses this exact prefix, percent-encode the prefix and \
+             add it to the URL with `?prefix=`"
         )
     })?;
     prefix_setting(&prefix).map(|_| prefix)
@@ -532,12 +558,15 @@ pub(crate) fn prefix_setting(prefix: &str) -> Result<Config, String> {
 fn json(text: &str) -> Result<Box<RawValue>, String> {
     let text = text.trim_start_matches('\u{feff}').to_owned();
     RawValue::from_string(text).map_err(|error| {
-        format!("it isn't JSON: {error}; a text needs its quotes, as in '\"receipt 7\"'")
+        format!(
+            "the value is not valid JSON: {error}; to pass a string, include the double quotes, \
+             as in '\"receipt 7\"'"
+        )
     })
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    distlock_duration::parse_or_seconds(text).map_err(|problem| format!("it {problem}"))
+    distlock_duration::parse_or_seconds(text).map_err(|problem| format!("the value {problem}"))
 }
 
 /// An interval, or `None` for `off`.
@@ -566,8 +595,8 @@ fn date(text: &str) -> Result<SystemTime, String> {
     let time = text.parse().ok().map(Duration::from_secs).or_else(of_date);
     time.and_then(|time| UNIX_EPOCH.checked_add(time))
         .ok_or_else(|| {
-            "write a date and a time with its offset, as in 2027-01-04T02:00:00Z or \
-         2027-01-04T02:00+01:00"
+            "expected a date and time with a UTC offset, such as 2027-01-04T02:00:00Z or \
+             2027-01-04T02:00+01:00"
                 .to_owned()
         })
 }
@@ -577,7 +606,7 @@ fn date(text: &str) -> Result<SystemTime, String> {
 fn limit(text: &str) -> Result<Duration, String> {
     let time = duration(text)?;
     if time.is_zero() {
-        return Err("it is 0; leave the option out for no limit".to_owned());
+        return Err("the value must be greater than 0; omit the option for no limit".to_owned());
     }
     Ok(time)
 }

@@ -32,7 +32,7 @@ impl Store {
         let unset = || {
             Failure::with(
                 USAGE,
-                "no store is set; pass `--url redis://host`, or set DISTLOCK_URL",
+                "no store is configured; pass `--url redis://host` or set DISTLOCK_URL",
             )
         };
 
@@ -50,8 +50,8 @@ impl Store {
         if let Some(prefix) = &self.prefix {
             if prefix.is_empty() {
                 note(
-                    "warning: `--store-prefix` is empty, so services with the default prefix \
-                     `lock:` aren't excluded",
+                    "warning: `--store-prefix` is empty, so this command won't share locks with \
+                     services that use the default prefix `lock:`",
                 );
             }
 
@@ -86,7 +86,7 @@ impl Store {
             Some((certificate, key)) => Ok(builder.client_certificate_files(certificate, key)),
             None => Err(Failure::with(
                 USAGE,
-                "`--cert` and `--cert-key` belong together, and one of them is missing",
+                "`--cert` and `--cert-key` must be used together, but only one of them is set",
             )),
         }
     }

@@ -20,9 +20,9 @@ pub(crate) async fn doctor(locks: &LockManager, output: Output) -> Outcome {
         || json!({ "safe": is_safe, "findings": findings.iter().map(to_json).collect::<Value>() });
     let verdict = match worst {
         Severity::Ok => "No problems were found.",
-        Severity::Unknown => "No problems were found, but some settings are unknown.",
-        Severity::Warning => "Locks work. Read the warnings.",
-        _ => "Locks don't work, or aren't safe.",
+        Severity::Unknown => "No problems were found, but some settings couldn't be checked.",
+        Severity::Warning => "Locks work, but review the warnings above.",
+        _ => "Locks either don't work or aren't safe. Fix the errors above.",
     };
     output.print(json, || {
         format!("{}\n{verdict}\n", table(findings.iter().flat_map(rows)))

@@ -21,29 +21,34 @@ const IN_DOUBT: u8 = 77;
 pub(crate) const FAILED: u8 = 125;
 
 /// Phrases in the library's messages that name its API, each with its command-line equivalent.
-const CLI_TERMS: [(&str, &str); 22] = [
+const CLI_TERMS: [(&str, &str); 24] = [
     ("lock, set `wait`", "lock, use `--wait`"),
     ("use `every`", "use `--every`"),
-    ("with `tz`", "with `--tz`"),
+    ("use `tz`", "use `--tz`"),
     (
         "call `resolve` or `forget_doubt`",
         "run `distlock resolve` or `distlock forget --in-doubt`",
     ),
     (
-        "as a webhook often is, replace `#[once]` or `at_most_once` by \
-         `#[distributed_lock(.., idempotent = \"24h\", fingerprint = (..))]` with the parameters outside \
-         of the key in their order",
-        "use `--idempotent` without `--at-most-once`",
+        "call `resolve` if it was, or `forget_doubt`",
+        "run `distlock resolve` if it was, or `distlock forget --in-doubt`",
     ),
     (
-        "keeps it until it calls `stop_job`",
-        "has put it back; end the replica first",
+        "replace `#[once]` or `at_most_once` with \
+         `#[distributed_lock(.., idempotent = \"24h\", fingerprint = (..))]`, where the \
+         fingerprint lists the parameters that aren't in the key, in order",
+        "use `--idempotent` without `--at-most-once`",
     ),
+    ("until you call `stop_job`", "until you stop the replica"),
     ("`client_key`", "`--cert-key`"),
     ("call `LockManager::migrate`", "run `distlock migrate`"),
+    (
+        "with `.schema()` on the builder",
+        "with `?schema=` in the URL",
+    ),
     ("with `.schema()`", "with `?schema=` in the URL"),
     ("`root_certificates`", "`--cacert`"),
-    ("`client_certificate` of the builder", "`--cert`"),
+    ("`client_certificate` on the builder", "`--cert`"),
     ("`client_certificate`", "`--cert`"),
     ("option `prefix`", "option `store-prefix`"),
     ("option `replica_acks`", "option `replica-acks`"),
@@ -55,7 +60,7 @@ const CLI_TERMS: [(&str, &str); 22] = [
         "turned `trigger_poll`",
         "turned `trigger_poll` or `--trigger-poll`",
     ),
-    ("resume it", "run `distlock resume`"),
+    ("with `resume_job`", "with `distlock resume`"),
     ("option `time`", "option `for`"),
     ("option `mode`", "option `read`"),
 ];

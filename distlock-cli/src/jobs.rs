@@ -42,7 +42,8 @@ pub(crate) async fn trigger(
     {
         let interval = brief(interval);
         note(&format!(
-            "the replicas look for triggers every {interval}, so the start may take that long"
+            "the job's replicas poll for triggers every {interval}, so the run may take that long \
+             to start"
         ));
     }
 
@@ -85,7 +86,8 @@ async fn describe_trigger(target: &Target, key: &str, run: &JobRunStatus) -> Str
         .and_then(|job| job.running)
         .map(|run| text::progress(&run));
     format!(
-        "`{word}` is {}; the triggered run starts afterwards, or is skipped an hour after its trigger",
+        "`{word}` is {}; the triggered run is queued, and will be skipped if it can't start \
+         within an hour of being triggered",
         other.as_deref().unwrap_or("locked by another holder")
     )
 }
@@ -96,21 +98,26 @@ pub(crate) async fn pause(target: &Target, key: &str, time: Option<Duration>) ->
 
     let job = status(target, key).await?;
     if job.queued.is_some() {
-        note("a triggered run is queued, and starts despite the pause");
+        note("a triggered run is already queued, and will start even though the job is paused");
     }
     if job.history.iter().any(text::is_of_older_replica) {
-        note("warning: a replica with an older distlock has run this job, and ignores pauses");
+        note(
+            "warning: this job has run on a replica with an older version of distlock, which \
+             ignores pauses",
+        );
     }
 
     let text = || {
-        let running = job
-            .running
-            .as_ref()
-            .map(|run| format!("; it is {}, and that run may finish", text::progress(run)));
+        let running = job.running.as_ref().map(|run| {
+            format!(
+                "; the current run ({}) is allowed to finish",
+                text::progress(run)
+            )
+        });
         let pause = job
             .pause
             .as_ref()
-            .map_or("not paused any more".to_owned(), text::pause);
+            .map_or("no longer paused".to_owned(), text::pause);
         printable(&format!(
             "`{}` is {pause}{}",
             quoted(key),
@@ -127,12 +134,12 @@ pub(crate) async fn resume(target: &Target, key: &str) -> Outcome {
     let job = status(target, key).await?;
     let text = || {
         let said = if was_paused {
-            "is resumed"
+            "was resumed"
         } else {
             "wasn't paused"
         };
         let (key, next) = (quoted(key), text::next_due(&job));
-        printable(&format!("`{key}` {said}, and is next due at {next}")) + "\n"
+        printable(&format!("`{key}` {said}; its next run is due at {next}")) + "\n"
     };
     target.output.print(|| json::job(&job), text).map(|()| 0)
 }
@@ -151,7 +158,9 @@ fn explain(target: &Target, error: LockError) -> Failure {
 
 fn unknown_job(target: &Target, key: &str) -> Failure {
     let key = quoted(key);
-    let text =
-        format!("no job has the key `{key}` in {target}; `distlock list --jobs` has the keys");
+    let text = format!(
+        "there is no job with the key `{key}` in {target}; run `distlock list --jobs` to see all \
+         jobs"
+    );
     Failure::with(USAGE, text)
 }

@@ -52,13 +52,13 @@ pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outco
 
     // A job's status has a key of its own, which an ACL may hide from this user.
     let job = locks.job_status(key).await.unwrap_or_else(|_| {
-        note("can't tell whether this is a job");
+        note("failed to check whether this key belongs to a job");
         None
     });
 
     let doubt = if saves_results(locks) && status.result.is_none() {
         locks.doubt(key).await.unwrap_or_else(|_| {
-            note("can't tell whether this key is in doubt");
+            note("failed to check whether this key is in doubt");
             None
         })
     } else {
@@ -123,7 +123,7 @@ pub(crate) async fn resolve(target: &Target, key: &str, result: &RawValue) -> Ou
     let resolved = target.locks.resolve(key, &result).await?;
 
     let said = if resolved {
-        "has this result now; later calls get it".to_owned()
+        "was resolved; later calls will return this result".to_owned()
     } else {
         format!("isn't in doubt in {target}; nothing was saved")
     };

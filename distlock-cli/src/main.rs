@@ -80,8 +80,9 @@ async fn execute(
         Command::Schedule(job) => run::schedule(&store, job).await,
         #[cfg(not(unix))]
         Command::Run(_) | Command::Schedule(_) => Err(Failure::new(
-            "`run` and `schedule` need Unix, whose signals stop a program that has lost its \
-                 lock; the other commands and the library work on Windows",
+            "`run` and `schedule` are only supported on Unix, because they use signals to stop a \
+             program that has lost its lock; the other commands and the library also work \
+             on Windows",
         )),
         Command::Doctor => {
             // Connect lazily, so that an unreachable store is a finding, and not a failure.

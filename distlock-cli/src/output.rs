@@ -83,7 +83,7 @@ pub(crate) async fn watch(subcommand: impl AsyncFn() -> Outcome) -> Outcome {
         if pause > WATCH_INTERVAL {
             let pause = brief(pause);
             note(&format!(
-                "the next round is in {pause}, to limit the load on the store"
+                "waiting {pause} before the next refresh to limit the load on the store"
             ));
         }
         tokio::time::sleep(pause).await;

@@ -39,7 +39,7 @@ pub(crate) fn quoted(key: &str) -> String {
 
 /// Returns the key between the markers of an argument that isn't valid UTF-8.
 pub(crate) fn unmarked(argument: &OsStr) -> Result<String, &'static str> {
-    const INVALID: &str = "it isn't valid UTF-8";
+    const INVALID: &str = "the key is not valid UTF-8";
     let [MARKER, key @ .., MARKER] = argument.as_encoded_bytes() else {
         return Err(INVALID);
     };

@@ -135,7 +135,7 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     tokio::select! {
         biased;
         () = call.listen_during_shutdown(&mut signals, has_result) => {
-            note("the result may not be saved");
+            note("interrupted by a signal, so the command's result may not have been saved");
         }
         () = locks.shutdown(timeout) => {}
     }
@@ -161,8 +161,8 @@ fn builder(store: &Store) -> Result<LockManagerBuilder, Failure> {
         .starts_with("memory:")
     {
         note(
-            "warning: `memory://` excludes nothing outside this process; use the URL of a shared \
-             store",
+            "warning: `memory://` doesn't share locks with other processes; use the URL of a \
+             shared store",
         );
     }
     Ok(builder)
@@ -250,7 +250,8 @@ impl Invocation<'_> {
             }
             (None, Ok(_)) => {
                 let text = format!(
-                    "the command didn't run, because `{}` is done; `distlock forget` undoes that",
+                    "skipped the command because `{}` has already succeeded; to run it again, \
+                     delete the saved result with `distlock forget`",
                     quoted(&run.key)
                 );
                 Ok(self.skipped(&text, 0))
@@ -309,7 +310,7 @@ impl Invocation<'_> {
         let is_exit_code = |code: &u8| status.code() == Some(i32::from(*code));
         let is_definite = interruption.is_none() && self.run.definite.iter().any(is_exit_code);
         if self.run.at_most_once && !status.success() && !is_definite {
-            note("the command has failed, so its key is in doubt");
+            note("the command failed but may have done some of its work, so its key is in doubt");
         }
 
         if status.success() {

@@ -51,15 +51,17 @@ impl Target {
 
         let is_interval = distlock_duration::parse_or_seconds(key_prefix).is_ok();
         let hint = if key_prefix.contains('*') {
-            "; a prefix is no pattern, so leave out the `*`"
+            "; wildcards are not supported, so remove the `*`"
         } else if self.output.is_watch && is_interval {
-            "; `--watch` takes no interval"
+            "; `--watch` doesn't take an interval"
         } else {
             ""
         };
 
         let key_prefix = quoted(key_prefix);
-        format!("no such {what} in {self}; only keys that begin with `{key_prefix}` count{hint}")
+        format!(
+            "no matching {what} in {self}; searched for keys that begin with `{key_prefix}`{hint}"
+        )
     }
 }
 

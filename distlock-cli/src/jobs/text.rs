@@ -93,7 +93,7 @@ pub(crate) fn state(job: &JobStatus) -> String {
     let parts = [
         problem(job).map(str::to_uppercase),
         job.pause.as_ref().map(pause),
-        is_pause_ignored(job).then(|| "but an older replica runs it".to_owned()),
+        is_pause_ignored(job).then(|| "but an older replica ignores the pause".to_owned()),
         job.running.as_ref().map(progress),
         will_be_retried(job).then(|| "to be retried".to_owned()),
         is_interrupted(job).then(|| "interrupted".to_owned()),
@@ -147,13 +147,16 @@ pub(super) fn predicate(run: &JobRunStatus) -> String {
     let owner = or_unknown(run.owner.clone());
     let time = or_unknown(run.duration.map(brief));
     match run.outcome {
-        JobOutcome::Running => format!("has started on {owner}"),
-        JobOutcome::Succeeded => format!("has succeeded on {owner} after {time}"),
-        JobOutcome::Failed => format!("has failed on {owner} after {time}{}", reason(run)),
+        JobOutcome::Running => format!("started on {owner}"),
+        JobOutcome::Succeeded => format!("succeeded on {owner} after {time}"),
+        JobOutcome::Failed => format!("failed on {owner} after {time}{}", reason(run)),
         JobOutcome::Interrupted => {
-            format!("was interrupted on {owner}; a replica that starts within the hour repeats it")
+            format!(
+                "was interrupted on {owner}; it is normally repeated if a replica is available \
+                 within an hour of the trigger"
+            )
         }
-        JobOutcome::Skipped => format!("has no outcome{}", reason(run)),
+        JobOutcome::Skipped => format!("has no recorded outcome{}", reason(run)),
         outcome => format!("is {}", outcome.as_str()),
     }
 }

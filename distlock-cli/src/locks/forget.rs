@@ -27,7 +27,8 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         .is_some_and(|(doubt, token)| !doubt.token.eq_ignore_ascii_case(token.trim()));
     if !is_other && doubt.as_ref().is_some_and(|doubt| doubt.ended.is_none()) {
         note(
-            "the attempt hasn't recorded its end; making sure that it has stopped can take its ttl",
+            "the last attempt never reported that it finished; confirming that it has stopped may \
+             take as long as the lock's `ttl`",
         );
     }
 
@@ -41,13 +42,17 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     };
 
     let said = match (forgotten, &doubt) {
-        (true, Some(_)) => "isn't in doubt any more; the next call does the work. Deleted:",
-        (true, None) if job.is_some() => {
-            "is removed from the jobs; a replica that still has the job puts it back"
+        (true, Some(_)) => {
+            "is no longer in doubt, so the next call will do the work. This attempt was cleared:"
         }
-        (true, None) => "has no saved result now; the next call does the work again",
-        (false, _) if is_other => "is in doubt about another attempt; nothing was deleted:",
-        (false, Some(_)) => "has changed meanwhile; nothing was deleted",
+        (true, None) if job.is_some() => {
+            "was removed from the job list; it will reappear if a replica still schedules the job"
+        }
+        (true, None) => "no longer has a saved result; the next call will do the work again",
+        (false, _) if is_other => {
+            "is in doubt, but `--token` doesn't match the attempt below, so nothing was deleted:"
+        }
+        (false, Some(_)) => "changed while this command was running; nothing was deleted",
         (false, None) if what.in_doubt => {
             &format!("isn't in doubt in {target}; nothing was deleted")
         }
@@ -68,7 +73,9 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     )?;
 
     match job {
-        Some(job) if job.pause.is_some() => note("the job stays paused if it comes back"),
+        Some(job) if job.pause.is_some() => {
+            note("the job will still be paused if it is scheduled again");
+        }
         None if locks.status(key).await.is_ok_and(|status| status.is_held()) => {
             note("the lock is held, so its holder may still save a result");
         }
@@ -108,8 +115,8 @@ fn explain(error: LockError) -> Failure {
     };
 
     let text = format!(
-        "the effect of the attempt at `{}` may still appear, so nothing was deleted; look for \
-         it again in {}, or add `--force`",
+        "the last attempt for `{}` may still take effect, so nothing was deleted; wait {} and \
+         check again whether the work was done, or pass `--force` to clear the key now",
         quoted(&key),
         brief(left)
     );

@@ -57,11 +57,12 @@ pub(super) fn doubts(doubts: &[Doubt]) -> String {
 
 /// Returns the section of `show` for a key in doubt.
 pub(super) fn doubt(doubt: &Doubt) -> String {
-    let advice = "It is in doubt. If its function has `recover`, the next call decides. Otherwise \
-                  wait until the work can no longer take effect.\n\
-                  If it was done, run `distlock resolve` with the result. If not, run \
-                  `distlock forget --in-doubt`, with `--token` and the token below. When the doubt \
-                  expires, the work runs again.";
+    let advice = "This key is in doubt: an attempt started but left no result. If the function \
+                  uses `recover`, the next call will check whether the work was done. Otherwise, \
+                  wait until the attempt can no longer take effect, and then check for yourself.\n\
+                  If the work was done, run `distlock resolve` with the result. If it wasn't, run \
+                  `distlock forget --in-doubt`, passing the token below as `--token`. If you do \
+                  neither, the next call after the expiry time below will run the work again.";
     format!("\n{advice}\n{}", attempt(doubt))
 }
 
@@ -108,9 +109,9 @@ pub(super) fn status(status: &LockStatus, record: Option<&str>, place: &str) -> 
 
 pub(super) fn revoked(key: &str, revoked: &[Holder]) -> String {
     let key = quoted(key);
-    let when =
-        "Each holder stops at its next renewal. The lock is free then, or when the lease ends";
-    format!("`{key}` is revoked. {when}.\n\n{}", holders(revoked))
+    let when = "Each holder will stop the next time it tries to renew its lease. The lock will be \
+                free once the holders release it or their leases expire";
+    format!("`{key}` was revoked. {when}.\n\n{}", holders(revoked))
 }
 
 fn holders(holders: &[Holder]) -> String {
@@ -134,7 +135,7 @@ fn result(result: Option<SavedResult>) -> String {
     match result.map(|result| timestamp(result.expires)) {
         None => "no saved result".to_owned(),
         Some(None) => "a saved result".to_owned(),
-        Some(Some(expires)) => format!("a saved result until {expires}"),
+        Some(Some(expires)) => format!("a saved result that expires at {expires}"),
     }
 }
 

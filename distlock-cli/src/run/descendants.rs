@@ -100,7 +100,7 @@ impl Descendants {
         let listed = self.walk();
         if let Err(error) = &listed {
             self.warn(format!(
-                "the command's processes can't be listed: {error}; distlock waits for them, but \
+                "failed to list the command's processes: {error}; distlock will wait for them, but \
                  may be unable to stop them"
             ));
         }
@@ -283,7 +283,7 @@ fn from_ps() -> io::Result<Vec<Process>> {
 
     if !output.status.success() {
         return Err(io::Error::other(format!(
-            "`ps` ended with {}",
+            "`ps` failed with {}",
             output.status
         )));
     }

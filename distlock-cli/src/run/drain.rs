@@ -40,7 +40,10 @@ impl Drain {
             (State::Ready, Signal::TERM) => {
                 self.0.set(State::Begun(Instant::now()));
                 if matches!(phase, Phase::Running(_)) {
-                    note("got SIGTERM, and lets the command finish; a second signal is forwarded");
+                    note(
+                        "received SIGTERM, waiting for the command to finish; send the signal \
+                         again to forward it to the command",
+                    );
                 }
                 true
             }

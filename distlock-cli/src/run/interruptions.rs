@@ -57,13 +57,13 @@ impl InterruptionLog {
             ""
         };
         let advice = match (signal == Signal::TERM, self.has_drain) {
-            (true, false) => "; `--drain` would let it finish",
+            (true, false) => "; use `--drain` to let runs finish after SIGTERM",
             (false, true) => {
                 "; `--drain` only applies to SIGTERM, so in a container, set `STOPSIGNAL SIGTERM`"
             }
             _ => "",
         };
-        note(&format!("{name} interrupts the run{consequence}{advice}"));
+        note(&format!("{name} interrupted the run{consequence}{advice}"));
     }
 
     /// Reports how an interrupted run ended, unless a signal has already been reported.

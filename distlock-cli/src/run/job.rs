@@ -134,7 +134,7 @@ impl Job<'_> {
                     sleep(KILL_INTERVAL).await;
                     reap(id);
                 }
-                note("the supervisor was killed, and the command with it");
+                note("distlock's supervisor process was killed, so the command was killed too");
                 (supervisor_status, None)
             }
         };

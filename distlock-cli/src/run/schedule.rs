@@ -56,7 +56,9 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
     };
     let locks = match polling(super::builder(store)?).build().await {
         Err(error) if error.is_transient() => {
-            note(&format!("{error}; waiting for the store"));
+            note(&format!(
+                "{error}; waiting for the store to become available"
+            ));
             polling(store.builder()?).build_lazy()?
         }
         connected => connected?,
@@ -106,7 +108,7 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
     // ttl.
     let saving = tokio::time::timeout(arguments.program.ttl, shutdown);
     if saving.await.is_err() {
-        note("the store hasn't confirmed the end of the last run, so that may be repeated");
+        note("timed out while saving the outcome of the last run, so the run may be repeated");
     }
     Ok(0)
 }
@@ -175,7 +177,7 @@ fn default_zone<'a>() -> &'a str {
         .flatten();
     if let Some((name, _)) = zones.find(|(_, zone)| is_other(zone)) {
         note(&format!(
-            "warning: {name} is ignored, and `--cron` means UTC; set the time zone with `--tz`"
+            "warning: {name} is ignored, so `--cron` will use UTC; set the time zone with `--tz`"
         ));
     }
 
@@ -244,7 +246,8 @@ impl Replica<'_> {
                     ..
                 }) => {
                     note(&format!(
-                        "{interruption}, so its exit code 0 isn't saved as a success"
+                        "{interruption}, so the run wasn't recorded as successful even though the \
+                         command exited with 0"
                     ));
                     return Err(interruption.to_string());
                 }
@@ -253,7 +256,7 @@ impl Replica<'_> {
             };
 
             note(&format!(
-                "{failure}; it will run again, unless it is skipped"
+                "{failure}; the run will be repeated unless it is skipped in the meantime"
             ));
 
             // The lease is about to end, and then any machine repeats the run. But a late renewal may

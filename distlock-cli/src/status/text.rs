@@ -26,7 +26,7 @@ const LEGEND: &str =
     "+ succeeded   T succeeded after a trigger   F failed   ! interrupted   . skipped";
 
 const OVERDUE_ADVICE: &str =
-    "Overdue job: start a replica. If it has left the code: `distlock forget KEY`\n";
+    "To run an overdue job, start a replica. To remove the job, run `distlock forget KEY`.\n";
 
 pub(super) fn overview(target: &Target, overview: &Overview) -> String {
     let used = overview.longest.len() + overview.doubts.len().min(MAX_DOUBTS);
@@ -42,7 +42,7 @@ pub(super) fn overview(target: &Target, overview: &Overview) -> String {
 fn verdict(overview: &Overview) -> String {
     let kinds = [
         ("in doubt", "key is in doubt", "keys are in doubt"),
-        ("hangs", "job hangs", "jobs hang"),
+        ("hangs", "job is hanging", "jobs are hanging"),
         ("overdue", "job is overdue", "jobs are overdue"),
         ("failed", "job has failed", "jobs have failed"),
         ("unreadable", "job is unreadable", "jobs are unreadable"),
@@ -56,9 +56,9 @@ fn verdict(overview: &Overview) -> String {
     }
 
     if overview.held == 0 && overview.doubts.is_empty() && overview.jobs.is_empty() {
-        "Nothing was found. If you expected something, check the store and the prefix.".to_owned()
+        "Nothing was found. If this is unexpected, check the store's URL and key prefix.".to_owned()
     } else if parts.is_empty() {
-        "Nothing needs a person.".to_owned()
+        "Nothing needs your attention.".to_owned()
     } else {
         format!("NEEDS A PERSON: {}", parts.join(", "))
     }
@@ -189,7 +189,7 @@ fn counted(count: usize, one: &str, many: &str) -> String {
 /// Points to `command` if a table leaves out rows or shortens a key.
 fn rest(all: usize, shown: &Keys<'_>, command: &str) -> String {
     if all > shown.keys.len() {
-        format!("; `{command}` has all")
+        format!("; run `{command}` to see them all")
     } else {
         shown.hint(command)
     }
@@ -238,7 +238,7 @@ impl<'a> Keys<'a> {
         if self.keys.iter().all(|key| self.fits(key)) {
             String::new()
         } else {
-            format!("; `{command}` has the full keys")
+            format!("; run `{command}` to see the full keys")
         }
     }
 

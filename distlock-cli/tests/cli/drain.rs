@@ -185,7 +185,7 @@ async fn scheduled(server: &Server, options: &str, script: &str) -> (Child, Stri
 /// Sends SIGTERM to the process group of `distlock`, and waits until the drain has begun.
 async fn drain(child: &mut Child) {
     kill_process_group(pid(child), Signal::TERM).unwrap();
-    until_note(child, "lets the command finish").await;
+    until_note(child, "waiting for the command to finish").await;
 }
 
 async fn signal_again(child: &Child, second: Signal) {

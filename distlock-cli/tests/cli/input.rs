@@ -99,7 +99,7 @@ async fn an_untidy_key_or_prefix_is_refused() {
         ("job\r", "carriage return"),
         ("42\r:job", "carriage return"),
         ("job:\u{feff}42", "byte order mark"),
-        ("job ", "white space"),
+        ("job ", "whitespace"),
         ("\"job\"", "quotes"),
     ] {
         for line in ["run", "run k --store-prefix"] {

@@ -147,7 +147,7 @@ async fn a_run_that_saves_nothing_keeps_its_exit_code() {
 
     let Ended { code, stderr, .. } = ended(child).await;
     assert!(
-        code == Some(0) && stderr.contains("interrupts the run") && !stderr.contains("saved"),
+        code == Some(0) && stderr.contains("interrupted the run") && !stderr.contains("saved"),
         "{code:?}: {stderr}"
     );
 }
@@ -162,7 +162,7 @@ async fn each_interruption_is_logged_once() {
         signal(&child, sent);
 
         let stderr = ended(child).await.stderr;
-        let said = format!("{name} interrupts the run");
+        let said = format!("{name} interrupted the run");
         assert!(
             stderr.contains(&said) && stderr.matches("interrupt").count() == 1,
             "{line}: {stderr}"
@@ -190,7 +190,7 @@ async fn an_interruption_is_logged_before_the_command_exits() {
 
     signal(&child, Signal::QUIT);
 
-    until_note(&mut child, "SIGQUIT interrupts the run").await;
+    until_note(&mut child, "SIGQUIT interrupted the run").await;
     assert!(child.try_wait().unwrap().is_none(), "the run has ended");
     assert_eq!(ended(child).await.code, Some(0));
 }
@@ -307,7 +307,7 @@ async fn a_scheduled_run_is_left_to_the_next_machine() {
         signal(&child, interruption);
 
         let Ended { code, stderr, .. } = ended(child).await;
-        let said = format!("interrupted by {name}, so its exit code 0 isn't saved as a success");
+        let said = format!("interrupted by {name}, so the run wasn't recorded as successful");
         assert!(
             code == Some(0) && stderr.contains(&said),
             "{code:?}: {stderr}"

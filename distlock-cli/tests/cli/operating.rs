@@ -56,7 +56,7 @@ async fn trigger_with_wait_exits_with_the_outcome() {
     yearly_job(&server, "good", Ok(())).await;
     yearly_job(&server, "bad", Err("no\u{1b} paper")).await;
     for (key, code, text) in [
-        ("good", 0, "has succeeded on web-1"),
+        ("good", 0, "`good` succeeded on web-1"),
         ("bad", 1, ": no\\u{1b} paper"),
     ] {
         let ended = run(&server, &format!("trigger {key} --wait")).await;
@@ -106,7 +106,7 @@ async fn a_pause_is_seen_until_it_is_ended() {
         run(&server, "resume job")
             .await
             .stdout
-            .contains("is resumed")
+            .contains("was resumed")
     );
     assert!(
         run(&server, "resume job")
@@ -214,7 +214,10 @@ async fn status_exits_with_1_for_each_problem() {
     // The advice ends the alarm of the job that has no replica.
     assert!(stdout.contains("`distlock forget KEY`"), "{stdout}");
     let Ended { code, stdout, .. } = run(&server, "forget stopped").await;
-    assert!(code == Some(0) && stdout.contains("is removed"), "{stdout}");
+    assert!(
+        code == Some(0) && stdout.contains("was removed"),
+        "{stdout}"
+    );
     let stdout = run(&server, "status").await.stdout;
     assert!(
         !stdout.contains("stopped") && !stdout.contains("forget"),
@@ -326,7 +329,7 @@ async fn trigger_redoes_a_past_due_time() {
             "the next one after it is 1972-01-01",
         ),
         ("9000-01-01T00:00:00Z", "in the future"),
-        ("1971-01-01", "with its offset"),
+        ("1971-01-01", "with a UTC offset"),
     ] {
         let Ended { code, stderr, .. } = run(&server, &format!("trigger report --due {due}")).await;
         assert!(code == Some(2) && stderr.contains(cause), "{due}: {stderr}");

@@ -111,7 +111,7 @@ async fn each_view_can_be_watched() {
         ("list --in-doubt --watch", "no keys"),
         (
             "list --watch 5",
-            "begin with `5` count; `--watch` takes no interval",
+            "begin with `5`; `--watch` doesn't take an interval",
         ),
         ("show order:42 --watch", "order:42"),
         ("status order:42 --watch", "order:42"),

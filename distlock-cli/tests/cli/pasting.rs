@@ -67,7 +67,7 @@ async fn a_job_from_a_table_can_be_paused_and_resumed() {
 
 #[tokio::test]
 async fn advice_quotes_its_key() {
-    const WORD: &str = r"'resume it;o'\''brien'";
+    const WORD: &str = r"'with `resume_job`;o'\''brien'";
     let server = Server::start().await;
     let run = format!("distlock run {WORD} --idempotent 1h --at-most-once false");
     assert_eq!(paste(&server, "sh", &run).await.code, Some(1));
@@ -109,7 +109,7 @@ async fn a_key_that_status_has_shortened_is_rejected_by_the_shell() {
     words.sort_unstable();
 
     assert!(
-        screen.contains("`distlock list` has the full keys"),
+        screen.contains("run `distlock list` to see the full keys"),
         "{screen}"
     );
     assert!(

@@ -76,7 +76,7 @@ async fn locks_in_memory_are_a_warning() {
         let Ended { code, stderr, .. } =
             output(&mut distlock("", &format!("run k --url {url} -- true"))).await;
         assert!(
-            code == Some(0) && stderr.contains("excludes nothing outside this process"),
+            code == Some(0) && stderr.contains("doesn't share locks with other processes"),
             "{url}: {stderr}"
         );
     }
@@ -189,7 +189,7 @@ async fn background_processes_are_awaited_and_killed_after_an_unreadable_list() 
         .await
         .unwrap()
         .unwrap()
-        .contains("can't be listed")
+        .contains("failed to list the command's processes")
     {}
     signal(&child, Signal::KILL);
     assert_eq!(
@@ -364,7 +364,7 @@ async fn distlock_steps_in_for_a_killed_supervisor_and_spares_older_children() {
     kill_process(supervisor[0], Signal::KILL).unwrap();
     let Ended { signal, stderr, .. } = ended(child).await;
     assert!(
-        signal == Some(Signal::KILL) && stderr.contains("the supervisor was killed"),
+        signal == Some(Signal::KILL) && stderr.contains("supervisor process was killed"),
         "{stderr}"
     );
     assert!(state(&daemon) == 'Z' && state(&older[0].to_string()) != 'Z');

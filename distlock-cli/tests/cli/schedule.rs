@@ -109,7 +109,7 @@ async fn an_outage_at_the_start_or_during_a_run_fails_no_attempt() {
         .await
         .unwrap()
         .unwrap()
-        .contains("it will run again")
+        .contains("the run will be repeated")
     {}
     proxy.pass();
     // On a slow machine, the command is killed before it can answer.

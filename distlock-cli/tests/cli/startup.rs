@@ -89,7 +89,7 @@ async fn pid_1_still_drains_a_run() {
         next_line(&mut child).await;
 
         signal_pid_1(&child, Signal::TERM);
-        until_note(&mut child, "lets the command finish").await;
+        until_note(&mut child, "waiting for the command to finish").await;
 
         let Ended { code, stdout, .. } = ended(child).await;
         assert_eq!((code, stdout.as_str()), (Some(0), "finished\n"), "{line}");

@@ -21,7 +21,10 @@ async fn the_command_runs_under_the_loader_and_without_procfs() {
         r#"mount -t tmpfs none /proc && exec "$@""#,
         "sh",
     ];
-    for (wrapper, warning) in [(&[loader][..], ""), (&hiding, "can't be listed")] {
+    for (wrapper, warning) in [
+        (&[loader][..], ""),
+        (&hiding, "failed to list the command's processes"),
+    ] {
         let wrapped = || {
             let mut command = Command::new(wrapper[0]);
             command
@@ -68,7 +71,7 @@ async fn the_command_warns_and_runs_without_a_subreaper() {
         ..
     } = output(&mut command).await;
     assert!(
-        code == Some(0) && stdout == "ran\n" && stderr.contains("no subreaper"),
+        code == Some(0) && stdout == "ran\n" && stderr.contains("doesn't support child subreapers"),
         "{stderr}"
     );
 }

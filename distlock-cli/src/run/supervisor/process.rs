@@ -53,7 +53,7 @@ pub(crate) fn main() -> ExitCode {
 
     // The write fails if `distlock` is gone, and then only this process can log the interruption.
     if socket.write_all(report.encode().as_bytes()).is_err() {
-        note("the run was interrupted, because distlock itself was terminated");
+        note("the run was interrupted because distlock itself was terminated");
     }
     ExitCode::SUCCESS
 }
@@ -77,8 +77,8 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
     let descendants = Descendants::adopt();
     if cfg!(target_os = "linux") && !descendants.is_subreaper {
         note(
-            "warning: this kernel has no subreaper, so a process that outlives its parent is \
-             neither awaited nor stopped",
+            "warning: this kernel doesn't support child subreapers, so distlock can't wait for or \
+             stop a process whose parent has exited",
         );
     }
 

@@ -183,7 +183,8 @@ impl Program {
                 all.iter().flatten().find(|process| process.shares_output())
         {
             self.descendants.warn(format!(
-                "process {id} keeps the lock; if it is a daemon, redirect its output and errors"
+                "holding the lock until background process {id} exits; if the process is a daemon, \
+                 redirect its stdout and stderr so that distlock doesn't wait for it"
             ));
             return Remains::BackgroundWork;
         }
