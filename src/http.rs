@@ -63,7 +63,7 @@ use crate::{LockError, LockManager, OnLost};
 ///
 /// The request and response body types must both implement `From<Bytes>`, as axum's body does.
 #[derive(Clone)]
-#[must_use = "nothing is protected until the layer is added to a service"]
+#[must_use = "a layer does nothing unless you add it to a service"]
 pub struct IdempotencyLayer {
     // `new` and the setters document these fields.
     locks: LockManager,

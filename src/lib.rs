@@ -229,11 +229,11 @@ pub use distlock_runtime::private as __private;
 pub use distlock_runtime::backend;
 
 #[doc(hidden)]
-#[deprecated(note = "read docs/stores/redis.md")]
+#[deprecated(note = "this documentation has moved to docs/stores/redis.md")]
 pub mod topologies {}
 
 #[doc(hidden)]
-#[deprecated(note = "read docs/reference/monitoring.md")]
+#[deprecated(note = "this documentation has moved to docs/reference/monitoring.md")]
 pub mod observability {}
 
 /// Compiles the examples in the Markdown files as doc tests, and runs those that don't need a

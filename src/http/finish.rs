@@ -45,7 +45,7 @@ use crate::{FinishOnDrop, finish_on_drop};
 ///     .layer(FinishLayer::new()); // Applies only to the routes added above.
 /// ```
 #[derive(Clone, Copy, Debug, Default)]
-#[must_use = "no request finishes until the layer is added to a service"]
+#[must_use = "a layer does nothing unless you add it to a service"]
 pub struct FinishLayer(());
 
 impl FinishLayer {

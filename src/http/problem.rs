@@ -46,43 +46,43 @@ impl Problem {
             Problem::KeyMissing => (
                 400,
                 "key-missing",
-                "This request needs an Idempotency-Key header.",
+                "This request requires an Idempotency-Key header.",
             ),
             Problem::KeyInvalid => (
                 400,
                 "key-invalid",
-                "Send one Idempotency-Key of 1 to 255 visible ASCII characters.",
+                "The Idempotency-Key header must appear exactly once and contain 1 to 255 visible \
+                 ASCII characters.",
             ),
             Problem::RequestUnreadable => (
                 400,
                 "request-unreadable",
-                "The body of the request could not be read.",
+                "The request body could not be read.",
             ),
             Problem::ScopeMissing => (
                 403,
                 "scope-missing",
-                "An Idempotency-Key needs an authenticated client.",
+                "Authentication is required to use an Idempotency-Key.",
             ),
-            Problem::RequestTooLarge => (
-                413,
-                "request-too-large",
-                "The body of the request is too large.",
-            ),
+            Problem::RequestTooLarge => {
+                (413, "request-too-large", "The request body is too large.")
+            }
             Problem::ResponseNotSaved => (
                 500,
                 "response-not-saved",
-                "The request may have been processed, but its response is not available. It is not \
-                 repeated.",
+                "The request may have been processed, but its response is not available. The \
+                 request will not be processed again.",
             ),
             Problem::LeftInDoubt => (
                 500,
                 "in-doubt",
-                "The request failed, but may have been partly processed. It is not repeated.",
+                "The request failed but may have been partly processed, so it will not be \
+                 processed again.",
             ),
             Problem::Misconfigured => (
                 500,
                 "misconfigured",
-                "The request was not processed, because the server is misconfigured.",
+                "The request was not processed because the server is misconfigured.",
             ),
         }
     }
@@ -130,6 +130,7 @@ pub(super) fn report_mistake(error: &LockError) {
     tracing::error!(
         target: "distlock",
         %error,
-        "`IdempotencyLayer` runs no request until this is fixed"
+        "`IdempotencyLayer` is misconfigured; the requests that it protects will fail until this \
+         error is fixed"
     );
 }

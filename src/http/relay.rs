@@ -183,7 +183,9 @@ impl Body for Relayed {
                 Some(Chunk::Rest(rest)) => self.rest = Some(rest),
                 // The recorder was dropped before it sent `Rest`.
                 None => {
-                    return Poll::Ready(Some(Err(Error::new("the response's body has panicked"))));
+                    return Poll::Ready(Some(Err(Error::new(
+                        "a panic occurred while streaming the response body",
+                    ))));
                 }
             }
         }

@@ -46,7 +46,7 @@ const NOT_SAVED: &[&str] = &[
 /// same transaction as its work.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(
-    expecting = "a `SavedResponse`, which is all that a handler inside an `IdempotencyLayer` may \
+    expecting = "a `SavedResponse`, the only type that a handler inside an `IdempotencyLayer` can \
                  save"
 )]
 pub struct SavedResponse {
@@ -140,8 +140,9 @@ impl SavedResponse {
 
     /// Turns this into a record that can't be replayed, and logs a warning.
     pub(super) fn without_body(self, limit: usize) -> SavedResponse {
-        let text = "a response is too large, has failed, or is a stream that can't be saved, so a \
-                    retry gets 500";
+        let text = "could not save the response because its body is too large, could not be read, \
+                    or is an unsupported kind of stream; retries of this request will fail with \
+                    status 500";
         tracing::warn!(target: "distlock", status = self.status, limit, "{text}");
         SavedResponse {
             headers: Vec::new(),

@@ -215,15 +215,16 @@ impl IdempotencyLayer {
         if self.methods.is_empty() {
             tracing::warn!(
                 target: "distlock",
-                "`IdempotencyLayer` has no methods, so it protects no request"
+                "`IdempotencyLayer` has no HTTP methods configured, so it won't protect any \
+                 requests"
             );
         }
 
         // Base64 makes the body a third larger.
         let fits = self.locks.store().longest_result() / 4 * 3;
         if self.max_response > fits {
-            let text = "`max_response` is above what the store can save, so a retry of a larger \
-                        response gets 500";
+            let text = "`max_response` exceeds the store's size limit; if a response is too large \
+                        to save, retries of that request will fail with status 500";
             tracing::warn!(target: "distlock", max_response = self.max_response, fits, "{text}");
         }
 

@@ -13,16 +13,16 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     rules!(
         store,
         a_lock_has_one_holder,
-        a_lock_with_our_token_is_ours,
+        the_same_token_can_reacquire_a_lock,
         only_the_holder_releases_a_lock,
         only_the_holder_renews_a_lock,
         a_free_lock_goes_to_one_of_many_callers,
-        each_text_of_up_to_1024_bytes_is_a_key_of_its_own,
+        keys_of_up_to_1024_bytes_never_collide,
         a_lease_lasts_for_its_ttl,
-        a_lock_ends_unless_it_is_renewed,
-        a_dropped_acquire_sets_no_lock_after_its_release,
-        each_of_many_locks_has_its_answer,
-        several_locks_are_acquired_or_none,
+        a_lock_expires_unless_it_is_renewed,
+        a_cancelled_acquire_has_no_effect_after_release,
+        each_lock_in_a_batch_gets_a_reply,
+        acquiring_several_locks_is_all_or_nothing,
     )
 }
 
@@ -35,18 +35,20 @@ async fn a_lock_has_one_holder(store: Tested) {
     assert_eq!(
         (refusal.index, refusal.holder.as_str()),
         (0, "anna"),
-        "a refusal names the holder"
+        "`acquire` returned a `Refusal` with the wrong `index` or `holder`"
     );
     let is_rest = |remaining| remaining > LONG / 2 && remaining <= LONG;
     assert!(
         is_rest(refusal.remaining),
-        "{refusal:?} must have the rest of a lease of {LONG:?}"
+        "expected `remaining` to be the time left on the holder's {LONG:?} lease, but got \
+         {refusal:?}"
     );
 
     store.renewed(anna).await;
     assert!(
         is_rest(store.refused(ben).await.remaining),
-        "`renew` must start the lease again, and not add to it"
+        "the lease has the wrong time remaining after a renewal; `renew` must reset the remaining \
+         time to the ttl instead of adding to it"
     );
 
     store.released(anna).await;
@@ -68,7 +70,8 @@ async fn a_free_lock_goes_to_one_of_many_callers(store: Tested) {
         let holders = held.iter().filter(|held| **held).count();
         assert!(
             holders < 2,
-            "`acquire` granted the lock to {holders} callers; compare and set in one step"
+            "`acquire` granted an exclusive lock to {holders} concurrent callers; check and set \
+             the lock atomically"
         );
 
         store.release_all(&callers, &held).await;
@@ -76,7 +79,7 @@ async fn a_free_lock_goes_to_one_of_many_callers(store: Tested) {
     }
 }
 
-async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Tested) {
+async fn keys_of_up_to_1024_bytes_never_collide(store: Tested) {
     let short = ["a", "A", "ä", "ö", "🔒", "🔑", "a ", "/a", ".a", "_a", ":a"]
         .map(|end| format!("conformance:key:{end}"));
     let long = ["a", "b"].map(|end| format!("{:-<1023}{end}", "conformance:key:"));
@@ -95,7 +98,8 @@ async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Tested) {
         let is_free = store.is_granted(*lock).await;
         assert!(
             is_free,
-            "`acquire` takes `{key:.30}` ({length} bytes) for another key; compare all bytes"
+            "`acquire` confused the key `{key:.30}` ({length} bytes) with another key; compare \
+             keys byte for byte, without truncating or normalizing them"
         );
     }
 
@@ -103,7 +107,7 @@ async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Tested) {
 }
 
 /// `acquire` must be idempotent, because a caller retries after a lost reply.
-async fn a_lock_with_our_token_is_ours(store: Tested) {
+async fn the_same_token_can_reacquire_a_lock(store: Tested) {
     let anna = store.lock("anna");
     store.granted(short(anna)).await;
     store.granted(anna).await;
@@ -139,7 +143,7 @@ async fn only_the_holder_renews_a_lock(store: Tested) {
     store.released(anna).await;
 }
 
-async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
+async fn a_lock_expires_unless_it_is_renewed(store: Tested) {
     let anna = short(store.lock("anna"));
     let ben = store.lock("ben");
     store.granted(anna).await;
@@ -153,7 +157,8 @@ async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
             // Only a very slow machine takes a whole ttl for two requests.
             assert!(
                 begun.elapsed() >= SHORT,
-                "`acquire` granted the lock {:?} after its renewal",
+                "`acquire` granted the lock to another caller only {:?} after it was renewed; a \
+                 renewed lease must last for its full ttl",
                 begun.elapsed()
             );
             break;
@@ -190,11 +195,11 @@ async fn granted_after_the_ttl(store: &Tested, lock: Lock<'_>, begun: Instant) {
     let is_whole = lease + Duration::from_millis(10) > SHORT;
     assert!(
         is_whole,
-        "a lease with a ttl of {SHORT:?} ends after {lease:?}; don't round the ttl down"
+        "a lease with a ttl of {SHORT:?} expired after only {lease:?}; don't round the ttl down"
     );
 }
 
-async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
+async fn a_cancelled_acquire_has_no_effect_after_release(store: Tested) {
     let anna = [store.lock("anna")];
 
     // `now_or_never` polls the future once, so that the request may be on its way.
@@ -208,14 +213,14 @@ async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
     let is_free = store.is_granted(ben).await;
     assert!(
         is_free,
-        "a dropped `acquire` set the lock after `release`; wait for it there, or answer `settled: \
-         false`"
+        "a cancelled `acquire` still took the lock after `release` had returned; `release` must \
+         either wait for the in-flight request or report `settled: false`"
     );
 
     store.released(ben).await;
 }
 
-async fn each_of_many_locks_has_its_answer(store: Tested) {
+async fn each_lock_in_a_batch_gets_a_reply(store: Tested) {
     let locks: Vec<_> = (0..600)
         .map(|number| store.on(number).lock("anna"))
         .collect();
@@ -231,7 +236,7 @@ async fn each_of_many_locks_has_its_answer(store: Tested) {
     store.release_all(&locks, &held).await;
 }
 
-async fn several_locks_are_acquired_or_none(store: Tested) {
+async fn acquiring_several_locks_is_all_or_nothing(store: Tested) {
     let anna = none_if_one_is_held(&store, store.lock("anna")).await;
 
     // A caller retries after a lost reply.
@@ -249,14 +254,13 @@ pub(super) async fn none_if_one_is_held(store: &Tested, lock: Lock<'static>) -> 
     let ben = store.on(2).lock("ben");
     store.granted(ben).await;
 
-    let refusal = store
-        .attempt(&locks)
-        .await
-        .expect_err("an exclusive lock has two holders");
+    let refusal = store.attempt(&locks).await.expect_err(
+        "`acquire` granted several locks even though another caller held one of them exclusively",
+    );
     assert_eq!(
         (refusal.index, refusal.holder.as_str()),
         (1, "ben"),
-        "a refusal names the lock and its holder"
+        "`acquire` returned a `Refusal` with the wrong `index` or `holder`"
     );
 
     store.on(1).free().await;

@@ -12,9 +12,9 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
 
     rules!(
         store,
-        tokens_of_a_lock_rise,
-        the_token_of_several_locks_is_above_those_of_each,
-        only_a_holder_gets_a_later_token
+        fencing_tokens_increase,
+        a_fencing_token_for_several_keys_exceeds_their_earlier_tokens,
+        only_the_holder_gets_a_new_fencing_token
     )
 }
 
@@ -27,20 +27,21 @@ fn fenced(store: &Tested, owner: &'static str) -> Lock<'static> {
 
 /// Returns the fencing token of `grant`, and checks that it is at least a step above `last`.
 fn token(grant: Grant, last: u64) -> u64 {
-    let token = grant
-        .fencing_token
-        .expect("`acquire` must return a fencing token, or refuse this option in `check`");
+    let token = grant.fencing_token.expect(
+        "`acquire` didn't return a fencing token; if the store doesn't support fencing, reject the \
+         option in `check`",
+    );
     let token = token.get();
 
     let lowest = last + FencingToken::STEP;
     assert!(
         token >= lowest,
-        "`acquire` must return a higher fencing token: at least {lowest}, and not {token}"
+        "expected `acquire` to return a fencing token of at least {lowest}, but got {token}"
     );
     token
 }
 
-async fn tokens_of_a_lock_rise(store: Tested) {
+async fn fencing_tokens_increase(store: Tested) {
     let mut last = 0;
     for owner in ["anna", "ben"] {
         let lock = fenced(&store, owner);
@@ -52,7 +53,7 @@ async fn tokens_of_a_lock_rise(store: Tested) {
     }
 }
 
-async fn the_token_of_several_locks_is_above_those_of_each(store: Tested) {
+async fn a_fencing_token_for_several_keys_exceeds_their_earlier_tokens(store: Tested) {
     let mut last = 0;
     for number in 1..=2 {
         // Advance this key's counter beyond the other key's.
@@ -68,7 +69,7 @@ async fn the_token_of_several_locks_is_above_those_of_each(store: Tested) {
     }
 }
 
-async fn only_a_holder_gets_a_later_token(store: Tested) {
+async fn only_the_holder_gets_a_new_fencing_token(store: Tested) {
     let held = fenced(&store, "anna");
     let first = token(store.granted(held).await, 0);
 
@@ -76,7 +77,8 @@ async fn only_a_holder_gets_a_later_token(store: Tested) {
         let is_higher = later.is_some_and(|later| later.get() > first);
         assert!(
             is_higher,
-            "`fencing_token` must give the holder a token above {first}, and not {later:?}"
+            "expected `fencing_token` to return a token greater than {first} to the lock's holder, \
+             but got {later:?}"
         );
     }
 
@@ -87,13 +89,15 @@ async fn only_a_holder_gets_a_later_token(store: Tested) {
     };
     assert!(
         has_none(fenced(&store, "ben")).await,
-        "`fencing_token` must return `None` if another holds the lock"
+        "expected `fencing_token` to return `None` while another caller holds the lock, but it \
+         returned a token"
     );
 
     store.released(held).await;
     assert!(
         has_none(held).await,
-        "`fencing_token` must return `None` after the release"
+        "expected `fencing_token` to return `None` after the lock was released, but it returned a \
+         token"
     );
 
     store.free().await;

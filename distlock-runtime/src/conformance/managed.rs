@@ -17,7 +17,7 @@ const OWNER: &str = "conformance";
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     let mut rules = rules!(
         store,
-        a_call_gets_a_free_lock_and_no_other,
+        a_call_acquires_a_lock_only_if_it_is_free,
         a_dropped_guard_frees_its_lock,
         a_lock_is_renewed_while_it_is_held,
         a_lock_that_is_not_renewed_stops_its_function,
@@ -29,14 +29,14 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
         rules.extend(rules!(
             store,
             readers_exclude_writers_until_all_have_released_the_lock,
-            a_lost_read_lock_stops_no_other_reader,
-            a_read_lock_becomes_no_write_lock,
+            a_lost_read_lock_does_not_affect_other_readers,
+            a_read_lock_cannot_be_upgraded,
         ));
     }
     if store.has(LockMode::Permits(1)) {
         rules.extend(rules!(
             store,
-            a_call_gets_a_free_permit_and_no_other,
+            a_call_acquires_a_permit_only_if_one_is_free,
             a_shutdown_frees_permits
         ));
     }
@@ -50,7 +50,7 @@ async fn manager(store: &Tested) -> LockManager {
         .command_timeout(SHORT)
         .build()
         .await
-        .expect("a lock manager can use the store")
+        .expect("failed to build a lock manager with this store")
 }
 
 /// Returns a factory of requests for the rule's key, all on one lock manager.
@@ -64,7 +64,7 @@ async fn acquired(request: LockRequest) -> LockGuard {
     request
         .acquire()
         .await
-        .unwrap_or_else(|error| panic!("a lock manager must get a free lock, but: {error}"))
+        .unwrap_or_else(|error| panic!("failed to acquire a lock that should be free: {error}"))
 }
 
 /// Checks that `request` fails with `Busy`. Returns the holder and the attempts from the error.
@@ -74,7 +74,7 @@ async fn is_busy(request: LockRequest) -> (String, u32) {
         Err(LockError::Busy {
             holder, attempts, ..
         }) => (holder, attempts),
-        other => panic!("a held lock is busy for {text}, not {other:?}"),
+        other => panic!("expected `LockError::Busy` for {text}, but got {other:?}"),
     }
 }
 
@@ -83,23 +83,26 @@ async fn freed(guard: LockGuard) {
     guard
         .lease()
         .ensure_held()
-        .expect("a lock manager must keep its lock until the release");
+        .expect("the lock was lost before it was released");
     guard
         .release()
         .await
-        .unwrap_or_else(|error| panic!("a lock manager must release its lock, but: {error}"));
+        .unwrap_or_else(|error| panic!("failed to release a held lock: {error}"));
 }
 
 fn is_lost(result: Result<(), LockError>, expected: LostReason) {
     match result {
         Err(LockError::Lost { reason, .. }) => {
-            assert_eq!(reason, expected, "the loss has its reason");
+            assert_eq!(
+                reason, expected,
+                "the lock was lost for an unexpected reason"
+            );
         }
-        other => panic!("a function is stopped with {expected:?}, not {other:?}"),
+        other => panic!("expected `LockError::Lost` with reason {expected:?}, but got {other:?}"),
     }
 }
 
-async fn a_call_gets_a_free_lock_and_no_other(store: Tested) {
+async fn a_call_acquires_a_lock_only_if_it_is_free(store: Tested) {
     let request = requests(&store).await;
     let guard = acquired(request()).await;
 
@@ -107,7 +110,7 @@ async fn a_call_gets_a_free_lock_and_no_other(store: Tested) {
     assert_eq!(
         (holder.as_str(), attempts),
         (OWNER, 2),
-        "the error names the holder and the attempts"
+        "`LockError::Busy` reported the wrong holder or number of attempts"
     );
 
     freed(guard).await;
@@ -163,10 +166,14 @@ async fn delete_and_await_the_loss(store: &Tested, guard: &LockGuard, mode: Lock
         .await;
     let lost = in_time(
         guard.lease().lost(),
-        "a renewal notices that the lock is gone",
+        "timed out waiting for a renewal to detect that the lock had been deleted",
     )
     .await;
-    assert_eq!(lost, LostReason::Gone, "the loss has its reason");
+    assert_eq!(
+        lost,
+        LostReason::Gone,
+        "the lock was lost for an unexpected reason"
+    );
 }
 
 async fn max_hold_stops_the_function(store: Tested) {
@@ -191,13 +198,17 @@ async fn a_shutdown_frees_all_locks(store: Tested) {
     started.notified().await;
 
     locks.shutdown(Duration::ZERO).await;
-    is_lost(call.await.expect("the call ends"), LostReason::Shutdown);
+    is_lost(
+        call.await
+            .expect("the task holding the lock panicked during shutdown"),
+        LostReason::Shutdown,
+    );
     store.free().await;
 
     let refused = locks.lock(key).acquire().await;
     assert!(
         matches!(refused, Err(LockError::ShuttingDown)),
-        "a closed lock manager refuses calls"
+        "expected `LockError::ShuttingDown` when acquiring a lock after shutdown"
     );
 }
 
@@ -211,7 +222,7 @@ async fn readers_exclude_writers_until_all_have_released_the_lock(store: Tested)
     assert_eq!(
         holder,
         format!("{OWNER} and 1 other"),
-        "the error names a holder and counts the others"
+        "expected `LockError::Busy` to report one holder's name and the number of other holders"
     );
 
     freed(one).await;
@@ -226,7 +237,7 @@ async fn readers_exclude_writers_until_all_have_released_the_lock(store: Tested)
     freed(writer).await;
 }
 
-async fn a_lost_read_lock_stops_no_other_reader(store: Tested) {
+async fn a_lost_read_lock_does_not_affect_other_readers(store: Tested) {
     let request = requests(&store).await;
     let reader = || request().mode(Mode::Read).ttl(SHORT);
     let kept = acquired(reader()).await;
@@ -242,7 +253,7 @@ async fn a_lost_read_lock_stops_no_other_reader(store: Tested) {
     freed(kept).await;
 }
 
-async fn a_read_lock_becomes_no_write_lock(store: Tested) {
+async fn a_read_lock_cannot_be_upgraded(store: Tested) {
     let request = requests(&store).await;
     let steps = AtomicUsize::new(0);
     let step = || async {
@@ -258,33 +269,35 @@ async fn a_read_lock_becomes_no_write_lock(store: Tested) {
             .await;
         assert!(
             matches!(writer, Err(LockError::UpgradeNotSupported { .. })),
-            "an upgrade is refused: {writer:?}"
+            "expected `LockError::UpgradeNotSupported` when upgrading a read lock to a write lock, \
+             but got {writer:?}"
         );
         request().mode(Mode::Read).run(step()).await
     };
 
     let reader = in_time(
         request().mode(Mode::Read).run(reads),
-        "an upgrade is refused at once",
+        "expected an upgrade from a read lock to a write lock to fail immediately, but it timed \
+         out",
     )
     .await;
-    reader.expect("a reader reads inside of a reader");
+    reader.expect("failed to acquire a nested read lock while holding a read lock");
 
     let writes = async { request().mode(Mode::Read).run(step()).await };
     request()
         .mode(Mode::Write)
         .run(writes)
         .await
-        .expect("a reader reads inside of a writer");
+        .expect("failed to acquire a nested read lock while holding the write lock");
 
     assert_eq!(
         steps.load(Ordering::Relaxed),
         2,
-        "the readers ran, and the writer did not"
+        "expected both nested readers to run, but not the nested writer"
     );
 }
 
-async fn a_call_gets_a_free_permit_and_no_other(store: Tested) {
+async fn a_call_acquires_a_permit_only_if_one_is_free(store: Tested) {
     let request = requests(&store).await;
     let permit = || request().permits(2).ttl(SHORT);
     let one = acquired(permit()).await;

@@ -99,9 +99,9 @@ async fn check_all(rules: impl IntoIterator<Item = Rule>) {
     for Rule { name, task } in rules {
         if let Err(error) = task.await {
             panic!(
-                "the store breaks the rule `{}`: {}",
+                "the store failed the conformance test `{}`: {}",
                 name.replace('_', " "),
-                panic_text(&*error.into_panic()).unwrap_or("a panic")
+                panic_text(&*error.into_panic()).unwrap_or("(no panic message)")
             );
         }
     }
@@ -210,7 +210,7 @@ impl Tested {
     async fn ask(&self, locks: &[Lock<'_>]) -> Acquired {
         let answer = in_time(
             self.acquire(locks),
-            "`acquire` must answer at once, also if a lock is held",
+            "`acquire` timed out; it must return immediately, even if the lock is held",
         )
         .await;
         answer.unwrap_or_else(|error| {
@@ -227,8 +227,8 @@ impl Tested {
             Acquired::Granted(grant) => Ok(grant),
             Acquired::Refused(refusal) => Err(refusal),
             Acquired::Done(result) => panic!(
-                "`acquire` answered `{}` with the result `{result}`; only an idempotent lock has \
-                 one, until its time is over",
+                "`acquire` unexpectedly returned a saved result for `{}`: `{result}`; return a \
+                 result only if the lock is idempotent and the result hasn't expired",
                 locks[0].key
             ),
         }
@@ -243,7 +243,7 @@ impl Tested {
             key, owner, mode, ..
         } = lock;
         let option = if mode.is_shared() || lock.fenced {
-            ", or refuse this option in `check`"
+            "; if the store doesn't support this kind of lock, reject it in `check`"
         } else {
             ""
         };
@@ -252,8 +252,8 @@ impl Tested {
             .await
             .unwrap_or_else(|Refusal { holder, .. }| {
                 panic!(
-                    "`acquire` must grant `{key}` to {owner} ({mode:?}){option}. It answered that \
-                     {holder} holds the lock"
+                    "expected `acquire` to grant `{key}` to {owner} ({mode:?}), but it reported \
+                     that {holder} holds the lock{option}"
                 )
             })
     }
@@ -262,8 +262,9 @@ impl Tested {
         let Lock {
             key, owner, mode, ..
         } = lock;
-        let text =
-            format!("`acquire` granted `{key}` to {owner} ({mode:?}), but another caller holds it");
+        let text = format!(
+            "`acquire` granted `{key}` to {owner} ({mode:?}) while another caller held the lock"
+        );
         self.attempt(&[lock]).await.expect_err(&text)
     }
 
@@ -285,7 +286,8 @@ impl Tested {
             let key = locks[index].key;
             assert!(
                 begun.elapsed() < MAX_WAIT,
-                "`{key}` must be free by now, but `acquire` answers that {holder} holds it"
+                "timed out waiting for `{key}` to become free; `acquire` still reports that \
+                 {holder} holds the lock"
             );
 
             if unsettled {
@@ -424,15 +426,15 @@ fn check_answers<T>(
             [Ok(answer)] if is_held(answer) == *held => continue,
             [Ok(_)] => format!("`{}`", names[usize::from(!held)]),
             [Err(error)] => format!("the error `{error}`"),
-            answers => format!("{} answers", answers.len()),
+            answers => format!("{} replies", answers.len()),
         };
 
         let Lock { key, owner, .. } = locks[index];
         let expected = names[usize::from(*held)];
         let holds = if *held { "holds" } else { "doesn't hold" };
         panic!(
-            "`{method}` must answer `{expected}` for `locks[{index}]`, and not {answer}: {owner} \
-             {holds} `{key}`"
+            "expected `{method}` to report `{expected}` for `locks[{index}]`, but got {answer} \
+             ({owner} {holds} `{key}`)"
         );
     }
 }

@@ -11,9 +11,9 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
         store,
         a_ping_takes_no_lock,
         status_names_the_holder,
-        a_list_has_the_held_locks,
+        list_returns_the_held_locks,
         a_revoked_lock_stays_held,
-        a_migration_and_a_diagnosis_keep_locks,
+        migrate_and_diagnose_leave_locks_intact,
     )
 }
 
@@ -37,7 +37,7 @@ async fn a_ping_takes_no_lock(store: Tested) {
         store
             .shard(probe.key)
             .is_none_or(|shard| shard.max_in_flight > 0),
-        "a shard must allow a request"
+        "`shard` returned a `max_in_flight` of 0; it must be at least 1"
     );
 
     store.not_released(probe).await;
@@ -63,17 +63,17 @@ async fn status_names_the_holder(store: Tested) {
     store.granted(held).await;
     assert!(
         owners().await.is_none_or(|owners| owners == ["anna"]),
-        "`status` must name the one holder"
+        "expected `status` to list exactly one holder, the caller that acquired the lock"
     );
 
     store.released(held).await;
     assert!(
         owners().await.is_none_or(|owners| owners.is_empty()),
-        "`status` must name no holder of a free lock"
+        "`status` still lists a holder after the lock was released"
     );
 }
 
-async fn a_list_has_the_held_locks(store: Tested) {
+async fn list_returns_the_held_locks(store: Tested) {
     let locks = ["list:held", "list:free", "other"].map(|name| store.on(name).lock("anna"));
     for lock in locks {
         store.granted(lock).await;
@@ -91,7 +91,8 @@ async fn a_list_has_the_held_locks(store: Tested) {
         assert_eq!(
             keys,
             [locks[0].key],
-            "`list` must have each held lock with the prefix once, and no other"
+            "expected `list` to return only the held locks that match the prefix, without \
+             duplicates"
         );
     }
 
@@ -107,34 +108,37 @@ async fn a_revoked_lock_stays_held(store: Tested) {
     store.granted(held).await;
 
     if let Some(holders) = implemented("revoke", store.revoke(Lock { token: "", ..held }).await) {
-        assert_eq!(holders.len(), 1, "`revoke` must return the holder");
+        assert_eq!(
+            holders.len(),
+            1,
+            "expected `revoke` to return exactly one holder"
+        );
         store.held().await;
         let answers = store.renew_answers(&[held]).await;
         let is_revoked = matches!(&answers[0][..], [.., Err(error)] if error.is_revoked());
         assert!(
             is_revoked,
-            "`renew` must answer a revoked lock with `StoreError::revoked`"
+            "expected `renew` to report `StoreError::revoked` for a revoked lock"
         );
     }
 
     store.released(held).await;
 }
 
-async fn a_migration_and_a_diagnosis_keep_locks(store: Tested) {
+async fn migrate_and_diagnose_leave_locks_intact(store: Tested) {
     let held = store.lock("anna");
     store.granted(held).await;
 
     // The store's user may lack the right to migrate.
     if store.migrate().await.is_ok() {
-        store
-            .migrate()
-            .await
-            .unwrap_or_else(|error| panic!("`migrate` must work a second time, too: {error}"));
+        store.migrate().await.unwrap_or_else(|error| {
+            panic!("`migrate` must be safe to run twice, but the second run failed: {error}")
+        });
     }
 
     in_time(
         store.diagnose(MAX_WAIT / 10),
-        "`diagnose` must keep to its timeout",
+        "`diagnose` didn't return within its timeout",
     )
     .await;
 

@@ -28,10 +28,10 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
         a_release_saves_the_result,
         a_result_is_found_whoever_holds_the_lock,
         only_the_holder_saves_a_result,
-        a_repeated_release_knows_its_result,
+        a_repeated_release_keeps_the_first_result,
         a_renewal_saves_the_result_and_keeps_the_lock,
         a_late_result_is_saved_unless_somebody_came_first,
-        a_result_is_kept_for_its_time,
+        a_saved_result_expires,
         the_result_of_one_of_several_keys_is_found,
         a_result_is_replaced_only_if_it_is_the_expected_one,
         one_of_several_replacements_wins,
@@ -64,7 +64,7 @@ async fn result(store: &Tested) -> Option<String> {
         store
             .result(last)
             .await
-            .expect("`result` returns what is saved")
+            .expect("`Store::result` failed to read the saved result")
     };
 
     let known = read().await;
@@ -72,17 +72,25 @@ async fn result(store: &Tested) -> Option<String> {
         Acquired::Done(result) => {
             assert!(
                 known.is_none_or(|known| known == result),
-                "`result` and `acquire` must return the same"
+                "`Store::result` and `acquire` returned different saved results for the same key"
             );
             Some(result)
         }
         Acquired::Granted(_) => {
             store.released(last).await;
-            assert_eq!(read().await, None, "a granted key has no result");
+            assert_eq!(
+                read().await,
+                None,
+                "`acquire` granted the lock instead of returning the key's saved result"
+            );
             None
         }
         Acquired::Refused(refusal) => {
-            panic!("the key must be free, but {} holds it", refusal.holder)
+            panic!(
+                "expected `acquire` to grant the lock or return a saved result, but it reported \
+                 that {} holds the lock",
+                refusal.holder
+            )
         }
     }
 }
@@ -110,17 +118,28 @@ async fn forgotten(store: &Tested) {
         store
             .forget(store.lock("last"))
             .await
-            .expect("`forget` removes a result")
+            .expect("`forget` returned an error")
     };
 
-    assert!(forget().await, "`forget` must say that there was a result");
-    assert!(!forget().await, "`forget` must remove the result");
-    has_result(store, None, "the result was forgotten").await;
+    assert!(
+        forget().await,
+        "expected `forget` to return `true` for a key with a saved result, but got `false`"
+    );
+    assert!(
+        !forget().await,
+        "`forget` returned `true` twice; the first call should have deleted the result"
+    );
+    has_result(store, None, "the saved result still exists after `forget`").await;
 }
 
 async fn a_release_saves_the_result(store: Tested) {
     saved(&store, ONE).await;
-    has_result(&store, Some(ONE), "`release` must save the result").await;
+    has_result(
+        &store,
+        Some(ONE),
+        "`release` didn't save the expected result",
+    )
+    .await;
 
     // A call that isn't idempotent gets the lock.
     let ben = store.lock("ben");
@@ -139,7 +158,12 @@ async fn a_result_is_found_whoever_holds_the_lock(store: Tested) {
     store.released(saving(ONE, anna)).await;
 
     store.granted(ben).await;
-    has_result(&store, Some(ONE), "a holder hides no result").await;
+    has_result(
+        &store,
+        Some(ONE),
+        "`acquire` must return the saved result even while another caller holds the lock",
+    )
+    .await;
     store.renewed(ben).await;
     store.released(ben).await;
 
@@ -158,12 +182,12 @@ async fn only_the_holder_saves_a_result(store: Tested) {
     has_result(
         &store,
         None,
-        "anna doesn't hold the key, so her result must not be saved",
+        "the store saved a result from a caller that didn't hold the lock",
     )
     .await;
 }
 
-async fn a_repeated_release_knows_its_result(store: Tested) {
+async fn a_repeated_release_keeps_the_first_result(store: Tested) {
     let anna = saving(ONE, idempotent(&store, "anna"));
     store.granted(anna).await;
 
@@ -174,7 +198,12 @@ async fn a_repeated_release_knows_its_result(store: Tested) {
 
     store.renewed(anna).await;
     store.not_released(saving(OTHER, anna)).await;
-    has_result(&store, Some(ONE), "the first result stays").await;
+    has_result(
+        &store,
+        Some(ONE),
+        "a repeated `release` must not change the saved result",
+    )
+    .await;
 
     forgotten(&store).await;
 }
@@ -185,7 +214,7 @@ async fn a_renewal_saves_the_result_and_keeps_the_lock(store: Tested) {
 
     store.renewed(saving(ONE, anna)).await;
     store.held().await;
-    has_result(&store, Some(ONE), "`renew` must save the result").await;
+    has_result(&store, Some(ONE), "`renew` didn't save the expected result").await;
 
     store.released(anna).await;
     forgotten(&store).await;
@@ -202,7 +231,7 @@ async fn a_late_result_is_saved_unless_somebody_came_first(store: Tested) {
     has_result(
         &store,
         None,
-        "ben had the key, so anna's result comes too late",
+        "the store saved a late result (`Save::late`) while another caller held the lock",
     )
     .await;
 
@@ -211,14 +240,15 @@ async fn a_late_result_is_saved_unless_somebody_came_first(store: Tested) {
     has_result(
         &store,
         Some(ONE),
-        "nobody had the key, nor has it another result",
+        "when the lock is free, the store must save the first late result (`Save::late`) and \
+         reject any that follow",
     )
     .await;
 
     forgotten(&store).await;
 }
 
-async fn a_result_is_kept_for_its_time(store: Tested) {
+async fn a_saved_result_expires(store: Tested) {
     saved(
         &store,
         Save {
@@ -233,7 +263,11 @@ async fn a_result_is_kept_for_its_time(store: Tested) {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    in_time(ended, "the result must end after a second").await;
+    in_time(
+        ended,
+        "the saved result should have expired after 1s, but it still exists",
+    )
+    .await;
 }
 
 async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
@@ -255,7 +289,7 @@ async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
     assert_eq!(
         answer,
         Acquired::Done(ONE.result.to_owned()),
-        "`{}` has a result",
+        "expected a multi-key `acquire` to return the saved result of `{}`",
         store.key
     );
 
@@ -281,7 +315,10 @@ async fn waiting_callers_get_the_result(store: Tested) {
         tokio::spawn(async move {
             let answer = store
                 .wait(lock, &|_| ())
-                .expect("a store with a queue has one for each lock")
+                .expect(
+                    "`wait` returned `None`; a store that has a wait queue must support it for \
+                     every lock",
+                )
                 .await;
             store.release(&[lock], &|_, _| ()).await;
             answer
@@ -291,8 +328,15 @@ async fn waiting_callers_get_the_result(store: Tested) {
     sleep(Duration::from_millis(100)).await;
     store.released(saving(ONE, anna)).await;
     for waiting in waiting {
-        let answer = in_time(waiting, "`wait` must end when there is a result").await;
-        assert!(matches!(answer, Ok(Ok(Acquired::Done(result))) if result == ONE.result));
+        let answer = in_time(
+            waiting,
+            "`wait` timed out; it must return once the holder saves a result",
+        )
+        .await;
+        assert!(
+            matches!(answer, Ok(Ok(Acquired::Done(result))) if result == ONE.result),
+            "expected `wait` to return the result that the holder saved"
+        );
     }
 
     forgotten(&store).await;
@@ -311,7 +355,8 @@ async fn replace(
 }
 
 async fn a_result_is_replaced_only_if_it_is_the_expected_one(store: Tested) {
-    const RULE: &str = "`replace_result` must return what the key had, and replace only `old`";
+    const RULE: &str = "`replace_result` must return the key's existing result, and replace it \
+                        only if it equals `old`";
     let (one, other) = (Some(ONE.result), Some(OTHER.result));
     let swap = async |old, new, keep| replace(&store, old, new, keep).await.expect(RULE);
 
@@ -332,7 +377,8 @@ async fn a_result_is_replaced_only_if_it_is_the_expected_one(store: Tested) {
     let held = replace(&store, one, OTHER.result, ONE.keep).await;
     assert!(
         held.is_err_and(|error| error.is_transient()),
-        "the result of a held key must not be replaced"
+        "expected `replace_result` to fail with a transient error while another caller holds the \
+         lock"
     );
     store.released(holder).await;
 
@@ -351,7 +397,8 @@ async fn a_result_is_replaced_only_if_it_is_the_expected_one(store: Tested) {
     let left = store.result(idempotent(&store, "last")).await.expect(RULE);
     assert!(
         left.is_none_or(|left| left == "none"),
-        "a `keep` of zero must delete the result, or keep `new`"
+        "when `keep` is zero, `replace_result` must either delete the result or replace it with \
+         `new`, but it did neither"
     );
     clean_up(&store).await;
 }
@@ -375,15 +422,16 @@ async fn one_of_several_replacements_wins(store: Tested) {
         };
         assert!(
             winners.next().is_none(),
-            "`replace_result` must compare and set in one step"
+            "several concurrent `replace_result` calls succeeded; compare and replace the result \
+             atomically"
         );
 
         let saved = store.result(idempotent(&store, "last")).await;
-        old = saved.expect("`result` returns what is saved");
+        old = saved.expect("`Store::result` failed to read the saved result");
         assert_eq!(
             old.as_ref(),
             Some(winner),
-            "the winner's result must be saved"
+            "the saved result doesn't match the value from the successful `replace_result` call"
         );
     }
 
@@ -393,5 +441,5 @@ async fn one_of_several_replacements_wins(store: Tested) {
 /// Deletes the saved result, if there is one.
 async fn clean_up(store: &Tested) {
     let forgotten = store.forget(store.lock("last")).await;
-    forgotten.expect("`forget` removes a result");
+    forgotten.expect("`forget` returned an error");
 }

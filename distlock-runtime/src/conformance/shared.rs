@@ -17,16 +17,16 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
         each_holder_has_its_own_lease,
         each_holder_renews_and_releases_for_itself,
         a_holder_counts_once,
-        each_of_many_holders_has_its_answer,
-        several_shared_locks_are_acquired_or_none,
+        each_holder_in_a_batch_gets_a_reply,
+        acquiring_several_shared_locks_is_all_or_nothing,
         a_caller_that_tries_again_gets_its_turn,
         a_caller_that_gives_up_holds_others_back_for_a_moment,
     );
     if store.has(LockMode::Read) {
-        rules.extend(rules!(store, a_writer_hears_of_the_last_reader));
+        rules.extend(rules!(store, a_writer_is_told_which_reader_expires_last));
     }
     if store.has(LockMode::Permits(1)) {
-        rules.extend(rules!(store, the_smallest_number_of_permits_counts));
+        rules.extend(rules!(store, the_lowest_permit_limit_applies));
     }
     rules
 }
@@ -54,11 +54,13 @@ async fn callers_share_a_lock_in_one_mode(store: Tested) {
                 let refusal = store.refused(ben).await;
                 assert_eq!(
                     refusal.holder, "anna",
-                    "a refusal of {second:?} names the holder for {first:?}"
+                    "`acquire` reported the wrong holder for a lock that was held in {first:?} \
+                     mode and requested in {second:?} mode"
                 );
                 assert!(
                     refusal.remaining > LONG / 2,
-                    "{refusal:?} must have the rest of a lease of {LONG:?}"
+                    "expected `remaining` to be the time left on the holder's {LONG:?} lease, but \
+                     got {refusal:?}"
                 );
             }
 
@@ -133,7 +135,7 @@ async fn a_holder_counts_once(store: Tested) {
     }
 }
 
-async fn each_of_many_holders_has_its_answer(store: Tested) {
+async fn each_holder_in_a_batch_gets_a_reply(store: Tested) {
     for mode in modes(&store, 200) {
         let locks: Vec<_> = (0..300).map(|_| store.shared(mode, "anna")).collect();
         for lock in locks.iter().step_by(3) {
@@ -147,7 +149,7 @@ async fn each_of_many_holders_has_its_answer(store: Tested) {
     }
 }
 
-async fn several_shared_locks_are_acquired_or_none(store: Tested) {
+async fn acquiring_several_shared_locks_is_all_or_nothing(store: Tested) {
     for mode in modes(&store, 2) {
         let anna = none_if_one_is_held(&store, store.shared(mode, "anna")).await;
         let cara = store.on(3).shared(mode, "cara");
@@ -172,8 +174,8 @@ async fn held_back(store: &Tested, lock: Lock<'_>, begun: Instant) -> bool {
         let Lock { key, owner, .. } = lock;
         assert!(
             begun.elapsed() > Duration::from_secs(1),
-            "`acquire` granted `{key}` to {owner}, but another caller tries again soon (see \
-             `Lock::next_try`)"
+            "`acquire` granted `{key}` to {owner}, but the lock should be reserved for another \
+             caller that is about to retry (see `Lock::next_try`)"
         );
 
         store.released(lock).await;
@@ -189,7 +191,8 @@ async fn a_caller_that_tries_again_gets_its_turn(store: Tested) {
         while !keeps_a_turn(&store, mode).await {
             assert!(
                 begun.elapsed() < MAX_WAIT,
-                "`acquire` must refuse newcomers until `Lock::next_try`"
+                "`acquire` granted the lock to a new caller; the lock must stay reserved until the \
+                 waiting caller retries (see `Lock::next_try`)"
             );
         }
     }
@@ -248,7 +251,7 @@ async fn a_caller_that_gives_up_holds_others_back_for_a_moment(store: Tested) {
     }
 }
 
-async fn a_writer_hears_of_the_last_reader(store: Tested) {
+async fn a_writer_is_told_which_reader_expires_last(store: Tested) {
     let anna = store.shared(LockMode::Read, "anna");
     let ben = store.shared(LockMode::Read, "ben");
     let writer = store.lock("cara");
@@ -258,21 +261,23 @@ async fn a_writer_hears_of_the_last_reader(store: Tested) {
     let refusal = store.refused(writer).await;
     assert!(
         refusal.holder.starts_with("anna") && refusal.remaining > SHORT,
-        "{refusal:?} is about the last reader"
+        "expected the `Refusal` to describe the reader whose lease expires last, but got \
+         {refusal:?}"
     );
 
     store.released(anna).await;
     let refusal = store.refused(writer).await;
     assert!(
         refusal.holder == "ben" && refusal.remaining <= SHORT,
-        "{refusal:?} is about the last reader"
+        "expected the `Refusal` to describe the reader whose lease expires last, but got \
+         {refusal:?}"
     );
 
     store.released(ben).await;
     store.free().await;
 }
 
-async fn the_smallest_number_of_permits_counts(store: Tested) {
+async fn the_lowest_permit_limit_applies(store: Tested) {
     let permit = |permits, owner| store.shared(LockMode::Permits(permits), owner);
     let two = [permit(5, "anna"), permit(5, "ben")];
     let three = permit(3, "cara");

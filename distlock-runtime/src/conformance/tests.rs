@@ -35,36 +35,36 @@ enum Flaw {
 
 /// Flaws, each with a part of the text that explains it.
 const FLAWS: &[(Flaw, &str)] = &[
-    (Flaw::TwoSteps, "compare and set in one step"),
+    (Flaw::TwoSteps, "check and set the lock atomically"),
     (Flaw::WholeSeconds, "don't round the ttl down"),
-    (Flaw::Spawns, "answer `settled: false`"),
+    (Flaw::Spawns, "report `settled: false`"),
     (Flaw::Files, "error for `conformance:key:/a`: no such file"),
     (
         Flaw::ChangesKeys(|key| key.chars().take(60).collect()),
-        "(1024 bytes) for another key",
+        "(1024 bytes) with another key",
     ),
     (
         Flaw::ChangesKeys(str::to_lowercase),
-        "`conformance:key:A` (17 bytes) for another key",
+        "`conformance:key:A` (17 bytes) with another key",
     ),
     (
         Flaw::ChangesKeys(|key| key.replace(['/', '.', ':'], "_")),
-        "`conformance:key:.a` (18 bytes) for another key",
+        "`conformance:key:.a` (18 bytes) with another key",
     ),
     (
         Flaw::ChangesKeys(|key| key.replace(|c: char| !c.is_ascii(), "?")),
-        "`conformance:key:ö` (18 bytes) for another key",
+        "`conformance:key:ö` (18 bytes) with another key",
     ),
-    (Flaw::NoOptions, "or refuse this option in `check`"),
+    (Flaw::NoOptions, "this kind of lock, reject it in `check`"),
     (
         Flaw::RenewsAll,
-        "must answer `Lost` for `locks[0]`, and not `Extended`",
+        "to report `Lost` for `locks[0]`, but got `Extended`",
     ),
     (
         Flaw::CantRelease,
-        "must answer `held: false` for `locks[0]`, and not the error `no such lock`",
+        "to report `held: false` for `locks[0]`, but got the error `no such lock`",
     ),
-    (Flaw::MigratesOnce, "`migrate` must work a second time"),
+    (Flaw::MigratesOnce, "`migrate` must be safe to run twice"),
 ];
 
 #[tokio::test]

@@ -23,15 +23,15 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
 
     let mut rules = rules!(
         store,
-        waiting_callers_get_the_lock_in_their_order,
+        waiting_callers_acquire_the_lock_in_order,
         a_waiting_caller_can_give_up,
-        a_lock_that_ends_goes_to_the_first_caller,
+        an_expired_lock_goes_to_the_first_waiter,
         a_caller_that_is_not_polled_is_passed_over,
     );
     if store.has(LockMode::Read) {
         rules.extend(rules!(
             store,
-            readers_get_the_lock_together_and_writers_in_their_turn
+            readers_share_the_lock_and_writers_wait_their_turn
         ));
     }
     if store.has(LockMode::Permits(2)) {
@@ -59,7 +59,7 @@ impl Waiting {
         let task = tokio::spawn(wait(store.clone(), lock, refused.clone()));
         in_time(
             refused.notified(),
-            "a waiting caller hears that the lock is held",
+            "expected `wait` to report `WaitEvent::Refused` for a held lock, but timed out",
         )
         .await;
 
@@ -73,7 +73,10 @@ impl Waiting {
     async fn granted(&mut self) -> Grant {
         in_time(
             joined(&mut self.task),
-            &format!("`wait` must grant the lock to {} by now", self.lock.owner),
+            &format!(
+                "expected `wait` to grant the lock to {}, but timed out",
+                self.lock.owner
+            ),
         )
         .await
     }
@@ -86,7 +89,7 @@ impl Waiting {
         self.task.abort();
         assert!(
             self.task.await.is_err(),
-            "{} waits for {}",
+            "expected {} to still be waiting for `{}`, but `wait` had already granted the lock",
             self.lock.owner,
             self.lock.key
         );
@@ -115,19 +118,20 @@ async fn wait(store: Tested, lock: Lock<'static>, refused: Arc<Notify>) -> Grant
         WaitEvent::Failed(error) => panic!("`wait` reported an error for `{}`: {error}", lock.key),
     };
 
-    let mut waiting = store
-        .wait(lock, &report)
-        .expect("a store with a queue has one for each lock");
+    let mut waiting = store.wait(lock, &report).expect(
+        "`wait` returned `None`; a store that has a wait queue must support it for every lock",
+    );
     loop {
         if let Ok(acquired) = timeout(POLL_INTERVAL, &mut waiting).await {
             assert!(
                 asks.load(Ordering::Relaxed),
-                "a store says when it asks, because the lease counts from there"
+                "`wait` never reported `WaitEvent::Asking`; report this event before requesting \
+                 the lock, because the lease is measured from that moment"
             );
             match acquired {
                 Ok(Acquired::Granted(grant)) => return grant,
                 other => panic!(
-                    "`wait` must grant `{}` in the end, and not answer {other:?}",
+                    "expected `wait` to eventually grant `{}`, but it returned {other:?}",
                     lock.key
                 ),
             }
@@ -144,16 +148,19 @@ async fn two_behind(store: &Tested, holder: Lock<'static>) -> (Waiting, Waiting)
     )
 }
 
-async fn waiting_callers_get_the_lock_in_their_order(store: Tested) {
+async fn waiting_callers_acquire_the_lock_in_order(store: Tested) {
     let anna = store.lock("anna");
     let (mut ben, cara) = two_behind(&store, anna).await;
 
     store.released(anna).await;
     assert!(
         ben.granted().await.contended,
-        "a caller hears that others wait"
+        "expected `Grant::contended` to be `true` because another caller is still waiting"
     );
-    assert!(cara.still_waits(), "a lock has one holder");
+    assert!(
+        cara.still_waits(),
+        "`wait` returned while another caller still held the exclusive lock"
+    );
     store.held().await;
 
     ben.release().await;
@@ -168,10 +175,13 @@ async fn a_waiting_caller_can_give_up(store: Tested) {
     cara.comes_last().await;
 }
 
-async fn a_lock_that_ends_goes_to_the_first_caller(store: Tested) {
+async fn an_expired_lock_goes_to_the_first_waiter(store: Tested) {
     let (mut ben, cara) = two_behind(&store, short(store.lock("anna"))).await;
     ben.granted().await;
-    assert!(cara.still_waits(), "a lock has one holder");
+    assert!(
+        cara.still_waits(),
+        "`wait` returned while another caller still held the exclusive lock"
+    );
     ben.release().await;
     cara.comes_last().await;
 }
@@ -190,9 +200,11 @@ async fn a_caller_that_is_not_polled_is_passed_over(store: Tested) {
             refused.notify_one();
         }
     };
-    let ben = store.wait(silent, &report).expect("the store has a queue");
+    let ben = store.wait(silent, &report).expect(
+        "`wait` returned `None`; a store that has a wait queue must support it for every lock",
+    );
     let Either::Left(((), ben)) = select(pin!(refused.notified()), ben).await else {
-        panic!("a lock has one holder")
+        panic!("`wait` returned while another caller still held the exclusive lock")
     };
 
     let mut cara = Waiting::begin(&store, store.lock("cara")).await;
@@ -205,7 +217,7 @@ async fn a_caller_that_is_not_polled_is_passed_over(store: Tested) {
     store.free().await;
 }
 
-async fn readers_get_the_lock_together_and_writers_in_their_turn(store: Tested) {
+async fn readers_share_the_lock_and_writers_wait_their_turn(store: Tested) {
     let reader = |owner| store.shared(LockMode::Read, owner);
     let anna = store.lock("anna");
     store.granted(anna).await;
@@ -223,12 +235,16 @@ async fn readers_get_the_lock_together_and_writers_in_their_turn(store: Tested) 
     ben.release().await;
     assert!(
         dan.still_waits() && eva.still_waits(),
-        "a writer waits for all readers, and later readers for the writer"
+        "`wait` returned too early; a writer must wait for all current readers, and readers that \
+         arrive later must wait for the writer"
     );
 
     cara.release().await;
     dan.granted().await;
-    assert!(eva.still_waits(), "a writer holds the lock alone");
+    assert!(
+        eva.still_waits(),
+        "a reader stopped waiting while a writer still held the lock"
+    );
 
     dan.release().await;
     eva.comes_last().await;
@@ -243,7 +259,10 @@ async fn each_permit_goes_to_the_next_caller(store: Tested) {
     let mut cara = Waiting::begin(&store, permit("cara")).await;
     let mut dan = Waiting::begin(&store, permit("dan")).await;
     cara.granted().await;
-    assert!(dan.still_waits(), "there are two permits");
+    assert!(
+        dan.still_waits(),
+        "`wait` returned while both of the semaphore's permits were still in use"
+    );
     store.refused(permit("eva")).await;
 
     store.released(ben).await;

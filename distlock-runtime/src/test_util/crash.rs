@@ -104,15 +104,15 @@ impl TestStore {
         let has_seen_other_store = process.0.has_seen_other_store.load(Ordering::Relaxed);
         assert!(
             is_tested || !has_seen_other_store,
-            "the call has used a lock manager on another store, so it couldn't crash; build that \
-             with `LockManager::builder().store(store.clone())`"
+            "could not simulate a crash because the call used a lock manager on another store; \
+             build the lock manager with `LockManager::builder().store(store.clone())`"
         );
         assert!(
             is_tested,
-            "the call has ended without a result to save, so it couldn't crash before that; it \
-             has failed, was replayed, isn't idempotent, has done its work in a spawned task, or its \
-             request was built outside of the closure; a call that fails can crash only inside \
-             `crash_at_each_await`"
+            "could not simulate a crash because the call finished without trying to save a result. \
+             Check that the call is idempotent, succeeds, and isn't replaying a saved result. Also \
+             check that its lock request is built inside the closure and doesn't run in a spawned \
+             task. To crash a call that returns an error, use `crash_at_each_await`"
         );
     }
 }

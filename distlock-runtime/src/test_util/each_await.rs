@@ -21,10 +21,11 @@ const MAX_POINTS: u32 = 2_000;
 /// from the function under test.
 const MAX_OWN_WAIT: Duration = Duration::from_millis(1_100);
 
-const SOCKET_ADVICE: &str = "\nThe paused clock has jumped while the scenario waited. That is \
-    harmless, unless it waited for a socket, as with a mock HTTP server. In that case, remove \
-    `start_paused`, keep `follow_tokio_clock`, and write this between the crash and the retry:
-    tokio::time::sleep(Duration::from_millis(200)).await; // a request that was sent arrives
+const SOCKET_ADVICE: &str = "\nTokio's paused clock jumped forward while the scenario was \
+    waiting. This is only a problem if the scenario waits on a socket, for example to call a mock \
+    HTTP server. In that case, remove `start_paused`, keep `follow_tokio_clock`, and add these \
+    lines between the crash and the retry:
+    tokio::time::sleep(Duration::from_millis(200)).await; // let in-flight requests arrive
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(600)).await; // more than 2 × `ttl` + `settle`
     tokio::time::resume();";
@@ -100,22 +101,23 @@ pub async fn crash_at_each_await(mut scenario: impl AsyncFnMut(TestStore)) {
             let has_jumped = longest_wait > MAX_OWN_WAIT && is_clock_paused();
             let advice = if has_jumped { SOCKET_ADVICE } else { "" };
 
-            let text = panic_text(&*panic).unwrap_or("it has panicked");
+            let text = panic_text(&*panic).unwrap_or("(no panic message)");
             match round.crash() {
-                Some(point) => panic!("the scenario fails after a crash {point}: {text}{advice}"),
-                None => panic!("the scenario fails without a crash: {text}{advice}"),
+                Some(point) => panic!("the scenario failed after a crash {point}: {text}{advice}"),
+                None => panic!("the scenario failed even without a crash: {text}{advice}"),
             }
         }
 
         assert!(
             round.is_claimed(),
-            "the scenario has crashed nothing; pass its call to `store.crash(|_| ..)`"
+            "the scenario never called `crash`; wrap the call that you want to test in \
+             `store.crash(|_| ..)`"
         );
         if round.crash().is_none() {
             return;
         }
     }
-    panic!("the call has more than {MAX_POINTS} points at which it can crash; does it ever end?");
+    panic!("the call has more than {MAX_POINTS} possible crash points; check for an infinite loop");
 }
 
 /// Runs `scenario`, and records the longest time between two of its polls, by Tokio's clock.

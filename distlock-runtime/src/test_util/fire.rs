@@ -50,7 +50,8 @@ impl TestStore {
     pub async fn fire(&self, key: &str, job: impl Future) -> Option<JobStatus> {
         assert!(
             clock::paused::now().is_some(),
-            "call `follow_tokio_clock` first, in a test with `start_paused = true`"
+            "`fire` requires a paused clock; set `start_paused = true` on the test and call \
+             `follow_tokio_clock` first"
         );
 
         let locks = LockManager::on_store(self.clone(), "test");
@@ -76,14 +77,17 @@ impl TestStore {
                 .await;
             assert!(
                 has_started,
-                "the job's lock manager has another store; build it with \
+                "the job's lock manager uses a different store; build the lock manager with \
                  `LockManager::builder().store(store.clone())`"
             );
 
             loop {
                 let status = locks.job_status(key).await;
                 // A job's first write is its state, so a job with this key has one by now.
-                assert!(!matches!(status, Ok(None)), "no job has the key `{key}`");
+                assert!(
+                    !matches!(status, Ok(None)),
+                    "no job found with key `{key}`; pass the job's own key to `fire`"
+                );
                 if let Ok(Some(status)) = status
                     && status.last_due > before
                 {

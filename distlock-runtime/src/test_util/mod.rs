@@ -148,14 +148,15 @@ pub fn assert_lock_order(locks: &LockManager) {
 macro_rules! assert_locked {
     () => {{
         let held = $crate::test_util::held_keys();
-        assert!(!held.is_empty(), "this code must run under a lock, and runs under none");
+        assert!(!held.is_empty(), "expected to hold a lock, but no locks are held");
     }};
     (exclusive: $($key:tt)+) => {{
 let key = ::std::format!($($key)+);
 let held = $crate::test_util::exclusively_held_keys();
         assert!(
             held.contains(&key),
-            "this code must run under the lock on `{key}` alone, and has exclusively {held:?}"
+            "expected to hold an exclusive lock on `{key}`, but the exclusive locks held are \
+             {held:?}"
         );
     }};
     ($($key:tt)+) => {{
@@ -163,7 +164,7 @@ let key = ::std::format!($($key)+);
 let held = $crate::test_util::held_keys();
         assert!(
             held.contains(&key),
-            "this code must run under the lock on `{key}`, and runs under {held:?}"
+            "expected to hold the lock on `{key}`, but the locks held are {held:?}"
         );
     }};
 }

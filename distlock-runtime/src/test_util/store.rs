@@ -225,7 +225,7 @@ impl TestStore {
         }
 
         let action = if saves {
-            "the save of the result of"
+            "saving the result of"
         } else {
             "the release of"
         };

@@ -1,12 +1,14 @@
-# Alerts about locks. Adjust the thresholds to your service. docs/reference/troubleshooting.md says what to do for each.
+# Prometheus alerting rules for distlock. Adjust the thresholds to suit your service. See
+# docs/reference/troubleshooting.md for what to do about each alert.
 #
 #   promtool check rules docs/observability/prometheus/alerts.yml
 #   promtool test rules docs/observability/prometheus/alerts_test.yml
 groups:
   - name: distlock
     rules:
-      # A counter begins with its first event, at 1, and what was not there before has no increase. So the second half, here and
-      # below, counts what has come into being meanwhile.
+      # A counter doesn't exist until its first event, so it starts at 1 and `increase` misses that event. The `unless
+      # ... offset` clause in this rule and the following rules includes counters that first appeared during the time
+      # window.
       - alert: DistlockLockLost
         expr: |
           sum by (job, function, reason) (
@@ -19,9 +21,10 @@ groups:
         annotations:
           summary: "{{ $labels.function }} lost a lock ({{ $labels.reason }})"
           description: >-
-            A body was stopped in the middle, and another caller may have begun before it had ended. `gone`: the server forgot
-            the lock, after a restart, an eviction or a failover, or somebody deleted it. `expired`: no renewal came through in
-            time, since the server did not answer or the process stood still. What the body had begun needs a look.
+            The function lost its lock while running, so another caller may have run at the same time. Check for partial
+            or duplicate work. If the reason is `gone`, the lock was deleted, or disappeared from the store in a
+            restart, eviction or failover. If the reason is `expired`, the lock wasn't renewed in time because the store
+            didn't respond or the process was paused.
 
       - alert: DistlockResultUnsaved
         expr: |
@@ -34,10 +37,13 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.function }} couldn't save a result"
-          description: Retries get an error, or repeat the work. The log has the key and the cause.
+          description: >-
+            The function succeeded, but its result wasn't saved, so retries will either fail or repeat the work. Check
+            the logs for the key and the cause.
 
-      # Only `refused` needs a person. `left` doesn't fire, because the counters can't tell whether a doubt is still open: a crash counts
-      # no `left`, and `resolve` and `forget` count nothing. To find the doubts that no call returns to, run `LockManager::doubts` in a job.
+      # Only `refused` requires manual action. There is no alert on `left`, because the counters can't show whether a
+      # key is still in doubt: they don't record crashes, or calls to `resolve` and `forget`. To find in-doubt keys that
+      # are never retried, call `LockManager::doubts` from a scheduled job.
       - alert: DistlockKeyInDoubt
         expr: |
           sum by (job, function) (
@@ -48,10 +54,11 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.function }} didn't run, because its key is in doubt"
+          summary: "{{ $labels.function }} didn't run because its key is in doubt"
           description: >-
-            An earlier call has ended without a result, so its work may be done. The log has the key. Find out what happened, and then
-            `resolve` the key or `forget --in-doubt`. See docs/reference/troubleshooting.md#a-key-is-in-doubt.
+            An earlier call ended without saving a result, so its work may or may not have been done. Find the key in
+            the logs and check what happened. Run `distlock resolve` if the work was done, or `distlock forget
+            --in-doubt` if it wasn't. See docs/reference/troubleshooting.md#a-key-is-in-doubt.
 
       - alert: DistlockHeldTooLong
         expr: |
@@ -63,10 +70,13 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.function }} was stopped at its max_hold"
-          description: A body held its lock for as long as it may, and was stopped. It hangs, or its work has grown.
+          summary: "{{ $labels.function }} was stopped after reaching its max_hold limit"
+          description: >-
+            The function held its lock for the maximum time allowed and was stopped. Check whether the function hung or
+            now needs a longer `max_hold`.
 
-      # At once: a lock of the usual ttl is lost about 20 s after its renewals began to fail.
+      # This alert fires immediately, because a lock with the default TTL is lost about 20 s after its renewals start
+      # failing.
       - alert: DistlockRenewalsFailing
         expr: |
           sum by (job, function) (
@@ -81,8 +91,10 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the renewals of {{ $labels.function }} fail"
-          description: Leases are running out. Locks are lost when the time to live has passed since the last renewal.
+          summary: "{{ $value | humanizePercentage }} of lock renewals for {{ $labels.function }} are failing"
+          description: >-
+            Locks will be lost if they can't be renewed before their TTL expires. Run `distlock doctor` to check the
+            store.
 
       - alert: DistlockRenewalsLate
         expr: |
@@ -91,10 +103,11 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "Renewals of {{ $labels.function }} come {{ $value | humanizeDuration }} late"
+          summary: "Lock renewals for {{ $labels.function }} are running {{ $value | humanizeDuration }} late"
           description: >-
-            The process or the server is overloaded, or the process is being suspended. A renewal is due after a third of the
-            time to live, so that two thirds are left for what delays it.
+            The process or the store is overloaded, or the process is being paused. Locks are renewed a third of the way
+            through their TTL, so a lock is lost if the delay exceeds the remaining two thirds. Run `distlock doctor` to
+            check the store's latency.
 
       - alert: DistlockAcquiresFailing
         expr: |
@@ -111,10 +124,10 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the calls of {{ $labels.function }} fail to get a lock"
+          summary: "{{ $value | humanizePercentage }} of calls to {{ $labels.function }} are failing to acquire a lock"
           description: >-
-            Not since somebody else holds it, but for an error: mostly the server does not answer, or refuses. These bodies do
-            not run.
+            These calls are failing because of errors rather than lock contention, and the function isn't running for
+            them. Usually the store is unreachable or is rejecting requests. Run `distlock doctor` to check the store.
 
       - alert: DistlockAcquiresBusy
         expr: |
@@ -135,8 +148,10 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the calls of {{ $labels.function }} find the lock held"
-          description: Something holds a lock for long, or many want the same key. See who holds it in the log, by its key.
+          summary: "{{ $value | humanizePercentage }} of calls to {{ $labels.function }} are failing because the lock is busy"
+          description: >-
+            Either a lock is being held for a long time, or many callers are competing for the same key. To find the
+            holder, search the logs for the key or run `distlock list --watch`.
 
       - alert: DistlockLeftToExpire
         expr: |
@@ -148,27 +163,31 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.function }} could not free a lock"
+          summary: "{{ $labels.function }} couldn't release a lock"
           description: >-
-            It is left to expire, and whoever wants that key waits for the rest of the time to live. The server did not answer for
-            long, or the process was ended before it did.
+            The store was unresponsive for too long, or the process shut down before the store responded. Other callers
+            that need this lock must wait until its TTL expires.
 
-      # A job needs its alerts most when no replica has it any more, but then its gauges are gone or NaN. So these two rules record
-      # the gauges, and repeat their own last sample while no replica reports one. That holds for a job of any period. The range
-      # only has to outlast an outage of Prometheus.
+      # Job alerts matter most when no replica is scheduling the job, but in that case the job's gauges are missing or
+      # NaN. These two rules therefore record the gauges, and carry the last value forward while no replica reports a
+      # new one. This works no matter how rarely the job runs. The 6h range only needs to be long enough to cover a
+      # Prometheus outage.
       #
-      # A job that was deleted or renamed looks like one that was lost by mistake. So a job without a replica is dropped when it has
-      # been overdue for two days. An overdue time of 0, which `LockManager::forget` reports, drops it at once.
+      # Prometheus can't tell whether a job was deleted or renamed on purpose, or disappeared by accident. The rules
+      # stop tracking a job without replicas once it has been overdue for two days. `LockManager::forget` reports an
+      # overdue time of 0, which stops the tracking immediately.
       #
-      # A managed platform may add labels to what a rule records. `max by` removes them, so that both sides of `or` match.
+      # Managed platforms may add labels to recorded series. `max by` removes those labels so that both sides of `or`
+      # match.
       - record: job_key:distlock_job_overdue_timestamp_seconds:last
         expr: |
           max by (job, key) (distlock_job_overdue_timestamp_seconds >= 0)
             or max by (job, key) (last_over_time(job_key:distlock_job_overdue_timestamp_seconds:last[6h]) > 0)
               > time() - 2 * 86400
 
-      # In this order: a failure without a later success, 0 for a job that is reported without one, and the last sample of a
-      # job that the rule above still keeps.
+      # Records the first of these values that exists: (1) the time of a failure that hasn't been followed by a success;
+      # (2) zero, if a replica is reporting the job; (3) the last recorded value, if the rule above is still tracking
+      # the job.
       - record: job_key:distlock_job_failure_timestamp_seconds:last
         expr: |
           (
@@ -187,8 +206,9 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "The last run of {{ $labels.key }} has failed"
-          description: It gets no further attempt. The log has the due time and the error.
+          summary: "The last run of job {{ $labels.key }} failed"
+          description: >-
+            The run has no attempts left and won't be retried. Check the logs for its scheduled time and the error.
 
       - alert: DistlockJobOverdue
         expr: time() > (job_key:distlock_job_overdue_timestamp_seconds:last > 0)
@@ -196,15 +216,19 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.key }} has stopped running"
-          description: A due time has passed without a success.
+          summary: "Job {{ $labels.key }} is overdue"
+          description: >-
+            A scheduled run is overdue and hasn't completed successfully. Check the job's state with `distlock show`,
+            and make sure that at least one replica is running.
 
-      # This ends with the replica, because its run ends, too. `DistlockJobOverdue` goes on.
+      # This alert resolves when the replica exits, because the stuck run stops too. `DistlockJobOverdue` keeps firing.
       - alert: DistlockJobHangs
         expr: time() > max by (job, key, instance) (distlock_job_overrun_timestamp_seconds > 0)
         for: 5m
         labels:
           severity: page
         annotations:
-          summary: "A run of {{ $labels.key }} hangs on {{ $labels.instance }}"
-          description: It has been running for longer than a period, and holds up later runs.
+          summary: "Job {{ $labels.key }} appears to be stuck on {{ $labels.instance }}"
+          description: >-
+            The current run has taken longer than the interval between runs, and is blocking later runs. If the run is
+            stuck, stop it with `distlock revoke`.

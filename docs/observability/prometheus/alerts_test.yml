@@ -5,7 +5,7 @@ rule_files:
 evaluation_interval: 15s
 
 tests:
-  - name: nothing is said while all is well
+  - name: no alerts fire for a healthy service
     interval: 1m
     input_series:
       - series: distlock_acquires_total{job="shop", function="pay", kind="exclusive", result="acquired"}
@@ -27,7 +27,7 @@ tests:
       - { eval_time: 20m, alertname: DistlockAcquiresBusy }
       - { eval_time: 20m, alertname: DistlockLeftToExpire }
 
-  - name: the first loss of a process is told, and for ten minutes
+  - name: the first lost lock in a process fires an alert for ten minutes
     interval: 1m
     input_series:
       - series: distlock_losses_total{job="shop", function="pay", kind="exclusive", reason="expired"}
@@ -41,9 +41,10 @@ tests:
             exp_annotations: &lost
               summary: pay lost a lock (expired)
               description: >-
-                A body was stopped in the middle, and another caller may have begun before it had ended. `gone`: the server forgot
-                the lock, after a restart, an eviction or a failover, or somebody deleted it. `expired`: no renewal came through in
-                time, since the server did not answer or the process stood still. What the body had begun needs a look.
+                The function lost its lock while running, so another caller may have run at the same time. Check for
+                partial or duplicate work. If the reason is `gone`, the lock was deleted, or disappeared from the store
+                in a restart, eviction or failover. If the reason is `expired`, the lock wasn't renewed in time because
+                the store didn't respond or the process was paused.
       - eval_time: 14m
         alertname: DistlockLockLost
         exp_alerts:
@@ -51,7 +52,7 @@ tests:
             exp_annotations: *lost
       - { eval_time: 16m, alertname: DistlockLockLost }
 
-  - name: a further loss is told as the first one is
+  - name: a second lost lock fires the alert again
     interval: 1m
     input_series:
       - series: distlock_losses_total{job="shop", function="pay", kind="exclusive", reason="expired"}
@@ -64,7 +65,7 @@ tests:
           - exp_labels: { severity: page, job: shop, function: pay, reason: expired }
             exp_annotations: *lost
 
-  - name: a body that hangs is a ticket
+  - name: a function that hangs raises a ticket
     interval: 1m
     input_series:
       - series: distlock_losses_total{job="shop", function="pay", kind="exclusive", reason="held_too_long"}
@@ -76,10 +77,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: shop, function: pay }
             exp_annotations:
-              summary: pay was stopped at its max_hold
-              description: A body held its lock for as long as it may, and was stopped. It hangs, or its work has grown.
+              summary: pay was stopped after reaching its max_hold limit
+              description: >-
+                The function held its lock for the maximum time allowed and was stopped. Check whether the function hung
+                or now needs a longer `max_hold`.
 
-  - name: renewals and acquires that fail, as when the server is out of reach
+  - name: renewals and acquisitions fail because the store is unreachable
     interval: 1m
     input_series:
       - series: distlock_renewals_total{job="shop", function="pay", kind="exclusive", result="extended"}
@@ -96,19 +99,22 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: shop, function: pay }
             exp_annotations:
-              summary: 75% of the renewals of pay fail
-              description: Leases are running out. Locks are lost when the time to live has passed since the last renewal.
+              summary: 75% of lock renewals for pay are failing
+              description: >-
+                Locks will be lost if they can't be renewed before their TTL expires. Run `distlock doctor` to check the
+                store.
       - eval_time: 5m
         alertname: DistlockAcquiresFailing
         exp_alerts:
           - exp_labels: { severity: page, job: shop, function: pay }
             exp_annotations:
-              summary: 25% of the calls of pay fail to get a lock
+              summary: 25% of calls to pay are failing to acquire a lock
               description: >-
-                Not since somebody else holds it, but for an error: mostly the server does not answer, or refuses. These bodies do
-                not run.
+                These calls are failing because of errors rather than lock contention, and the function isn't running
+                for them. Usually the store is unreachable or is rejecting requests. Run `distlock doctor` to check the
+                store.
 
-  - name: an outage is told before locks of the usual ttl are lost to it
+  - name: an outage fires an alert before locks with the default TTL expire
     interval: 15s
     input_series:
       - series: distlock_renewals_total{job="shop", function="pay", kind="exclusive", result="extended"}
@@ -122,8 +128,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: shop, function: pay }
             exp_annotations:
-              summary: 76.92% of the renewals of pay fail
-              description: Leases are running out. Locks are lost when the time to live has passed since the last renewal.
+              summary: 76.92% of lock renewals for pay are failing
+              description: >-
+                Locks will be lost if they can't be renewed before their TTL expires. Run `distlock doctor` to check the
+                store.
 
   - name: processes whose first and only calls fail
     interval: 15s
@@ -138,13 +146,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: shop, function: nightly }
             exp_annotations:
-              summary: 100% of the calls of nightly fail to get a lock
+              summary: 100% of calls to nightly are failing to acquire a lock
               description: >-
-                Not since somebody else holds it, but for an error: mostly the server does not answer, or refuses. These bodies do
-                not run.
+                These calls are failing because of errors rather than lock contention, and the function isn't running
+                for them. Usually the store is unreachable or is rejecting requests. Run `distlock doctor` to check the
+                store.
       - { eval_time: 6m, alertname: DistlockAcquiresFailing }
 
-  - name: a lock that is mostly held
+  - name: a lock is busy for most calls
     interval: 1m
     input_series:
       - series: distlock_acquires_total{job="shop", function="pay", kind="exclusive", result="acquired"}
@@ -163,10 +172,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: shop, function: pay }
             exp_annotations:
-              summary: 75% of the calls of pay find the lock held
-              description: Something holds a lock for long, or many want the same key. See who holds it in the log, by its key.
+              summary: 75% of calls to pay are failing because the lock is busy
+              description: >-
+                Either a lock is being held for a long time, or many callers are competing for the same key. To find the
+                holder, search the logs for the key or run `distlock list --watch`.
 
-  - name: renewals that come late
+  - name: renewals are late
     interval: 1m
     input_series:
       - series: distlock_renewal_lateness_seconds_bucket{job="shop", function="pay", kind="exclusive", le="1"}
@@ -181,12 +192,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: shop, function: pay }
             exp_annotations:
-              summary: Renewals of pay come 2.96s late
+              summary: Lock renewals for pay are running 2.96s late
               description: >-
-                The process or the server is overloaded, or the process is being suspended. A renewal is due after a third of the
-                time to live, so that two thirds are left for what delays it.
+                The process or the store is overloaded, or the process is being paused. Locks are renewed a third of the
+                way through their TTL, so a lock is lost if the delay exceeds the remaining two thirds. Run `distlock
+                doctor` to check the store's latency.
 
-  - name: a lock that could not be freed
+  - name: a lock could not be released
     interval: 1m
     input_series:
       - series: distlock_reclaims_total{job="shop", function="pay", kind="exclusive", result="left_to_expire"}
@@ -197,10 +209,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: shop, function: pay }
             exp_annotations:
-              summary: pay could not free a lock
+              summary: pay couldn't release a lock
               description: >-
-                It is left to expire, and whoever wants that key waits for the rest of the time to live. The server did not answer for
-                long, or the process was ended before it did.
+                The store was unresponsive for too long, or the process shut down before the store responded. Other
+                callers that need this lock must wait until its TTL expires.
 
   - name: an unsaved result fires for ten minutes
     interval: 1m
@@ -215,9 +227,11 @@ tests:
           - exp_labels: { severity: page, job: shop, function: pay }
             exp_annotations:
               summary: pay couldn't save a result
-              description: Retries get an error, or repeat the work. The log has the key and the cause.
+              description: >-
+                The function succeeded, but its result wasn't saved, so retries will either fail or repeat the work.
+                Check the logs for the key and the cause.
 
-  - name: the first refusal of a key in doubt fires for ten minutes, and so does a later one
+  - name: each call that is rejected because its key is in doubt fires an alert for ten minutes
     interval: 1m
     input_series:
       - series: distlock_doubts_total{job="shop", function="pay", kind="exclusive", result="refused"}
@@ -229,13 +243,14 @@ tests:
         exp_alerts: &in_doubt
           - exp_labels: { severity: page, job: shop, function: pay }
             exp_annotations:
-              summary: pay didn't run, because its key is in doubt
+              summary: pay didn't run because its key is in doubt
               description: >-
-                An earlier call has ended without a result, so its work may be done. The log has the key. Find out what happened, and then
-                `resolve` the key or `forget --in-doubt`. See docs/reference/troubleshooting.md#a-key-is-in-doubt.
+                An earlier call ended without saving a result, so its work may or may not have been done. Find the key
+                in the logs and check what happened. Run `distlock resolve` if the work was done, or `distlock forget
+                --in-doubt` if it wasn't. See docs/reference/troubleshooting.md#a-key-is-in-doubt.
       - { eval_time: 27m, alertname: DistlockKeyInDoubt, exp_alerts: *in_doubt }
 
-  - name: doubts that `recover` handles don't fire
+  - name: in-doubt keys that `recover` handles don't fire an alert
     interval: 1m
     input_series:
       - series: distlock_doubts_total{job="shop", function="pay", kind="exclusive", result="left"}
@@ -250,7 +265,7 @@ tests:
       - { eval_time: 6m, alertname: DistlockKeyInDoubt }
       - { eval_time: 20m, alertname: DistlockKeyInDoubt }
 
-  - name: a job fails, and is overdue once no replica knows of a success
+  - name: a job fails, and is overdue only once every replica reports it as overdue
     interval: 1m
     input_series:
       - series: distlock_job_failure_timestamp_seconds{job="shop", key="report", instance="a"}
@@ -268,18 +283,21 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: shop, key: report }
             exp_annotations:
-              summary: The last run of report has failed
-              description: It gets no further attempt. The log has the due time and the error.
+              summary: The last run of job report failed
+              description: >-
+                The run has no attempts left and won't be retried. Check the logs for its scheduled time and the error.
       - { eval_time: 14m, alertname: DistlockJobOverdue }
       - eval_time: 25m
         alertname: DistlockJobOverdue
         exp_alerts:
           - exp_labels: { severity: page, job: shop, key: report }
             exp_annotations:
-              summary: report has stopped running
-              description: A due time has passed without a success.
+              summary: Job report is overdue
+              description: >-
+                A scheduled run is overdue and hasn't completed successfully. Check the job's state with `distlock
+                show`, and make sure that at least one replica is running.
 
-  - name: a run outlasts its next due time, and then ends
+  - name: a run continues past the next due time and then finishes
     interval: 1m
     input_series:
       - series: distlock_job_overrun_timestamp_seconds{job="shop", key="report", instance="a"}
@@ -293,11 +311,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: shop, key: report, instance: a }
             exp_annotations:
-              summary: A run of report hangs on a
-              description: It has been running for longer than a period, and holds up later runs.
+              summary: Job report appears to be stuck on a
+              description: >-
+                The current run has taken longer than the interval between runs, and is blocking later runs. If the run
+                is stuck, stop it with `distlock revoke`.
       - { eval_time: 25m, alertname: DistlockJobHangs }
 
-  - name: the alerts of a job hold when its last replica goes or stops the job
+  - name: job alerts keep firing after the last replica exits or stops the job
     interval: 1m
     input_series:
       - series: distlock_job_overdue_timestamp_seconds{job="shop", key="gone", instance="a"}
@@ -309,14 +329,14 @@ tests:
       - series: distlock_job_failure_timestamp_seconds{job="shop", key="stopped", instance="a"}
         values: 30x10 0x30
     promql_expr_test:
-      # Each has fired at all 80 evaluations.
+      # Each alert fired in all 80 evaluations.
       - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[20m]) >= 80)
         eval_time: 30m
         exp_samples:
           - { labels: '{alertname="DistlockJobFailed"}', value: 2 }
           - { labels: '{alertname="DistlockJobOverdue"}', value: 2 }
 
-  - name: a new replica with a success ends the alerts that have outlasted the old one
+  - name: a success on a new replica resolves the alerts left by the old replica
     interval: 1m
     input_series:
       - series: distlock_job_overdue_timestamp_seconds{job="shop", key="report", instance="a"}
@@ -332,7 +352,7 @@ tests:
       - { eval_time: 21m, expr: ALERTS }
       - { eval_time: 40m, expr: ALERTS }
 
-  - name: an overdue time that gets earlier counts at once, as after a resumption
+  - name: an earlier overdue time takes effect immediately, such as when a job is resumed
     interval: 1m
     input_series:
       - series: distlock_job_overdue_timestamp_seconds{job="shop", key="report", instance="a"}
@@ -340,7 +360,7 @@ tests:
     promql_expr_test:
       - { eval_time: 20m, expr: 'count(ALERTS{alertstate="firing"})', exp_samples: [{ labels: "{}", value: 1 }] }
 
-  - name: an overdue time of 0 ends the alerts of a removed job for good, unless a replica still has the job
+  - name: an overdue time of 0 permanently resolves a job's alerts, unless a replica is still scheduling the job
     interval: 1m
     input_series:
       - series: distlock_job_overdue_timestamp_seconds{job="shop", key="removed", instance="a"}
