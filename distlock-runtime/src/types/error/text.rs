@@ -2,14 +2,16 @@
 //!
 //! Each message is a single line, so strings from external sources are escaped with `OneLine`.
 
+mod locks;
+mod results;
+mod jobs;
+mod units;
+
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
 
-use super::{HolderHint, IN_DOUBT, LockError, LostReason};
-use crate::base::clock::wall_time;
+use super::{LockError, LostReason};
 use crate::base::text::OneLine;
-use crate::store::HolderKind;
 
 /// Whether the process has called `LockManager::scope`. That changes the likely cause of
 /// [`LockError::NotInstalled`], which has no field to record it in.
@@ -55,7 +57,6 @@ impl LockError {
 }
 
 impl fmt::Display for LockError {
-    #[allow(clippy::too_many_lines, reason = "one arm for each variant")]
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             LockError::Busy {
@@ -68,98 +69,44 @@ impl fmt::Display for LockError {
                 hints,
                 ..
             } => {
-                let (key, holder) = (OneLine(key), held_by(holder, hints.holder, *remaining));
-                let (attempts, waited) = (times(*attempts), brief(*waited));
-                write!(
-                    f,
-                    "lock `{key}` is {holder}; gave up after {attempts} in {waited}"
-                )?;
-                warn_of_deadlock(f, held)?;
-                if hints.could_wait {
-                    f.write_str("; to queue for the lock, set `wait`")?;
-                }
-                Ok(())
+                locks::busy(f, key, holder, hints.holder, *remaining)?;
+                locks::gave_up(f, *attempts, *waited, held, hints.could_wait)
             }
             LockError::Lost {
                 key,
                 reason,
                 held_for,
-            } => {
-                write!(
-                    f,
-                    "lock `{}` was lost after {}: {reason}",
-                    OneLine(key),
-                    brief(*held_for)
-                )
-            }
-            LockError::WouldDeadlock { key } => {
-                write!(
-                    f,
-                    "lock `{}` is already held by the calling task or by its open transaction, so the \
-                     call would wait for itself",
-                    OneLine(key)
-                )
-            }
-            LockError::UpgradeNotSupported { key } => {
-                write!(
-                    f,
-                    "lock `{}` is shared by the calling task with others, so the task can't have \
-                     it alone; lock it for writing from the start",
-                    OneLine(key)
-                )
-            }
-            LockError::InvalidKey { key, reason } => {
-                write!(f, "lock key `{}` can't be used: {reason}", OneLine(key))
-            }
-            LockError::InvalidOption { option, reason } => {
-                write!(f, "option `{option}` can't be used: {reason}")
-            }
-            LockError::ForeignValue { key, found } => write!(
-                f,
-                "lock `{}` can't be taken: its key holds {}, which is no lock, and was left as it \
-                 is; use another key or another prefix",
-                OneLine(key),
-                OneLine(found)
-            ),
+            } => locks::lost(f, key, *reason, *held_for),
+            LockError::WouldDeadlock { key } => locks::would_deadlock(f, key),
+            LockError::UpgradeNotSupported { key } => locks::no_upgrade(f, key),
+            LockError::ForeignValue { key, found } => locks::foreign_value(f, key, found),
+            LockError::Overloaded {
+                key, max_waiters, ..
+            } => locks::overloaded(f, key, *max_waiters),
+
             LockError::DifferentRequest {
                 key,
                 reason,
-                in_doubt: true,
+                in_doubt,
                 ..
-            } => write!(
-                f,
-                "`{}` is in doubt after another request: {}; repeat that request, or find out \
-                 whether its work was done, and then call `resolve` or `forget_doubt`",
-                OneLine(key),
-                OneLine(reason.trim_start_matches(IN_DOUBT))
-            ),
-            LockError::DifferentRequest { key, reason, .. } => write!(
-                f,
-                "the saved result of `{}` belongs to another request: {}",
-                OneLine(key),
-                OneLine(reason)
-            ),
-            LockError::UnreadableResult { key, reason } => write!(
-                f,
-                "the work of `{}` is done, but its saved result can't be used: {}",
-                OneLine(key),
-                OneLine(reason)
-            ),
+            } => results::different_request(f, key, reason, *in_doubt),
+            LockError::UnreadableResult { key, reason } => results::unreadable(f, key, reason),
             LockError::InDoubt {
                 key,
                 owner,
                 since,
                 expires,
                 retry_after,
-            } => {
-                let age = coarse(wall_time().duration_since(*since).unwrap_or_default());
-                write!(
-                    f,
-                    "`{}` is in doubt: {} began its work {age} ago, and saved no result; ",
-                    OneLine(key),
-                    OneLine(owner)
-                )?;
-                advise(f, *retry_after, *expires)
+            } => results::in_doubt(f, key, owner, *since, *retry_after, *expires),
+
+            LockError::UnknownJob { key } => jobs::unknown(f, key),
+            LockError::NoReplica { key, polls } => jobs::no_replica(f, key, *polls),
+
+            LockError::InvalidKey { key, reason } => {
+                write!(f, "invalid lock key `{}`: {reason}", OneLine(key))
+            }
+            LockError::InvalidOption { option, reason } => {
+                write!(f, "option `{option}` can't be used: {reason}")
             }
             LockError::Store {
                 operation,
@@ -167,98 +114,29 @@ impl fmt::Display for LockError {
                 source,
                 ..
             } => {
-                write!(
-                    f,
-                    "could not {} ({}): {source}",
-                    OneLine(operation),
-                    times(*attempts)
-                )
+                let (operation, attempts) = (OneLine(operation), units::times(*attempts));
+                write!(f, "could not {operation} ({attempts}): {source}")
             }
-            LockError::Overloaded {
-                key, max_waiters, ..
-            } => write!(
-                f,
-                "can't wait for lock `{}`: {max_waiters} calls are waiting already; shed load, or \
-                 raise `max_waiters`",
-                OneLine(key)
-            ),
-            LockError::UnknownJob { key } => write!(
-                f,
-                "no job has the key `{}`; check the key, the store and the prefix",
-                OneLine(key)
-            ),
-            LockError::NoReplica { key, polls: false } => write!(
-                f,
-                "the job `{}` can't be triggered, because its replicas have turned `trigger_poll` \
-                 off; give them an interval",
-                OneLine(key)
-            ),
-            LockError::NoReplica { key, .. } => write!(
-                f,
-                "no replica has started the job `{}`, so its trigger is withdrawn; check that a \
-                 replica is up, and that its version of distlock has this kind of trigger",
-                OneLine(key)
-            ),
-            LockError::NotInstalled if USES_SCOPE.load(Ordering::Relaxed) => f.write_str(
-                "no lock manager is installed, and this task is outside of every `scope`; a spawned \
-                 task needs its own `.scope(..)`, or call `.install()` when the program starts",
-            ),
-            LockError::NotInstalled => f.write_str(
-                "no lock manager is installed; call `.install()` on one when the program starts, \
-                 or `.scope(..)` in a test",
-            ),
-            LockError::AlreadyInstalled => f.write_str(
-                "a lock manager is already installed in this process; install only one, and use \
-                 `.scope(..)` in tests",
-            ),
-            LockError::ShuttingDown => {
-                f.write_str("the lock manager is shutting down and takes no new calls")
-            }
+            LockError::NotInstalled => f.write_str(not_installed()),
+            LockError::AlreadyInstalled => f.write_str(ALREADY_INSTALLED),
+            LockError::ShuttingDown => f.write_str(SHUTTING_DOWN),
         }
     }
 }
 
-/// Writes the keys that the caller of a busy lock holds, if there are any.
-fn warn_of_deadlock(f: &mut fmt::Formatter<'_>, held: &[String]) -> fmt::Result {
-    let Some((first, others)) = held.split_first() else {
-        return Ok(());
-    };
+const ALREADY_INSTALLED: &str = "a lock manager is already installed in this process; call \
+    `.install()` only once, and use `.scope(..)` in tests";
 
-    write!(f, ", while this task holds `{}`", OneLine(first))?;
-    for key in others.iter().take(7) {
-        write!(f, ", `{}`", OneLine(key))?;
-    }
-    if others.len() > 7 {
-        f.write_str(" and more")?;
-    }
-    f.write_str("; if the holder waits for that, this is a deadlock")
-}
+const SHUTTING_DOWN: &str = "the lock manager is shutting down and no longer accepts calls";
 
-/// Writes what to do about a key in doubt.
-fn advise(
-    f: &mut fmt::Formatter<'_>,
-    retry_after: Option<Duration>,
-    expires: Option<SystemTime>,
-) -> fmt::Result {
-    if let Some(left) = retry_after {
-        let left = brief(left);
-        return write!(f, "its effect may still appear, so try again in {left}");
+fn not_installed() -> &'static str {
+    if USES_SCOPE.load(Ordering::Relaxed) {
+        "no lock manager is installed, and this task isn't inside a `scope`; a spawned task needs \
+         its own `.scope(..)`, unless you call `.install()` when the program starts"
+    } else {
+        "no lock manager is installed; call `.install()` on your `LockManager` when the program \
+         starts, or use `.scope(..)` in a test"
     }
-
-    f.write_str("find out whether the work was done, and then call `resolve` or `forget_doubt`")?;
-    if let Some(expires) = expires {
-        let left = coarse(expires.duration_since(wall_time()).unwrap_or_default());
-        write!(
-            f,
-            "; otherwise the doubt expires in {left}, and the work runs again"
-        )?;
-    }
-
-    f.write_str(
-        "; if the work is safe to repeat, as a webhook often is, replace `#[once]` or \
-         `at_most_once` by `#[distributed_lock(.., idempotent = \"24h\", fingerprint = (..))]` with \
-         the parameters outside of the key in their order; that runs again after a failure",
-    )
 }
 
 /// Formats the variant's name followed by the error message. Rust uses `Debug` to display errors
@@ -274,7 +152,7 @@ impl fmt::Display for LostReason {
         f.write_str(match self {
             LostReason::Gone => "the server no longer has our token under the key",
             LostReason::Expired => "the lease ended before a renewal was confirmed",
-            LostReason::HeldTooLong => "it was held for the longest time that `max_hold` allows",
+            LostReason::HeldTooLong => "it reached its `max_hold` limit",
             LostReason::Shutdown => "the lock manager was shut down",
             LostReason::Revoked => "it was revoked",
             LostReason::Released => "its holder has released it",
@@ -282,61 +160,10 @@ impl fmt::Display for LostReason {
     }
 }
 
-/// Describes the holder of a busy lock and the rest of its lease, or the waiter for which the lock
-/// is reserved.
-fn held_by(holder: &str, hint: HolderHint, remaining: Duration) -> String {
-    let name = OneLine(holder);
-    match HolderKind::parse(holder) {
-        HolderKind::Unknown => "busy, and its holder is no longer known".to_owned(),
-        HolderKind::Waiter => format!("kept for {name}"),
-        HolderKind::Transaction | HolderKind::WithoutExpiry => format!("held by {name}"),
-        HolderKind::Lease | HolderKind::Revoked => {
-            let remaining = brief(remaining);
-            match hint {
-                HolderHint::ThisProcess => format!(
-                    "held by {name} (this process), and expires in {remaining} unless it is renewed"
-                ),
-                HolderHint::Revoked => format!(
-                    "held by {name}, but has been revoked, and will be free within {remaining}"
-                ),
-                HolderHint::None => {
-                    format!("held by {name}, and expires in {remaining} if its holder has crashed")
-                }
-            }
-        }
-    }
-}
-
-/// Formats a duration for people: `21.4s`, `512ms`.
-fn brief(duration: Duration) -> String {
-    let millis = duration.as_millis();
-    if millis < 1_000 {
-        format!("{millis}ms")
-    } else {
-        format!("{:.1}s", duration.as_secs_f64())
-    }
-}
-
-/// Formats a duration that may be long, rounded down: `364 days`, `23 hours`, `21.4s`.
-fn coarse(duration: Duration) -> String {
-    match duration.as_secs() / 3_600 {
-        0..2 => brief(duration),
-        hours @ 2..48 => format!("{hours} hours"),
-        hours => format!("{} days", hours / 24),
-    }
-}
-
-/// Formats a number of attempts.
-fn times(attempts: u32) -> String {
-    if attempts == 1 {
-        "1 attempt".to_owned()
-    } else {
-        format!("{attempts} attempts")
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
