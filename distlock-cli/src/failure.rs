@@ -60,7 +60,7 @@ const CLI_TERMS: [(&str, &str); 24] = [
         "turned `trigger_poll`",
         "turned `trigger_poll` or `--trigger-poll`",
     ),
-    ("with `resume_job`", "with `distlock resume`"),
+    ("resume it", "run `distlock resume`"),
     ("option `time`", "option `for`"),
     ("option `mode`", "option `read`"),
 ];

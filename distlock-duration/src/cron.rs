@@ -123,14 +123,13 @@ fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
         !needs_both && !weekday.starts_with('+') && steps.iter().any(|(step, _)| step.is_some());
     let warning = if is_ambiguous {
         Some(
-            "the job runs when either the day of the month or the weekday matches; to require \
-             both, write `+` before the weekday"
+            "it is due on each of its days and on each of its weekdays; if a date must match both, \
+             write `+` before the weekday"
                 .to_owned(),
         )
     } else if weekdays::has_open_step(weekday) {
         Some(
-            "a step that starts from a single weekday can include Sunday, which counts as day 7; \
-             list the days explicitly, as in `MON,WED,FRI`"
+            "a step from one weekday counts up to Sunday, as 7; write a list such as `MON,WED,FRI`"
                 .to_owned(),
         )
     } else {
@@ -146,8 +145,8 @@ fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
             .find(|(field, (name, size, _))| !asks_for_both(name) && has_step_above(field, *size));
         long.map(|(_, (name, ..))| {
             format!(
-                "the step for the {name} is larger than the field's range, so only the \
-                 starting {name} matches; to run at a fixed interval, use `every`"
+                "the step of its {name} is too long, so only the first {name} counts; for a fixed \
+                 period, use `every`"
             )
         })
     };

@@ -223,9 +223,8 @@ impl<'a> Fields<'a> {
         let mut days = self.day.split(',');
         let day = days.find(|day| ["28W", "29W", "30W", "31W"].contains(day))?;
         Some(format!(
-            "if `{day}` falls on a Sunday that is the last day of the month, the job runs on the \
-             previous Friday, unlike in Spring; to run on the last working day of each month, use \
-             `LW`"
+            "if `{day}` is a Sunday that ends its month, it is due on the Friday before, unlike in \
+             Spring; for the last working day, write `LW`"
         ))
     }
 

@@ -265,7 +265,7 @@ fn a_mistake_beside_seconds_is_named() {
 #[test]
 fn a_surprising_field_gets_a_warning() {
     for (text, advice) in [
-        ("*/90 * * * * *", "the step for the second is larger"),
+        ("*/90 * * * * *", "the step of its second is too long"),
         ("0 0 9 31W * ?", "unlike in Spring"),
     ] {
         let warning = parse(text).unwrap().warning.unwrap_or_default();

@@ -56,7 +56,7 @@ fn cannot_be_stopped(args: &mut Args) {
     if let Some(on_lost) = args.value("on_lost")
         && ON_LOST.parse(&on_lost) == Ok(Word::Cancel)
     {
-        let message = "a `blocking` function can't be canceled; remove `on_lost`, add \
+        let message = "a `blocking` function can't be cancelled; remove `on_lost`, add \
                        `lease = lease`, and call `lease.ensure_held()?` between steps to check \
                        that the lock is still held";
         args.errors.at(&on_lost, message);

@@ -216,7 +216,7 @@ mod tests {
             ),
             ("etcds://a?cacert=/dev/zero", "size limit of 4 MiB"),
             ("etcd://a?prefix=a?cacert=b", "`prefix` is ambiguous"),
-            ("etcds://a?cert=Cargo.toml", "belong together"),
+            ("etcds://a?cert=Cargo.toml", "must be used together"),
             ("etcd://a?cacert=Cargo.toml", "`etcds://`"),
             ("etcds://a?cacert=Cargo.toml", "no certificate"),
         ] {

@@ -84,7 +84,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     if !(1..=1_000).contains(&pool_size) {
         return Err(invalid(
             "pool_size",
-            format!("must be between 1 and 1,000, but is {pool_size}"),
+            format!("the value is {pool_size}, but it must be between 1 and 1,000"),
         ));
     }
 

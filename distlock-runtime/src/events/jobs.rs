@@ -92,9 +92,9 @@ impl JobLog {
         );
         self.advise(
             &problem,
-            "give each job its own key, or give each service its own `prefix`. A service that \
-             changes its prefix no longer sees its existing locks and results. If you only moved \
-             or renamed the job, this warning will stop once the deployment is complete",
+            "give each job its own key, or each service its own `prefix`, under which it won't find \
+             its earlier locks and results; if this is one job that you have moved or renamed, the \
+             warning ends with the deployment",
         );
     }
 
@@ -105,7 +105,7 @@ impl JobLog {
         );
         self.advise(
             &problem,
-            "check the system clock; runs whose outcomes are still saved won't be repeated",
+            "check the clock; due times whose outcomes are still saved don't run again",
         );
     }
 
@@ -142,8 +142,7 @@ impl JobLog {
             self,
             run,
             ?running_for,
-            advice = "if the job is stuck, revoke the job's lock, and set `max_hold` to limit \
-                      how long a run can take",
+            advice = "if it hangs, revoke the job's lock, and set `max_hold`",
             "job is still running although its next run is due, which delays later runs"
         );
     }
@@ -194,8 +193,7 @@ impl JobLog {
             function = self.function,
             key = self.key,
             cause = self.cause(error),
-            advice = "run `distlock doctor`, and make sure that the store user can access all \
-                      of the job's keys",
+            advice = "run `distlock doctor`, and allow all of the job's keys",
             "job can't run because the store rejected a request; retrying"
         );
     }
@@ -204,8 +202,7 @@ impl JobLog {
         self.advise(
             "the store lost some or all of the job's state; this replica restored the last state \
              that it saw",
-            "check the store's persistence settings; if you recently paused or resumed the job, \
-             check that the change is still in effect",
+            "check the store's persistence, and whether the job is paused or resumed as it should be",
         );
     }
 
@@ -222,7 +219,7 @@ impl JobLog {
         self.advise(
             "more jobs are due than this replica can start in time; the jobs will take turns, and \
              any run that no replica starts will be skipped",
-            "add replicas, stagger the jobs' schedules, or use a faster store",
+            "add replicas, spread the due times, or use a faster store",
         );
     }
 
@@ -231,10 +228,7 @@ impl JobLog {
             "job was paused by {}, so its scheduled runs will be skipped",
             OneLine(owner)
         );
-        self.advise(
-            &problem,
-            "to run the job again, resume it with `resume_job`",
-        );
+        self.advise(&problem, "if it should run, resume it");
     }
 
     /// Returns the text of an error, unless the log must not show the keys in it.
@@ -322,8 +316,7 @@ pub(crate) fn triggers_not_read(error: &LockError) {
     warn!(
         target: "distlock",
         %error,
-        advice = "give the store user permission to read and write the saved result for the \
-                  key named in the error",
+        advice = "let this user read and write the saved result of that key",
         "failed to check for job triggers; jobs will still run on schedule, but can't be triggered \
          manually"
     );

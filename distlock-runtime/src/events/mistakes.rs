@@ -117,7 +117,7 @@ pub(crate) fn prefix_ignored() {
 pub(crate) fn prefix_cleaned() {
     warn!(
         target: "distlock",
-        advice = "correct or unset the variable on all machines at the same time",
+        advice = "correct or unset the variable on all machines at once",
         "DISTLOCK_STORE_PREFIX is empty, or is surrounded by quotes or whitespace. This process \
          trims the value and ignores it if empty, but older versions of the `distlock` command use \
          it unchanged, so they won't share locks with this process"
@@ -131,6 +131,6 @@ pub(crate) fn lock_order(text: &str) {
 
 /// Warns of an environment variable that resembles the variable `meant`, which isn't set.
 pub(crate) fn unknown_variable(given: &str, meant: &str) {
-    let advice = format!("if you meant {meant}, rename the variable");
+    let advice = format!("if you mean {meant}, rename it");
     warn!(target: "distlock", advice, "ignoring unknown environment variable {given:?}");
 }

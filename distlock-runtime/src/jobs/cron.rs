@@ -25,7 +25,7 @@ pub(super) struct Cron {
 impl Cron {
     pub(super) fn new(expression: &str, tz: &str) -> Result<Cron, LockError> {
         let parsed = distlock_duration::cron::parse(expression)
-            .map_err(|problem| invalid("cron", format!("it {}", OneLine(&problem))))?;
+            .map_err(|problem| invalid("cron", format!("the expression {}", OneLine(&problem))))?;
 
         // Use the bundled time zone database. The machines' own may differ, and then the replicas
         // would disagree on due times.
@@ -289,9 +289,9 @@ mod tests {
     fn a_mistake_is_named() {
         for (expression, tz, cause) in [
             ("0 0 2 * * 1", "UTC", "`0 0 2 * * MON` as in Spring"),
-            ("0 2 * * ? *", "UTC", "leave out the year"),
-            ("0 2 * * * 2027", "UTC", "leave out the year"),
-            ("0 0 2 * * ? 2027", "UTC", "leave out the year"),
+            ("0 2 * * ? *", "UTC", "remove the year field"),
+            ("0 2 * * * 2027", "UTC", "remove the year field"),
+            ("0 0 2 * * ? 2027", "UTC", "remove the year field"),
             ("CRON_TZ=Europe/Berlin 0 2 * * *", "UTC", "`tz`"),
             ("0 2 * * * curl -u me:secret", "UTC", "command"),
             ("0 2 * * * # nightly", "UTC", "comment"),
@@ -300,19 +300,23 @@ mod tests {
             ("@every 5m", "UTC", "`every`"),
             ("1h", "UTC", "`every`"),
             ("@dialy", "UTC", "`@daily`"),
-            ("0 25 * * *", "UTC", "`25` as its hour; write 0 to 23"),
+            (
+                "0 25 * * *",
+                "UTC",
+                "`25` as its hour; expected a value (0 to 23)",
+            ),
             (
                 "0 22-2 * * *",
                 "UTC",
-                "as its hour, and a range can't run backwards",
+                "as its hour, but a range can't run backwards",
             ),
             (
                 "0 2 * * FRI-MON",
                 "UTC",
-                "as its weekday, and a range can't run backwards",
+                "as its weekday, but a range can't run backwards",
             ),
             ("0 2 * * mondy", "UTC", "`SUN` to `SAT`"),
-            ("0 0 30 2 *", "UTC", "matches no date"),
+            ("0 0 30 2 *", "UTC", "doesn't match any date"),
             ("0 2 * * *", "Berlin", "not a valid time zone"),
         ] {
             let error = Schedule::cron(expression, tz).unwrap_err().to_string();

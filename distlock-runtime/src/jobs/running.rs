@@ -208,8 +208,8 @@ impl RunningGuard<'_> {
             job.log.advise(
                 "another job in this process has the same key, so only one of them runs when both \
                  are due",
-                "give each job its own key; to keep the jobs from running at the same time, also \
-                 lock a shared key with `lock_all([own, shared])`",
+                "give each job its own key; to make them exclude each other, schedule them with \
+                 `lock_all([own, shared])`",
             );
         }
 
@@ -217,8 +217,7 @@ impl RunningGuard<'_> {
             job.log.advise(
                 "a job was started inside a locked function or another job, so the outer function \
                  can't finish until shutdown",
-                "use `spawn_job` to run the job in its own task; you can ignore this warning if \
-                 the outer function is a leader",
+                "spawn the job as a task of its own, with `spawn_job`, unless the function is a leader",
             );
         }
 

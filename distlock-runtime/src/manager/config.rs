@@ -199,7 +199,7 @@ impl Value<'_> {
     /// Parses a prefix or a schema, whose parameter in a URL is `name`.
     fn place(self, name: &str) -> Result<String, String> {
         let text = self.text()?;
-        paste::check_name(name, &text).map_err(|why| format!("it {why}"))?;
+        paste::check_name(name, &text).map_err(|why| format!("the value {why}"))?;
         Ok(text)
     }
 
@@ -226,7 +226,7 @@ impl Value<'_> {
         } else {
             distlock_duration::parse
         };
-        parse(&self.text()?).map_err(|problem| format!("it {problem}"))
+        parse(&self.text()?).map_err(|problem| format!("the value {problem}"))
     }
 
     fn duration_or_off(self) -> Result<Duration, String> {

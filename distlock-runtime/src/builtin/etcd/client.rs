@@ -126,7 +126,7 @@ impl Client {
 
         while read_into(&mut stream, &mut buffer).await.ok()? {
             while let Some(message) = unframe(&buffer) {
-                if Watched::decode(message).ok()?.canceled {
+                if Watched::decode(message).ok()?.cancelled {
                     return None;
                 }
                 buffer.drain(..FRAME_HEADER + message.len());

@@ -168,10 +168,6 @@ impl Backend for Files {
 
 impl fmt::Debug for Files {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "the directory `{}`",
-            self.folder.tree.records().display()
-        )
+        write!(f, "the folder `{}`", self.folder.tree.records().display())
     }
 }

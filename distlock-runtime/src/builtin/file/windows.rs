@@ -246,7 +246,7 @@ impl Backend for Files {
 
 impl fmt::Debug for Files {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the directory `{}`", self.folder.records.display())
+        write!(f, "the folder `{}`", self.folder.records.display())
     }
 }
 

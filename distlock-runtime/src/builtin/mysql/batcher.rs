@@ -240,7 +240,7 @@ impl Worker {
             if batch.is_empty() {
                 self.pool.put(connection);
                 return Err(StoreError::transient(
-                    "all requests in the batch were canceled",
+                    "all requests in the batch were cancelled",
                 ));
             }
 

@@ -399,7 +399,10 @@ mod tests {
                 "mysql://a/shop?ssl-mode=disabled&ssl-ca=Cargo.toml",
                 "turns TLS off",
             ),
-            ("mysql://a/shop?ssl-ca=/missing", "`/missing` can't be read"),
+            (
+                "mysql://a/shop?ssl-ca=/missing",
+                "failed to read the file `/missing`",
+            ),
         ] {
             assert!(summary(url).contains(expected), "{url}: {}", summary(url));
         }

@@ -136,7 +136,7 @@ impl KeyMutexes {
         match select(pin!(exclusively), pin!(request.cancelled.notified())).await {
             Either::Left((output, _)) => output,
             Either::Right(_) => Err(StoreError::unanswered(
-                "the store did not answer in time, so the request was canceled to let a later \
+                "the store did not answer in time, so the request was cancelled to let a later \
                  request for the same key proceed",
             )),
         }

@@ -169,7 +169,7 @@ impl<B: Backend> Steps<B> {
         let error = loop {
             if is_gone() && !has_written {
                 break StoreError::transient(
-                    "the request was canceled because its caller stopped waiting",
+                    "the request was cancelled because its caller stopped waiting",
                 );
             }
 

@@ -165,7 +165,7 @@ impl PostgresStore {
         };
         result.unwrap_or_else(|_| {
             Err(StoreError::interrupted(
-                "the batch request that included this renewal was canceled",
+                "the batch request that included this renewal was cancelled",
             ))
         })
     }

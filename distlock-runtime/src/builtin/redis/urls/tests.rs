@@ -76,7 +76,10 @@ fn each_mistake_is_named_without_what_may_be_a_password() {
         ("redis://h?ssl_cert_reqs=none", "root_certificates"),
         ("redis://h/#insecure", "root_certificates"),
         ("redis://u:a@b/secret@h", "percent-encode"),
-        ("redis-cluster://u:secret@h1,,h2", "no. 2 has no name"),
+        (
+            "redis-cluster://u:secret@h1,,h2",
+            "server 2 in the URL has no host name",
+        ),
         (
             "redis-cluster://u:secret@h1,h1:6379",
             "number 2 is a duplicate",
@@ -97,13 +100,16 @@ fn each_mistake_is_named_without_what_may_be_a_password() {
         ("redis-sentinel://h1#my service", "may only contain"),
         (
             "redis-sentinel://u:secret@h1,h2:0#s",
-            "no. 2 has no port from 1 to 65535",
+            "server 2 in the URL has an invalid port (must be between 1 and 65535)",
         ),
         (
             "redis-sentinel://u:secret@h1,h2:99999#s",
-            "no. 2 has no port",
+            "server 2 in the URL has an invalid port",
         ),
-        ("redis-sentinel://u:secret@::1#s", "no. 1 has no name"),
+        (
+            "redis-sentinel://u:secret@::1#s",
+            "server 1 in the URL has no host name",
+        ),
         (
             "redis-sentinel://u:secret@h1/secret#s",
             "Invalid database number",
@@ -132,9 +138,12 @@ fn each_mistake_is_named_without_what_may_be_a_password() {
             "redlock://u:secret@a,u:secret@b,u:secret@c",
             "before the first host",
         ),
-        ("redlock://secret:x,b,c", "no. 1 has no port"),
+        (
+            "redlock://secret:x,b,c",
+            "server 1 in the URL has an invalid port",
+        ),
         ("redlock://secret,secret,c", "is a duplicate"),
-        ("redlock://", "no. 1 has no name"),
+        ("redlock://", "server 1 in the URL has no host name"),
     ] {
         let text = read(url).unwrap_err().to_string();
         assert!(

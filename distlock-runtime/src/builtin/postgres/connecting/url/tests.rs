@@ -142,7 +142,10 @@ fn refusals_name_the_cause() {
         ("postgres://h?sslcrl=x", "`sslcrl` is not supported"),
         ("postgres://h?password=a&b", "percent-encode"),
         ("postgres://h?gssencmode=require", "GSSAPI"),
-        ("postgres://h?sslmode=require&sslrootcert=", "readable file"),
+        (
+            "postgres://h?sslmode=require&sslrootcert=",
+            "failed to read the file",
+        ),
         ("postgres://h?ssl", "`ssl` must be"),
         ("postgres://h?password:p", "an unknown parameter"),
         ("postgres://h?sslmode=", "`sslmode` must be"),
