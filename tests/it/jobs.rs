@@ -320,7 +320,9 @@ async fn the_poll_for_triggers_can_be_slowed_or_turned_off() {
             .await
             .unwrap_err();
         assert!(
-            error.to_string().contains("from 1 s to 30 minutes"),
+            error
+                .to_string()
+                .contains("between 1 second and 30 minutes"),
             "{error}"
         );
     }

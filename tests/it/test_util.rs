@@ -272,7 +272,7 @@ async fn code_knows_which_locks_it_has_alone_and_which_are_left() {
 }
 
 #[test]
-#[should_panic(expected = "must run under the lock on `order:1`")]
+#[should_panic(expected = "expected to hold the lock on `order:1`")]
 fn code_that_runs_under_no_lock_is_told() {
     assert_locked!("order:{}", 1);
 }

@@ -173,7 +173,7 @@ proptest! {
                 prop_assert!(!key.as_str().contains(char::is_control));
             }
             Err(LockError::InvalidKey { reason, .. }) => {
-                prop_assert!(blank || reason.contains("at most 1024"), "{}", reason);
+                prop_assert!(blank || reason.contains("the maximum is 1024"), "{}", reason);
             }
             Err(error) => prop_assert!(false, "{}", error),
         }

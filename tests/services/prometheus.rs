@@ -25,7 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const MAY_BE_EMPTY: &[&str] = &[
     // Whether something is left behind, and whether a release goes unanswered, is a matter of a
     // moment.
-    "Reclaims, and releases without an answer",
+    "Background and failed releases",
 ];
 
 /// The files with tests of the alert rules, relative to the rules' folder.

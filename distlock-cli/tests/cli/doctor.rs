@@ -227,7 +227,12 @@ async fn postgres_with_hidden_catalogs_and_policies() {
     finds(&url, "", &problems).await;
     let hide = "DROP POLICY nothing ON distlock_results; REVOKE SELECT ON pg_policy FROM PUBLIC";
     server.run(hide).await;
-    assert!(pay().await.stderr.contains("policies can't be checked"));
+    assert!(
+        pay()
+            .await
+            .stderr
+            .contains("failed to check the row-level security policies")
+    );
     finds(&url, "", &["unknown tables", "unknown permissions"]).await;
     let left = "SELECT FROM distlock_results WHERE key LIKE 'distlock-doctor%'";
     assert_eq!(server.query(left).await.len(), 0);
@@ -326,6 +331,9 @@ async fn independent_servers_in_one_url() {
         format!("{},{}", first.url(), second.addresses[0]),
     ] {
         let stdout = output(&mut distlock(&url, "doctor")).await.stdout;
-        assert!(stdout.contains("a lock can have two holders"), "{stdout}");
+        assert!(
+            stdout.contains("two processes can hold the same lock"),
+            "{stdout}"
+        );
     }
 }

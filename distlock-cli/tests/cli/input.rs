@@ -54,7 +54,10 @@ async fn every_variable_is_cleaned_and_an_empty_one_is_unset() {
             (variable, "'/dev/null'\r"),
         ]);
         let stderr = output(&mut command).await.stderr;
-        assert!(!stderr.contains("can't be read"), "{variable}: {stderr}");
+        assert!(
+            !stderr.contains("failed to read the file"),
+            "{variable}: {stderr}"
+        );
     }
 }
 
@@ -66,7 +69,7 @@ async fn an_invalid_variable_is_named_unless_its_option_is_given() {
             "DISTLOCK_REPLICA_ACKS",
             "one",
             "--replica-acks 0",
-            "whole number",
+            "non-negative integer",
         ),
         (
             "DISTLOCK_STORE_PREFIX",
@@ -139,7 +142,7 @@ async fn a_capital_m_is_no_unit() {
         ))
         .await;
         assert!(
-            code == Some(2) && stderr.contains("write `m` for minutes"),
+            code == Some(2) && stderr.contains("use `m` for minutes"),
             "{option}: {stderr}"
         );
     }
@@ -237,7 +240,7 @@ async fn a_setting_after_a_wrong_separator_is_rejected_and_its_data_stays_reacha
 
     let rejected = output(&mut distlock(&format!("{path}&prefix=a:"), pay)).await;
     assert!(
-        rejected.code == Some(2) && rejected.stderr.contains("`%3D` keeps them"),
+        rejected.code == Some(2) && rejected.stderr.contains("write `%3D` instead"),
         "{}",
         rejected.stderr
     );

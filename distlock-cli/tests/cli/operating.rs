@@ -82,7 +82,7 @@ async fn a_trigger_without_a_replica_says_so() {
         .await;
     let ended = run(&server, "trigger job").await;
     assert_eq!(ended.code, Some(69));
-    assert!(ended.stderr.contains("is withdrawn"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("was withdrawn"), "{}", ended.stderr);
     assert_eq!(
         json_of(&server, "show job").await["job"]["queued"],
         Value::Null
@@ -326,7 +326,7 @@ async fn trigger_redoes_a_past_due_time() {
     for (due, cause) in [
         (
             "1971-01-02T00:00:00Z",
-            "the next one after it is 1972-01-01",
+            "the next scheduled time after that is 1972-01-01",
         ),
         ("9000-01-01T00:00:00Z", "in the future"),
         ("1971-01-01", "with a UTC offset"),

@@ -71,8 +71,8 @@ async fn a_wrong_schedule_is_refused() {
     for (line, cause) in [
         ("", "--every"),
         ("--every 1h --tz UTC", "cannot be used with"),
-        ("--every 500ms", "whole seconds"),
-        ("--cron @daily --tz Berlin", "no time zone"),
+        ("--every 500ms", "whole number of seconds"),
+        ("--cron @daily --tz Berlin", "not a valid time zone"),
         ("--cron 5", "five fields"),
     ] {
         let line = format!("schedule job {line}");

@@ -130,7 +130,8 @@ async fn the_zone_of_the_machine_and_a_user_without_a_name_are_reported() {
         .kill_on_drop(true);
     let stderr = output(&mut command).await.stderr;
     assert!(
-        stderr.contains("this machine's time zone is ignored") && stderr.contains("names no user"),
+        stderr.contains("this machine's time zone is ignored")
+            && stderr.contains("doesn't specify a user"),
         "{stderr}"
     );
 }

@@ -13,7 +13,7 @@ pub async fn ship(shop: &Shop, id: u64) -> Result<String, Report<ShopError>> {
     shop.ship(id).await
 }
 
-/// Charges an order once. The charge finishes even if its caller is canceled.
+/// Charges an order once. The charge finishes even if its caller is cancelled.
 #[once(key = "payment:<id>", skip(shop), wait = "2s", max_hold = "2m", or_else = no_lock)]
 pub async fn pay(shop: Shop, id: u64) -> Result<String, Report<ShopError>> {
     shop.charge(id).await

@@ -51,7 +51,7 @@ pub enum Error {
         /// The parser's error message.
         why: String,
     },
-    /// The request timed out and was canceled. Its work may be partly or fully done.
+    /// The request timed out and was cancelled. Its work may be partly or fully done.
     #[error("the request timed out, but some or all of its work may have been done")]
     TimedOut,
     /// The payment task panicked.

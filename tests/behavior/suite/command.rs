@@ -138,7 +138,7 @@ async fn run_show_and_revoke(cx: &Context) {
     assert!(
         output(cx, "revoke order:42", 0)
             .await
-            .contains("is revoked")
+            .contains("was revoked")
     );
     let Output { status, stderr, .. } = child.wait_with_output().await.unwrap();
     let said = String::from_utf8(stderr).unwrap();
@@ -159,7 +159,7 @@ async fn run_once_and_forget(cx: &Context) {
     assert!(
         output(cx, "run k --idempotent 1h -- false", 0)
             .await
-            .contains("didn't run")
+            .contains("skipped the command")
     );
     assert_eq!(json(cx, "forget k").await["forgotten"], true);
     output(cx, "forget k", 1).await;
@@ -251,7 +251,7 @@ async fn run_at_most_once(cx: &Context) {
     );
     let refused = output(cx, &run("echo again"), 77).await;
     assert!(
-        refused.contains("command began its work") && refused.contains("distlock resolve"),
+        refused.contains("command started the work") && refused.contains("distlock resolve"),
         "{refused}"
     );
     assert_eq!(json(cx, "list --in-doubt").await[0]["key"], "job");
@@ -269,7 +269,7 @@ async fn run_at_most_once(cx: &Context) {
     let token = doubt["token"].as_str().unwrap();
     let other = output(cx, "forget job --in-doubt --token 0", 1).await;
     assert!(
-        other.contains("another attempt") && other.contains(token),
+        other.contains("doesn't match the attempt") && other.contains(token),
         "{other}"
     );
     let deleted = output(cx, &format!("forget job --in-doubt --token {token}"), 0).await;
@@ -282,7 +282,7 @@ async fn run_at_most_once(cx: &Context) {
     assert!(
         output(cx, "resolve job receipt", 2)
             .await
-            .contains("isn't JSON")
+            .contains("is not valid JSON")
     );
     output(cx, "resolve job null", 0).await;
     assert!(
@@ -290,7 +290,11 @@ async fn run_at_most_once(cx: &Context) {
             .await
             .contains("nothing was deleted")
     );
-    assert!(output(cx, &run("false"), 0).await.contains("is done"));
+    assert!(
+        output(cx, &run("false"), 0)
+            .await
+            .contains("has already succeeded")
+    );
     assert!(
         output(cx, "list --in-doubt", 0)
             .await

@@ -290,7 +290,9 @@ async fn keep_doubt_outlasts_idempotent(cx: &Context) {
     };
     assert!(expires > since + year - KEEP, "{refused}");
     assert!(
-        refused.to_string().contains("and the work runs again;"),
+        refused
+            .to_string()
+            .contains("and the next call runs the work again."),
         "{refused}"
     );
 

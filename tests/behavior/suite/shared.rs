@@ -79,7 +79,7 @@ async fn annotated(cx: &Context) {
             ),
             "{error}"
         );
-        assert!(error.to_string().contains("from 1 to 10000"), "{error}");
+        assert!(error.to_string().contains("between 1 and 10000"), "{error}");
     }
     for call in calls {
         call.finish().await.unwrap();

@@ -215,7 +215,7 @@ async fn errors_are_those_of_a_lock() {
             .await
             .unwrap_err()
             .to_string()
-            .contains("aren't in PostgreSQL")
+            .contains("only hold locks that are stored in PostgreSQL")
     );
 
     // The message of this error has the key.

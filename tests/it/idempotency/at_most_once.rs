@@ -116,7 +116,7 @@ async fn after_a_crash_before_the_charge_the_retry_waits_for_lease_and_settle() 
     assert!(
         early
             .to_string()
-            .ends_with("its effect may still appear, so try again in 15.0s"),
+            .ends_with("the work may still take effect, so try again in 15.0s"),
         "{early}"
     );
 

@@ -69,7 +69,7 @@ async fn a_function_that_ignores_the_marks_of_another_is_warned_of_once() {
         locks.scope(marked(id + 1)).await.unwrap();
         locks.scope(on_other_keys(id)).await.unwrap();
     }
-    assert_eq!(warnings("::by_an_admin` doesn't see the doubts").len(), 1);
+    assert_eq!(warnings("::by_an_admin` uses the same keys as").len(), 1);
     assert_eq!(warnings("::on_other_keys`"), [""; 0]);
 }
 
@@ -109,6 +109,9 @@ async fn a_replay_that_drops_a_member_is_warned_of_once() {
         let kept = call(&locks, "kept", WithAlias::default()).await;
         assert_eq!(kept.charge_id, Some(7));
     }
-    assert_eq!(warnings("the saved member `/0/lost_charge`").len(), 1);
-    assert_eq!(warnings("the saved member `/kept_"), [""; 0]);
+    assert_eq!(
+        warnings("saved result has a field `/0/lost_charge`").len(),
+        1
+    );
+    assert_eq!(warnings("saved result has a field `/kept_"), [""; 0]);
 }

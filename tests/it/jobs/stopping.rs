@@ -227,7 +227,7 @@ async fn an_aborted_run_and_a_wrong_schedule_name_the_job() {
     sleep(65 * SECOND).await;
     job.abort();
     in_time(job).await.unwrap_err();
-    assert!(logs_containing(Level::WARN, &world.key)[0].contains("end a job with `stop_job`"));
+    assert!(logs_containing(Level::WARN, &world.key)[0].contains("stop the job with `stop_job`"));
 
     in_time(world.start(0, Duration::ZERO))
         .await

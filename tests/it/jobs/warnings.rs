@@ -51,10 +51,16 @@ async fn of_a_state_that_it_has_restored() {
     let locks = replica(&TestStore::new()).await;
     start_job(&locks, "job:restored");
     sleep(7 * SECOND).await;
-    assert!(!has_warned("job:restored", "has lost the state"));
+    assert!(!has_warned(
+        "job:restored",
+        "lost some or all of the job's state"
+    ));
 
     let state = distlock::store::Lock::new("job:restored@status", "", SECOND);
     assert!(locks.store().forget(state).await.unwrap());
     sleep(5 * SECOND).await;
-    assert!(has_warned("job:restored", "has lost the state"));
+    assert!(has_warned(
+        "job:restored",
+        "lost some or all of the job's state"
+    ));
 }

@@ -21,7 +21,7 @@ async fn a_placeholder_that_renders_to_nothing_is_refused_and_the_body_does_not_
         match manager.scope(of_text(empty)).await {
             Err(Failure::Lock(error @ LockError::InvalidKey { .. })) => {
                 assert!(
-                    error.to_string().contains("`<id>` rendered to nothing"),
+                    error.to_string().contains("`<id>` is empty or blank"),
                     "{error}"
                 );
             }

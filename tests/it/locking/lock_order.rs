@@ -71,7 +71,7 @@ async fn opposite_nesting_warns_once_and_names_both_functions() {
         ]
     });
     let expected = "nested locks can deadlock: `order` holds `order:*` while `stock` waits for `stock:*`, and `read_stock` holds \
-                    `stock:*` while `order` waits for `order:*`; take the locks in one call with `keys = [..]`";
+                    `stock:*` while `order` waits for `order:*`; acquire the locks in a single call with `keys = [..]`";
     let found = warnings(calls).await;
     assert!(
         matches!(&found[..], [only] if only.starts_with(expected)),
@@ -98,7 +98,7 @@ async fn cycles_of_any_length_are_found() {
     ] {
         let found = warnings(calls).await;
         assert!(
-            matches!(&found[..], [only] if only.contains("`both` takes `order:*` before `stock:*`")),
+            matches!(&found[..], [only] if only.contains("`both` acquires `order:*` before `stock:*`")),
             "{found:?}"
         );
     }

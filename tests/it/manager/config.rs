@@ -27,7 +27,7 @@ async fn a_method_comes_before_the_file() {
 #[test]
 fn a_mistake_in_a_file_is_named() {
     for (config, cause) in [
-        (json!({ "ttl": 30 }), "lacks a unit"),
+        (json!({ "ttl": 30 }), "is missing a unit"),
         (json!({ "wait": "10M" }), "`m` for minutes"),
         (json!({ "tll": "1s" }), "`tll`"),
         (json!("redis://:secret@host"), "must be a table"),
@@ -47,7 +47,7 @@ fn an_empty_prefix_is_refused() {
     let error = LockManager::connect_lazy("redis://127.0.0.1:1?prefix=")
         .unwrap_err()
         .to_string();
-    assert!(error.contains("`prefix` is empty"), "{error}");
+    assert!(error.contains("`prefix` parameter is empty"), "{error}");
 }
 
 #[cfg(feature = "postgres")]
@@ -59,7 +59,7 @@ fn a_key_in_place_of_its_file_is_named_and_not_shown() {
         .client_certificate_files(&key, &key);
     let error = builder.build_lazy().unwrap_err().to_string();
     assert!(
-        error.contains("readable file") && !error.contains(&key),
+        error.contains("failed to read the file") && !error.contains(&key),
         "{error}"
     );
 }

@@ -153,7 +153,7 @@ async fn a_broken_callback_is_named() {
             builder(server.url())
                 .connect_timeout(8 * TIMEOUT)
                 .credentials(pending),
-            "callback is too slow",
+            "callback took too long",
         ),
     ] {
         let error = builder.build().await.unwrap_err();

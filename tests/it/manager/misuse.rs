@@ -97,7 +97,7 @@ async fn a_call_whose_argument_makes_no_key_is_a_warning_each_time() {
     assert!(!locks.scope(send_letter("")).await && !locks.scope(send_letter(" ")).await);
     let warnings = log.take(Level::WARN);
     assert!(
-        warnings.len() == 2 && warnings[0].contains("`<id>` rendered to nothing"),
+        warnings.len() == 2 && warnings[0].contains("`<id>` is empty or blank"),
         "{warnings:?}"
     );
 }
@@ -110,7 +110,7 @@ async fn locks_in_memory_by_a_url_are_a_warning_and_by_their_constructor_none() 
     LockManager::connect("memory://").await.unwrap();
     let warnings = log.take(Level::WARN);
     assert!(
-        matches!(warnings.as_slice(), [one] if one.contains("exclude nobody in another process")),
+        matches!(warnings.as_slice(), [one] if one.contains("aren't shared with other processes")),
         "{warnings:?}"
     );
 }
@@ -349,11 +349,8 @@ async fn an_ignored_setting_is_logged() {
         .await
         .unwrap();
     assert!(
-        !crate::events::logs_containing(
-            Level::WARN,
-            "`prefix` has no effect on a store of your own"
-        )
-        .is_empty()
+        !crate::events::logs_containing(Level::WARN, "`prefix` has no effect on a custom store")
+            .is_empty()
     );
 }
 

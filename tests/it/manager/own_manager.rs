@@ -129,7 +129,7 @@ async fn a_job_that_passes_fire_also_runs_for_real() {
 }
 
 #[tokio::test(start_paused = true)]
-#[should_panic = "the job's lock manager has another store"]
+#[should_panic = "the job's lock manager uses a different store"]
 async fn a_job_on_another_store_says_so() {
     follow_tokio_clock(SystemTime::now());
     let app = App::new(LockManager::in_memory());

@@ -16,7 +16,7 @@ use crate::fixture::LONG;
 
 const OF_REQUEST: &str = "the card is charged";
 const OF_PROGRAM: &str = "the program goes on";
-const OF_INTERRUPTION: &str = "its Tokio runtime has ended";
+const OF_INTERRUPTION: &str = "the Tokio runtime shut down";
 const END: &str = "the end of the log";
 
 #[once(key = "order", global, skip(body))]

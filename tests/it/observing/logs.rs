@@ -175,7 +175,7 @@ async fn an_outage_takes_a_few_lines() {
     })
     .await;
     assert!(
-        warnings("calls wait for it") == 1 && warnings("") < 30,
+        warnings("will wait for it to recover") == 1 && warnings("") < 30,
         "{} lines",
         warnings("")
     );

@@ -76,7 +76,10 @@ async fn a_wait_is_logged_while_it_lasts_and_when_it_is_cancelled() {
         .map(|line| line["message"].clone())
         .collect();
     let still = "call is still waiting for its lock";
-    assert_eq!(texts, [still, still, "call has waited long for its lock"]);
+    assert_eq!(
+        texts,
+        [still, still, "call waited a long time for its lock"]
+    );
 }
 
 #[tokio::test(start_paused = true)]

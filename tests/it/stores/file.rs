@@ -89,7 +89,7 @@ async fn doctor_warns_of_a_temporary_folder() {
     assert!(
         findings
             .iter()
-            .any(|finding| finding.found.contains("a temporary one")),
+            .any(|finding| finding.found.contains("a temporary directory")),
         "{findings:?}"
     );
 }
@@ -157,7 +157,7 @@ async fn a_wrong_folder_is_named() {
     assert!(
         refusal("")
             .await
-            .contains("locks` can't be used: it must be a folder")
+            .contains("locks` can't be used: the path must be a directory")
     );
     assert!(
         refusal("/below")
@@ -167,7 +167,7 @@ async fn a_wrong_folder_is_named() {
     fs::remove_file(folder.root()).unwrap();
     fs::create_dir(folder.root()).unwrap();
     fs::set_permissions(folder.root(), Permissions::from_mode(0o777)).unwrap();
-    assert!(refusal("").await.contains("not every user may write"));
+    assert!(refusal("").await.contains("not world-writable"));
     crate::manager::config::prefixes_are_apart(&(folder.url() + "/below")).await;
 }
 

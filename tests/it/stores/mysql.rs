@@ -61,14 +61,18 @@ async fn the_table_is_made_once_and_keeps_keys_apart() {
         server
             .run(&format!("GRANT {right} ON shop.distlock_records TO few"))
             .await;
-        assert!(refusal(url.clone()).await.contains("our user needs SELECT"));
+        assert!(
+            refusal(url.clone())
+                .await
+                .contains("database user needs SELECT")
+        );
         assert!(
             few.lock("k")
                 .acquire()
                 .await
                 .unwrap_err()
                 .to_string()
-                .contains("our user needs SELECT")
+                .contains("database user needs SELECT")
         );
     }
     server
@@ -276,6 +280,6 @@ async fn tls_is_checked_as_the_url_says() {
     assert!(
         refusal(plain.url() + "?ssl-mode=REQUIRED")
             .await
-            .contains("has no TLS")
+            .contains("doesn't support TLS")
     );
 }

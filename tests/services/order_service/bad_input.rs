@@ -127,7 +127,7 @@ async fn flags_that_the_locks_would_refuse_end_the_service_at_its_start() {
     for flag in ["--provider-timeout", "--reconcile-every"] {
         let why = world.refuses(&format!("{flag} 0s")).await;
         assert!(
-            why.contains(flag) && why.contains("more than nothing"),
+            why.contains(flag) && why.contains("greater than zero"),
             "{why}"
         );
     }
@@ -143,12 +143,12 @@ async fn risky_flags_are_warned_of_at_the_start() {
             .service
             .log();
         assert_eq!(
-            log.contains("payments are settled too early"),
+            log.contains("`--settle-after` is too short"),
             is_too_early,
             "{log}"
         );
         assert!(
-            log.contains("exclude nobody in another process"),
+            log.contains("aren't shared with other processes"),
             "locks in memory: {log}"
         );
     }

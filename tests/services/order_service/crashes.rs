@@ -106,7 +106,7 @@ async fn an_instance_that_is_told_to_end_waits_for_no_half_request() {
         customer
             .service
             .log()
-            .contains("somebody is still connected"),
+            .contains("clients are still connected"),
         "{}",
         customer.service.log()
     );

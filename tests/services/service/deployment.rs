@@ -67,7 +67,7 @@ impl Deployment {
 
     /// Returns how often a replica has become the leader.
     pub(crate) fn elections(&self) -> usize {
-        self.log().matches("this replica leads").count()
+        self.log().matches("this replica is now the leader").count()
     }
 
     /// Waits until the provider has charged an order. It answers the replica a second later.

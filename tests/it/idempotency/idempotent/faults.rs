@@ -195,7 +195,7 @@ async fn a_shutdown_logs_each_result_that_is_not_saved() {
     locks.shutdown(Duration::ZERO).await;
     let errors = crate::events::logs_containing(tracing::Level::ERROR, "unsaved:at-exit");
     assert!(
-        errors.concat().contains("before the shutdown"),
+        errors.concat().contains("the result before shutdown"),
         "{errors:?}"
     );
 

@@ -129,7 +129,7 @@ async fn a_name_lets_type_arguments_differ() {
     let locks = LockManager::in_memory();
     let first = locks.scope(pay(1, &0_u8)).await.unwrap();
     let error = locks.scope(pay(1, &0_u16)).await.unwrap_err().to_string();
-    assert!(error.contains("only the type arguments differ"), "{error}");
+    assert!(error.contains("only in its type arguments"), "{error}");
 
     let (_, advice) = error.leak().split_once("`name = \"").unwrap();
     let (name, _) = advice.split_once('"').unwrap();

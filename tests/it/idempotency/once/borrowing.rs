@@ -254,7 +254,7 @@ async fn the_end_of_the_runtime_is_logged() {
     tokio::task::spawn_blocking(program).await.unwrap();
 
     let errors = logs_containing(Level::ERROR, "cut_off_by_the_runtime");
-    assert!(errors.concat().contains("runtime has ended"), "{errors:?}");
+    assert!(errors.concat().contains("runtime shut down"), "{errors:?}");
 }
 
 /// A supertrait makes this future `'static`, which the attribute can't see.
@@ -362,7 +362,9 @@ async fn a_timeout_inside_the_layer_is_named_as_the_cause() {
     let shop: &Shop = Box::leak(Box::default());
     let causes = |id| {
         let warnings = logs_containing(Level::WARN, id).into_iter();
-        warnings.filter(|it| it.contains("cut off midway")).count()
+        warnings
+            .filter(|it| it.contains("comes from inside them"))
+            .count()
     };
 
     // As with tower's timeout, the call is dropped only together with the timeout's future.

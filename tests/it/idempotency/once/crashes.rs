@@ -83,8 +83,8 @@ async fn a_recover_that_does_not_book_is_found() {
 
     assert_eq!(
         message.await,
-        "the scenario fails after a crash at await 2 after the acquisition of `order:42`: charges \
-         and bookings: (1, 0)"
+        "the scenario failed after a crash at await 2 after the acquisition of `order:42`: \
+         charges and bookings: (1, 0)"
     );
 }
 
@@ -132,10 +132,10 @@ async fn a_correct_function_passes_in_each_state(
 #[tokio::test(start_paused = true)]
 async fn a_scenario_that_tests_nothing_fails() {
     let message = failure(async |_| ()).await;
-    assert!(message.contains("has crashed nothing"), "{message}");
+    assert!(message.contains("never called `crash`"), "{message}");
 
     let message = failure(async |store| store.crash(|_| yield_now()).await).await;
-    assert!(message.contains("couldn't crash"), "{message}");
+    assert!(message.contains("could not simulate a crash"), "{message}");
 
     let elsewhere = async |store: TestStore| {
         let (locks, shop) = (LockManager::in_memory(), Shop::default());

@@ -33,7 +33,10 @@ async fn record(locks: &LockManager, key: &str) -> Value {
 fn assert_differs_in(refused: Result<u32, LockError>, parameter: &str) {
     assert!(is_other_request(&refused), "{refused:?}");
     let text = refused.unwrap_err().to_string();
-    assert!(text.contains(&format!("another `{parameter}`;")), "{text}");
+    assert!(
+        text.contains(&format!("a different `{parameter}`,")),
+        "{text}"
+    );
 }
 
 #[derive(Serialize)]
@@ -273,7 +276,10 @@ async fn refusals_are_warned_of_within_a_limit() {
     for cents in 0..100 {
         assert_eq!(locks.scope(pay(1, cents)).await.is_ok(), cents == 0);
     }
-    assert_eq!(logs_containing(Level::WARN, "another `often`").len(), 10);
+    assert_eq!(
+        logs_containing(Level::WARN, "a different `often`").len(),
+        10
+    );
 }
 
 /// The payments guide gives this advice.

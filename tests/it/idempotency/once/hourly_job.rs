@@ -155,7 +155,10 @@ mod texts {
         assert_eq!(shop.provider.charges("4712"), 1);
 
         let warnings = events::logs_containing(Level::WARN, "order:4712").concat();
-        for expected in ["has found nothing after `settle`", "has missed"] {
+        for expected in [
+            "found no result after the `settle` time",
+            "`LockManager::recover` missed",
+        ] {
             assert!(warnings.contains(expected), "{warnings}");
         }
     }

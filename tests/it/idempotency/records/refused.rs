@@ -45,7 +45,8 @@ async fn the_lock_is_given_up_and_that_is_reported() {
     assert_eq!(pay(&locks, key, revoke).await.unwrap(), "receipt");
     let report = &expect_event(key, "not saved", Level::ERROR).await.fields["message"];
     assert!(
-        report.contains("lacks the right") && report.contains("runs the function again"),
+        report.contains("is missing the ACL permission")
+            && report.contains("will run the function again"),
         "{report}"
     );
     crate::stores::redis::until_free(&server, key).await;

@@ -205,7 +205,7 @@ async fn a_damaged_base_fails_fenced_calls_and_frees_their_keys() {
         .await
         .unwrap_err();
     assert!(
-        !error.is_transient() && error.to_string().contains("restore or delete it"),
+        !error.is_transient() && error.to_string().contains("restore or delete that value"),
         "{error}"
     );
     assert_eq!(etcd.list("lock:k/").await, []);
@@ -354,7 +354,7 @@ async fn logins_expire_and_rotate() {
             .await
             .unwrap_err()
             .to_string()
-            .contains("a user and a password")
+            .contains("a username and password")
     );
     is_refused(
         builder(url(&format!("app:{SECRET}"))),
@@ -363,7 +363,7 @@ async fn logins_expire_and_rotate() {
     .await;
     is_refused(
         builder(url("app:first")).prefix("other:"),
-        "`readwrite` on the prefix",
+        "`readwrite` permission on distlock's key prefix",
     )
     .await;
 
@@ -427,7 +427,7 @@ async fn tls_verifies_both_sides() {
         "client certificate",
     )
     .await;
-    is_refused(builder(format!("etcd://127.0.0.1:{port}")), "expects TLS").await;
+    is_refused(builder(format!("etcd://127.0.0.1:{port}")), "requires TLS").await;
 }
 
 #[tokio::test]
@@ -486,7 +486,10 @@ async fn never_starts(request: distlock::LockRequest) {
     let outcome: Result<(), LockError> = request.idempotent(FOREVER).run(body).await;
     let error = outcome.unwrap_err();
     assert!(
-        !error.is_transient() && error.to_string().contains("`readwrite` on the prefix"),
+        !error.is_transient()
+            && error
+                .to_string()
+                .contains("`readwrite` permission on distlock's key prefix"),
         "{error}"
     );
 }

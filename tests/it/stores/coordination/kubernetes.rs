@@ -288,7 +288,11 @@ async fn logins_rotate_and_refusals_name_their_fix(cluster: &Kubernetes) {
         .await,
     )
     .await;
-    is_refused(builder(cluster.url("default")), "a Role must grant").await;
+    is_refused(
+        builder(cluster.url("default")),
+        "the user's Role must grant",
+    )
+    .await;
     cluster.create_namespace("weak").await;
     set_role(
         cluster,
@@ -375,7 +379,7 @@ async fn a_role_may_name_its_leases(cluster: &Kubernetes) {
     assert!(
         error
             .to_string()
-            .contains("need the Lease `distlock-tokens`"),
+            .contains("`distlock-tokens` Lease if you use fencing tokens"),
         "{error}"
     );
     let error = locks.lock("other").acquire().await.unwrap_err();

@@ -505,12 +505,15 @@ async fn try_a_payment(url: String) -> &'static str {
     assert!(status.result.is_some() && !status.is_held(), "{status:?}");
     // `diagnose` also writes a mark and a job's state.
     let findings = locks.diagnose().await;
-    let all_work = |finding: &Finding| finding.found.contains("all their features work");
+    let all_work = |finding: &Finding| finding.found.contains("all supported features work");
     if !findings.iter().any(all_work) {
         let problem = findings
             .iter()
             .find(|finding| finding.check == "permissions");
-        assert!(problem.unwrap().found.starts_with("lists"), "{findings:#?}");
+        assert!(
+            problem.unwrap().found.starts_with("calls to `list`"),
+            "{findings:#?}"
+        );
     }
     for value in [1, 2] {
         let charge = locks.lock("order").idempotent(LONG).at_most_once();

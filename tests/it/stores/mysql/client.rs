@@ -90,7 +90,11 @@ async fn a_host_that_takes_writes_beside_the_primary_is_never_used() {
         "{findings:?}"
     );
     assert_eq!(
-        events::logs_containing(Level::WARN, &format!("{} took writes", replica.address())).len(),
+        events::logs_containing(
+            Level::WARN,
+            &format!("{}, which was accepting writes", replica.address())
+        )
+        .len(),
         1
     );
 
@@ -202,9 +206,9 @@ async fn doctor_names_a_host_that_could_not_take_over() {
     // The second server doesn't replicate, so a failover to it would repeat finished work.
     let findings = locks.diagnose().await;
     assert!(
-        findings
-            .iter()
-            .any(|finding| finding.found.contains("may lack all results")),
+        findings.iter().any(|finding| finding
+            .found
+            .contains("may not have any of the saved results")),
         "{findings:?}"
     );
 }
@@ -278,7 +282,7 @@ async fn a_proxy_or_an_old_server_gives_no_lock_two_holders() {
     // The server's version isn't old, so the error blames a proxy.
     let error = refusal(old.clone()).await;
     assert!(
-        error.contains("SKIP_LOCKED") && error.contains("a proxy must"),
+        error.contains("SKIP_LOCKED") && error.contains("a proxy, it must forward"),
         "{error}"
     );
     builder(old)

@@ -15,9 +15,9 @@ use crate::fixture::builder;
 #[case("postgres://localhost/?sslmode=always", "`sslmode` must be")]
 #[case(
     "postgres://localhost/?sslrootcert=/no/such/file",
-    "`sslrootcert` must be a readable file"
+    "failed to read the file `/no/such/file` specified by `sslrootcert`"
 )]
-#[case("postgres://localhost/?sslcert=/etc/hostname", "belong together")]
+#[case("postgres://localhost/?sslcert=/etc/hostname", "must be set together")]
 #[case("postgres://localhost/?colour=green", "colour")]
 #[case("postgres://localhost/?currentSchema=shop", "`schema=`")]
 #[case("postgre://localhost/", "`postgres://`")]

@@ -111,7 +111,7 @@ async fn a_user_without_rights_hears_which_ones_are_needed() {
             .await
             .unwrap_err()
             .to_string()
-            .contains("lacks a right")
+            .contains("is missing a privilege")
     );
     // A call could now run, and not save its result.
     database
@@ -338,7 +338,7 @@ async fn a_failed_migration_names_its_fix() {
             .await
             .unwrap_err()
             .to_string()
-            .contains("`distlock_results.key` has the type integer")
+            .contains("`distlock_results.key` has type integer")
     );
     database
         .run("ALTER TABLE distlock_results ALTER key TYPE text, ADD expires timestamptz")
@@ -348,6 +348,6 @@ async fn a_failed_migration_names_its_fix() {
             .await
             .unwrap_err()
             .to_string()
-            .contains("follows a missing column")
+            .contains("an earlier column is missing")
     );
 }

@@ -457,7 +457,10 @@ async fn what_cannot_work_is_refused_by_name() {
     }
     let contradiction = builder("redis://localhost?keys=bare").keys(KeyLayout::Tagged);
     let error = contradiction.build_lazy().unwrap_err();
-    assert!(error.to_string().contains("another layout"), "{error}");
+    assert!(
+        error.to_string().contains("layout in the URL differs"),
+        "{error}"
+    );
     // Without bare keys, an empty prefix is still taken for an unset variable.
     builder("redis://localhost?keys=tagged&prefix=")
         .build_lazy()
@@ -490,7 +493,10 @@ fn the_setting_in_the_singular_is_refused_by_name() {
     let error = builder("redis://127.0.0.1?key=bare")
         .build_lazy()
         .unwrap_err();
-    assert!(error.to_string().contains("write `keys=bare`"), "{error}");
+    assert!(
+        error.to_string().contains("expected `keys=bare`"),
+        "{error}"
+    );
 }
 
 #[tokio::test]

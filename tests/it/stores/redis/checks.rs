@@ -57,7 +57,7 @@ async fn each_risk_is_logged() {
     once(
         &forgetful,
         ServerCheck::Persistence,
-        "two callers can hold the same lock",
+        "two callers hold the same lock",
     );
     let replica = sound().start().await;
     replica.readonly().await;
@@ -161,7 +161,7 @@ async fn a_forbidden_info_is_only_a_warning() {
         .unwrap();
     let told = warnings(&server);
     assert!(
-        matches!(&told[..], [only] if only.contains("can't be checked")),
+        matches!(&told[..], [only] if only.contains("can't check the server's")),
         "{told:?}"
     );
 }

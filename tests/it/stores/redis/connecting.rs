@@ -104,7 +104,7 @@ async fn tls_to_a_plain_server_is_named() {
         .unwrap_err()
         .to_string();
     assert!(
-        error.contains("(TLS)") && error.contains("this port has no TLS"),
+        error.contains("(TLS)") && error.contains("TLS may not be enabled on this port"),
         "{error}"
     );
 }

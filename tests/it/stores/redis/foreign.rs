@@ -425,7 +425,7 @@ async fn the_lock_of_another_program_is_shown_and_not_revoked() {
             .await
             .unwrap_err()
             .to_string()
-            .contains("isn't distlock")
+            .contains("doesn't use distlock")
     );
     assert_eq!(
         server.get(&redis_key("k")).await.unwrap(),

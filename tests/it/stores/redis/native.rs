@@ -118,7 +118,7 @@ async fn missing_lua_is_logged() {
     checks::once(
         &server,
         distlock::ServerCheck::Scripts,
-        "load its module for Lua",
+        "will fail; load Valkey's Lua module",
     );
 }
 

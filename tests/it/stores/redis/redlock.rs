@@ -127,7 +127,7 @@ async fn a_failed_majority_grants_and_keeps_nothing(
     five.fail(fault, 3);
     let error = manager.lock("k").retry(1).acquire().await.unwrap_err();
     assert!(
-        error.is_transient() && error.to_string().contains("of 5 servers 3 are needed"),
+        error.is_transient() && error.to_string().contains("5 servers, 3 required"),
         "{error}"
     );
     assert!(ending.release().await.unwrap_err().is_transient());
@@ -165,7 +165,7 @@ async fn four_servers_need_three_votes_and_warn() {
     five.fail(Fault::Dead, 2);
     let error = manager.lock("k").acquire().await.unwrap_err();
     assert!(
-        error.is_transient() && error.to_string().contains("of 4 servers 3 are needed"),
+        error.is_transient() && error.to_string().contains("4 servers, 3 required"),
         "{error}"
     );
 }
@@ -212,12 +212,12 @@ async fn too_few_or_duplicate_servers_are_refused() {
     assert!(
         refused(&["redis://a", "redis://b", "redis://a"])
             .await
-            .contains("stands there twice")
+            .contains("is a duplicate")
     );
     assert!(
         refused(&["redis://a", "redis://b", "redis://A"])
             .await
-            .contains("stands there twice")
+            .contains("is a duplicate")
     );
     let error = builder("redlock://a,b")
         .build()

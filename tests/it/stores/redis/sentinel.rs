@@ -153,7 +153,7 @@ async fn a_stale_sentinel_is_ignored() {
     let error = request().await.unwrap_err();
     assert!(error.is_transient(), "{error}");
     let error = request().await.unwrap_err().to_string();
-    assert!(error.contains("out of date"), "{error}");
+    assert!(error.contains("outdated primary"), "{error}");
     assert!(
         !guarded.primary().exists(&redis_key("l")).await,
         "the old primary was written to"
@@ -171,7 +171,7 @@ async fn an_unknown_service_is_permanent() {
     );
     let text = error.to_string();
     assert!(
-        text.contains("`other`") && text.contains("does not know"),
+        text.contains("`other`") && text.contains("does not monitor"),
         "{text}"
     );
     // Servers are no sentinels.

@@ -340,7 +340,7 @@ async fn invalid_certificates_are_refused() {
                 .builder()
                 .root_certificates(certificate[..200].to_vec()),
             "root_certificates",
-            "damaged",
+            "malformed",
         ),
         (client(b"", &key), "client_certificate", "no certificate"),
         (client(&certificate, b""), "client_certificate", "key"),

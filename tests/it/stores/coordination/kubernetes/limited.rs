@@ -24,7 +24,11 @@ pub(super) async fn a_full_namespace_is_read_and_cleaned(cluster: &Kubernetes) {
             return false;
         };
         let acquired = locks.lock("new").acquire().await;
-        acquired.is_err_and(|error| error.to_string().contains("raise the ResourceQuota"))
+        acquired.is_err_and(|error| {
+            error
+                .to_string()
+                .contains("raise the namespace's ResourceQuota")
+        })
     })
     .await;
     let locks = connect(&url).await;
@@ -42,7 +46,10 @@ pub(super) async fn a_reader_lists_locks_and_gets_none(cluster: &Kubernetes) {
     let locks = connect(cluster.url("read")).await;
     assert!(locks.list("").into_vec().await.unwrap().is_empty());
     let error = locks.lock("k").acquire().await.unwrap_err();
-    assert!(error.to_string().contains("a Role must grant"), "{error}");
+    assert!(
+        error.to_string().contains("the user's Role must grant"),
+        "{error}"
+    );
 }
 
 /// Other tests need the review of rights, so this one has a server of its own.
@@ -70,6 +77,9 @@ async fn rights_that_cannot_be_listed_are_tried() {
     // The user could create the Lease, but not renew it.
     let locks = connect(cluster.url("few")).await;
     let error = locks.lock("k").acquire().await.unwrap_err();
-    assert!(error.to_string().contains("a Role must grant"), "{error}");
+    assert!(
+        error.to_string().contains("the user's Role must grant"),
+        "{error}"
+    );
     assert!(lease(&cluster, "few", "k").await.is_none());
 }

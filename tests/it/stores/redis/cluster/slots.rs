@@ -193,7 +193,10 @@ async fn a_fenced_call_names_the_migration() {
     let request = || halfway.manager.lock(&halfway.key).fencing_token(true);
     halfway.begin().await;
     let is_named = |error: LockError| {
-        error.is_transient() && error.to_string().contains("on its way from one node")
+        error.is_transient()
+            && error
+                .to_string()
+                .contains("migrating between cluster nodes")
     };
     eventually("the error", async || {
         is_named(request().acquire().await.unwrap_err())

@@ -162,7 +162,7 @@ fn told(level: Level, server: &Server) -> usize {
     let about = events::logs_containing(level, &server.address());
     about
         .iter()
-        .filter(|event| event.contains("one of the servers"))
+        .filter(|event| event.contains("a Redlock server is"))
         .count()
 }
 
