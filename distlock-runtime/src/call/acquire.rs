@@ -62,7 +62,8 @@ pub(super) fn acquire(
                 .map(|kept| boxed(acquire_unless_kept(engine.clone(), &acquisition, kept))),
         };
 
-        // This block prevents `acquired` from being stored in the future.
+        // Confine `acquired` to this block, so that the future doesn't have to store it across the
+        // final `.await`.
         let for_recovery = {
             let acquired = match rare {
                 Some(rare) => rare.await,
@@ -84,8 +85,8 @@ pub(super) fn acquire(
     }
 }
 
-/// Returns a future that acquires a plain lock, if a call with `recover` has received a saved
-/// result that it can't read. The call's gate then runs `recover`.
+/// If a call with `recover` received a saved result that it can't read, returns a future that
+/// acquires a plain lock. The call's gate then runs `recover` under that lock.
 fn lock_for_recovery(
     acquired: &Result<LockGuard, NoLock>,
     acquisition: &Acquisition,
@@ -112,9 +113,9 @@ pub(crate) async fn acquire_guard(
     acquisition: Acquisition,
 ) -> Result<LockGuard, LockError> {
     let report = AcquireReport::begin(acquisition.reporter());
-    // A guard lets its task acquire more locks during a shutdown only if the guard was requested
-    // before the shutdown began. Otherwise, a loop that passes its guards to other tasks could keep
-    // starting new work until the deadline.
+    // A task that holds a guard may acquire more locks during a shutdown, but only if it requested
+    // the guard before the shutdown began. Otherwise, a loop that passes its guards to other tasks
+    // could keep starting new work until the deadline.
     let makes_a_holder = !engine.is_closing();
 
     let acquired = match NestedCall::of(&engine, &acquisition.request) {

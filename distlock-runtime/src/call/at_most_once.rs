@@ -6,9 +6,9 @@
 //! identifies one attempt, and records whether that attempt is running or has ended. A key is *in
 //! doubt* if it has a mark but no result, and no lock holder is running the mark's attempt.
 //!
-//! Each write of a running mark includes a *horizon*, which is a promise that the attempt will be
-//! over within that much time after the write. The first horizon is much longer than a lease, so
-//! most attempts write their mark only once.
+//! Each write of a running mark includes a *horizon*: the longest that the attempt may keep running
+//! after that write. The first horizon is much longer than a lease, so most attempts write their
+//! mark only once.
 //!
 //! `recover` is the application's function for finding out whether an interrupted attempt had an
 //! effect. Such an effect can take up to `settle` to become visible, so a negative answer can only
@@ -17,8 +17,8 @@
 //!
 //! A mark is *checked* once `LockManager::recover` has found no effect (`recovery.rs`). The key is
 //! then no longer in doubt, but a call that has its own `recover` still runs it once before
-//! starting the function. If that `recover` finds a result, the call may only return it if its
-//! request matches the one in the mark (`comparison.rs`).
+//! starting the function. The call may only return a result found this way if its request matches
+//! the request recorded in the mark (`comparison.rs`).
 //!
 //! # Steps
 //!
@@ -51,9 +51,9 @@
 //! | the last write | `LockGuard` | gets the same write again, from the watchdog |
 //! | the save | `LockGuard` | is deleted or set to expire, after the watchdog has saved the result |
 //!
-//! Clearing never touches another attempt's mark. As a result, a first write that replaces an
-//! earlier mark can still succeed if it arrives after the request that was meant to clear it. The
-//! key is then wrongly reported as in doubt, but no work is repeated.
+//! Clearing never touches another attempt's mark. If a call's first write is meant to replace an
+//! earlier mark and is delayed, the request to clear it may arrive first and do nothing. The
+//! delayed write then succeeds and wrongly puts the key in doubt, but no work is repeated.
 //!
 //! # Invariants
 //!

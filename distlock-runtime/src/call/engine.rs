@@ -122,7 +122,7 @@ impl Engine {
         }
     }
 
-    /// Sets the application's event listener, and the setting that controls where keys are shown.
+    /// Sets the application's event listener, and configures where keys are shown.
     pub(crate) fn observed(self, listener: Option<Listener>, shown_keys: ShownKeys) -> Engine {
         Engine {
             listener: listener.map(Arc::new),
@@ -239,8 +239,8 @@ impl Engine {
         }
     }
 
-    /// Logs a warning if the store shares its keys with other programs, and the template of `site`
-    /// has escaped a value in one of `keys`.
+    /// Logs a warning if a value in one of `keys` was escaped by the key template of `site`. The
+    /// warning only applies to a store that shares its keys with other programs.
     pub(crate) fn warn_of_escaping(&self, keys: &Keys, site: &Site) {
         if let Some(key) = &keys.escaped
             && self.store.has_bare_keys()
@@ -294,7 +294,8 @@ impl Engine {
             return Ok(true);
         }
 
-        // The store can't match a result that isn't valid UTF-8, or that a wrapper has encrypted.
+        // The store's comparison fails for a result that isn't valid UTF-8, or that a wrapper has
+        // encrypted. Fall back to comparing the result here.
         let is_unchanged = self.store.result(lock).await?.as_deref() == Some(seen);
         Ok(is_unchanged && self.store.forget(lock).await?)
     }
@@ -303,8 +304,8 @@ impl Engine {
     pub(crate) fn enter(self: Arc<Self>) -> Result<ActiveCall, LockError> {
         self.watchdog.ensure_not_forked()?;
 
-        // Count the call before checking, so that a shutdown that begins after the check waits for
-        // it.
+        // Register the call before checking for a shutdown, so that a shutdown that begins right
+        // after the check still waits for the call.
         let entered = self.enter_again();
         entered.engine.ensure_open()?;
         Ok(entered)
@@ -407,7 +408,8 @@ impl Engine {
     pub(super) async fn wait_for(&self, time: Duration, event: impl Future<Output = ()>) -> bool {
         match self.watchdog.timeout(time, event) {
             Ok(event) => event.await.is_ok(),
-            // Without a watchdog, no lock was ever acquired.
+            // If the watchdog isn't running, no lock was ever acquired, so there is nothing to wait
+            // for.
             Err(_) => true,
         }
     }

@@ -101,7 +101,7 @@ impl<'a> NestedCall<'a> {
     }
 
     /// Waits until no other call nested in the same function is using the keys in a conflicting
-    /// mode. The call waits as long as it would for any other holder.
+    /// mode. The time limit is the same as when waiting for any other holder.
     pub(super) async fn exclude_siblings(&mut self, engine: &Engine) -> Result<(), NoLock> {
         self.check()?;
 
@@ -242,8 +242,8 @@ impl<'a> NestedCall<'a> {
     }
 }
 
-/// Checks that a call can reenter the lease that holds `key`. If it can't, the call must fail
-/// rather than wait for the lock, because the task would be waiting for itself.
+/// Checks that a call can reenter the lease that holds `key`. A call that can't reenter must fail
+/// rather than wait for the lock, because its task would be waiting for itself.
 fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), LockError> {
     let suits = match (outer.settings().mode, request.settings.mode) {
         (LockMode::Exclusive, _) | (LockMode::Read, LockMode::Read) => true,

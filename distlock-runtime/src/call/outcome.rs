@@ -22,7 +22,7 @@ pub trait Outcome {
 
     /// Returns whether the function body itself failed.
     ///
-    /// If it did, its error takes precedence over the loss of the lock.
+    /// If the body failed and the lock was also lost, the call returns the body's error.
     fn is_failure(&self) -> bool;
 }
 
@@ -124,7 +124,7 @@ pub fn by_outcome<R: Outcome>() -> Fallback<R, ()> {
     }
 }
 
-/// A function body paired with the fallback that its `or_else` closure defines.
+/// A function body paired with its `or_else` fallback.
 pub struct BodyOrElse<F: Future, G>(pub(crate) F, pub(crate) Fallback<F::Output, G>);
 
 impl<F: Future, G> BodyOrElse<F, G> {
@@ -186,8 +186,8 @@ impl<G> SharedOrElse<G> {
     where
         G: FnOnce(LockError) -> R,
     {
-        // Once a call has been refused, it is no longer cancelled (see `Held::has_verdict`), so it
-        // can't fail a second time.
+        // The closure is always present. A call that its gate has refused is never cancelled (see
+        // `Held::has_verdict`), so the call can't fail a second time.
         let or_else = self
             .take()
             .unwrap_or_else(|| unreachable!("a call can't fail more than once"));

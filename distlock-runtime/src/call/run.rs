@@ -1,5 +1,5 @@
-//! The part of a call that is compiled for each function, which polls the body and converts the
-//! result. Everything else is in `lifecycle.rs`.
+//! Polls a function's body and converts its result. This part of a call is compiled for each locked
+//! function. Everything else is in `lifecycle.rs`.
 
 pub(super) mod lifecycle;
 pub(super) mod held;
@@ -25,9 +25,9 @@ pub(crate) fn run<F: Future, G, S>(
     body: F,
     fallback: Fallback<F::Output, G>,
 ) -> impl Future<Output = F::Output> {
-    // Each move of a future may copy it onto the stack. Without the box, a future would contain the
-    // futures of all its nested calls, and stack usage would grow quadratically with the nesting
-    // depth.
+    // Box the body, so that a future doesn't contain the futures of all its nested calls. Each move
+    // of a future may copy it onto the stack, so stack usage would otherwise grow quadratically
+    // with the nesting depth.
     Run {
         function: Function::new(Box::pin(body), fallback),
         lifecycle,

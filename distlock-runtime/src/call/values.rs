@@ -196,8 +196,8 @@ impl Engine {
                     && self.pause(pause).await.is_ok()
             }
             Retry::Background => {
-                // A shutdown cuts the engine's pauses short. Without its own sleep, this task would
-                // then retry in a busy loop.
+                // Sleep on Tokio's timer, because the engine's pauses return immediately during a
+                // shutdown, and this task would then retry in a busy loop.
                 tokio::time::sleep(pause).await;
                 let _ = self.pause_after(error, request, RETRY_PAUSE, until).await;
                 Time::now() < until

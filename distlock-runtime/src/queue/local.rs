@@ -36,10 +36,11 @@
 //!
 //! # Callers that nobody polls
 //!
-//! A future that is neither polled nor dropped keeps its permits. To detect this, the caller at the
-//! front announces a deadline for its next action ([`LocalQueue::expect_within`]). If it misses the
-//! deadline, a waiter closes the semaphore ([`LocalQueue::abandon`]), and all the waiters that are
-//! still being polled join a new queue.
+//! A future that is neither polled nor dropped never returns its permits. To make this detectable,
+//! the caller at the front announces a deadline for its next action
+//! ([`LocalQueue::expect_within`]). If that caller misses the deadline, a waiter closes the
+//! semaphore ([`LocalQueue::abandon`]), and all the waiters that are still being polled join a new
+//! queue.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -57,8 +58,8 @@ use crate::lease::{Lease, Parked, RenewalState, WeakLease};
 use crate::store::{LockMode, Refusal, StoreError};
 use crate::types::key::Key;
 
-/// How long the caller at the front may be inactive. After that, the waiters assume that nobody
-/// polls it, and move to a new queue.
+/// How long the caller at the front may be inactive before the waiters assume that it is no longer
+/// being polled, and move to a new queue.
 pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(1);
 
 /// The number of permits in a queue's semaphore, and therefore the number of readers that can be at
@@ -69,11 +70,12 @@ const PERMITS: u32 = 64;
 /// fencing tokens issued by the store.
 const MAX_HAND_OVERS: u64 = FencingToken::STEP - 1;
 
-/// How long a lock can be handed over after the store granted it. After that, it is released to the
-/// store, where other processes may be waiting.
+/// How long hand-overs may continue after the store grants a lock. The lock must then be released
+/// in the store, where other processes may be waiting.
 const MAX_HAND_OVER_TIME: Duration = Duration::from_millis(250);
 
-/// The registry of a lock manager's queues: one for each key that callers wait for.
+/// The registry of a lock manager's queues, with one queue for each key that callers are waiting
+/// for.
 ///
 /// Each Tokio runtime has its own queues, so a blocked runtime can't delay callers on another.
 #[derive(Default)]
@@ -83,7 +85,7 @@ pub(crate) struct LocalQueues {
 
 type QueueId = (Option<runtime::Id>, Key);
 
-/// The queue of the callers that wait for one key.
+/// A queue of callers that are waiting for the same key.
 pub(crate) struct LocalQueue {
     /// The registry, from which this queue removes itself.
     queues: Arc<LocalQueues>,
@@ -92,42 +94,43 @@ pub(crate) struct LocalQueue {
     front: Arc<Semaphore>,
     /// The slot for the hand-over from the previous caller at the front to its successor.
     hand_over: Mutex<Option<HandOver>>,
-    /// Broadcasts the result of an idempotent call to the callers that wait at that moment. Created
-    /// when the first caller waits for a result.
+    /// Broadcasts the result of an idempotent call to the current waiters. The channel is created
+    /// when a caller first waits for a result.
     result: OnceLock<watch::Sender<Arc<str>>>,
     /// Held by the caller that polls the store for a result.
     pub(crate) result_poller: tokio::sync::Mutex<()>,
     /// The number of [`LocalWaiter`]s.
     waiting: AtomicUsize,
-    /// The [`Time`] by which the caller at the front will act next, in nanoseconds. `u64::MAX`
-    /// before the first caller, and while the front holds the lock.
+    /// The [`Time`] by which the caller at the front will next act, in nanoseconds. This is
+    /// `u64::MAX` until a caller reaches the front, and while that caller holds the lock.
     due: AtomicU64,
-    /// The lease of this queue's last holder. Unlike `last_reply`, a later refusal doesn't replace
-    /// it.
+    /// The lease of the last caller in this queue to hold the lock. It is stored separately from
+    /// `last_reply`, which a later refusal overwrites.
     held: Mutex<Option<WeakLease>>,
     last_reply: Mutex<LastReply>,
 }
 
-/// The lock or the place that the caller at the front leaves to its successor.
+/// What the caller at the front passes to its successor: a lock, or a place in the store's queue.
 pub(crate) enum HandOver {
     Lock(PassedLock),
-    /// A place in the store's queue, which is given up if nobody takes it in time.
+    /// A place in the store's queue. The watchdog releases the place unless a caller takes it over
+    /// in time.
     StoreWait(StoreWait, Parked),
 }
 
 /// A held lock that is being passed from one caller in this process to the next.
 pub(crate) struct PassedLock {
     pub(crate) parked: Parked,
-    /// The lease's deadline and renewal time, with which the next caller continues.
+    /// The lease's deadline and renewal time, which the next caller inherits.
     pub(crate) progress: RenewalState,
     pub(crate) mode: LockMode,
     pub(crate) ttl: Duration,
-    /// The fencing token of the next caller, if the store has given any.
+    /// The fencing token for the next caller, or `None` if the store didn't issue a fencing token.
     pub(crate) fencing_token: Option<FencingToken>,
     pub(crate) hand_overs: HandOvers,
 }
 
-/// The remaining budget of a chain of hand-overs: a deadline and a count.
+/// Limits how many more times, and until when, a lock can be handed over.
 #[derive(Clone, Copy)]
 pub(crate) struct HandOvers {
     until: Time,
@@ -137,12 +140,12 @@ pub(crate) struct HandOvers {
 /// The latest state of the lock, as reported by the caller at the front.
 #[derive(Default)]
 enum LastReply {
-    /// No caller has had a reply yet.
+    /// No caller has received a reply yet.
     #[default]
     None,
-    /// A caller of this queue got the lock.
+    /// A caller in this queue acquired the lock.
     Ours(WeakLease),
-    /// Somebody else holds the lock, and that lease ends at `until` unless it is renewed.
+    /// Another caller holds the lock. Its lease expires at `until` unless it is renewed.
     Refused { refusal: Refusal, until: Time },
     /// The last request failed with this message.
     Failed(String),
@@ -168,8 +171,8 @@ impl LocalQueues {
             queue
         });
 
-        // `abandon` unregisters a queue before closing it, so this assertion is only guaranteed to
-        // hold while the mutex is locked.
+        // Assert before unlocking the registry. After that, `abandon` could unregister and close
+        // the queue at any time.
         debug_assert!(
             !queue.front.is_closed(),
             "no caller joins an abandoned queue"
@@ -197,19 +200,20 @@ impl LocalQueue {
         }
     }
 
-    /// Closes the queue and wakes all waiters, so that they form a new one. Callers that nobody
-    /// polls stay behind.
+    /// Closes the queue and wakes all waiters, so that they move to a new queue. Callers that
+    /// aren't being polled stay behind.
     pub(crate) fn abandon(&self) {
         // Unregister first, or a woken waiter could join this queue again.
         self.unregister();
         self.front.close();
     }
 
-    /// Keeps later callers from joining this queue.
+    /// Removes this queue from the registry, so that later callers can't join it.
     fn unregister(&self) {
         let mut queues = self.queues.by_id.lock();
-        // Another caller may have registered a new queue for the key: after this one was abandoned,
-        // or between the drop of its last reference and this call. That entry must stay.
+        // Put the entry back if it belongs to a newer queue. Another caller may have registered a
+        // new queue for the key after this queue was abandoned, or after its last reference was
+        // dropped.
         if let Some(new) = queues
             .remove(&self.id)
             .filter(|known| !std::ptr::eq(known.as_ptr(), self))
@@ -218,7 +222,8 @@ impl LocalQueue {
         }
     }
 
-    /// Sends the result of an idempotent call to all callers in [`next_result`](Self::next_result).
+    /// Sends the result of an idempotent call to all callers that are waiting in
+    /// [`next_result`](Self::next_result).
     pub(crate) fn publish(&self, result: Arc<str>) {
         if let Some(waiting) = self.result.get() {
             waiting.send_replace(result);
@@ -228,12 +233,12 @@ impl LocalQueue {
     /// Waits for the next result that is published.
     pub(crate) async fn next_result(&self) -> Arc<str> {
         let mut result = self.result.get_or_init(watch::Sender::default).subscribe();
-        // This can't fail, because the queue has the sender.
+        // This can't fail, because the queue owns the sender and so keeps the channel open.
         let _ = result.changed().await;
         result.borrow().clone()
     }
 
-    /// Returns how many callers wait behind the front.
+    /// Returns the number of callers that are waiting to reach the front.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.load(Ordering::Relaxed)
     }
@@ -252,17 +257,19 @@ impl LocalQueue {
             return Time::now().as_nanos() > due;
         }
 
-        // A holder has no due time. But an application may keep a guard whose lock is lost.
+        // A holder has no deadline to miss, but it can still block the queue if the application
+        // holds on to a guard after the lock is lost.
         let held = self.held.lock();
         held.as_ref()
             .and_then(WeakLease::upgrade)
             .is_some_and(|lease| lease.lost_for() > MAX_SILENCE)
     }
 
-    /// Records that the caller at the front holds the lock. Clears the due time, because the
-    /// caller's function may run indefinitely.
+    /// Records that the caller at the front holds the lock. Clears the deadline for the caller's
+    /// next action, because its function may run indefinitely.
     pub(crate) fn held_by(&self, lease: &Lease) {
-        // Another caller at the front would lose its due time, and could get stuck unnoticed.
+        // The holder must be alone at the front. Otherwise, clearing `due` would also clear another
+        // caller's deadline, and that caller could get stuck unnoticed.
         debug_assert_eq!(
             self.front.available_permits(),
             0,
@@ -274,12 +281,12 @@ impl LocalQueue {
         self.due.store(u64::MAX, Ordering::Relaxed);
     }
 
-    /// Returns whether no reply of the store has been recorded in this queue yet.
+    /// Returns `true` if this queue hasn't recorded a reply from the store yet.
     pub(crate) fn is_new(&self) -> bool {
         matches!(&*self.last_reply.lock(), LastReply::None)
     }
 
-    /// Returns whether the last known holder was a caller of this queue.
+    /// Returns whether the last known holder was a caller in this queue.
     pub(crate) fn was_ours(&self) -> bool {
         matches!(&*self.last_reply.lock(), LastReply::Ours(_))
     }
@@ -325,8 +332,8 @@ impl Drop for LocalQueue {
     }
 }
 
-/// Returns how many of the semaphore's permits a caller takes. About as many callers fit at the
-/// front as can hold the lock, up to [`PERMITS`].
+/// Returns how many of the semaphore's permits a caller takes. The weight is chosen so that the
+/// front has room for roughly as many callers as can share the lock, up to [`PERMITS`].
 fn weight(mode: LockMode) -> u32 {
     match mode {
         LockMode::Exclusive => PERMITS,
@@ -335,13 +342,15 @@ fn weight(mode: LockMode) -> u32 {
     }
 }
 
-/// A caller that has joined a queue and isn't at its front yet. Dropping it leaves the queue.
+/// A caller that has joined a queue but hasn't reached the front yet. Dropping the waiter removes
+/// the caller from the queue.
 pub(crate) struct LocalWaiter {
     pub(crate) queue: Arc<LocalQueue>,
 }
 
 impl LocalWaiter {
-    /// Moves to the front if that needs no waiting. Otherwise returns the waiter.
+    /// Tries to move to the front without waiting. Returns the waiter as the error if it has to
+    /// wait.
     pub(crate) fn front_at_once(self, mode: LockMode) -> Result<Front, LocalWaiter> {
         match self
             .queue
@@ -358,7 +367,7 @@ impl LocalWaiter {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the place is given up.
+    /// If the future is dropped, the caller loses its place in the queue.
     pub(crate) async fn front(self, mode: LockMode) -> Option<Front> {
         let permit = self
             .queue
@@ -386,7 +395,8 @@ impl Drop for LocalWaiter {
     }
 }
 
-/// A caller's permits for the front of the queue. Dropping it admits the next waiter.
+/// The permits that a caller holds while it is at the front of the queue. Dropping this value
+/// admits the next waiter.
 pub(crate) struct Front {
     permit: OwnedSemaphorePermit,
     pub(crate) queue: Arc<LocalQueue>,
@@ -411,8 +421,8 @@ impl Front {
         }
     }
 
-    /// Leaves the front with a hand-over. If no successor takes it, the watchdog releases it when
-    /// the queue is dropped, or after a second.
+    /// Leaves the front and offers `hand_over` to the next caller. If no caller takes the lock or
+    /// place, the watchdog releases it after one second, or sooner if the queue is dropped.
     pub(crate) fn leave(self, hand_over: HandOver) {
         debug_assert!(
             self.is_alone(),
@@ -427,7 +437,7 @@ impl Front {
         drop(earlier);
     }
 
-    /// Returns whether this caller has all permits, so that nobody shares the front with it.
+    /// Returns whether this caller holds all the permits, and is therefore alone at the front.
     fn is_alone(&self) -> bool {
         self.permit.num_permits() == PERMITS as usize
     }
@@ -435,15 +445,16 @@ impl Front {
 
 impl Drop for Front {
     fn drop(&mut self) {
-        // The next waiter receives the permits even if nobody is polling it. Setting a deadline
-        // lets the other waiters detect that.
+        // The next waiter receives the permits even if it isn't being polled. Set a deadline, so
+        // that the other waiters notice if it never acts.
         self.queue.expect_within(MAX_SILENCE);
     }
 }
 
 impl HandOvers {
     /// Returns the budget for a lock that the store has just granted. If other processes may be
-    /// waiting (`contended`), the budget only covers the number of local callers `waiting` now.
+    /// waiting (`contended`), the budget allows at most one hand-over for each local caller that is
+    /// already `waiting`.
     pub(crate) fn new(contended: bool, waiting: usize) -> HandOvers {
         let mut budget = HandOvers::uncontended();
         if contended {
@@ -453,7 +464,7 @@ impl HandOvers {
         budget
     }
 
-    /// Returns the budget of a lock for which no other process waits.
+    /// Returns the budget for a lock that no other process is waiting for.
     pub(crate) fn uncontended() -> HandOvers {
         HandOvers {
             until: Time::after(MAX_HAND_OVER_TIME),

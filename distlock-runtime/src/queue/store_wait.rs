@@ -21,15 +21,15 @@ use crate::types::options::Settings;
 /// The result of waiting in the store's queue. `None` if the store has no queue.
 pub(crate) type Waited = Option<Result<Acquired, StoreError>>;
 
-/// The value of `StoreWait::asked` before the store's future is first polled. Until then, the store
-/// can't know of the caller, and nothing has to be released.
+/// The value of `StoreWait::asked` before the store's future is first polled. Until then, no
+/// request has been sent, so there is nothing to release.
 const NOT_ADMITTED: u64 = 0;
 
 /// A place in the store's queue, with the future that resolves to the lock.
 ///
 /// Dropping it cancels the future and tells the watchdog to release the place or the lock.
 pub(crate) struct StoreWait {
-    /// The future. `None` once there is nothing to release.
+    /// The future that waits for the lock, or `None` once there is nothing to release.
     waiting: Option<Boxed<'static, Waited>>,
     acquisition: Acquisition,
     /// The [`Time`] at which the last request was sent, in nanoseconds. If the lock is granted, its
@@ -66,14 +66,14 @@ impl StoreWait {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the place stays, and the next call of this method continues the
-    /// wait.
+    /// Dropping the future doesn't give up the place in the queue. Call this method again to resume
+    /// waiting.
     pub(crate) async fn answer(&mut self) -> Waited {
         self.waiting.as_mut()?.await
     }
 
-    /// Returns whether `request` asks for the same kind of lock, so that its call can take this
-    /// place over.
+    /// Returns whether `request` is for the same kind of lock, in which case its call can take over
+    /// this place.
     pub(crate) fn suits(&self, request: &Request) -> bool {
         let asks_for = |settings: &Settings| {
             (
@@ -87,8 +87,8 @@ impl StoreWait {
         asks_for(&self.acquisition.request.settings) == asks_for(&request.settings)
     }
 
-    /// Finishes the wait after the lock has been granted. Returns the lock on behalf of `request`,
-    /// and the time from which its lease is measured.
+    /// Finishes the wait after the lock is granted. Transfers the acquisition to `request`, and
+    /// returns it together with the time from which the lease is measured.
     pub(crate) fn granted(self, request: Arc<Request>) -> (Acquisition, Time) {
         let asked = self.asked.load(Ordering::Acquire);
         debug_assert_ne!(asked, NOT_ADMITTED, "only an admitted wait gets a grant");
@@ -99,7 +99,7 @@ impl StoreWait {
     }
 
     /// Finishes the wait without sending a release. Use this when the store has nothing to release,
-    /// or when the caller has become responsible for releasing it.
+    /// or when the caller has taken responsibility for the release.
     pub(crate) fn forget(mut self) {
         self.waiting = None;
     }
@@ -114,7 +114,7 @@ impl StoreWait {
 
 impl Drop for StoreWait {
     fn drop(&mut self) {
-        // The future is dropped first, so that it sends no request after the release.
+        // Drop the future first, so that it can't send another request after the release.
         if self.waiting.take().is_some() && self.asked.load(Ordering::Acquire) != NOT_ADMITTED {
             self.watchdog.release(self.acquisition.clone());
         }
@@ -150,7 +150,8 @@ async fn wait(
                 asked.store(Time::now().as_nanos(), Ordering::Release);
             }
             WaitEvent::Refused(refusal) => {
-                // Only the reply to a request shows that the shard is up.
+                // Only record a success if this refusal is the reply to a request. Other refusals
+                // don't prove that the shard is up.
                 if was_asking {
                     admission.breaker.record(&request.keys, None);
                 }
@@ -179,7 +180,8 @@ async fn wait(
         &report,
     )?;
 
-    // From its first poll on, the store may know of the caller.
+    // The first poll may add the caller to the store's queue. Change `asked` before that poll, so
+    // that dropping the `StoreWait` sends a release.
     let waiting = pin!(async {
         asked.store(NOT_ADMITTED + 1, Ordering::Release);
         waiting.await

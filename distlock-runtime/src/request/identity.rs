@@ -19,7 +19,7 @@ pub(crate) struct Identity {
     /// The path of the function. `None` for a call without the attribute.
     pub(crate) function: Option<&'static str>,
     pub(crate) fingerprint: Option<Box<Fingerprint>>,
-    /// Set for the default fingerprint of `#[once]`.
+    /// The call's parameters, if it uses the default fingerprint of `#[once]`.
     pub(crate) parameters: Option<Box<Parameters>>,
     pub(crate) result_type: Option<ResultType>,
 }
@@ -48,12 +48,12 @@ impl Identity {
 pub(crate) struct Fingerprint {
     /// The SHA-256 of the canonical form.
     pub(crate) digest: [u8; 32],
-    /// The same value in the form that a format 1 record stores. It is only compared, never
-    /// written.
+    /// The fingerprint as a format 1 record would store it. This is only used for comparisons, and
+    /// is never written.
     pub(crate) in_format_1: Option<String>,
 }
 
-/// The parameters of a call, for a comparison by name.
+/// A call's parameters, prepared for comparison by name.
 pub(crate) struct Parameters {
     /// Sorted by name.
     pub(crate) each: Vec<Parameter>,
@@ -66,7 +66,7 @@ pub(crate) struct Parameter {
     pub(crate) role: Role,
     pub(crate) is_secret: bool,
     pub(crate) is_null: bool,
-    /// The SHA-256 of the value, if that is known.
+    /// The SHA-256 of the value, or `None` if the value is unknown.
     pub(crate) digest: Option<[u8; 32]>,
 }
 
@@ -78,7 +78,7 @@ pub enum Role {
     Compared,
     /// The value, or part of it, appears in the key.
     ///
-    /// The value is compared if both calls were able to serialize it.
+    /// The value is only compared if both the original call and the retry could serialize it.
     InKey,
     /// A retry may pass a different value.
     Skipped,
@@ -98,7 +98,7 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// The type that a replay returns, as type-erased functions.
+/// A type-erased description of the type that a replay returns.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResultType {
     pub(crate) name: fn() -> &'static str,

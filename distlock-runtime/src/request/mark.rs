@@ -13,8 +13,8 @@ pub(crate) trait Mark: fmt::Debug + Send + Sync {
     /// Checks that the mark's horizon allows the body to run for a lease of `ttl` starting at
     /// `now`. If the horizon is due to be extended, starts extending it in the background.
     ///
-    /// Returns the time until which renewals can skip this check, or `None` if the horizon is too
-    /// close.
+    /// Returns the time until which renewals can skip this check, or `None` if the renewed lease
+    /// would extend beyond the horizon.
     fn check_horizon(self: Arc<Self>, now: Time, ttl: Duration) -> Option<Time>;
 
     /// Keeps rewriting the mark for as long as the body runs, even though its lease has been lost.
@@ -24,8 +24,9 @@ pub(crate) trait Mark: fmt::Debug + Send + Sync {
     /// started, and the call's result is still the right one to save.
     fn awaits_result(&self) -> Reply<'_, bool>;
 
-    /// Returns a record stating that this specific request has completed. `recover` may only supply
-    /// the result for a retry if the record identifies the request.
+    /// Returns the record to save in place of a result that the store has rejected. The record
+    /// identifies the completed request, because `recover` can't otherwise supply the result for a
+    /// retry.
     fn tombstone(&self) -> String;
 
     /// Closes the mark once the call's result has been saved or the save has been abandoned.
@@ -65,6 +66,6 @@ impl SaveOutcome {
 #[derive(Debug)]
 pub(crate) struct ResultMark {
     pub(crate) attempt: Arc<dyn Mark>,
-    /// The deletion that the store may make together with the release.
+    /// A request to delete the mark, which the store may carry out as part of the release.
     pub(crate) deletion: Option<Arc<MarkChange>>,
 }

@@ -31,7 +31,8 @@ use crate::types::options::Settings;
 /// The keys and resolved options of one call. Immutable, except for `context`, `attempts` and
 /// `left_until`.
 pub(crate) struct Request {
-    /// The number of the lock manager's engine. Only calls of the same engine are reentrant.
+    /// Identifies the lock manager's engine. A call can only reenter locks that were acquired
+    /// through the same engine.
     pub(crate) engine: u64,
     /// The engine itself, for nested calls. The type is erased because it belongs to a higher
     /// layer.
@@ -50,8 +51,8 @@ pub(crate) struct Request {
     pub(crate) context: CallContext,
     /// How many times the call has tried to acquire its locks.
     pub(crate) attempts: AtomicU32,
-    /// The time at which `min_hold` ends, set if a shutdown began before then. The locks are then
-    /// left to expire at this time instead of being released.
+    /// The time at which `min_hold` ends. This is only set if a shutdown begins during `min_hold`,
+    /// in which case the locks expire at this time instead of being released.
     pub(crate) left_until: OnceLock<Time>,
 }
 
@@ -79,8 +80,9 @@ impl Request {
         self.settings.idempotent.map(|_| self.keys.given_first())
     }
 
-    /// Returns a request for a single key, which the call holds until it has acquired all of its
-    /// keys. No function runs under this lock alone, so it is always renewed and has no `max_hold`.
+    /// Returns a request for one key of a multi-key call, which holds that lock while it waits for
+    /// the remaining keys. No function runs under this lock alone, so the lock is always renewed
+    /// and has no `max_hold`.
     pub(crate) fn for_key(&self, key: &Key) -> Request {
         self.part(
             key.clone().into(),
@@ -92,8 +94,8 @@ impl Request {
         )
     }
 
-    /// Returns a request for different `keys` on behalf of the same call. The new request is only
-    /// idempotent if it has the call's result key.
+    /// Returns a request for different `keys` on behalf of the same call. The new request can only
+    /// be idempotent if the first of `keys` is the call's result key.
     pub(crate) fn part(&self, keys: Keys, settings: &Settings) -> Request {
         let has_result_key = self.result_key() == Some(keys.given_first());
         let idempotent = if has_result_key {
@@ -109,7 +111,8 @@ impl Request {
             keys,
             settings: Settings {
                 idempotent,
-                // A mark needs the call's identity, which this partial request doesn't have.
+                // Don't send a mark with the acquisition. A mark needs the call's identity, which
+                // this partial request doesn't have.
                 marks_with_lock: false,
                 ..*settings
             },
@@ -123,12 +126,12 @@ impl Request {
         }
     }
 
-    /// Opens the spans of the call.
+    /// Opens the call's tracing spans.
     pub(crate) fn spans(&self) -> CallSpans {
         self.context.spans(self.keys.given_first().as_str())
     }
 
-    /// Describes one of the locks to the store.
+    /// Builds the `Lock` that is passed to the store for `key`.
     pub(crate) fn lock<'a>(&'a self, key: &'a Key, token: &'a str, timeout: Duration) -> Lock<'a> {
         Lock {
             mode: self.settings.mode,
@@ -149,8 +152,8 @@ impl Request {
         self.attempts.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the longest backoff that follows if the next attempt is refused, or `None` if that
-    /// attempt is the last one.
+    /// Returns the longest time that the call would back off if its next attempt is refused, or
+    /// `None` if the call wouldn't retry.
     pub(crate) fn next_try(&self) -> Option<Duration> {
         let Settings { retry, backoff, .. } = self.settings;
         let attempt = self.attempts() + 1;
@@ -173,15 +176,15 @@ impl fmt::Debug for Request {
 pub struct Site {
     /// The function's path.
     pub function: &'static str,
-    /// The template of each key, in the order given, with `*` in place of each placeholder.
+    /// The key templates in the order given, with each placeholder replaced by `*`.
     ///
     /// A computed key is represented by its expression and line number instead.
     pub classes: &'static [&'static str],
 }
 
 impl Site {
-    /// Returns the class of a key, for deadlock detection. All keys of one expression have the same
-    /// class.
+    /// Returns the class of a key, for deadlock detection. Keys that come from the same expression
+    /// have the same class.
     pub(crate) fn class(&self, keys: &Keys, key: &Key) -> &'static str {
         let index = keys
             .given()
@@ -201,18 +204,18 @@ pub(crate) struct CallResult {
     pub(crate) text: Arc<str>,
     /// How long the store keeps the result.
     pub(crate) keep: Duration,
-    /// Set for a call with `at_most_once`.
+    /// The mark to close after the save, if the call has `at_most_once`.
     pub(crate) mark: Option<ResultMark>,
     /// Whether the watchdog has finished with the result, because the store either saved or
     /// rejected it.
     pub(crate) is_final: AtomicBool,
-    /// Whether the caller may keep the result. This is set if the watchdog saved the result, or
-    /// abandoned the save while the lock was still held.
+    /// Whether the call may return the result to its caller. This is set if the watchdog saved the
+    /// result, or abandoned the save while the lock was still held.
     pub(crate) is_saved: AtomicBool,
 }
 
 impl CallResult {
-    /// Creates an unsaved result. The call and the watchdog share it.
+    /// Creates an unsaved result, to be shared between the call and the watchdog.
     pub(crate) fn new(
         key: Key,
         text: String,
@@ -258,8 +261,8 @@ impl fmt::Debug for CallResult {
     }
 }
 
-/// The locks of a request as the store sees them: a token for each key. The locks may be held
-/// already, or only requested.
+/// A request, together with the tokens that identify its locks in the store. The locks aren't
+/// necessarily held yet.
 #[derive(Clone)]
 pub(crate) struct Acquisition {
     pub(crate) request: Arc<Request>,
@@ -290,15 +293,17 @@ impl Acquisition {
         acquisition
     }
 
-    /// Sets `Lock::asked_at` to the current time. Only call this when no request could have set the
-    /// lock. Does nothing for locks that were acquired one after the other, which are already held.
+    /// Sets `Lock::asked_at` to the current time. Only call this if no earlier request can have
+    /// acquired the lock.
+    ///
+    /// Does nothing for locks that were acquired one at a time, because they are already held.
     pub(crate) fn note_time(&mut self) {
         if self.others.is_empty() {
             self.token.asked_at = unix_millis();
         }
     }
 
-    /// Returns a copy that saves `result` with its release.
+    /// Returns a copy that saves `result` when the locks are released.
     pub(crate) fn saving(&self, result: Option<Arc<CallResult>>) -> Acquisition {
         Acquisition {
             result,
@@ -315,8 +320,8 @@ impl Acquisition {
         Acquisition { request, ..self }
     }
 
-    /// Joins locks that were acquired one after the other. `parts` are in the order of the
-    /// request's keys.
+    /// Combines locks that were acquired one at a time into a single acquisition. `parts` must be
+    /// in the same order as the request's keys.
     pub(crate) fn of_parts<'a>(
         request: Arc<Request>,
         parts: impl IntoIterator<Item = &'a Acquisition>,
@@ -335,12 +340,12 @@ impl Acquisition {
         self.token.as_str()
     }
 
-    /// Returns whether the store knows one of these locks by `token`.
+    /// Returns whether any of these locks uses `token`.
     pub(crate) fn has_token(&self, token: &str) -> bool {
         self.token() == token || self.others.iter().any(|other| other.as_str() == token)
     }
 
-    /// Describes the locks to the store, for a request with this `timeout`.
+    /// Builds the `Lock`s for a store request with the given `timeout`.
     pub(crate) fn locks<'a>(&'a self, timeout: Duration) -> Locks<'a> {
         let keys = &self.request.keys;
         let asked_before = self.request.attempts() > 1 || !self.others.is_empty();
@@ -410,7 +415,7 @@ impl fmt::Debug for Acquisition {
     }
 }
 
-/// Describes a key to the store, for a request that needs no token, such as a ping or a read.
+/// Builds a `Lock` for a store request that needs a key but no token, such as a ping or a read.
 pub(crate) fn key_only(key: &str, timeout: Duration) -> Lock<'_> {
     Lock {
         timeout,

@@ -27,8 +27,8 @@ use crate::store::StoreError;
 /// lock even with a very short `wait`.
 pub(super) const MIN_WAIT: Duration = Duration::from_millis(100);
 
-/// How much time the local waiters allow the caller at the front for one request, including the
-/// time to connect.
+/// How long the local waiters let the caller at the front spend on one request, including the time
+/// to connect, before they consider the queue stuck.
 const MAX_REQUEST_TIME: Duration = Duration::from_secs(5);
 
 /// How often the caller at the front signals to the local waiters that it is still being polled.
@@ -122,7 +122,8 @@ impl<'a> Acquiring<'a> {
         let admitted = self.admit(Some(until)).await?;
         let engine = &self.call.engine;
 
-        // If there is neither a permit nor an outage, the call timed out in the lane's queue.
+        // If the call wasn't admitted even though the store is up, it timed out while waiting for a
+        // permit.
         if admitted.is_err()
             && engine
                 .admission()
@@ -231,8 +232,8 @@ impl<'a> Acquiring<'a> {
         loop {
             let mut wake_at = until;
             if let Some(queue) = &self.front {
-                // If the store has no shards, its `wait` method may rely on these polls instead of
-                // setting a timer.
+                // A store without shards may rely on these wake-ups to poll its `wait` future
+                // instead of setting a timer, so don't lengthen the interval for such a store.
                 let has_timers = engine
                     .store
                     .shard(self.request().keys.first().as_str())

@@ -65,8 +65,8 @@ impl Acquiring<'_> {
     /// Makes one plain attempt to acquire the locks. Returns `None` if the call has to queue.
     ///
     /// When the locks are available, a plain attempt is much cheaper for the store than queueing.
-    /// It normally can't overtake waiters, because the store grants a released lock to the first
-    /// waiter. It can overtake them only after a holder has crashed.
+    /// The store grants a released lock to the first waiter, so a plain attempt can only jump the
+    /// queue after a holder has crashed.
     pub(super) async fn try_first(&mut self) -> Result<Option<Lease>, NoLock> {
         let timeout = self.first_timeout();
         let admitted = self.admit(Some(self.deadline)).await?;
@@ -81,8 +81,8 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Returns the timeout for the first attempt, which normally reserves half of `wait` for a
-    /// retry.
+    /// Returns the timeout for the first attempt. The timeout is normally at most half of `wait`,
+    /// to leave time for a retry.
     fn first_timeout(&self) -> Duration {
         let mut timeout = self.deadline.saturating_since(self.started).max(MIN_WAIT) / 2;
         if self.call.engine.last_request.is_idle_at(self.started) {
@@ -189,8 +189,8 @@ impl Acquiring<'_> {
 
 /// Returns a random fraction of the refused request's latency, to be added to the backoff.
 ///
-/// Without this, callers that split the votes of a quorum would collide again. The farther away the
-/// servers are, the more often that would happen.
+/// Without jitter, callers that split the votes of a quorum would retry together and collide again.
+/// Collisions are more likely with distant servers, so the jitter grows with the latency.
 fn jitter(refused: &Refused, asked: Time) -> Duration {
     match refused {
         Refused::Held(_) => asked.age().min(MAX_PAUSE).mul_f64(fastrand::f64()),

@@ -30,7 +30,8 @@ pub(super) fn busy(
         key,
         holder: refusal.plain_holder(),
         remaining: refusal.remaining,
-        // A caller that only waited in the local queue hasn't sent any requests itself.
+        // Report at least one attempt, even if the caller only waited in the local queue and never
+        // sent a request.
         attempts: request.attempts().max(1),
         waited,
         held: frames::held().into_iter().map(|(key, _)| key).collect(),
@@ -44,9 +45,9 @@ fn holder_hint(engine: &Engine, refusal: &Refusal, ttl: Duration) -> HolderHint 
         return HolderHint::Revoked;
     }
 
-    // A restarted container often has the same name as the one that crashed. We can tell them apart
-    // because the old container last renewed its lease before this lock manager was created. The
-    // margin covers the allowance for clock drift.
+    // A matching name doesn't prove that this process is the holder, because a restarted container
+    // often has the same name as the container that crashed. Also check that the lease was last
+    // renewed after this lock manager was created, with a margin for the clock drift allowance.
     let since_renewal = ttl.saturating_sub(refusal.remaining);
     let is_recent = since_renewal <= engine.busy_keys.age() + ttl / 25;
 

@@ -84,22 +84,23 @@ impl Claim {
     ) -> impl Future<Output = Result<Lease, Refused>> {
         self.acquisition.request.count_attempt();
 
-        // An async function would store its arguments twice.
+        // Use an async block, because an async function would store its arguments twice.
         async move {
             let _permit = admitted.map_err(|error| Refused::Failed(*error))?;
             if !self.engine.admission().preflight.has_passed() {
                 boxed(self.pass_preflight(timeout, next_try)).await?;
             }
 
-            // Check before sending the request, because the release may finish after the store
-            // refuses the request but before the refusal reaches us.
+            // Look for a background release before sending the request. A later check would miss a
+            // release that finishes while the store's refusal is on its way to us.
             let mut pending = self
                 .engine
                 .watchdog
                 .pending
                 .find(&self.acquisition.request.keys);
 
-            // The request could overtake the release, so wait first to avoid a needless refusal.
+            // The request could reach the store before the release does and be refused needlessly,
+            // so wait for the release first.
             if self.engine.store.may_overtake()
                 && let Some(last) = pending.take()
             {
@@ -136,7 +137,7 @@ impl Claim {
         next_try: Option<Duration>,
     ) -> Result<(), Refused> {
         let engine = &self.engine;
-        // Like the stores, don't let a slow connection hold up a call that has a deadline.
+        // If the call has a deadline, limit how long it waits for the connection, as the stores do.
         let until = match next_try {
             WILL_QUEUE => Time::after(timeout),
             _ => Time::FAR_FUTURE,
@@ -193,8 +194,8 @@ impl Claim {
         let refused = match granted(answer) {
             Ok(grant) => {
                 let lease = accept(&self.engine, self.acquisition.clone(), grant, sent);
-                // Even if we can't accept the grant, the request has acquired the lock in the
-                // store.
+                // The store has granted the lock. If we can't accept the grant, leave the claim
+                // unsettled so that the lock is released.
                 self.is_unsettled = lease.is_err();
                 return lease;
             }
@@ -206,11 +207,12 @@ impl Claim {
             Refused::Failed(error) => error.is_unanswered(),
             Refused::Late | Refused::Done(_) => false,
         };
-        // This reply says nothing about an earlier request, which may still be in flight.
+        // A claim that was already unsettled stays unsettled, because an earlier request may still
+        // be in flight.
         self.is_unsettled = was_unsettled || is_unsettled;
 
-        // A release of this token may still be in flight, and could release the lock that the next
-        // attempt acquires.
+        // Switch to a new token. A release of the old token may still be in flight, and could
+        // otherwise release the lock that the next attempt acquires.
         if matches!(&refused, Refused::Failed(error) if error.is_unsettled()) {
             self.replace(Acquisition::new(self.acquisition.request.clone()));
         }
@@ -235,7 +237,8 @@ impl Claim {
     pub(in crate::call) fn undo(&mut self) {
         let is_unsettled = std::mem::take(&mut self.is_unsettled);
 
-        // A leftover mark would put the key in doubt, even though the body never started.
+        // Clear any mark that the request may have written. A leftover mark would put the key in
+        // doubt, even though the body never started.
         if let Some(first) = self.first_write.take()
             && is_unsettled
             && first.change.is_sent()
@@ -358,7 +361,8 @@ impl Refused {
         started: Time,
     ) -> NoLock {
         let key = |index| request.keys.at(index).to_string();
-        // A caller that only waited in the local queue hasn't sent any requests itself.
+        // Report at least one attempt, even if the caller only waited in the local queue and never
+        // sent a request.
         let attempts = request.attempts().max(1);
 
         let source = match self {

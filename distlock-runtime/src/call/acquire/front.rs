@@ -68,8 +68,8 @@ impl Acquiring<'_> {
 
     /// Looks up the holder if the refusal doesn't name it.
     ///
-    /// This happens when the call is queued behind a standby in this process, because a standby's
-    /// polls only check that the lock is still held.
+    /// The name is missing when the call is queued behind a standby in this process, because a
+    /// standby's polls only check that the lock is still held.
     async fn with_name(&self, refused: Refused) -> Refused {
         if !matches!(&refused, Refused::Held(refusal) if !refusal.has_name()) {
             return refused;

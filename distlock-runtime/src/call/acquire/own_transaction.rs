@@ -14,10 +14,10 @@
 //!    check is needed because a new transaction may reuse the address of an old one, which has
 //!    normally ended by then.
 //!
-//! If the old transaction is still open, the call fails too. This can happen if the transaction was
-//! moved to another task, or if its rollback is waiting behind a slow query. No driver can tell
-//! transactions apart without running a query in them, and that query would establish the
-//! transaction's snapshot.
+//! If the address was reused while the old transaction is still open, the call fails too. This can
+//! happen if the old transaction was moved to another task, or if its rollback is waiting behind a
+//! slow query. No driver can tell transactions apart without running a query in them, and that
+//! query would establish the transaction's snapshot.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -44,7 +44,7 @@ const MAX_CALLS: usize = 1_024;
 #[derive(Default)]
 pub(in crate::call) struct KeptLocks(Mutex<VecDeque<(Caller, Vec<Kept>)>>);
 
-/// A task, and the address of the transaction that it lends to a call.
+/// The address of the transaction that a call borrows, and the task that makes the call.
 type Caller = (NonZeroUsize, Option<task::Id>);
 
 /// The key and the token of a lock.

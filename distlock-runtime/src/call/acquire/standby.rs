@@ -71,8 +71,9 @@ impl Acquiring<'_> {
                 return Err(self.give_up(refused));
             }
 
-            // A read of a shared lock may only count the holders, without noticing that one of them
-            // has expired.
+            // When the store only reads a shared lock, it may count the holders without noticing
+            // that a lease has expired. Once the expiry time has passed, make a full attempt
+            // instead.
             let may_miss_expiry = request.settings.mode.is_shared() && Time::now() >= expiry;
             self.claim.expects_refusal = matches!(refused, Refused::Held(_)) && !may_miss_expiry;
         }
@@ -81,8 +82,9 @@ impl Acquiring<'_> {
     /// Returns how long a candidate waits after the leader's lease expires, to let older standbys
     /// go first.
     ///
-    /// A leader that crashes is often restarted before its lease expires, which makes it the newest
-    /// candidate. The delay shrinks to zero within two leases.
+    /// A leader that crashes is often restarted before its lease expires, so the newest candidate
+    /// may be the process that just crashed. The delay shrinks to zero once the candidate has
+    /// waited for twice the `ttl`.
     fn newcomer_delay(&self) -> Duration {
         let settings = &self.request().settings;
         if settings.origin != Origin::Leader {

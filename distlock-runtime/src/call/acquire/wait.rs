@@ -131,8 +131,9 @@ impl Acquiring<'_> {
         // Even a very short `wait` must allow enough time for one reply from the store.
         self.deadline = self.deadline.max(self.started.saturating_add(MIN_WAIT));
 
-        // If the queue is new, we know nothing about the lock yet, and it is usually available. The
-        // plain attempt is also where the call waits for the preflight.
+        // Start with a plain attempt if the queue is new, because the lock is then usually
+        // available. Do the same if the lock manager hasn't connected yet, because the plain
+        // attempt waits for the connection.
         let is_connected = self.call.engine.admission().preflight.has_passed();
         if at_front.waiting.is_none() && (queue.is_new() || !is_connected) {
             if let Some(lease) = self.try_first().await? {
@@ -215,7 +216,7 @@ impl Acquiring<'_> {
                 Err(refused) => refused,
             };
 
-            // The store has granted the lock, but this call can't use it.
+            // Release the lock, because the store granted it but this call can't use it.
             engine.watchdog.release(acquisition.clone());
             if refused.is_permanent() {
                 return Err(self.give_up(refused));
@@ -241,8 +242,8 @@ impl Drop for AtFront {
     }
 }
 
-/// Acquires the lock that the previous caller handed over, provided that it has the options that
-/// this call needs and enough time remaining.
+/// Takes over the lock from the previous caller. Returns `None` if the lock's options don't suit
+/// this call, or if too little of the lease remains.
 fn take_over(
     engine: &Engine,
     request: &Arc<Request>,
@@ -262,8 +263,9 @@ fn take_over(
     let is_alike = mode == settings.mode
         && ttl == settings.ttl
         && (fencing_token.is_some() || !settings.fencing_token);
-    // An idempotent call has to check the store for a saved result. A call without renewals would
-    // have less than its full ttl to run.
+    // An idempotent call can't take over a lock, because it has to check the store for a saved
+    // result. Neither can a call without renewals, which would have less than its full `ttl` to
+    // run.
     if !is_alike || settings.idempotent.is_some() || !settings.watchdog || remaining < ttl / 2 {
         return None;
     }

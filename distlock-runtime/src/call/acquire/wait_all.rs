@@ -34,7 +34,8 @@ impl Acquiring<'_> {
             return waiting.await;
         }
 
-        // Run both concurrently, so that a slow reply to one doesn't delay the other.
+        // Wait for the locks and poll for the result concurrently, so that a slow reply to either
+        // doesn't delay the other.
         select(
             waiting,
             boxed(async { Err(poll_for_result(&engine, request).await) }),
@@ -52,7 +53,8 @@ impl Acquiring<'_> {
 
         let request = self.request();
         self.call.lane = Lane::Waiter;
-        // Each part counts against `max_waiters` separately.
+        // Stop counting this call against `max_waiters`, because the wait for each key is counted
+        // separately.
         self.call.waiting = None;
 
         loop {
@@ -69,7 +71,8 @@ impl Acquiring<'_> {
                 // The guard doesn't own the front of the queue, so this lock is never handed over.
                 let part = LockGuard::new(part.call, lease, None);
 
-                // If this call stops being polled, its locks expire one ttl after its deadline.
+                // Stop renewing at the call's deadline. If the call is no longer being polled, its
+                // locks then expire one `ttl` later.
                 self.call
                     .engine
                     .watchdog

@@ -119,16 +119,16 @@ impl MarkedAttempt {
         };
 
         for _ in 0..MAX_SWAPS {
-            // The disappearance of a mark proves nothing about its attempt, so the key must stay in
-            // doubt.
+            // If the earlier mark has disappeared, restore it. Its attempt may still have had an
+            // effect, so the key must stay in doubt.
             if let (None, Some(earlier)) = (&stored, &earlier) {
                 let restored = self.restore(earlier).await?;
                 self.state().found_earlier(restored.clone());
                 return Ok(Some(restored));
             }
 
-            // This attempt's own mark doesn't put the key in doubt. It was left by a write whose
-            // reply was lost.
+            // Ignore this attempt's own mark, which doesn't put the key in doubt. We can find it
+            // here if a write succeeded but its reply was lost.
             let other = stored
                 .clone()
                 .filter(|text| !self.mark.is(text) && Some(text.as_str()) != replaceable);
@@ -185,7 +185,8 @@ impl MarkedAttempt {
              mark again",
         );
 
-        // Storing a mark for longer than its text says only makes it look younger, which is safe.
+        // The restored mark may be stored for longer than the `keep` that it records. This is safe,
+        // because it only makes callers underestimate the mark's age.
         let write = Write {
             text: earlier.text.clone(),
             keep: earlier.keep.max(self.mark.keep).min(Options::MAX_KEEP),
@@ -211,11 +212,12 @@ impl MarkedAttempt {
 
     /// Reports an event about a key in doubt.
     pub(super) fn report(&self, outcome: &'static str, text: &str) {
-        // The caller may be unwinding, and a second panic would abort the process.
+        // Catch any panic from logging. The caller may already be unwinding, and a second panic
+        // would abort the process.
         let _ = events::contained(|| self.lease.reporter().doubt(outcome, text));
     }
 
-    /// Logs the report that a state event returned, if any.
+    /// Logs the report from a state transition, if there is one.
     pub(super) fn log(&self, report: Option<Report>) {
         let Some(report) = report else { return };
         let (outcome, text) = match report {
@@ -251,8 +253,8 @@ fn state_after(first: &FirstWrite, attempts: u32) -> State {
     let mut state = State::default();
     state.mark_sent();
 
-    // If the lock was only acquired by a later request, another holder may have changed the mark in
-    // between.
+    // Only trust the confirmation if the first request acquired the lock. Otherwise, another holder
+    // may have changed the mark between the requests.
     if first.change.is_confirmed() && attempts == 1 {
         let horizon = Horizon {
             from: first.sent,

@@ -57,16 +57,16 @@ impl MarkedAttempt {
         keep.unwrap_or_default()
     }
 
-    /// Returns the deletion that can be sent together with the result.
+    /// Returns a request to delete the mark, if the deletion can be sent together with the result.
     fn known_deletion(&self) -> Option<MarkChange> {
         let text = self.state().deletable_text()?;
         let key = mark_key(self.slot.key());
         Some(MarkChange::new(key, text, Duration::ZERO))
     }
 
-    /// Records that the call has returned after saving its result in one of the application's
-    /// transactions. The transaction may still be open, so the mark is only closed once it has
-    /// ended.
+    /// Records that the call returned after saving its result in one of the application's
+    /// transactions. The transaction may still be open, so a background task waits for it to finish
+    /// before closing the mark.
     ///
     /// A commit usually deletes the mark as well. This method is needed for rollbacks, and for
     /// transactions in which `manager/transaction/unmark.sql` does nothing.
@@ -114,8 +114,8 @@ impl MarkedAttempt {
         self.log(report);
     }
 
-    /// Logs the cause if the call is dropped while its function is running, even though an
-    /// enclosing future was meant to finish it. If there is no such future, the gate has already
+    /// Logs that the call was dropped while its function was running, even though an enclosing
+    /// finisher should have run it to completion. If there is no finisher, the gate has already
     /// logged a warning.
     pub(crate) fn report_drop(&self) {
         let is_in_body = self.is_running();
@@ -143,8 +143,8 @@ impl MarkedAttempt {
         }
     }
 
-    /// Returns whether the mark has to be cleared, or record the end of the attempt, before the
-    /// lock is released.
+    /// Returns whether the release must wait until the mark is cleared or records that the attempt
+    /// has ended.
     pub(crate) fn blocks_release(&self) -> bool {
         self.state().blocks_release()
     }
@@ -214,7 +214,8 @@ impl MarkedAttempt {
             return Ok(());
         }
 
-        // A late request from another process may have shortened the earlier mark's horizon.
+        // Match any version of the earlier mark, because a late request from another process may
+        // have shortened its horizon.
         let is_earlier = |text: &str| earlier.as_ref().is_some_and(|it| it.is_rewritten_as(text));
         let mut stored = needless;
 
@@ -249,14 +250,15 @@ impl MarkedAttempt {
             return Ok(None);
         };
 
-        // If the key has no result, the mark may belong to a later attempt.
+        // Only return the mark for deletion if the key has a result. Otherwise, the mark may belong
+        // to a later attempt.
         Ok(slot.result().await?.map(|_| text))
     }
 
     /// Closes the mark on the watchdog's runtime, and then drops `guard`.
     pub(crate) fn close_in_background(self: Arc<Self>, guard: impl Send + 'static) {
-        // Outer calls must also wait for the mark to be closed before they release the key. The
-        // tuple's fields are dropped in order.
+        // Retain the outer leases, so that outer calls don't release the key before the mark is
+        // closed. Tuple fields are dropped in order, so `guard` is dropped before these retentions.
         let outer: Vec<_> = self
             .lease
             .roots()
@@ -281,9 +283,9 @@ impl MarkedAttempt {
             let mut closed = close_for(time).await;
             drop(locks);
 
-            // If the key is in doubt anyway, a mark that still says "running" only delays recovery.
-            // A mark that should have been removed puts the key in doubt for no reason, though, so
-            // keep trying without the lock.
+            // Keep trying without the lock if the mark should have been removed, because it would
+            // needlessly put the key in doubt. If the key is in doubt anyway, give up: a mark that
+            // still says "running" only delays recovery.
             let is_in_doubt = attempt.state().is_in_doubt();
             if closed.as_ref().is_err_and(StoreError::is_transient) && !is_in_doubt {
                 closed = close_for(attempt.mark.keep).await;

@@ -31,9 +31,9 @@ impl MarkedAttempt {
         })
     }
 
-    /// Puts the key of a checked `mark` back in doubt, because `recover` has found an effect after
-    /// all. This makes the key visible to operators, and prevents a call without `recover` from
-    /// repeating the work.
+    /// Puts the key back in doubt if `mark` is checked, because `recover` found an effect after
+    /// all. Operators can then see the key again, and a call without `recover` can't repeat the
+    /// work.
     pub(super) async fn reopen_doubt(&self, mark: &StoredMark) {
         let Some(unchecked) = mark.unchecked() else {
             return;

@@ -14,12 +14,12 @@ use crate::store::{CLEARED_MARK, MARK_SUFFIX};
 use crate::types::options::Options;
 
 /// How long a cleared mark is stored. During this time, the store rejects any first write that was
-/// still in flight. A write that arrives even later wrongly puts the key in doubt, but never
-/// repeats any work.
+/// still in flight. A write that arrives after this time wrongly puts the key in doubt, but never
+/// causes work to be repeated.
 const CLEARED_KEEP: Duration = Duration::from_secs(60);
 
-/// The length of the longest key that is included in full in its mark's key. A longer key is
-/// truncated and has its hash appended, so that the suffix still fits.
+/// The maximum number of bytes of a key to include in its mark's key. A longer key is truncated to
+/// leave room for the suffix, and its hash is appended.
 const MAX_WHOLE_KEY_BYTES: usize = 900;
 
 /// The maximum length of the error text in a mark.
@@ -52,7 +52,7 @@ fn truncated(text: &str, max_bytes: usize) -> &str {
         .unwrap_or_default()
 }
 
-/// A new text for a key's mark.
+/// A new value to store as a key's mark.
 #[derive(Debug)]
 pub(super) struct Write {
     pub(super) text: String,
@@ -75,8 +75,8 @@ impl Write {
         }
     }
 
-    /// Returns a temporary mark for the call whose result an operator saved as `resolved`. The mark
-    /// protects the key while that result is being replaced.
+    /// Returns a temporary mark that keeps the work from running again while an operator's result
+    /// is being replaced. `resolved` is the record that the operator saved earlier.
     pub(super) fn reopened(resolved: &SavedCall<'_>, keep: Duration) -> Write {
         let mut text = resolved.identity();
         member(&mut text, "mark", Some(1));
@@ -103,7 +103,7 @@ impl Write {
         Write::of(text, keep)
     }
 
-    /// Closes a JSON object.
+    /// Builds a write from an unfinished JSON object by appending the closing brace.
     fn of(mut object: Vec<u8>, keep: Duration) -> Write {
         object.push(b'}');
         Write {
@@ -128,8 +128,8 @@ impl OwnMark {
     /// Creates the mark for a new attempt. `token` and `lease` describe the key's lock. In a nested
     /// call, that lock belongs to an outer call.
     pub(super) fn new(request: &Request, token: &str, lease: Duration) -> OwnMark {
-        // Nested calls share their outer call's token, so the token alone doesn't identify an
-        // attempt.
+        // Number the attempts. The token alone doesn't identify an attempt, because nested calls
+        // share their outer call's token.
         static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
 
         let key = request.keys.given_first().as_str();
@@ -162,7 +162,8 @@ impl OwnMark {
         }
     }
 
-    /// Returns a write that promises that the attempt will be over within `horizon`.
+    /// Returns a write that marks the attempt as running, for at most `horizon` from the time of
+    /// the write.
     pub(super) fn running(&self, horizon: Duration) -> Write {
         let keep = Options::MAX_KEEP.min(self.keep + horizon);
         let mut text = self.begin_write(horizon, keep);
@@ -205,8 +206,8 @@ impl OwnMark {
 
 /// Returns how long a mark is stored after its attempt has ended.
 ///
-/// The mark has to survive for longer than a crashed call's lock plus `settle`. If the configured
-/// time is short, that margin is added to it.
+/// The mark has to survive until a crashed call's lock has expired and `settle` has passed. If the
+/// configured time is short, it is therefore extended by one lease plus `settle`.
 fn keep(request: &Request, lease: Duration) -> Duration {
     let settings = &request.settings;
     let keep = settings
@@ -314,7 +315,7 @@ impl StoredMark {
     /// shortened. The attempt still recognizes the new text as its own mark.
     pub(super) fn shortened(&self) -> Option<Write> {
         let lease = self.lease?;
-        // Quotes inside a JSON string are escaped, so this can't match within one.
+        // `TAIL` contains unescaped quotes, so it can't match inside a JSON string.
         let (head, _) = self.text.rsplit_once(TAIL)?;
         let keep = self
             .keep
@@ -329,8 +330,8 @@ impl StoredMark {
         Some(Write::of(text, keep))
     }
 
-    /// Returns a write that records that a lookup found no effect of the attempt. The checked mark
-    /// is stored for as long as the attempt's result would have been.
+    /// Returns a write that flags the mark as checked, meaning that a lookup found no effect. The
+    /// checked mark is stored for as long as the attempt's result would have been.
     pub(super) fn checked(&self) -> Write {
         let keep = self.idempotent.clamp(Options::MIN_KEEP, Options::MAX_KEEP);
         let ended = self
@@ -338,10 +339,11 @@ impl StoredMark {
             .and_then(|end| end.duration_since(UNIX_EPOCH).ok());
 
         let mut text = match self.text.rsplit_once(TAIL) {
-            // The attempt still recognizes this text as its own, and can rewrite the mark if it is
-            // still running.
+            // Preserve the head, so that an attempt that is still running can recognize and rewrite
+            // its mark.
             Some((head, _)) if self.has_tail => head.as_bytes().to_vec(),
-            // The identity determines which request may receive a result that a later lookup finds.
+            // Preserve the call's identity. If a later lookup finds a result, the identity
+            // determines which request may receive it.
             _ => {
                 let record = SavedCall::parse(&self.text);
                 let mut head = record.map(|record| record.identity()).unwrap_or_default();
@@ -359,7 +361,8 @@ impl StoredMark {
         Write::of(text, keep)
     }
 
-    /// Returns the write that undoes [`checked`](Self::checked), or `None` if the mark isn't checked.
+    /// Returns the write that undoes [`checked`](Self::checked), or `None` if the mark isn't
+    /// checked.
     pub(super) fn unchecked(&self) -> Option<Write> {
         if !self.is_checked {
             return None;
@@ -374,8 +377,8 @@ impl StoredMark {
         ))
     }
 
-    /// Uses the wall clock to estimate how much longer it will take for `settle` to pass. `expires`
-    /// is the time at which the store deletes the mark.
+    /// Estimates from the wall clock how long it will be until `settle` has passed. `expires` is
+    /// the time at which the store deletes the mark.
     pub(super) fn until_settled(&self, expires: Option<SystemTime>) -> Duration {
         let written = expires.and_then(|expires| expires.checked_sub(self.keep));
         let age = wall_time().duration_since(self.ended.or(written).unwrap_or(self.since));

@@ -46,8 +46,8 @@ pub struct Gate {
     is_blocking: bool,
     /// Set if the call has `on_drop = finish`.
     started: Option<Started>,
-    /// Whether the function borrows. If so, it can only finish after a drop if an enclosing future
-    /// keeps it running.
+    /// Whether the function borrows from its caller. If the caller is dropped, such a function can
+    /// only finish if an enclosing future keeps it running.
     is_borrowing: bool,
     /// The mark for which `recover` was last called.
     asked: Option<Box<Question>>,
@@ -67,8 +67,8 @@ impl fmt::Debug for Gate {
 #[derive(Debug)]
 struct Question {
     earlier: DatedMark,
-    /// How much of `settle` was left before `recover` started. A `None` from `recover` proves that
-    /// the attempt had no effect only if this is zero.
+    /// How much of `settle` was left before `recover` started. Unless this is zero, a `None` from
+    /// `recover` doesn't prove that the attempt had no effect.
     left: Duration,
     /// When `left` was measured.
     at: Time,
@@ -106,8 +106,10 @@ impl Gate {
         }
     }
 
-    /// Makes the gate log a warning if nothing would finish the function when its caller is
-    /// dropped.
+    /// Configures the gate for a function that borrows from its caller.
+    ///
+    /// The gate logs a warning unless an enclosing future would keep the function running after its
+    /// caller is dropped.
     #[must_use]
     pub fn borrowing(self) -> Gate {
         Gate {
@@ -118,8 +120,8 @@ impl Gate {
 
     /// Returns whether the caller has to run `recover` before the function can start.
     ///
-    /// If this returns `true`, run `recover` and then call this method again. It returns `false`
-    /// once the store has confirmed the mark.
+    /// If this method returns `true`, run `recover` and then call the method again. Once the store
+    /// has confirmed the mark, the method returns `false`.
     ///
     /// # Errors
     ///
@@ -133,8 +135,8 @@ impl Gate {
         }
     }
 
-    /// Implements `needs_recovery` for a key whose result can't be read. `recover` runs once, and the
-    /// gate never opens.
+    /// Implements `needs_recovery` for a key whose result can't be read. `recover` runs once, and
+    /// the gate never opens.
     fn ask_for_unreadable(&mut self) -> Result<bool, LockError> {
         let unreadable = self.call.get().and_then(|held| held.unreadable.as_ref());
         let error = unreadable.ok_or_else(outside_of_call)?.error();
@@ -162,9 +164,9 @@ impl Gate {
                 return Err(refusal);
             }
 
-            // If `recover` returned `None` after `settle`, continue even if the caller is gone, so
-            // that the mark gets cleared. A `None` before that proves nothing, so there is nothing
-            // to finish.
+            // If `recover` found nothing before `settle` had passed, its answer proves nothing, so
+            // stop if the caller has dropped the call. After `settle`, the answer is conclusive, so
+            // continue even without a caller in order to clear the mark.
             if answered.as_ref().is_some_and(|it| !it.left.is_zero()) {
                 self.set_recovering(false);
                 self.ensure_awaited(attempt)?;
@@ -213,15 +215,18 @@ impl Gate {
             return true;
         };
 
-        // A mark that isn't checked was already compared with the call before `recover` ran.
+        // Only a checked mark still needs to be compared with the call. Any other mark was compared
+        // before `recover` ran.
         if question.earlier.mark.is_checked {
             question.refusal = settle_for(attempt, &question.earlier).err();
         }
         question.refusal.is_none()
     }
 
-    /// Checks the mark of a lower attribute after an upper attribute's `recover` has found a
-    /// result.
+    /// Checks that the key's mark, if there is one, belongs to the same request as this call.
+    ///
+    /// When a function has several attributes and one attribute's `recover` finds a result, this
+    /// check runs for the attributes below it.
     ///
     /// # Errors
     ///
@@ -254,18 +259,17 @@ impl Gate {
     ///
     /// # Errors
     ///
-    /// Returns [`LockError::Lost`] if the lock has been lost. With `on_lost = finish`, this is the
-    /// only place that checks for it.
+    /// Returns [`LockError::Lost`] if the lock has been lost. With `on_lost = finish`, no other
+    /// check would keep the function from starting.
     ///
-    /// Returns the same error if the caller went away during `recover`, or if `recover` left too
-    /// little time for the function. The mark is then cleared, so the next call runs the function
-    /// immediately.
+    /// Returns the same error if the caller dropped the call during `recover`, or if `recover` left
+    /// too little time for the function. The mark is then cleared, so the next call runs the
+    /// function immediately.
     pub fn open(&self) -> Result<(), LockError> {
         let attempt = self.attempt()?;
 
-        // Change the state before checking the lease. If the lock is lost after the check, the
-        // attempt must already be running, so that its mark is still rewritten after the lease has
-        // ended.
+        // Move to `Running` before checking the lease. Only a running attempt keeps rewriting its
+        // mark after losing its lock, and the lock could be lost right after the check.
         let start = attempt.state().start_body();
         if start.is_none() {
             self.refuse_call();
@@ -375,7 +379,7 @@ fn outside_of_call() -> LockError {
 /// Restarts `max_hold` for a rerun, because `recover` has used up part of it.
 ///
 /// Two limits can't be restarted: an outer call's limit, and a `ttl` that isn't renewed. This
-/// function fails if the call has already used more of such a limit than remains.
+/// function fails if such a limit leaves less time than the call has already spent under the lock.
 fn make_time_for_rerun(attempt: &MarkedAttempt) -> Result<(), LockError> {
     let lease = &attempt.lease;
     if !lease.is_nested() && lease.settings().watchdog {
@@ -415,10 +419,10 @@ fn hold_limit(settings: &Settings) -> Option<Duration> {
     }
 }
 
-/// Tries to write the mark. Returns `None` if the function may start, and otherwise the next
-/// question for `recover`.
+/// Tries to write the mark. Returns `None` if the function may start, or a `Question` if `recover`
+/// has to run first.
 ///
-/// `answered` is the previous question, for which `recover` found nothing.
+/// `answered` describes the previous run of `recover`, which found nothing.
 async fn decide(
     attempt: &MarkedAttempt,
     answered: Option<Box<Question>>,
@@ -432,8 +436,8 @@ async fn decide(
         None => None,
     };
 
-    // `recover` may have taken a long time, and with `on_lost = finish`, nothing else checks the
-    // lease.
+    // Check the lease, because `recover` may have taken a long time. With `on_lost = finish`,
+    // nothing else would stop a call that has lost its lock.
     attempt.lease.ensure_held()?;
     let earlier = with_retries(attempt, || attempt.write_mark(replaceable.as_deref())).await?;
     attempt.lease.ensure_held()?;

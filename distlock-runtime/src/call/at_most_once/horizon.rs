@@ -36,12 +36,12 @@ impl MarkedAttempt {
         // After `postgres::save`, the horizon no longer limits the lease. The work is done, and the
         // open transaction may hold a database lock on the mark.
         let may_renew = now <= last_renewal || self.lease.is_saved_in_transaction();
-        // While the lease is held, the horizon only ever moves forward, so no check is needed
-        // before this time, whatever happens to the mark in the meantime.
+        // Renewals can skip this check until the returned time, whatever happens to the mark. This
+        // is safe because the horizon only moves forward while the lease is held.
         may_renew.then(|| next_move.min(last_renewal))
     }
 
-    /// Doubles the horizon, retrying until the `last` one has passed.
+    /// Rewrites the mark with a horizon twice as long as `last`. Retries until `last` runs out.
     async fn move_horizon(&self, last: Horizon) {
         let length = (2 * last.length).min(Options::MAX_TTL).max(last.length);
         let until = last.from.saturating_add(last.length);
@@ -51,8 +51,8 @@ impl MarkedAttempt {
             .retry_until(until, || self.rewrite(&slot, length))
             .await;
         match moved {
-            // The function's transaction has either deleted the mark or is holding a database lock
-            // on it.
+            // Ignore the outcome, because the function's transaction has either deleted the mark or
+            // is holding a database lock on it.
             _ if self.lease.is_saved_in_transaction() => {}
             // Only a lock holder can replace a mark, so this call must have lost the lock.
             Ok(false) if self.is_running() => self.root().lose(LostReason::Gone, 0),
@@ -67,7 +67,8 @@ impl MarkedAttempt {
     /// function is still running.
     pub(super) async fn rewrite_while_running(&self) {
         let lease = self.root().settings().ttl;
-        // Most functions are cancelled during this pause, in which case nothing needs to be sent.
+        // Pause briefly first. Most functions are cancelled in this time, and then the mark doesn't
+        // need rewriting.
         tokio::time::sleep(Duration::from_millis(10)).await;
 
         // These writes use the call's own timeout, because a lost write has to be retried within
@@ -83,7 +84,8 @@ impl MarkedAttempt {
         let from = Time::now();
         let own_text = self.state().own_text();
 
-        // The state is read before each compare-and-swap, so this never overwrites the last write.
+        // Check the state before each compare-and-swap, so that a rewrite never overwrites a mark
+        // that the attempt has already closed.
         let next = || self.state().horizon().map(|_| self.mark.running(length));
         let Some(text) = slot.replace_own(&self.mark, own_text, next).await? else {
             return Ok(false);

@@ -112,7 +112,8 @@ impl Engine {
             .result
             .and_then(|result| result.expires);
 
-        // The attempt may have cleared its mark and released its lock since the first read.
+        // Read the mark again, because the attempt may have cleared it and released the lock since
+        // the first read.
         let mark = self
             .mark_at(mark_key, timeout)
             .await?
@@ -144,8 +145,8 @@ impl Engine {
     /// Clears the mark of `key` and deletes its result. `lease` is the key's lock, if the store
     /// granted it.
     ///
-    /// Returns `false` if the key has neither a mark nor a result, or if it isn't in doubt because
-    /// of the attempt that `what` specifies.
+    /// Returns `false` if the key has neither a mark nor a result. Also returns `false` if `what`
+    /// specifies an attempt that no longer puts the key in doubt.
     pub(crate) async fn forget_marked(
         self: Arc<Self>,
         key: &Key,
@@ -184,8 +185,9 @@ impl Engine {
                 return Ok(false);
             }
 
-            // If the result is saved, the attempt is over. If the mark is unreadable, waiting
-            // wouldn't reveal anything more, so holding the key's lock has to be enough.
+            // Don't wait for the attempt if its result is saved, because the attempt is then over.
+            // Don't wait for an unreadable mark either, as long as we hold the key's lock, because
+            // waiting wouldn't reveal anything more.
             let is_over = has_result || mark.is_unreadable() && lease.is_some();
             if !is_over {
                 if slot.is_held_by(&mark).await.map_err(failed)? {
@@ -213,8 +215,8 @@ impl Engine {
             // the key in doubt.
             let old = Some(mark.text.as_str());
             let mut swap = slot.swap(old, &Write::cleared(), Purpose::Operator).await;
-            // If the store didn't grant the lock, it may be full and have no room for a cleared
-            // mark.
+            // A store that didn't grant the lock may be full and have no room for a cleared mark,
+            // so fall back to deleting the mark.
             if swap.is_err() && lease.is_none() {
                 swap = slot.swap(old, &Write::deleted(), Purpose::Operator).await;
             }
@@ -291,8 +293,10 @@ pub(super) async fn save_resolved(
     with_retries(slot, || end_mark(slot, mark, result_end)).await
 }
 
-/// Retries a request that may have timed out. Once a key has a result, it is no longer listed as in
-/// doubt, so nobody would come back to remove its mark.
+/// Sends a request, and retries it after transient errors such as timeouts.
+///
+/// Giving up could leave the mark behind. A key that has a result is no longer listed as in doubt,
+/// so nobody would come back to remove the mark.
 async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
     slot: &MarkSlot,
     send: impl Fn() -> F,
@@ -357,8 +361,8 @@ fn time_to_wait(
         (left, max_wait) = (until_settled, MAX_SETTLE_WAIT);
     }
 
-    // An attempt that has only just ended may have had an effect that the operator doesn't know
-    // about.
+    // Fail if the mark has changed, even if it now says that the attempt has ended. The attempt may
+    // have just had an effect that the operator doesn't know about.
     if left > max_wait || watched.is_some_and(|watched| watched != mark.text) {
         return Err(may_still_run(key.as_str(), mark, left));
     }
@@ -397,7 +401,8 @@ async fn mark_to_resolve(slot: &MarkSlot) -> Result<Option<StoredMark>, StoreErr
         return Ok(None);
     };
 
-    // Without a mark, a crash after deleting the result would let the work run again.
+    // Write a mark before deleting the result. Otherwise, a crash after the deletion would let the
+    // work run again.
     if mark.is_none() {
         let keep = saved
             .get("keep")

@@ -46,7 +46,7 @@ pub(crate) struct PendingRecovery {
 
 impl PendingRecovery {
     /// Prepares the lookup for `doubt`, whose key must be held by `lease`. Returns `None` if the
-    /// key is no longer in doubt because of that attempt.
+    /// attempt that `doubt` describes no longer puts the key in doubt.
     pub(crate) async fn begin(
         engine: Arc<Engine>,
         lease: Lease,
@@ -137,13 +137,14 @@ async fn mark_of(slot: &MarkSlot, doubt: &Doubt) -> Result<Option<DatedMark>, Lo
         return Ok(None);
     };
 
-    // The store may have lost our lock, or the caller may be the attempt itself.
+    // The attempt may hold the lock even though we have a lease: the store may have lost our lock,
+    // or the caller may be the attempt itself.
     if slot.is_held_by(&mark).await.map_err(failed)? {
         let remaining = mark.lease.unwrap_or(mark.horizon);
         return Err(may_still_run(slot.key(), &mark, remaining));
     }
 
-    // Determining the mark's age may turn up a newer mark.
+    // `date` may return a newer mark, so check again that the mark matches `doubt`.
     let dated = slot.date(mark, Purpose::Operator).await.map_err(failed)?;
     Ok(dated.mark.is_of(doubt).then_some(dated))
 }

@@ -44,7 +44,7 @@ pub(super) struct DatedMark {
 }
 
 impl DatedMark {
-    /// Returns how long to wait until the attempt is certain to have been over for at least `time`.
+    /// Returns how long to wait to be certain that the attempt ended at least `time` ago.
     pub(super) fn until_over_for(&self, time: Duration) -> Duration {
         self.mark
             .horizon
@@ -138,9 +138,9 @@ impl MarkSlot {
             .await
     }
 
-    /// Returns the write that makes the mark `text` expire with the key's result, or `None` if the
-    /// mark can be deleted instead. `result_end` is a time until which the store holds that result,
-    /// if one is known.
+    /// Returns a write that makes the mark `text` expire with the key's result, or `None` if the
+    /// mark can be deleted instead. If `result_end` is set, the result is stored at least until
+    /// then.
     ///
     /// If the mark and the result are on different shards, a failover could preserve the deletion
     /// but lose the result. In that case, the mark stays in place and expires just before the
@@ -189,7 +189,8 @@ impl MarkSlot {
         let swap = replacing.await?;
 
         if let Some(old) = old.filter(|old| *old != new.text) {
-            // No matter which request replaced the old text, it is gone for good.
+            // Stop tracking the age of the old version. Whether this request or another replaced
+            // it, that version is gone for good.
             self.engine.seen_marks.lock().remove(old);
         }
 
@@ -205,8 +206,8 @@ impl MarkSlot {
     /// believed to have no mark, usually because the store hasn't confirmed any write by this
     /// attempt. A wrong guess is harmless, because the failed swap returns the actual text.
     ///
-    /// A missing mark is treated as the attempt's own and is written too, because the store may
-    /// have lost it. The exception is a key that has a result.
+    /// If the mark is missing, the store may have lost it, so this method writes it again unless
+    /// the key has a result.
     pub(super) async fn replace_own(
         &self,
         mark: &OwnMark,
@@ -228,8 +229,8 @@ impl MarkSlot {
             let swap = self.swap(stored.as_deref(), &write, Purpose::Progress);
             match swap.await? {
                 Swap::Done => return Ok(Some(write.text)),
-                // A different text may still be this attempt's own, because one of its earlier
-                // writes may have succeeded without a reply.
+                // Retry with the stored mark. It may still belong to this attempt, if an earlier
+                // write succeeded but its reply was lost.
                 Swap::Found(found) => stored = found,
             }
         }
@@ -272,7 +273,8 @@ impl MarkSlot {
             return Ok(dated);
         };
 
-        // An attempt that still holds the lock may run until the end of its horizon.
+        // Don't shorten the horizon of an attempt that still holds the lock, because that attempt
+        // may run until the horizon ends.
         if self.is_held_by(&dated.mark).await? {
             return Ok(dated);
         }
@@ -290,8 +292,8 @@ impl MarkSlot {
         }
     }
 
-    /// Returns whether the attempt that wrote `mark` holds the key's lock. A caller can't rule this
-    /// out just because it has a lease itself, since the store may have lost the caller's lock.
+    /// Returns whether the attempt that wrote `mark` holds the key's lock. This is possible even if
+    /// the caller has a lease for the key, because the store may have lost the caller's lock.
     pub(super) async fn is_held_by(&self, mark: &StoredMark) -> Result<bool, StoreError> {
         let status = self.key_status().await?;
         Ok(status.is_some_and(|status| is_running(mark, &status)))
@@ -320,7 +322,7 @@ impl MarkSlot {
 
     /// Returns the purpose of this slot's reads.
     fn read_purpose(&self) -> Purpose {
-        // A slot that doesn't belong to an at-most-once call can only be an operator's.
+        // Only at-most-once calls and operators access marks.
         if self.call.settings.at_most_once {
             Purpose::Progress
         } else {

@@ -98,7 +98,7 @@ enum Phase {
     },
     /// The function is known to have had no effect, but the call hasn't returned yet.
     NoEffect(Horizon),
-    /// The call has returned without a result. Work that has retained its lease may still be running.
+    /// The call has returned without a result. Work that retains its lease may still be running.
     Returned {
         horizon: Horizon,
         error: Option<String>,
@@ -119,7 +119,7 @@ enum Phase {
     Closed,
 }
 
-/// The promise in a confirmed mark that the attempt will be over within `length`.
+/// The time limit that a confirmed mark records: the attempt will be over within `length`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Horizon {
     /// A time before the write was sent.
@@ -154,7 +154,7 @@ pub(super) enum Report {
     LeftInDoubt,
 }
 
-/// The write that closes the mark. `own_text` is the text that the mark is believed to have.
+/// The write that closes the mark. `own_text` is the value that we expect to find in the store.
 #[derive(Debug)]
 pub(super) enum LastWrite {
     /// Replace this attempt's mark with a tombstone, so that the next call runs the function. If
@@ -175,12 +175,12 @@ pub(super) enum LastWrite {
 /// The information needed to delete the mark of a key that has a result.
 #[derive(Debug)]
 pub(super) struct Deletion {
-    /// The text that the key's mark had when this attempt last wrote or read it.
+    /// The contents of the key's mark when this attempt last wrote or read it.
     pub(super) known_text: Option<String>,
     pub(super) earlier: Option<StoredMark>,
     /// Whether a delayed write could recreate the mark unless a tombstone blocks it.
     pub(super) needs_tombstone: bool,
-    /// A time until which the store holds the result, if one is known.
+    /// The earliest time at which the result can expire, if known.
     pub(super) result_end: Option<Time>,
 }
 
@@ -200,8 +200,8 @@ impl State {
         }
     }
 
-    /// Records the first write. Call this *before* sending it, because the write may arrive even if the
-    /// call is dropped.
+    /// Records the mark's first write. Call this *before* sending the request, because the write
+    /// may reach the store even if the call is dropped.
     pub(super) fn mark_sent(&mut self) {
         if let Phase::Unmarked = self.phase {
             self.phase = Phase::Marking;
@@ -250,8 +250,8 @@ impl State {
 
 /// # Events while the function runs
 impl State {
-    /// Records that the store has confirmed another write with a new horizon. A reply that arrives after
-    /// the attempt is over is ignored.
+    /// Records that the store confirmed a new horizon. A reply that arrives after the attempt is
+    /// over is ignored.
     pub(super) fn horizon_moved(&mut self, text: String, moved: Horizon) {
         if let Phase::Marked(horizon)
         | Phase::Running { horizon, .. }
@@ -271,7 +271,7 @@ impl State {
         }
     }
 
-    /// Records the text of any other error that the function has returned.
+    /// Records the message of the function's error, for an error that isn't `definite`.
     pub(super) fn failed(&mut self, text: Option<String>) {
         if let Phase::Running { error, .. } = &mut self.phase {
             *error = text;
@@ -354,8 +354,10 @@ impl State {
         !matches!(self.phase, Phase::Closed)
     }
 
-    /// Returns the write that closes the mark, if one is due. Once this returns a write, no event except
-    /// `last_write_done` changes the phase, so the write stays valid while it is in flight.
+    /// Returns the write that closes the mark, if one is due.
+    ///
+    /// Once a write is due, only `last_write_done` can change the phase, so the write stays valid
+    /// while it is in flight.
     pub(super) fn last_write(&self) -> Option<LastWrite> {
         let own_text = self.own_text.clone();
         match &self.phase {
@@ -399,8 +401,8 @@ impl State {
         matches!(self.phase, Phase::Running { .. } | Phase::Returned { .. })
     }
 
-    /// Returns the horizon that limits the lease. There is one from the time the store confirms the
-    /// mark until the attempt is over.
+    /// Returns the horizon that limits the lease. Returns `None` before the store confirms the
+    /// mark, and after the attempt is over.
     pub(super) fn horizon(&self) -> Option<Horizon> {
         match self.phase {
             Phase::Marked(horizon)
@@ -434,8 +436,8 @@ impl State {
 
     /// Returns the mark's text, if the request that saves the result may also delete the mark.
     pub(super) fn deletable_text(&self) -> Option<String> {
-        // An unanswered write could still recreate the mark, so that case needs a tombstone
-        // instead.
+        // An unanswered write could still arrive and recreate a deleted mark. In that case, the
+        // mark has to be replaced with a tombstone instead.
         self.known_text()
             .filter(|_| !self.has_unanswered_write)
             .cloned()

@@ -63,9 +63,9 @@ impl UnreadableResult {
 
         let keep = settings.idempotent.unwrap_or_default();
         let saved = expires.unwrap_or_else(wall_time).checked_sub(keep);
-        // A record doesn't say when its call started. Any work from an earlier use of the same key
-        // finished at least `keep` before this save, so a time `keep / 2` before the save falls
-        // between the two.
+        // The record doesn't say when its call started, so estimate the start as `keep / 2` before
+        // the save. This excludes work from any earlier use of the key, which must have finished at
+        // least `keep` before the save.
         let since = saved.and_then(|saved| saved.checked_sub(keep / 2));
 
         lease.set_doubt(Doubt {

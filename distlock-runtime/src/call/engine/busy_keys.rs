@@ -17,8 +17,9 @@ use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::store::Refusal;
 
-/// The maximum time between two errors for them to be treated as the same problem. A client that
-/// alternates between two replicas returns to each one after two pauses of up to 10 s each.
+/// Two errors that are less than this far apart are treated as the same problem. The gap allows for
+/// a client that alternates between two replicas, and so pauses twice, for up to 10 s each time,
+/// before it returns to the same replica.
 pub(super) const MAX_GAP: Duration = Duration::from_secs(25);
 
 /// The maximum number of busy periods that a lock manager remembers.
@@ -59,8 +60,8 @@ impl BusyKeys {
         ttl: Duration,
         waited: Duration,
     ) -> Duration {
-        // If the holder has less than half of our ttl remaining, it may simply be using a shorter
-        // ttl.
+        // Only estimate the lease's age if more than half of our `ttl` remains. A holder with less
+        // time remaining may simply be using a shorter `ttl`.
         let mut age = waited;
         if refusal.remaining > ttl / 2 {
             age = age.max(ttl.saturating_sub(refusal.remaining));
@@ -99,7 +100,8 @@ impl BusyPeriod {
     /// Returns whether the same process appears to have acquired the lock again, which is common
     /// for a key that is held often but briefly.
     ///
-    /// This is assumed if the lease has only just started, even though no renewal was due.
+    /// We assume a new acquisition if the lease has only just started, even though no renewal was
+    /// due.
     fn has_new_hold(&self, remaining: Duration, ttl: Duration) -> bool {
         let has_just_begun = ttl.abs_diff(remaining) < (ttl / 10).min(Duration::from_secs(1));
 

@@ -29,8 +29,8 @@ struct Function {
 }
 
 impl Conflicts {
-    /// Records the function that is being called. The first time, this logs any conflicts with
-    /// other functions.
+    /// Records the function that is being called. On the function's first call, also logs any
+    /// conflicts with other functions.
     pub(super) fn record(&self, request: &Request) {
         let (Some(path), Some(site)) = (request.identity.function, request.site) else {
             return;

@@ -19,8 +19,8 @@ const NONE: u64 = 0;
 /// The calls that have failed since the store last granted a lock. A refusal or a replayed result
 /// doesn't end the streak, because a store that can't write may still answer reads.
 ///
-/// The times are stored in atomics, because every grant ends the streak. At worst, a race makes one
-/// retry delay inaccurate.
+/// The times are atomics because every grant has to check and reset the streak. At worst, a race
+/// makes one retry delay inaccurate.
 #[derive(Default)]
 pub(in crate::call) struct FailureStreak {
     first: AtomicU64,
@@ -50,8 +50,8 @@ impl Engine {
         *self.failure_streak.shard.lock() = self.shard_of(key);
     }
 
-    /// Records that the store has completed all the writes that a call for `key` needs before it
-    /// can start.
+    /// Resets the streak, unless the last failure was on a different shard from `key`. Call this
+    /// once the store has completed all the writes that a call needs before it can start.
     pub(in crate::call) fn end_failure_streak(&self, key: &Key) {
         // Read first, so that the hot path doesn't write to a cache line that all threads share.
         let streak = &self.failure_streak;

@@ -25,8 +25,8 @@ impl LastRequest {
 
     /// Records a request that has succeeded or failed.
     ///
-    /// Requests that are still in flight aren't recorded, because calls that start at the same time
-    /// as the first call have to wait for the same connection.
+    /// Don't record a request that is still in flight. Other calls that start in the meantime have
+    /// to wait for the same connection, so they must still see the lock manager as idle.
     pub(in crate::call) fn record(&self, sent: Time) {
         // Skip the write for most requests, so that threads don't contend for the cache line.
         if sent.saturating_since(self.time()) > PRECISION {

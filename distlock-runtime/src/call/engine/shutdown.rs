@@ -22,7 +22,7 @@ use crate::base::clock::Time;
 use crate::base::sync::when;
 use crate::{LockError, LostReason};
 
-/// How long a shutdown waits in each step once its deadline has passed.
+/// How long each remaining step of a shutdown may take after the deadline has passed.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The progress of a shutdown. Until a shutdown begins, the stage is stored as zero.

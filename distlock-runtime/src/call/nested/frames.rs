@@ -68,8 +68,8 @@ impl HeldLocks {
         HeldLocks(leases())
     }
 
-    /// Adds `lease` as the outermost lease. If it is already present, it stays where it is, because
-    /// the innermost lease for a key takes precedence.
+    /// Adds `lease` as the outermost lease, unless it is already present. An existing lease isn't
+    /// moved, because the order matters: the innermost lease for a key takes precedence.
     pub(crate) fn add(&mut self, lease: &Lease) {
         if !self.0.iter().any(|known| known.is(lease)) {
             self.0.insert(0, lease.clone());
@@ -90,7 +90,7 @@ impl HeldLocks {
         mut self,
         work: Pin<Box<F>>,
     ) -> impl Future<Output = F::Output> {
-        // The tuple ensures that the work is dropped before the locks are released.
+        // Tuple fields are dropped in order, so the work is dropped before the locks are released.
         let mut lent = (work, self.retain());
 
         // Keep lost leases, so that a call for one of their keys fails instead of acquiring the

@@ -16,8 +16,8 @@ use crate::events;
 use crate::request::Request;
 use crate::types::key::Key;
 
-/// A class that is held, followed by a class that a call waits for while holding it. Classes come
-/// from the source code, so their number is bounded.
+/// A pair of key classes: a call holds the first while it waits for the second. Classes come from
+/// the source code, so their number is bounded.
 type Pair = (&'static str, &'static str);
 
 /// The lock order graph of one lock manager.
@@ -46,8 +46,8 @@ enum Edge {
 }
 
 impl LockOrder {
-    /// Records the order in which a call with `wait` acquires its keys. They come after the keys
-    /// that its task already holds.
+    /// Records the order in which a call with `wait` acquires its keys. Any keys that its task
+    /// already holds come first in that order.
     pub(in crate::call) fn record(&self, request: &Request) {
         if request.settings.wait.is_none() {
             return;

@@ -7,17 +7,17 @@ tokio::task_local! {
     static REPLAYED: Cell<Option<bool>>;
 }
 
-/// Awaits `future` and returns its output, along with whether it replayed a saved result.
+/// Awaits `future` and returns its output, with a flag that tells you whether a saved result was
+/// replayed.
 ///
 /// The flag is `true` if the idempotent call in `future` returned a saved result, and `false` if
 /// the function ran or the call failed.
 ///
-/// When `recover` supplies the result, the flag depends on why it was called. The flag is `false`
-/// if `recover` found the result of an interrupted attempt, and `true` if it stood in for a saved
-/// result that couldn't be read.
-///
 /// `future` can be the call itself or a whole request handler. If it makes several idempotent
-/// calls, the flag describes the one that finishes last. Calls in spawned tasks are ignored.
+/// calls, the flag describes the call that finishes last. Calls in spawned tasks are ignored.
+///
+/// If `recover` finds the result of an interrupted attempt, the flag is `false`. If `recover`
+/// supplies the result because the saved result couldn't be read, the flag is `true`.
 ///
 /// # Cancel safety
 ///
@@ -45,7 +45,8 @@ pub async fn track_replay<F: Future>(future: F) -> (F::Output, bool) {
         })
         .await;
 
-    // Middleware around the caller may be tracking the same call.
+    // Pass the flag on to any enclosing `track_replay`, because middleware may be tracking the same
+    // call.
     if let Some(replayed) = replayed {
         note(replayed);
     }

@@ -63,16 +63,17 @@ use crate::{LockError, Release};
 pub struct LockGuard {
     lease: Lease,
     call: ActiveCall,
-    /// Whether this guard has nothing more to release.
+    /// Whether the locks have been released, or are no longer this guard's responsibility.
     is_released: bool,
-    /// Whether the acquisition was reported, in which case its end must be reported too. This is
-    /// `false` for the individual locks of a call that waits for several.
+    /// Whether the acquisition was reported, in which case the end of the hold must be reported
+    /// too. This is `false` for the individual locks of a call that waits for several keys.
     is_reported: bool,
     /// The result to save with the release.
     result: Option<Arc<CallResult>>,
-    /// The parked cleanup that saves the result if this call fails to.
+    /// The parked cleanup with which the watchdog saves the result if this call doesn't.
     backup: Option<Parked>,
-    /// Set for a call with `at_most_once`, until its result becomes responsible for the mark.
+    /// The attempt of a call with `at_most_once`. Once the call has a result, the result takes
+    /// ownership of the attempt.
     pub(in crate::call) attempt: Option<Arc<MarkedAttempt>>,
     /// Set if the call acquired its lock only to run `recover`, because the saved result is
     /// unreadable.
@@ -83,8 +84,8 @@ pub struct LockGuard {
     nested_locks: Vec<OwnedSemaphorePermit>,
     /// The locks that a nested call acquired in addition to those that the outer calls hold.
     added: Option<Box<LockGuard>>,
-    /// Makes the acquiring task a holder during a shutdown. Locked functions never set this field,
-    /// so it is boxed to keep their futures small.
+    /// Lets the acquiring task acquire more locks during a shutdown. Locked functions never set
+    /// this field, so it is boxed to keep their futures small.
     counted: Option<Box<CountedGuard>>,
 }
 
@@ -96,17 +97,20 @@ impl LockGuard {
 
     /// Returns the duration of the lease.
     ///
-    /// This is the request's `ttl`, if it sets one. Otherwise, it is the lock manager's default,
-    /// raised if necessary to fit the request's `min_hold`, and capped at the request's `max_hold`.
+    /// This is the `ttl` that you set on the request. If you didn't set a `ttl`, distlock uses the
+    /// lock manager's default, raised if necessary to fit the request's `min_hold` and capped at
+    /// its `max_hold`.
     pub fn ttl(&self) -> Duration {
         self.lease.settings().ttl
     }
 
     /// Releases the lock and waits for the store to confirm the release.
     ///
-    /// If another call in this process is waiting, the lock may be handed over to that call
-    /// instead. This method waits no longer than the command timeout or the rest of the lease,
-    /// whichever is shorter.
+    /// This method waits no longer than the command timeout or the rest of the lease, whichever is
+    /// shorter.
+    ///
+    /// If another call in this process is waiting for the lock, distlock may hand the lock directly
+    /// to that call instead of releasing it in the store.
     ///
     /// If a closure passed to [`Lease::spawn_blocking`] is still running, this method returns
     /// immediately, and the lock is released when the closure finishes.
@@ -249,7 +253,8 @@ impl LockGuard {
     /// fails.
     pub(in crate::call) fn reported(mut self) -> Result<LockGuard, LockError> {
         self.is_reported = true;
-        // If the application's logger panics, this guard releases the lock.
+        // Log only now that the guard exists, so that the lock is released if the application's
+        // logger panics.
         self.lease
             .reporter()
             .acquired(self.lease.any_fencing_token());
@@ -264,7 +269,8 @@ impl LockGuard {
         self
     }
 
-    /// Creates the guard for a nested call. The outer calls still hold their locks after it ends.
+    /// Creates the guard for a nested call. Dropping the guard doesn't release the outer calls'
+    /// locks.
     pub(in crate::call) fn nested(
         call: ActiveCall,
         lease: Lease,
@@ -289,8 +295,7 @@ impl LockGuard {
         self.is_released = true;
     }
 
-    /// Moves this guard's responsibilities into a new guard and returns it, so that `drop` can
-    /// defer them.
+    /// Moves this guard's contents into a new guard, so that `drop` can postpone the release.
     fn take(&mut self) -> LockGuard {
         let mut rest = LockGuard::new(
             self.call.engine.clone().enter_again(),
@@ -306,8 +311,8 @@ impl LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        // If the lease is retained, the last retention drops the moved guard, and this method runs
-        // again.
+        // If the lease is retained, postpone the release by moving the locks into a new guard. The
+        // last retention drops that guard, which runs this method again.
         if !self.lease.clone().seal_or_defer(|| Box::new(self.take())) {
             // Let the caller's span close. Otherwise, `min_hold` would be included in the duration
             // of the caller's request.

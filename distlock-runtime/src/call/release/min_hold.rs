@@ -13,7 +13,7 @@ pub(in crate::call) fn begin(guard: &LockGuard) {
     let Some(min_hold) = guard.lease().settings().min_hold else {
         return;
     };
-    // Without a watchdog, no lock was ever acquired.
+    // The watchdog must be running, because no lock can be acquired without it.
     let Ok(runtime) = guard.engine().watchdog.ensure_running() else {
         return;
     };

@@ -32,14 +32,15 @@ use crate::{Lease, LockError};
 
 /// The maximum time between two polls.
 ///
-/// If a custom store calls `yield_now` inside a task, it relies on the scheduler to wake it. The
-/// scheduler is blocked here, so that wake-up would never arrive.
+/// A custom store that calls `yield_now` inside a task relies on the scheduler to wake it. A
+/// blocking call also blocks the scheduler, so without this limit the store would never be polled
+/// again.
 const MAX_PARK: Duration = Duration::from_millis(250);
 
 /// Runs `body` under a lock on the current thread.
 ///
-/// The application's code sees the caller's runtime, if there is one. It never sees distlock's
-/// runtime.
+/// The application's code runs in the context of the caller's runtime, if there is one, and never
+/// in the context of distlock's runtime.
 pub(crate) fn run_blocking<F: Future, G>(
     prepared: Result<Prepared, LockError>,
     body: F,
@@ -104,8 +105,8 @@ impl Engine {
         future: F,
     ) -> Result<F::Output, LockError> {
         let runtime = self.blocking_runtime()?;
-        // Inside a task, Tokio's cooperative budget would run out, because it is only refilled when
-        // the task yields to the scheduler.
+        // Opt out of Tokio's cooperative budget, which would otherwise run out. The budget is only
+        // refilled when a task yields to the scheduler, and a blocking call never yields.
         let mut future = pin!(unconstrained(boxed(future)));
         let poll = |cx: &mut Context<'_>| {
             let _entered = runtime.enter();
@@ -118,7 +119,7 @@ impl Engine {
     fn blocking_runtime(&self) -> Result<&Handle, LockError> {
         self.watchdog.ensure_not_forked()?;
 
-        // In the destructor of a thread-local, `enter` would panic.
+        // Return an error in the destructor of a thread-local, where `Handle::enter` would panic.
         if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
             let reason = "a blocking call can't be made from the destructor of a thread-local \
                           value; make the call before the thread starts to exit";
@@ -229,7 +230,7 @@ impl BlockingGuard {
 
 impl Drop for BlockingGuard {
     fn drop(&mut self) {
-        // A lost lock or a failed release has already been logged.
+        // Ignore the error, because a lost lock or a failed release has already been logged.
         let _ = self.release_now();
     }
 }

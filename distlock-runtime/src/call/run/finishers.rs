@@ -15,7 +15,7 @@ thread_local! {
     static FINISHERS: RefCell<Vec<Started>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Polls a finisher once, with its state `started` on the stack.
+/// Polls a finisher once. Its state, `started`, is on the thread-local stack during the poll.
 pub(crate) fn poll_in<T>(started: &Started, poll: impl FnOnce() -> T) -> T {
     let _entered = Entered::push(started.clone());
     poll()

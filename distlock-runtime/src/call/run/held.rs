@@ -23,7 +23,7 @@ pub(crate) struct Held {
     pub(super) verdict: Mutex<Verdict>,
 }
 
-/// Determines what the call saves, in cases where that isn't simply the output of its future.
+/// Overrides what a call saves, which is normally the output of its future.
 #[derive(Default)]
 #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 pub(crate) enum Verdict {

@@ -310,8 +310,7 @@ fn record_result(guard: &mut LockGuard, held: Option<&Held>, body: Pin<&mut dyn 
     held.is_some_and(|held| held.unreadable.is_some())
 }
 
-/// Passes the result specified by the call's verdict to the guard. Returns `false` if there is no
-/// verdict.
+/// If the call has a verdict, tells the guard what to save. Returns `false` if there is no verdict.
 fn save_verdict(guard: &mut LockGuard, held: Option<&Held>) -> bool {
     match held.map_or(Verdict::Open, Held::take_verdict) {
         Verdict::Open => return false,
@@ -336,8 +335,8 @@ impl Running {
 }
 
 impl Drop for Running {
-    /// Saves the result if the function has already finished inside an attribute below this one.
-    /// Otherwise, if the function is idempotent, reports that it was cancelled, because it may have
+    /// Saves the result if the function has already returned, and only a lower attribute's call was
+    /// still pending. Otherwise, reports the cancellation of an idempotent function, which may have
     /// done its work without saving a result.
     fn drop(&mut self) {
         let Some(mut guard) = self.guard.take() else {
@@ -357,7 +356,8 @@ impl Drop for Running {
             && !lease.settings().at_most_once
             && lease.is_held()
         {
-            // The caller may be unwinding, and a second panic would abort the process.
+            // Catch any panic from logging. The caller may already be unwinding, and a second panic
+            // would abort the process.
             let _ = events::contained(|| lease.reporter().dropped());
         }
     }
@@ -371,8 +371,8 @@ fn begin_to_hold(
     spans: &mut CallSpans,
 ) -> Result<LockGuard, NoLock> {
     if let Some(cell) = cell {
-        // If a mark was sent with the acquisition, the attempt has already begun. It begins that
-        // early so that dropping the call clears the mark.
+        // If the acquisition carried a mark, the attempt was already created then, so that dropping
+        // the call would clear the mark.
         if guard.attempt.is_none() {
             guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), None);
         }
@@ -437,8 +437,8 @@ fn poll_body(
     let lease = guard.lease();
     let cancels = lease.settings().on_lost == OnLost::Cancel;
 
-    // Once the function has finished, all that remains is for the attributes below this one to
-    // release their locks. Stopping the body at that point would lose the function's result.
+    // Don't cancel the body once the function has finished, because its result would be lost. At
+    // that point, the body is only waiting for lower attributes to release their locks.
     let check = || match lease.ensure_held() {
         Err(error) if cancels && !held.is_some_and(Held::has_verdict) => Err(error),
         _ => Ok(()),

@@ -15,7 +15,7 @@ use pin_project_lite::pin_project;
 
 use crate::base::sync::Mutex;
 
-/// A handle to the state that tracks whether a call's function has started.
+/// A shared handle that tracks whether a call's function has started.
 #[derive(Clone, Debug, Default)]
 pub struct Started(Arc<StartState>);
 
@@ -42,8 +42,10 @@ struct ShutdownDelay {
 }
 
 impl Started {
-    /// Returns two handles to a new state: one to pass to `finish_on_drop`, and one to
-    /// [`mark`](Self::mark) the function with.
+    /// Creates two handles that share the same state.
+    ///
+    /// Pass one handle to `finish_on_drop`, and call [`mark`](Self::mark) on the other to wrap the
+    /// function's body.
     pub fn pair() -> (Started, Started) {
         let started = Started::default();
         (started.clone(), started)

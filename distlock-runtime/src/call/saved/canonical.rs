@@ -58,8 +58,8 @@ impl Encoder {
         self
     }
 
-    /// Writes a value. serde has no decimal type, so the type name is the only way to distinguish a
-    /// decimal from any other string.
+    /// Writes a value. Decimals are recognized by their type name, because serde has no decimal
+    /// type and treats them like any other string.
     fn value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
         let start = self.out.len();
         value.serialize(&mut *self)?;
@@ -87,8 +87,8 @@ impl Encoder {
         serde_json::to_writer(&mut self.out, &value)
     }
 
-    /// Writes a float using `Display`, which prints 1.0 as 1 and never uses an exponent. The
-    /// exponent notation of `serde_json` varies between versions.
+    /// Writes a float using `Display`, which prints 1.0 as 1 and never uses an exponent. We avoid
+    /// `serde_json` here because its exponent notation varies between versions.
     fn float<F: Display + Default + PartialEq>(&mut self, value: F) -> Result<()> {
         let without_negative_zero = if value == F::default() {
             F::default()
@@ -192,7 +192,7 @@ impl Entries<'_> {
     fn key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<()> {
         key.serialize(&mut *self.encoder)?;
 
-        // JSON quotes numbers that are used as keys.
+        // Quote a key that isn't a string, as JSON does for numeric keys.
         if self.encoder.out.get(self.entry) != Some(&b'"') {
             self.encoder.out.insert(self.entry, b'"');
             self.encoder.push("\"");

@@ -7,7 +7,7 @@
 
 use serde_json::Value;
 
-/// The maximum number of fields that one replay tests by removing them.
+/// The maximum number of missing fields to test in one replay.
 const MAX_CANDIDATES: usize = 8;
 
 /// Returns the path of a dropped field, such as `/charge/id`.

@@ -62,8 +62,8 @@ impl Fingerprint {
             .finalize())
     }
 
-    /// Returns whether this fingerprint matches the one in a format 1 record. The order of fields
-    /// doesn't matter if the record contains plain JSON, but it does if the record contains a hash.
+    /// Returns whether this fingerprint matches the fingerprint in a format 1 record. Field order
+    /// only matters if the record contains a hash rather than plain JSON.
     pub(super) fn matches_format_1(&self, stored: &RawValue) -> bool {
         self.in_format_1.as_deref() == Some(stored.get())
             || encode(stored, Form::Fingerprint)

@@ -29,14 +29,14 @@ use crate::{LockError, events};
 /// The format version that this release writes, which is also the newest that it can read.
 const FORMAT: u32 = 2;
 
-/// A list of more than [`Keys::MAX`] keys is only stored in full if its total length is at most
-/// this many bytes.
+/// The size limit for storing a list of more than [`Keys::MAX`] keys in full. A larger list is
+/// hashed.
 const MAX_REPEATED_BYTES: usize = 16 * 1_024;
 
 /// Builds the record to save for `value`.
 ///
-/// If the value can't be replayed, the record contains the reason. It is saved anyway, because the
-/// work has been done and must not be repeated.
+/// If the value can't be replayed, the record contains the reason. The record is saved anyway,
+/// because the work has been done and must not be repeated.
 pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     let request = lease.request();
     let token = lease.token();
@@ -62,8 +62,8 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     member(&mut record, "error", error);
     identity_members(&mut record, request, token);
     member(&mut record, "result", result);
-    // The token makes the record unique, which lets a retried release recognize its own record. It
-    // must come last, because a deletion identifies a record by its final bytes.
+    // The token makes the record unique, which lets a retried release recognize its own record. The
+    // token must come last, because a deletion identifies a record by its final bytes.
     member(&mut record, "token", Some(token));
 
     record.push(b'}');
@@ -226,8 +226,8 @@ fn json_of<T: Serialize>(value: &T) -> Option<String> {
 #[derive(PartialEq)]
 pub(crate) struct Difference {
     pub(crate) reason: String,
-    /// Whether the function or its name differs. This indicates a mistake in the program rather
-    /// than in its client.
+    /// Whether the function or its name differs. Such a difference points to a bug in the
+    /// application rather than a bad request from its client.
     pub(crate) is_other_function: bool,
 }
 
@@ -249,8 +249,8 @@ impl SavedCall<'_> {
         member(&mut record, "keep", Some(keep.as_millis()));
         member(&mut record, "resolved", Some(true));
         member(&mut record, "result", Some(result));
-        // A deletion identifies a record by its final bytes. They must be unique even if an
-        // operator saves the same result twice.
+        // End the record with a random revision. A deletion identifies a record by its final bytes,
+        // so those bytes must be unique even if an operator saves the same result twice.
         member(&mut record, "revision", Some(Token::new().as_str()));
         record.push(b'}');
         into_text(record)

@@ -6,9 +6,9 @@ use crate::request::Identity;
 
 /// Returns whether a call matches the `name` and `function` fields of a record.
 ///
-/// If both sides have a name, only the names are compared. Otherwise the paths are compared, which
-/// makes it possible to add a name in a rolling deployment. A name also matches an identical path,
-/// so a function that has moved can use its old path as its name.
+/// If the call and the record both have a name, only the names are compared. Otherwise the paths
+/// are compared, which makes it possible to add a name in a rolling deployment. A name also matches
+/// an identical path, so a function that has moved can use its old path as its name.
 pub(super) fn is_same_function(
     call: &Identity,
     name: Option<&str>,
@@ -28,7 +28,7 @@ pub(super) fn is_same_function(
     }
 }
 
-/// Builds the message that tells a call that the record was saved by the function at `path`.
+/// Builds the error message for a record that was saved by another function, whose path is `path`.
 pub(super) fn describe_other_function(call: &Identity, path: &str) -> String {
     match call.function {
         Some(own) if is_same_source(own, path) => {
@@ -53,8 +53,8 @@ pub(super) fn is_same_path(one: &str, other: &str) -> bool {
 }
 
 /// Rewrites the function's own type arguments so that `&T` equals `T` and `String` equals `str`.
-/// For an `impl Into<String>` parameter, one caller may pass a borrowed value and another an owned
-/// one.
+/// Otherwise, passing a borrowed value and an owned value to an `impl Into<String>` parameter would
+/// look like calls to two different functions.
 fn without_ownership(path: &str) -> String {
     let mut depth = 0_usize;
     let is_opening = |character| {
@@ -110,8 +110,8 @@ fn without_arguments(path: &str) -> String {
 
 /// Returns a function's path in the form in which it is stored.
 ///
-/// The name of a type argument such as `LockError` or `Key` includes one of our private modules.
-/// That name is part of the stored format, so it must not change with our module layout.
+/// The path of a type argument such as `LockError` or `Key` includes our private modules. These are
+/// mapped to fixed names, because the stored format must not change with our module layout.
 pub(super) fn stored_path(path: &str) -> Cow<'_, str> {
     if !path.contains("distlock_runtime::") {
         return Cow::Borrowed(path);

@@ -30,8 +30,8 @@ use crate::base::erased::sort_by_key;
 use crate::request::{Fingerprint, Identity, Parameter, Parameters, Role};
 use crate::types::error::invalid;
 
-/// The number of bytes of a parameter's salted hash that a record stores. Callers don't know the
-/// salt, so they can't search for a collision.
+/// How many bytes of each parameter's salted hash are stored. A short hash is enough, because
+/// callers don't know the salt and so can't search for a collision.
 const HASH_BYTES: usize = 8;
 
 /// The `parameters` field of a record.
@@ -62,7 +62,7 @@ pub(super) enum ByName {
     Same,
     /// This parameter has a different value.
     Differs(String),
-    /// Only one side has this parameter, which may have been renamed.
+    /// This parameter appears only in the call or only in the record, so it may have been renamed.
     Unmatched(String),
 }
 
@@ -78,7 +78,7 @@ impl Argument {
         }
     }
 
-    /// Flags the argument as one that may be a short secret.
+    /// Flags the argument as a possible secret that may be short enough to guess from its hash.
     #[must_use]
     pub fn secret(self) -> Argument {
         Argument {
@@ -89,7 +89,8 @@ impl Argument {
 
     pub(crate) fn with_value<T: Serialize>(self, value: &T) -> Argument {
         let encoded = encode(value, Form::Fingerprint).and_then(|canonical| {
-            // The two forms only differ for decimal fractions.
+            // The `Parameter` and `Fingerprint` forms only differ for decimal fractions, so only
+            // encode the value again if it contains a dot.
             let digest = if canonical.contains(&b'.') {
                 Sha256::digest(encode(value, Form::Parameter)?)
             } else {
@@ -205,8 +206,8 @@ fn earlier_fingerprints(mut values: &[Encoded]) -> Vec<Option<Fingerprint>> {
 impl Parameters {
     /// Appends the `parameters` field to a record that has the given `token`.
     ///
-    /// An empty field is omitted unless `has_fingerprint` is set. In that case, omitting the field
-    /// would make readers compare the fingerprint instead.
+    /// An empty field is normally omitted. If `has_fingerprint` is set, the field is written
+    /// anyway, because readers would otherwise fall back to comparing the fingerprint.
     pub(super) fn write(&self, record: &mut Vec<u8>, token: &str, has_fingerprint: bool) {
         let start = record.len();
         record.extend_from_slice(br#","parameters":{"#);
@@ -289,9 +290,10 @@ impl Parameters {
         Ok(unmatched)
     }
 
-    /// Finds a parameter in the key that may have been renamed, and whose value doesn't match any
-    /// of the record's `unmatched` hashes. The tuples don't include such parameters, so comparing
-    /// the tuples wouldn't detect the change.
+    /// Finds a parameter that is part of the key, and seems to have both a new name and a new
+    /// value: its value matches none of the record's `unmatched` hashes.
+    ///
+    /// Comparing the tuples wouldn't detect this change, because they omit the key's parameters.
     fn renamed_and_changed(
         &self,
         stored: &StoredParameters,

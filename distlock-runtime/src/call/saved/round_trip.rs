@@ -27,8 +27,8 @@ impl ResultType {
         let replayed = (self.read_back)(json)
             .map_err(|why| format!("it can't be read back from JSON: {why}"))?;
 
-        // A transaction may save a different type from the one that the function returns, such as a
-        // `&str` for a `String`.
+        // Only compare values of the same type. A transaction may save a type other than the
+        // function's return type, such as a `&str` for a `String`.
         if (self.name)() != type_name::<T>() || replayed == exact_form(value)? {
             return Ok(());
         }

@@ -19,9 +19,9 @@ impl LockGuard {
             return false;
         };
 
-        // After an idempotent call, the next caller has to check the store for a saved result.
-        // Also, a PostgreSQL transaction that called `hold` may still be open. It blocks the lock's
-        // row, and a hand-over would bypass that protection.
+        // Don't hand over after an idempotent call, because the next caller has to check the store
+        // for a saved result. Don't hand over after `hold` either. The PostgreSQL transaction may
+        // still be open and locking the lock's row, and a hand-over would bypass that protection.
         let can_pass = settings.idempotent.is_none() && !self.lease.is_held_in_transaction();
         let is_fresh = remaining > settings.ttl / 2 && can_pass && !self.call.engine.is_closing();
         let Some(hand_overs) = hand_overs.next() else {

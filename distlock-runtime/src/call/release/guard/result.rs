@@ -30,7 +30,8 @@ impl LockGuard {
         }
     }
 
-    /// Returns the mark that is no longer needed once the call's result is saved.
+    /// Tells the attempt that the call has returned. If the call has a result, returns the mark to
+    /// close once that result is saved.
     fn mark_for(&mut self, has_result: bool) -> Option<ResultMark> {
         if has_result {
             // The mark must not be deleted until the result is saved, which may be after this guard
@@ -77,9 +78,10 @@ impl LockGuard {
                 .take()
                 .is_some_and(|backup| backup.take().is_none());
             if was_taken_over && is_saved || self.is_saved_by_watchdog() {
-                // The watchdog's release raced with this one and may have released the locks first,
-                // so they only appear to be lost. The reply doesn't show that the watchdog saved
-                // the result if the result has since expired or been deleted by `forget`.
+                // Don't report the locks as lost, because the watchdog raced with this request and
+                // may have released them first. We check the watchdog's flag as well as the reply,
+                // because the reply doesn't show a result that has since expired or been deleted by
+                // `forget`.
                 self.publish_result().await;
                 return Ok(());
             }
@@ -95,7 +97,8 @@ impl LockGuard {
                 Err(NotReleased::Lost(reason))
             }
             // The lease has expired, for example because this process was paused, so another caller
-            // may have repeated the work. If none has, the watchdog still saves the result.
+            // may have repeated the work. If the work wasn't repeated, the watchdog still saves the
+            // result.
             Err(NotReleased::Failed(_)) if Time::now() >= lease_end && !self.is_result_safe() => {
                 Err(NotReleased::Lost(LostReason::Expired))
             }
@@ -110,8 +113,8 @@ impl LockGuard {
     /// Returns whether the result has been saved, or the lock still prevents other callers from
     /// repeating the work.
     fn is_result_safe(&self) -> bool {
-        // The watchdog sets `is_saved` before it stops renewing the lease. Checking the two in the
-        // opposite order ensures that we can't miss both.
+        // Check the lease first. The watchdog sets `is_saved` before it stops renewing the lease,
+        // so a save that completes between the two checks can't make both return `false`.
         self.lease.is_kept_for_result() || self.is_saved_by_watchdog()
     }
 
@@ -169,14 +172,14 @@ impl LockGuard {
 
         let engine = &self.call.engine;
         let saving = pin!(engine.watchdog.save_while_held(&self.lease, result.clone()));
-        // A nested call waits for the result to be saved for as long as the outer lock is held.
+        // A nested call waits until the result is saved or the outer lock is lost.
         if self.lease.is_nested() && self.lease.is_held() {
             select(saving, pin!(self.lease.lost())).await;
             return result.mark_closed().await;
         }
 
-        // As with a release, the caller doesn't wait for an outage to end. The watchdog keeps
-        // trying to save the result.
+        // Wait for at most one command timeout, as a release does, so that an outage doesn't block
+        // the caller. The watchdog keeps trying to save the result.
         let _ = engine
             .until(Time::after(self.lease.settings().command_timeout), saving)
             .await;
@@ -200,7 +203,8 @@ impl LockGuard {
             return true;
         };
 
-        // Work that retains the lease may still have side effects.
+        // Don't close the mark while other work retains the lease, because that work may still have
+        // side effects.
         if !self.lease.seal() {
             return false;
         }
