@@ -38,7 +38,7 @@ impl Time {
         }
         #[cfg(feature = "test-util")]
         if let Some(now) = paused::now() {
-            // The offset keeps times clear of the small numbers that `lease::phase` reserves.
+            // Add an offset, because `lease::phase` reserves the smallest values.
             return Time(1_000_000_000).saturating_add(now);
         }
 
@@ -65,7 +65,7 @@ impl Time {
         use std::time::Instant;
 
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-        // The offset keeps times clear of the small numbers that `lease::phase` reserves.
+        // Add an offset, because `lease::phase` reserves the smallest values.
         Time(1_000_000_000).saturating_add(START.elapsed())
     }
 
@@ -74,12 +74,12 @@ impl Time {
         Time::now().saturating_add(duration)
     }
 
-    /// Returns the time from now until `self`, or zero if that has passed.
+    /// Returns the time from now until `self`, or zero if `self` is in the past.
     pub(crate) fn remaining(self) -> Duration {
         self.saturating_since(Time::now())
     }
 
-    /// Returns the time from `self` until now, or zero if that is yet to come.
+    /// Returns the time elapsed since `self`, or zero if `self` is in the future.
     pub(crate) fn age(self) -> Duration {
         Time::now().saturating_since(self)
     }
@@ -92,7 +92,7 @@ impl Time {
         Time(self.0.saturating_sub(nanos(duration)))
     }
 
-    /// Returns the time from `earlier` until `self`, or zero if `earlier` is the later one.
+    /// Returns the time from `earlier` until `self`, or zero if `earlier` is after `self`.
     pub(crate) fn saturating_since(self, earlier: Time) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -139,10 +139,11 @@ pub(crate) fn wall_time() -> SystemTime {
     UNIX_EPOCH + Duration::from_micros(unix_micros())
 }
 
-/// Converts a stored timestamp. Returns `None` for 0, which means unknown, and if it is out of
-/// range.
+/// Converts a stored timestamp to a `SystemTime`. Returns `None` if the timestamp is 0 (unknown) or
+/// out of range.
 pub(crate) fn from_unix_millis(millis: u64) -> Option<SystemTime> {
-    // Other programs may have written anything, and dates after the year 9999 can't be shown.
+    // Another program could have stored any number, so reject dates after the year 9999, which
+    // can't be formatted.
     (1..253_402_300_800_000)
         .contains(&millis)
         .then(|| UNIX_EPOCH + Duration::from_millis(millis))

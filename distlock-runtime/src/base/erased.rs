@@ -37,7 +37,7 @@ pub(crate) fn join_all<'a, T: Send + 'a>(
 }
 
 async fn join_boxed<T: Send>(mut futures: Vec<BoxFuture<'_, T>>) -> Vec<T> {
-    // Most requests have one key, which needs no queue.
+    // Most requests have a single key, so skip the `FuturesUnordered` if there is only one future.
     if let [only] = futures.as_mut_slice() {
         return vec![only.await];
     }
@@ -59,7 +59,7 @@ async fn join_boxed<T: Send>(mut futures: Vec<BoxFuture<'_, T>>) -> Vec<T> {
     outputs
 }
 
-/// Sorts `items` by `compare`, and keeps the order of equal ones.
+/// Sorts `items` by `compare`. The sort is stable.
 pub(crate) fn sort_by<T>(items: &mut [T], compare: impl Fn(&T, &T) -> Ordering) {
     let by_index = |one: usize, other: usize| match (items.get(one), items.get(other)) {
         (Some(one), Some(other)) => compare(one, other),
@@ -86,7 +86,8 @@ fn sorting_swaps(count: usize, compare: &dyn Fn(usize, usize) -> Ordering) -> Ve
     let mut sources: Vec<usize> = (0..count).collect();
     sources.sort_by(|one, other| compare(*one, *other));
 
-    // Follow each cycle of that permutation. A position that is filled becomes its own source.
+    // Follow each cycle of the permutation. Once a position has the right item, point its entry in
+    // `sources` at itself, so that the cycle isn't followed twice.
     let mut swaps = Vec::new();
     for start in 0..count {
         let mut position = start;

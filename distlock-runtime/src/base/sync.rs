@@ -44,7 +44,8 @@ impl<T> RwLock<T> {
     }
 }
 
-/// Repeats `check` after each `notify_waiters` of `changed`, until it returns a value.
+/// Waits until `check` returns a value. `check` runs immediately, and again after each call to
+/// `changed.notify_waiters()`.
 pub(crate) async fn when<T>(changed: &Notify, check: impl Fn() -> Option<T>) -> T {
     loop {
         // Create the future before the check, so that a notification between the check and the

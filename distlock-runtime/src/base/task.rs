@@ -25,19 +25,19 @@ use crate::base::sync::Mutex;
 /// The name of the thread that renews the leases.
 pub(crate) const WATCHDOG: &str = "distlock-watchdog";
 
-/// Returns whether the current thread is a watchdog's.
+/// Returns whether the current thread is a watchdog thread.
 pub(crate) fn is_watchdog() -> bool {
     thread::current().name() == Some(WATCHDOG)
 }
 
-/// Runs `work` as a task of the running runtime.
+/// Spawns `work` on the current runtime.
 pub(crate) fn spawn(work: impl Future<Output = ()> + Send + 'static) {
     #[cfg(test)]
     let work = crate::sim::beside(work);
     tokio::spawn(boxed(work));
 }
 
-/// Runs the application's `work` as a task of the running runtime, and returns Tokio's own handle.
+/// Spawns the application's `work` on the current runtime, and returns its Tokio `JoinHandle`.
 #[cfg(feature = "idempotent")]
 pub(crate) fn spawn_with_handle<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
@@ -47,7 +47,7 @@ pub(crate) fn spawn_with_handle<T: Send + 'static>(
     tokio::spawn(boxed(work))
 }
 
-/// Runs `work` as a task of another runtime.
+/// Spawns `work` on another runtime.
 pub(crate) fn spawn_on(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     #[cfg(test)]
     let work = crate::sim::on_watchdog(work);
@@ -68,7 +68,7 @@ pub(crate) fn spawn_with_output<T: Send + 'static>(
 /// A set of tasks that are cancelled when the set is dropped, like Tokio's `JoinSet`.
 pub(crate) struct TaskSet<T> {
     tasks: JoinSet<()>,
-    /// Each task adds its output before it ends.
+    /// The outputs of the finished tasks. Each task pushes its output just before it exits.
     outputs: Arc<Mutex<VecDeque<T>>>,
 }
 
@@ -86,7 +86,8 @@ impl<T: Send + 'static> TaskSet<T> {
         self.tasks.spawn(boxed(work));
     }
 
-    /// Waits for the next task to end. Returns `None` if there is none. This is cancel safe.
+    /// Waits for the next task to finish, or returns `None` if the set is empty. This method is
+    /// cancel safe.
     pub(crate) async fn join_next(&mut self) -> Option<Result<T, JoinError>> {
         match self.tasks.join_next().await? {
             Ok(()) => self.outputs.lock().pop_front().map(Ok),
@@ -98,7 +99,7 @@ impl<T: Send + 'static> TaskSet<T> {
         self.tasks.is_empty()
     }
 
-    /// Lets the remaining tasks run to their end.
+    /// Detaches the remaining tasks, so that they run to completion.
     pub(crate) fn detach_all(mut self) {
         self.tasks.detach_all();
     }
@@ -133,7 +134,8 @@ pub(crate) fn start_with(
     let runtime = builder.enable_io().enable_time().build()?;
     let handle = runtime.handle().clone();
 
-    // A failed spawn drops the closure here, and dropping a runtime in an async context panics.
+    // Leak the runtime if the thread can't be spawned. Otherwise, it would be dropped here along
+    // with the closure, and dropping a runtime in an async context panics.
     let runtime = ManuallyDrop::new(runtime);
     thread::Builder::new()
         .name(name.to_owned())
@@ -141,7 +143,7 @@ pub(crate) fn start_with(
     Ok(handle)
 }
 
-/// A thread that drives sockets, timers and tasks. It ends when this is dropped.
+/// A thread that drives sockets, timers and tasks. Dropping this handle stops the thread.
 pub(crate) struct IoThread {
     pub(crate) runtime: Handle,
     _alive: oneshot::Sender<()>,

@@ -2,11 +2,11 @@
 
 use std::fmt::{self, Write};
 
-/// The length at which a text is truncated. Every valid key fits.
+/// The number of characters after which a string is truncated. This is enough for any valid key.
 const MAX_CHARS: usize = 1_024;
 
-/// Displays untrusted text in one line, so that it can't forge a log entry. Control characters are
-/// escaped, and a long text is truncated.
+/// Displays untrusted text on a single line, so that it can't forge a log entry. Control characters
+/// are escaped, and long strings are truncated.
 pub(crate) struct OneLine<'a>(pub(crate) &'a str);
 
 impl fmt::Display for OneLine<'_> {

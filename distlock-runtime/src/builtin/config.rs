@@ -21,8 +21,8 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The URL and settings passed to a store that [registers its own
 /// scheme](crate::LockManager::register_store).
 ///
-/// If a prefix or a certificate is set, the user relies on it. A store that can't use it must
-/// therefore reject the configuration.
+/// If the user sets a prefix or a certificate that your store doesn't support, reject the
+/// configuration. The user relies on these settings, so they must not be ignored.
 #[derive(Clone, Default)]
 pub struct StoreConfig {
     pub(super) url: String,
@@ -109,7 +109,8 @@ impl StoreConfig {
             .map(|(certificate, key)| (certificate.text, key.text)))
     }
 
-    /// Returns the builder's `prefix`, unless it only repeats the default of Redis and etcd.
+    /// Returns the builder's `prefix`, or `None` if it is unset or equals the default for Redis and
+    /// etcd.
     fn own_prefix(&self) -> Option<&String> {
         self.prefix.as_ref().filter(|prefix| *prefix != PREFIX)
     }
@@ -138,7 +139,7 @@ impl StoreConfig {
             return Ok(prefix);
         }
 
-        // Only bare keys can do without a prefix.
+        // An empty prefix setting only takes effect with bare keys.
         if self.keys != Some(KeyLayout::Bare) {
             return Ok(PREFIX);
         }
@@ -146,7 +147,8 @@ impl StoreConfig {
         match self.empty_prefix {
             None => Ok(PREFIX),
             Some(EmptyPrefix::InFile) => Ok(""),
-            // `LockManager::from_env` doesn't read the variable, so processes would disagree.
+            // Reject the empty variable. `LockManager::from_env` doesn't read it, so different
+            // processes could end up with different prefixes.
             Some(EmptyPrefix::InVariable) => Err(invalid(
                 "prefix",
                 "DISTLOCK_STORE_PREFIX is empty, which selects the default prefix `lock:`; to use \
@@ -156,8 +158,8 @@ impl StoreConfig {
         }
     }
 
-    /// Moves the parameter `keys` of a Redis URL into its field, and returns the remaining URL. For
-    /// a custom store, that parameter may mean something else.
+    /// Moves a Redis URL's `keys` parameter into `self.keys`, and returns the rest of the URL. This
+    /// is only done for Redis, because a custom store may use `keys` for something else.
     pub(crate) fn take_keys(&mut self, url: &str) -> Result<String, LockError> {
         let (url, [keys]) = take_parameters(url, ["keys"])?;
         let Some(keys) = keys else {
@@ -195,8 +197,9 @@ impl StoreConfig {
             ));
         }
 
-        // An empty prefix is usually an unset variable. It is allowed only where other programs
-        // have chosen the keys: `etcdctl lock`, and the code that shares bare keys in Redis.
+        // An empty prefix usually comes from an unset variable, so reject it unless the keys may
+        // have to match another program's. That program can be `etcdctl lock`, or code that shares
+        // bare keys in Redis.
         let shares_keys =
             self.keys == Some(KeyLayout::Bare) || url.to_ascii_lowercase().starts_with("etcd");
         if prefix.as_deref() == Some("") && !shares_keys {
@@ -318,14 +321,16 @@ pub enum KeyLayout {
     ///
     /// The lock is mutually exclusive with any `SET NX` lock on the same key.
     ///
-    /// Read-write locks and semaphores are rejected. Calls that use `wait` poll for the lock, and
-    /// aren't served in FIFO order across processes, because a queue would never leave the key free
-    /// for other programs.
+    /// This layout doesn't support read-write locks or semaphores.
+    ///
+    /// It also has no queue, because a queue would never leave the key free for other programs.
+    /// Calls that use `wait` poll for the lock instead, so they aren't served in FIFO order across
+    /// processes.
     Bare,
 }
 
 impl KeyLayout {
-    /// Parses a layout as URLs and configuration files write it.
+    /// Parses the name of a layout from a URL or a configuration file.
     pub(crate) fn parse(text: &str) -> Result<KeyLayout, String> {
         match text.to_ascii_lowercase().as_str() {
             "tagged" => Ok(KeyLayout::Tagged),

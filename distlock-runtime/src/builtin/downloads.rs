@@ -23,7 +23,7 @@ use super::Result;
 use crate::base::sync::Mutex;
 use crate::store::StoreError;
 
-/// The limit on the bytes in flight. A longer result takes all permits.
+/// The maximum number of bytes in flight. A result larger than this acquires all the permits.
 const MAX_BYTES: u32 = 1 << 20;
 
 /// The time that a waiting read adds to its timeout, so that a running read times out first.
@@ -86,8 +86,8 @@ impl Downloads {
         answer.map_err(StoreError::nothing_done)
     }
 
-    /// Waits for `bytes` permits, for as long as other reads complete. Returns `None` if the
-    /// semaphore was replaced, so that the caller has to queue again.
+    /// Waits for `bytes` permits, as long as other reads keep completing. Returns `None` if the
+    /// semaphore was replaced, in which case the caller has to queue again.
     async fn admit(&self, bytes: u32, time: Duration) -> Result<Option<OwnedSemaphorePermit>> {
         let queue = self.0.lock().bytes.clone();
         let mut turn = pin!(queue.clone().acquire_many_owned(bytes));
@@ -109,7 +109,8 @@ impl Downloads {
                 ));
             }
 
-            // No read has ended, so the permits belong to futures that nobody polls.
+            // No read completed or failed, so the permits must be held by futures that aren't being
+            // polled. Replace the semaphore.
             budget.bytes = all_bytes();
             queue.close();
         }

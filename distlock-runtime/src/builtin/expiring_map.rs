@@ -8,7 +8,7 @@ use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::store::Lock;
 
-/// How long an entry outlives its lock's ttl. A request that had no reply may arrive late, and set
+/// How long an entry outlives its lock's ttl, in case an unanswered request arrives late and sets
 /// the lock again.
 const GRACE: Duration = Duration::from_secs(10);
 
@@ -44,7 +44,8 @@ impl<T> ExpiringMap<T> {
         }
     }
 
-    /// Returns `true` if there is no entry. An expired entry counts until a `change` has swept it.
+    /// Returns `true` if the map has no entries. Expired entries stay in the map until a call to
+    /// `change` removes them.
     pub(super) fn is_empty(&self) -> bool {
         self.count.load(Ordering::Acquire) == 0
     }

@@ -1,5 +1,5 @@
-//! Tracks whether any lock that a store has granted is still held. The store keeps a connection for
-//! renewals only while that is the case.
+//! Tracks the locks that a store has granted, so that the store keeps a connection open for
+//! renewals only while at least one lock is held.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
@@ -8,7 +8,7 @@ use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::store::Lock;
 
-/// The end of each lease that the store has granted, by a hash of its key and token.
+/// The expiry time of each granted lease, indexed by a hash of its key and token.
 #[derive(Default)]
 pub(crate) struct Leases(Mutex<HashMap<u64, Time>>);
 
@@ -22,7 +22,7 @@ impl Leases {
         }
     }
 
-    /// Extends the leases of `locks`, except those that a release has removed meanwhile.
+    /// Extends the leases of `locks`, skipping any that were released in the meantime.
     #[cfg(feature = "postgres")]
     pub(crate) fn extend(&self, locks: &[Lock<'_>]) {
         let mut ends = self.0.lock();
@@ -42,7 +42,7 @@ impl Leases {
         }
     }
 
-    /// Forgets the leases that have expired, and returns whether any is left.
+    /// Removes the expired leases, and returns whether any leases remain.
     pub(crate) fn any(&self) -> bool {
         let now = Time::now();
         let mut ends = self.0.lock();

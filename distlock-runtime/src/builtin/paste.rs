@@ -41,7 +41,7 @@ pub(crate) fn warn_of_setting(name: &str, text: &str) {
     }
 }
 
-/// Checks the parameters of a URL that name a place in the store.
+/// Checks a URL's `prefix` and `schema` parameters.
 pub(super) fn check_parameters(url: &str) -> Result<(), LockError> {
     for parameter in super::net::url::Url::split(url).parameters() {
         // In a Sentinel URL, the service name follows the `#`.
@@ -95,7 +95,8 @@ fn around(text: &str) -> Option<Trace> {
         return Some((edges[0], "a quote at its start or end"));
     }
 
-    // The opening quote may be in front of the URL.
+    // Also catch an unpaired quote, because the opening quote may have been before the start of the
+    // URL.
     let is_unpaired = edges.contains(&'"') && text.matches('"').count() % 2 == 1;
     is_unpaired.then_some(('"', "a quote at its start or end"))
 }
@@ -134,7 +135,8 @@ fn doubt_in(text: &str) -> Option<Trace> {
         ',' | '\\' if rest.is_empty() => {
             Some("a trailing comma or backslash copied from a list or a script")
         }
-        // The joiners U+200C and U+200D are part of the spelling of several scripts.
+        // The joiners U+200C and U+200D are left out, because several writing systems use them in
+        // ordinary words.
         '\u{a0}' | '\u{ad}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2060}' => {
             Some("an invisible character")
         }
@@ -144,7 +146,7 @@ fn doubt_in(text: &str) -> Option<Trace> {
     inside.or_else(|| lone_quote(text))
 }
 
-/// Finds a single quote at an edge, unless it ends a possessive such as `the Smiths'`.
+/// Finds a lone quote at the start or end of `text`. A possessive such as `the Smiths'` is allowed.
 fn lone_quote(text: &str) -> Option<Trace> {
     let edges = [text.chars().next()?, text.chars().next_back()?];
     let quote = edges.into_iter().find(|edge| QUOTES.contains(edge))?;
@@ -174,7 +176,7 @@ fn is_windows_variable(rest: &str) -> bool {
         && rest.split_once('%').is_some_and(|(name, _)| is_name(name))
 }
 
-/// Returns whether a text begins with two hexadecimal digits.
+/// Returns whether `text` starts with two hexadecimal digits.
 fn starts_with_byte(text: &str) -> bool {
     text.get(..2)
         .is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
@@ -193,7 +195,7 @@ fn refusal((character, what): Trace, place: &str) -> String {
     )
 }
 
-/// Warns once for each name and kind of trace.
+/// Logs a warning, once for each combination of `name` and kind of mistake.
 fn warn_of(name: &str, (character, what): Trace, place: &str) {
     static LOGGED: LogOnce = LogOnce::new();
 

@@ -12,13 +12,13 @@ use crate::base::sync::Mutex;
 use crate::store::Store;
 use crate::types::error::{LockError, invalid};
 
-/// A new store, or the mistake in its configuration.
+/// A new store, or a configuration error.
 type Opened = Result<Arc<dyn Store>, LockError>;
 /// A function that creates a store from its configuration.
 type Open = Arc<dyn Fn(&StoreConfig) -> Opened + Send + Sync>;
 
-/// Expands to the [`Open`] of a store. Without the store's feature, it returns an error that names
-/// the feature, which is also the store's scheme.
+/// Expands to a store's [`Open`] function. If the store's feature is disabled, the function returns
+/// an error that names the feature. The feature has the same name as the URL scheme.
 macro_rules! with_feature {
     ($feature:literal, $store:ident) => {
         Arc::new(|config| {
@@ -42,7 +42,7 @@ macro_rules! with_feature {
     };
 }
 
-/// The stores of this process, by their schemes in lower case.
+/// The stores available in this process, indexed by lowercase scheme.
 static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
     let built_in: [(&[&str], Open); 8] = [
         (redis::SCHEMES, Arc::new(redis::open)),
@@ -81,8 +81,8 @@ static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
     Mutex::new(all.collect())
 });
 
-/// The settings that only cause a warning for `memory://` and for a store object. Tests swap the
-/// store and keep the rest of the builder, so these must not be errors.
+/// The settings that `memory://` and store objects ignore with a warning. They must not cause
+/// errors, because tests swap out the store and leave the rest of the builder unchanged.
 const HARMLESS: &[Setting] = &[
     Prefix,
     Keys,
@@ -109,7 +109,7 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    /// Creates the store. Nothing is sent yet.
+    /// Creates the store, without sending any requests.
     pub(crate) fn open(self, config: StoreConfig) -> Opened {
         match self {
             Source::Url(url) => open_url(unquoted(&url), config),
@@ -229,7 +229,8 @@ pub(super) fn configure(url: &str, mut config: StoreConfig) -> Result<StoreConfi
     config.with_url(url)
 }
 
-/// Returns the syntax of a built-in store. A custom store defines its own, which isn't checked.
+/// Returns the URL syntax of a built-in store. Returns `None` for a custom store, which defines its
+/// own syntax, so its separators aren't checked.
 fn syntax_of(scheme: &str) -> Option<Syntax> {
     match scheme {
         _ if redis::SCHEMES.contains(&scheme) => Some(redis::syntax(scheme)),

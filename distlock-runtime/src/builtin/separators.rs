@@ -32,13 +32,14 @@ const LOCATION_SETTINGS: &[&str] = &[
 
 /// The form of a built-in store's URLs.
 pub(crate) struct Syntax {
-    /// A correct URL, which errors show.
+    /// An example of a valid URL, for error messages.
     pub(crate) example: &'static str,
     /// Whether the URL has a path of the user's choice, rather than a database name or nothing.
     pub(crate) has_path: bool,
     /// Whether the store accepts `cacert`, `cert` and `key`.
     pub(crate) has_tls: bool,
-    /// Looks up any other setting except `prefix`, which every store accepts.
+    /// Returns the role of a store-specific setting. This isn't called for `prefix`, which every
+    /// store accepts.
     pub(crate) own_setting: fn(&str) -> Role,
 }
 
@@ -46,7 +47,7 @@ pub(crate) struct Syntax {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     Used,
-    /// The store accepts the setting, because it is meant for other clients.
+    /// The setting is meant for other clients, so the store accepts it but doesn't use it.
     Ignored,
     Unknown,
 }
@@ -69,8 +70,8 @@ enum Part {
     Password,
     /// PostgreSQL's `options`, as in `-c name=value`.
     Options,
-    /// The value of an unknown setting. It may be a list of assignments, as Connector/J's
-    /// `sessionVariables` is.
+    /// The value of an unknown setting, which may be a list of assignments, like Connector/J's
+    /// `sessionVariables`.
     Foreign,
 }
 
@@ -174,7 +175,8 @@ impl Syntax {
             Part::Text | Part::Foreign if !is_separated && !is_slash => has_lost_separator(name),
             Part::Login => (is_separated || is_slash) && is_secret(name),
             Part::Foreign if is_slash => role == Role::Used,
-            // `/key=` is common in paths, and a misplaced `key` is noticed because of its `cert`.
+            // Allow `/key=`, which is common in paths. A misplaced `key` setting is still detected,
+            // because `key` and `cert` must be used together.
             _ if is_slash => is_known && name != "key",
             _ if !is_separated => false,
             Part::Name | Part::Location | Part::Text => is_known || is_critical || is_question_mark,
@@ -278,8 +280,8 @@ fn is_secret(name: &str) -> bool {
     name == "pass" || endings.iter().any(|ending| name.ends_with(ending))
 }
 
-/// Returns whether a setting must not go unnoticed even if the store doesn't know it, because it
-/// holds a secret, asks for TLS or chooses a schema.
+/// Returns whether a setting contains a secret, requests TLS or selects a schema. Misplacing such a
+/// setting is an error even if the store doesn't recognize it.
 fn is_critical(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     is_secret(&name)
@@ -287,8 +289,9 @@ fn is_critical(name: &str) -> bool {
         || matches!(name.as_str(), "currentschema" | "search_path")
 }
 
-/// Returns whether `name` looks like the end of a value, followed directly by an important setting, as in
-/// `application_name=webprefix=shop`. A percent-encoded `&` or `?` before the setting is deliberate.
+/// Returns whether `name` looks like a value and an important setting with no separator between
+/// them, as in `application_name=webprefix=shop`. A percent-encoded `&`, `?` or `;` before the
+/// setting is assumed to be deliberate.
 fn has_lost_separator(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let is_deliberate = ["%26", "%3f", "%3b"].iter().any(|it| name.contains(it));
@@ -313,7 +316,8 @@ fn stored_data(misplaced: &[Candidate<'_>]) -> String {
             .to_owned();
     }
 
-    // A program with a wrong host or database name has never connected.
+    // Skip mistakes in the host or database name. The program could never have connected with such
+    // a URL, so it has no existing data.
     let moves_data = |candidate: &Candidate<'_>| {
         let name = candidate.name.to_ascii_lowercase();
         candidate.part != Part::Address && LOCATION_SETTINGS.contains(&name.as_str())
@@ -325,7 +329,8 @@ fn stored_data(misplaced: &[Candidate<'_>]) -> String {
     }
 }
 
-/// Explains the effect of a `correction` that makes a setting for the location of data take effect.
+/// Returns a warning that `correction` activates a previously ignored setting, which changes where
+/// the data is stored.
 fn stored_without_setting(correction: &str) -> String {
     format!(
         ". If a program has already run with this URL, it ignored the prefix or other setting \

@@ -15,10 +15,10 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, timeout};
 
-/// How long after its start a batch may delay a shutdown.
+/// The maximum time that a batch can delay a shutdown, measured from the start of the batch.
 const MAX_DELAY: Duration = Duration::from_millis(250);
 
-/// The number of writes that earn the sweep of one page.
+/// The number of writes after which a process sweeps one more page.
 pub(super) const WRITES_PER_PAGE: usize = 100;
 
 /// The time after which a single write is enough to earn a sweep.
@@ -27,8 +27,8 @@ const MAX_REST: Duration = Duration::from_secs(3_600);
 /// The sweeps of one store.
 #[derive(Default)]
 pub(super) struct Sweeping {
-    /// Held while a batch runs. The batch applies the time limit itself, because the caller of a
-    /// shutdown may not have a runtime.
+    /// Held while a batch runs. The batch unlocks the mutex itself after `MAX_DELAY`, because the
+    /// caller of a shutdown may not have a runtime for a timer.
     running: Mutex<()>,
     /// The number of writes since the last sweep was earned.
     writes: AtomicUsize,
@@ -42,8 +42,9 @@ impl Sweeping {
         self.written.notify_waiters();
     }
 
-    /// Waits for the write that earns the next sweep, which costs `writes` writes. The wait doesn't
-    /// end on a timer, because the server may be asleep by then.
+    /// Waits until the next sweep is due: after `writes` writes, or at the first write after
+    /// `MAX_REST`. A timer alone never triggers a sweep, because an idle server may have gone to
+    /// sleep by then.
     pub(super) async fn earned(&self, writes: usize) {
         let begin = Instant::now();
         loop {
@@ -55,7 +56,7 @@ impl Sweeping {
         }
     }
 
-    /// Runs a batch to its end.
+    /// Runs a batch to completion.
     pub(super) async fn run<T>(&self, batch: impl Future<Output = T>) -> T {
         let mut batch = pin!(batch);
         let running = self.running.lock().await;
@@ -63,7 +64,7 @@ impl Sweeping {
             return output;
         }
 
-        // A slow batch goes on, but must not delay a shutdown further.
+        // Let a slow batch continue, but unlock the mutex so that a shutdown stops waiting for it.
         drop(running);
         batch.await
     }

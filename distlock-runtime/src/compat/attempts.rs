@@ -37,8 +37,8 @@ pub(super) struct LockRecord {
     expires: Time,
 }
 
-/// A request in flight. It updates the records when it is dropped, so that a cancelled one counts
-/// as unanswered.
+/// A request in flight. The records are updated on drop, so that a cancelled request is treated as
+/// unanswered.
 pub(super) struct InFlight<'a> {
     attempts: &'a Attempts,
     locks: &'a [Lock<'a>],
@@ -50,13 +50,13 @@ pub(super) struct InFlight<'a> {
 }
 
 impl Attempts {
-    /// Registers a request. Without `reuses_values`, a lock that was refused before gets a value
-    /// with a fresh token.
+    /// Registers a request. If `reuses_values` is false and the lock was refused before, the
+    /// request uses a new value with a fresh token.
     pub(super) fn begin<'a>(&'a self, locks: &'a [Lock<'a>], reuses_values: bool) -> InFlight<'a> {
         let mut records = self.0.lock();
         if records.len() + locks.len() > records.capacity() {
-            // Evict before the map grows. A lock that expires is never released, so its record has
-            // to expire, too.
+            // Evict expired records before the map grows. A lock that is left to expire is never
+            // released, so nothing else would remove its record.
             let now = Time::now();
             records.retain(|_, record| record.expires > now);
         }
@@ -89,7 +89,8 @@ impl Attempts {
         }
     }
 
-    /// Returns the record of a lock, and extends its expiry. An unknown lock gets a blank record.
+    /// Returns a lock's record and extends the record's expiry. Returns a blank record if the lock
+    /// is unknown.
     pub(super) fn get(&self, lock: &Lock<'_>) -> LockRecord {
         let mut records = self.0.lock();
         let Some(record) = records.get_mut(&id(lock)) else {

@@ -29,8 +29,8 @@ const HEARTBEAT: Duration = Duration::from_millis(300);
 /// The shortest pause between two polls, near the end of the holder's lease.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 
-/// The time by which a retry may be late. It is added to a reservation on a shared lock, because a
-/// backend keeps that for exactly the given time.
+/// Extra time that is added to a reservation on a shared lock, in case the retry is late. A backend
+/// doesn't add a margin itself, but holds the reservation for exactly the requested time.
 const RETRY_MARGIN: Duration = Duration::from_millis(250);
 
 /// Adapts a [`Backend`] to the [`Store`] trait.
@@ -45,7 +45,7 @@ pub(super) struct BackendStore {
     waiter: String,
     /// Starts the subscription to handovers when the first caller waits.
     subscribe: Notify,
-    /// Wakes the waiter with this token, or all waiters with `None`.
+    /// Sending a token wakes the waiter with that token. Sending `None` wakes all waiters.
     wakeups: Sender<Option<String>>,
     lost: OnceLock<WeakLost>,
 }
@@ -82,8 +82,8 @@ impl Store for BackendStore {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         boxed(async move {
             match self.ask(locks, false).await {
-                // After this error, the lock manager releases the locks and goes on with a new
-                // token.
+                // The values can't be reused, so report the error as unsettled. The lock manager
+                // then releases the locks and continues with a new token.
                 Err(error) if error.is_transient() && !self.reuses_values(locks) => {
                     Err(error.into_unsettled())
                 }
@@ -192,7 +192,8 @@ impl BackendStore {
         }
     }
 
-    /// Polls the backend's queue until the lock is granted. A handover ends a pause early.
+    /// Polls the backend's queue until the lock is granted. A handover triggers the next poll
+    /// immediately.
     async fn queue(&self, lock: Lock<'_>, report: OnWaitEvent<'_>) -> Result<Acquired, StoreError> {
         self.subscribe.notify_one();
         let ask = || async {
@@ -284,10 +285,11 @@ impl BackendStore {
     ) -> Result<Released, StoreError> {
         let mut held = released? == backend::Released::Freed;
         let record = self.attempts.get(lock);
-        // A lock that was held without a grant came from an unanswered request.
+        // If the lock was held although no reply granted it, one of the unanswered requests must
+        // have arrived.
         let mut one_arrived = held && !record.granted;
-        // Release again on the connection of the last unanswered request. There, the release can't
-        // overtake that request.
+        // Repeat the release on the connection that carried the last unanswered request, so that
+        // the release is sure to arrive after that request.
         if !held
             && let Some(route) = &record.route
             && let Ok(released) = route.release(self.entry(lock, &record.value)).await
@@ -302,8 +304,8 @@ impl BackendStore {
         Ok(Released { held, settled })
     }
 
-    /// Sends one batch to each server, concurrently. `send` gets the indices of the locks, and the
-    /// locks.
+    /// Sends one batch to each server, concurrently. `send` receives the indices and the locks of
+    /// one batch.
     async fn by_server<'a, F: Future<Output = ()> + Send>(
         &self,
         locks: &[Lock<'a>],

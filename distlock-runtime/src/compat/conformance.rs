@@ -9,8 +9,8 @@ use super::{Backend, BackendStore};
 pub async fn check_backend(backend: Arc<dyn Backend>) {
     let store = backend.__store().unwrap_or_else(|| {
         let mut store = BackendStore::new(backend.clone());
-        // A backend can't say whether it has fencing tokens. Only one that reuses values must have
-        // them.
+        // A backend has no way to report whether it supports fencing tokens. Only backends that
+        // reuse values are required to, so skip the fencing tests for all other backends.
         store.fences = backend.reuses_values();
         Arc::new(store)
     });

@@ -35,7 +35,7 @@ pub struct StoreBackend<S> {
     /// backend uses the store.
     manager: Option<LockManager>,
     waiters: Arc<Waiters>,
-    /// The callbacks for lost locks that the store has already been given.
+    /// The lost-lock callbacks that are already registered with the store.
     registered: Arc<Mutex<Vec<WeakLost>>>,
 }
 
@@ -169,8 +169,9 @@ impl<S: Store> Backend for StoreBackend<S> {
             if entries.len() == 1 {
                 return Ok(highest);
             }
-            // The keys may be on servers with separate counters. Check that the next token of each
-            // key isn't below the result.
+            // The keys may be on servers with separate counters, so a later holder could receive a
+            // lower token. To rule this out, check that each key's next token is at least
+            // `highest`.
             for entry in entries {
                 let Some(token) = self.store.fencing_token(self.lock(entry)).await? else {
                     return Ok(None);
@@ -221,15 +222,15 @@ impl<S: Store> StoreBackend<S> {
     /// Makes one attempt to acquire `locks`.
     async fn ask(&self, locks: &[Lock<'_>]) -> Result<Result<Grant, Refusal>, StoreError> {
         let answer = granted(self.store.acquire(locks).await?)?;
-        // A backend that reuses no values undoes a refused attempt by itself.
+        // A backend that doesn't reuse values is responsible for undoing its own refused attempts.
         if answer.as_ref().is_err_and(|refusal| refusal.unsettled) && !self.reuses_values() {
             self.store.release(locks, &|_, _| ()).await;
         }
         Ok(answer)
     }
 
-    /// Joins the store's queue, and returns the first reply. The place in the queue belongs to the
-    /// token, so it outlives the store's future.
+    /// Joins the store's queue and returns the first reply. The store tracks waiters by token, so
+    /// the caller keeps its place after the store's future is dropped.
     async fn ask_in_queue(&self, lock: Lock<'_>) -> Result<Result<Grant, Refusal>, StoreError> {
         let (sender, mut answers) = mpsc::channel(1);
         let report = |event: WaitEvent<'_>| match event {
@@ -247,7 +248,8 @@ impl<S: Store> StoreBackend<S> {
         .await
     }
 
-    /// Collects the answers to a batch, which a store gives in any order.
+    /// Sends a batch and returns the answers in the order of `entries`. The store may answer in any
+    /// order.
     async fn batch<T: Send + Sync>(
         &self,
         entries: &[Entry<'_>],
@@ -282,8 +284,8 @@ impl<S: Store> StoreBackend<S> {
         entries.iter().map(|entry| self.lock(entry)).collect()
     }
 
-    /// Converts an entry to a lock. Registers its callback for lost locks, if no lock manager owns
-    /// the store.
+    /// Converts an entry to a lock. If no lock manager owns the store, this also registers the
+    /// entry's lost-lock callback.
     fn lock<'a>(&self, entry: &Entry<'a>) -> Lock<'a> {
         if let (Some(lost), None) = (entry.lost, &self.manager) {
             self.register(lost);
@@ -291,8 +293,8 @@ impl<S: Store> StoreBackend<S> {
         let (token, owner) = split(entry.value);
         Lock {
             mode: entry.kind,
-            // A store that nobody else uses gets the whole value as the owner, and so returns it in
-            // a refusal.
+            // If only this backend uses the store, pass the whole value as the owner, so that a
+            // refusal returns the holder's whole value.
             owner: if self.manager.is_some() {
                 owner
             } else {
@@ -320,8 +322,9 @@ impl<S: Store> StoreBackend<S> {
         }
     }
 
-    /// Lets a `TestStore` report lost locks to a lock manager. That store takes the callback at
-    /// once and has no background work, so the future is dropped.
+    /// Registers the callback through which a `TestStore` reports lost locks to a lock manager.
+    /// `TestStore` saves the callback as soon as `run_in_background` is called, and has no
+    /// background work, so the returned future can be dropped.
     fn register(&self, lost: &WeakLost) {
         let mut registered = self.registered.lock();
         registered.retain(|known| known.strong_count() > 0);

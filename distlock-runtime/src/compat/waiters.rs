@@ -27,7 +27,8 @@ struct Waiter {
 }
 
 impl Waiters {
-    /// Adds a caller, or keeps its place. Returns whether it is the first.
+    /// Adds a caller to the queue, or refreshes its existing entry. Returns whether the caller is
+    /// first in line.
     pub(super) fn join(&self, entry: &Entry<'_>) -> bool {
         let mut queue = self.queue.lock();
         let seen = Time::now();

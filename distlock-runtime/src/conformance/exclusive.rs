@@ -66,7 +66,7 @@ async fn a_free_lock_goes_to_one_of_many_callers(store: Tested) {
         let (callers, held): (Vec<_>, Vec<_>) =
             join_all(race.map(joined)).await.into_iter().unzip();
 
-        // A store on several servers may refuse all of them.
+        // Zero holders is valid too, because a store with several servers may refuse every caller.
         let holders = held.iter().filter(|held| **held).count();
         assert!(
             holders < 2,
@@ -154,7 +154,8 @@ async fn a_lock_expires_unless_it_is_renewed(store: Tested) {
         begun = Instant::now();
         store.renewed(anna).await;
         if store.is_granted(ben).await {
-            // Only a very slow machine takes a whole ttl for two requests.
+            // This grant is only valid if the lease really expired between the two requests, which
+            // can happen on a very slow machine.
             assert!(
                 begun.elapsed() >= SHORT,
                 "`acquire` granted the lock to another caller only {:?} after it was renewed; a \
@@ -191,7 +192,7 @@ async fn granted_after_the_ttl(store: &Tested, lock: Lock<'_>, begun: Instant) {
     store.eventually_granted(&[lock]).await;
 
     let lease = promised.min(begun.elapsed());
-    // The clock of a server may count in milliseconds.
+    // Allow a small margin, because the server's clock may only have millisecond resolution.
     let is_whole = lease + Duration::from_millis(10) > SHORT;
     assert!(
         is_whole,
@@ -202,11 +203,11 @@ async fn granted_after_the_ttl(store: &Tested, lock: Lock<'_>, begun: Instant) {
 async fn a_cancelled_acquire_has_no_effect_after_release(store: Tested) {
     let anna = [store.lock("anna")];
 
-    // `now_or_never` polls the future once, so that the request may be on its way.
+    // Poll the future once before dropping it, so that the store has a chance to send the request.
     drop(store.acquire(&anna).now_or_never());
     store.settle(&anna).await;
 
-    // If a request is still in flight, it arrives now.
+    // Give any request that is still in flight time to arrive.
     sleep(Duration::from_millis(500)).await;
 
     let ben = store.lock("ben");
@@ -239,7 +240,7 @@ async fn each_lock_in_a_batch_gets_a_reply(store: Tested) {
 async fn acquiring_several_locks_is_all_or_nothing(store: Tested) {
     let anna = none_if_one_is_held(&store, store.lock("anna")).await;
 
-    // A caller retries after a lost reply.
+    // Acquire twice, as a caller would after a lost reply.
     for _ in 0..2 {
         store.eventually_granted(&anna).await;
     }

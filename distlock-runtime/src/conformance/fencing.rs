@@ -45,7 +45,7 @@ async fn fencing_tokens_increase(store: Tested) {
     let mut last = 0;
     for owner in ["anna", "ben"] {
         let lock = fenced(&store, owner);
-        // A caller retries after a lost reply.
+        // Acquire twice, as a caller would after a lost reply.
         for _ in 0..2 {
             last = token(store.granted(lock).await, last);
         }

@@ -53,7 +53,7 @@ async fn manager(store: &Tested) -> LockManager {
         .expect("failed to build a lock manager with this store")
 }
 
-/// Returns a factory of requests for the rule's key, all on one lock manager.
+/// Returns a closure that creates requests for the rule's key, all on the same lock manager.
 async fn requests(store: &Tested) -> impl Fn() -> LockRequest {
     let locks = manager(store).await;
     let key = store.key;
@@ -78,7 +78,8 @@ async fn is_busy(request: LockRequest) -> (String, u32) {
     }
 }
 
-/// Checks that the lease has lasted, whatever has happened to other holders, and releases the lock.
+/// Checks that the guard still holds its lock, regardless of what happened to other holders, and
+/// then releases the lock.
 async fn freed(guard: LockGuard) {
     guard
         .lease()
@@ -120,7 +121,8 @@ async fn a_call_acquires_a_lock_only_if_it_is_free(store: Tested) {
 async fn a_dropped_guard_frees_its_lock(store: Tested) {
     let request = requests(&store).await;
     drop(acquired(request()).await);
-    // The attempts take much less time than the lease, and much more than a release.
+    // The retries last long enough for the release to finish, but not for the lease to expire, so
+    // they only succeed if the drop released the lock.
     freed(acquired(request().retry(100)).await).await;
 }
 
@@ -131,7 +133,7 @@ async fn a_lock_is_renewed_while_it_is_held(store: Tested) {
         guards.push(acquired(locks.lock(store.on("read").key).mode(Mode::Read).ttl(SHORT)).await);
     }
 
-    // Only renewals keep the locks for so long.
+    // Wait for longer than the ttl, so that the locks expire unless they are renewed.
     sleep(SHORT * 2).await;
     for guard in guards {
         is_busy(locks.lock(guard.lease().key())).await;
@@ -154,7 +156,8 @@ async fn a_deleted_lock_is_noticed(store: Tested) {
     delete_and_await_the_loss(&store, &guard, LockMode::Exclusive).await;
 }
 
-/// Releases the lock of a guard in the store, without its lock manager.
+/// Releases a guard's lock directly in the store, and waits for its lock manager to detect the
+/// loss.
 async fn delete_and_await_the_loss(store: &Tested, guard: &LockGuard, mode: LockMode) {
     let token = guard.lease().token().to_string();
     store
@@ -229,7 +232,7 @@ async fn readers_exclude_writers_until_all_have_released_the_lock(store: Tested)
     is_busy(request()).await;
     // A dropped guard frees only its own share.
     drop(acquired(reader()).await);
-    // The drop must not have ended the other reader's lease, which `freed` checks.
+    // `freed` checks that the other reader still holds the lock after the drop.
     freed(other).await;
 
     let writer = acquired(request().mode(Mode::Write).retry(100)).await;
@@ -249,7 +252,7 @@ async fn a_lost_read_lock_does_not_affect_other_readers(store: Tested) {
         LostReason::Expired,
     );
 
-    // The two losses must not have ended this reader's lease, which `freed` checks.
+    // `freed` checks that this reader still holds the lock after the other two lost it.
     freed(kept).await;
 }
 
@@ -303,7 +306,7 @@ async fn a_call_acquires_a_permit_only_if_one_is_free(store: Tested) {
     let one = acquired(permit()).await;
     let other = acquired(permit()).await;
 
-    // Only renewals keep the permits for so long.
+    // Wait for longer than the ttl, so that the permits expire unless they are renewed.
     sleep(SHORT * 2).await;
     is_busy(permit()).await;
     is_busy(request()).await;
@@ -331,7 +334,7 @@ async fn a_shutdown_frees_permits(store: Tested) {
         acquired(permit(&locks)).await,
         kept,
     ] {
-        // A shutdown frees no locks of other lock managers.
+        // `freed` checks that the shutdown didn't release another lock manager's permits.
         freed(guard).await;
     }
 

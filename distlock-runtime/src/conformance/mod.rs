@@ -43,14 +43,14 @@ use crate::store::{
     Acquired, Grant, Lock, LockMode, Refusal, Released, Renewed, Store, StoreError,
 };
 
-/// The ttl of leases that end during a rule. It leaves room for a slow machine, and isn't a whole
-/// number of seconds, to catch a store that rounds down.
+/// The ttl for leases that should expire during a rule. It is long enough for a slow machine. It
+/// deliberately isn't a whole number of seconds, to catch stores that round down.
 const SHORT: Duration = Duration::from_millis(4_500);
 
-/// The ttl of leases that must not end.
+/// The ttl for leases that must not expire during a rule.
 const LONG: Duration = Duration::from_secs(60);
 
-/// The timeout for something that must happen.
+/// How long to wait for an expected event before failing the rule.
 const MAX_WAIT: Duration = Duration::from_secs(30);
 
 /// Checks that `store` follows all the rules, using the current Tokio runtime.
@@ -85,10 +85,12 @@ pub async fn check(store: Arc<dyn Store>) {
     ];
     check_all(rules.into_iter().flatten()).await;
 
-    // These shut a lock manager down, which may remove the reservations that other rules expect.
+    // Run these rules separately, because they shut down a lock manager, which may remove
+    // reservations that other rules rely on.
     check_all(managed::rules(&store)).await;
 
-    // A waiter whose heartbeat queues behind the requests of other rules may lose its position.
+    // Run these rules separately too. If other rules' requests delayed a waiter's heartbeat, the
+    // waiter could lose its place in the queue.
     check_all(waiting::rules(&store)).await;
 
     background.abort();
@@ -113,7 +115,7 @@ async fn joined<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
         .unwrap_or_else(|error| resume_unwind(error.into_panic()))
 }
 
-/// Waits for something that must happen. If it doesn't, this panics with `rule`.
+/// Awaits `future`, and panics with the message `rule` if it times out.
 async fn in_time<T>(future: impl Future<Output = T>, rule: &str) -> T {
     timeout(MAX_WAIT, future).await.expect(rule)
 }
@@ -129,8 +131,8 @@ struct Rule {
     task: JoinHandle<()>,
 }
 
-/// Spawns a task for each rule, which is an async function. Each rule gets the store with a key
-/// that is named after the rule.
+/// Spawns a task for each rule. A rule is an async function that receives the store, along with a
+/// key named after the rule.
 macro_rules! rules {
     ($store:expr, $($rule:ident),+ $(,)?) => {
         vec![$(Rule {
@@ -221,7 +223,7 @@ impl Tested {
         })
     }
 
-    /// Asks for locks whose keys must have no result.
+    /// Tries to acquire `locks`, and panics if the store returns a saved result.
     async fn attempt(&self, locks: &[Lock<'_>]) -> Result<Grant, Refusal> {
         match self.ask(locks).await {
             Acquired::Granted(grant) => Ok(grant),
@@ -309,27 +311,27 @@ impl Tested {
         self.released(last).await;
     }
 
-    /// Renews a lock that is held.
+    /// Renews a lock, and checks that it was held.
     async fn renewed(&self, lock: Lock<'_>) {
         self.renew_all(&[lock], &[true]).await;
     }
 
-    /// Renews a lock that isn't held.
+    /// Tries to renew a lock, and checks that it wasn't held.
     async fn not_renewed(&self, lock: Lock<'_>) {
         self.renew_all(&[lock], &[false]).await;
     }
 
-    /// Releases a lock that is held.
+    /// Releases a lock, and checks that it was held.
     async fn released(&self, lock: Lock<'_>) {
         self.release_all(&[lock], &[true]).await;
     }
 
-    /// Releases a lock that isn't held.
+    /// Tries to release a lock, and checks that it wasn't held.
     async fn not_released(&self, lock: Lock<'_>) {
         self.release_all(&[lock], &[false]).await;
     }
 
-    /// Renews locks, and checks for each whether it was held.
+    /// Renews `locks`, and checks each reply against `held`.
     async fn renew_all(&self, locks: &[Lock<'_>], held: &[bool]) {
         let answers = self.renew_answers(locks).await;
         check_answers(
@@ -342,7 +344,7 @@ impl Tested {
         );
     }
 
-    /// Releases locks, and checks for each whether it was held.
+    /// Releases `locks`, and checks each reply against `held`.
     async fn release_all(&self, locks: &[Lock<'_>], held: &[bool]) {
         let answers = self.release_answers(locks).await;
         check_answers(
@@ -376,8 +378,8 @@ impl Tested {
         }
     }
 
-    /// Repeats a release until it is settled, as distlock does. The retries are bounded, because a
-    /// store that can't tell never reports `settled`.
+    /// Repeats a release until it is settled, as distlock does. The number of retries is limited,
+    /// because a store that can't track its in-flight requests never reports `settled`.
     async fn settle(&self, locks: &[Lock<'_>]) {
         for pause in [1, 5, 20, 50, 100, 200, 300, 400, 0] {
             let answers = self.release_answers(locks).await;
@@ -411,8 +413,8 @@ impl Tested {
 /// All replies of a store for one lock. There should be exactly one.
 type Answers<T> = Vec<Result<T, StoreError>>;
 
-/// Checks that each lock has one answer, and the right one. `names` has the text of the expected
-/// answer for a lock that isn't held, and for a lock that is.
+/// Checks that each lock received exactly one answer, and that the answer matches `held`. `names`
+/// describes the "not held" and "held" answers, in that order, for the failure message.
 fn check_answers<T>(
     method: &str,
     names: [&str; 2],

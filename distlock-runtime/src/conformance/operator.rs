@@ -129,7 +129,8 @@ async fn migrate_and_diagnose_leave_locks_intact(store: Tested) {
     let held = store.lock("anna");
     store.granted(held).await;
 
-    // The store's user may lack the right to migrate.
+    // The first migration is allowed to fail, because the store's user may not have permission to
+    // migrate.
     if store.migrate().await.is_ok() {
         store.migrate().await.unwrap_or_else(|error| {
             panic!("`migrate` must be safe to run twice, but the second run failed: {error}")

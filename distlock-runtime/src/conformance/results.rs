@@ -95,7 +95,7 @@ async fn result(store: &Tested) -> Option<String> {
     }
 }
 
-/// Checks the saved result of the key. `rule` says why it must be that one.
+/// Checks that the key's saved result is `expected`. `rule` is the failure message.
 async fn has_result(store: &Tested, expected: Option<Save<'_>>, rule: &str) {
     assert_eq!(
         result(store).await.as_deref(),
@@ -104,7 +104,7 @@ async fn has_result(store: &Tested, expected: Option<Save<'_>>, rule: &str) {
     );
 }
 
-/// Lets anna acquire the lock, and release it with a result.
+/// Acquires the lock as anna, and releases it with a result.
 async fn saved(store: &Tested, save: Save<'_>) -> Lock<'static> {
     let anna = idempotent(store, "anna");
     store.granted(anna).await;
@@ -141,7 +141,7 @@ async fn a_release_saves_the_result(store: Tested) {
     )
     .await;
 
-    // A call that isn't idempotent gets the lock.
+    // A call that isn't idempotent ignores the saved result and acquires the lock.
     let ben = store.lock("ben");
     store.granted(ben).await;
     store.released(ben).await;
@@ -191,7 +191,7 @@ async fn a_repeated_release_keeps_the_first_result(store: Tested) {
     let anna = saving(ONE, idempotent(&store, "anna"));
     store.granted(anna).await;
 
-    // A caller repeats the release after a lost reply.
+    // Release twice, as a caller would after a lost reply.
     for _ in 0..2 {
         store.released(anna).await;
     }
@@ -293,7 +293,8 @@ async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
         store.key
     );
 
-    // The other key may have been locked on the way. Either the store or distlock releases it.
+    // The store may have locked the other key before it found the result. Release that lock as
+    // distlock would, in case the store didn't.
     store.release(&both, &|_, _| ()).await;
     store.released(ben).await;
     forgotten(&store).await;
@@ -383,7 +384,8 @@ async fn a_result_is_replaced_only_if_it_is_the_expected_one(store: Tested) {
     store.released(holder).await;
 
     match replace(&store, one, OTHER.result, ONE.keep).await {
-        // A store that keeps the first result of a key is fine without `at_most_once`.
+        // A store that never overwrites a key's first result still passes, but it can't be used
+        // with `at_most_once`.
         Err(error) if error.is(Cause::NotImplemented) => return forgotten(&store).await,
         found => assert_eq!(found.expect(RULE).as_deref(), one, "{RULE}"),
     }
@@ -416,7 +418,7 @@ async fn one_of_several_replacements_wins(store: Tested) {
             .iter()
             .zip(found)
             .filter(|(_, found)| found.as_ref().is_ok_and(|found| *found == old));
-        // The callers may also refuse each other.
+        // There may be no winner, because the callers can all conflict with each other.
         let Some((winner, _)) = winners.next() else {
             break;
         };

@@ -89,7 +89,7 @@ async fn each_holder_has_its_own_lease(store: Tested) {
         leases.push((store, short, long));
     }
 
-    // The short leases end meanwhile, and must not take the long ones with them.
+    // Wait for the short leases to expire. Their expiry must not affect the long leases.
     tokio::time::sleep(SHORT * 2).await;
     for (store, short, long) in leases {
         store.renewed(long).await;
@@ -167,8 +167,8 @@ async fn acquiring_several_shared_locks_is_all_or_nothing(store: Tested) {
 
 const NEXT_TRY: Duration = Duration::from_millis(1_500);
 
-/// Checks that a newcomer is refused for a second after a caller has announced its next try.
-/// Returns `false` if asking took longer.
+/// Checks that a new caller is refused during the second after another caller announced a retry.
+/// Returns `false` if the lock was granted after that second, which makes the check inconclusive.
 async fn held_back(store: &Tested, lock: Lock<'_>, begun: Instant) -> bool {
     if store.is_granted(lock).await {
         let Lock { key, owner, .. } = lock;

@@ -40,7 +40,7 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     rules
 }
 
-/// A caller that waits on a task of its own.
+/// A caller that waits for a lock in its own task.
 struct Waiting {
     store: Tested,
     lock: Lock<'static>,
@@ -48,7 +48,8 @@ struct Waiting {
 }
 
 impl Waiting {
-    /// Returns as soon as the caller was refused, and so has its place in the queue.
+    /// Starts waiting, and returns after the first refusal, which shows that the caller has joined
+    /// the queue.
     async fn begin(store: &Tested, lock: Lock<'static>) -> Waiting {
         let lock = Lock {
             waits: true,
@@ -139,7 +140,7 @@ async fn wait(store: Tested, lock: Lock<'static>, refused: Arc<Notify>) -> Grant
     }
 }
 
-/// Acquires a lock, and lets ben and then cara wait for it.
+/// Acquires a lock for `holder`, then queues ben and cara for it, in that order.
 async fn two_behind(store: &Tested, holder: Lock<'static>) -> (Waiting, Waiting) {
     store.granted(holder).await;
     (

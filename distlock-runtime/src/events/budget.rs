@@ -18,7 +18,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// Counts a line. Returns whether it is one of the first `limit` in the period.
+    /// Counts a log line, and returns whether it is within the current period's `limit`.
     pub(super) fn take(&self, limit: u32) -> bool {
         let now = Time::now();
         let (end, lines) = &mut *self.period.lock();

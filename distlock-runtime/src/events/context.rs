@@ -17,34 +17,35 @@ use crate::types::options::Origin;
 
 /// The caller's span, the listener and the log's state for one call.
 pub(crate) struct CallContext {
-    /// The parent span of the call's events. It gives them the fields of the caller's request, even
-    /// when the watchdog logs them.
+    /// The parent span of the call's events. The events inherit the fields of the caller's request
+    /// from this span, even when the watchdog logs them.
     caller: Mutex<Span>,
     /// The path of the annotated function, if there is one.
     pub(crate) function: Option<&'static str>,
-    /// The annotated function of the job that makes this call for its own bookkeeping.
+    /// The job's annotated function, if a job makes this call for its own bookkeeping.
     job: Option<&'static str>,
     pub(super) origin: Origin,
     pub(super) listener: Option<Arc<Listener>>,
     pub(super) shown: ShownKeys,
     /// The lock manager's rate limit for warnings.
     pub(super) failures: Arc<FailureLog>,
-    /// The start of the call. The clock is read only if there are metrics or a listener.
+    /// When the call started. This is only recorded if metrics or a listener are enabled.
     pub(crate) asked: Time,
     /// Whether a refusal is normal for this call, because it has an explicit `wait` of zero.
     pub(crate) skips_if_busy: bool,
-    /// The hold time that the call has requested, which doesn't count towards a slow hold.
+    /// The call's minimum hold time, which is excluded when deciding whether to log a long hold.
     pub(crate) min_hold: Duration,
-    /// The number of milestones (`slow`) that the call's wait and its hold have passed.
+    /// How many of the milestones in `slow` the call has passed while waiting for the lock, and
+    /// while holding it.
     pub(super) wait_milestones: AtomicU8,
     pub(super) hold_milestones: AtomicU8,
-    /// Whether a request has failed since the last grant or renewal. Only the first failure in a
-    /// row is a warning.
+    /// Whether a request has failed since the last grant or renewal. When several requests fail in
+    /// a row, only the first is logged as a warning.
     failing: AtomicBool,
 }
 
-/// The settings for showing keys in the log. Keys are made of arguments, which may be personal
-/// data.
+/// Controls where keys appear in the log. Keys are built from a function's arguments, so they may
+/// contain personal data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ShownKeys {
     pub(crate) in_spans: bool,
@@ -61,8 +62,8 @@ impl Default for ShownKeys {
 }
 
 impl ShownKeys {
-    /// Returns the key, or a short hash if keys are hidden. The hash still correlates the events of
-    /// one key.
+    /// Returns the key, or a short hash if keys are hidden. The hash lets a reader of the log tell
+    /// which events belong to the same key.
     pub(super) fn in_event(self, key: &str) -> Cow<'_, str> {
         if self.in_events {
             return Cow::Borrowed(key);
@@ -91,7 +92,7 @@ impl CallContext {
         )
     }
 
-    /// Records who makes the call. `job` is the annotated function, if that is a job.
+    /// Records the call's origin. If a job makes the call, `job` is the job's annotated function.
     pub(crate) fn set_origin(&mut self, origin: Origin, job: Option<&'static str>) {
         self.origin = origin;
         if !origin.is_traced() {
@@ -168,7 +169,7 @@ impl CallContext {
         self.asked.age()
     }
 
-    /// Records a success, so that the next failure may be a warning again.
+    /// Records a success, so that the next failure can be logged as a warning again.
     pub(super) fn answered(&self) {
         self.failing.store(false, Ordering::Relaxed);
     }
@@ -192,19 +193,21 @@ impl CallContext {
         self.caller.lock().clone()
     }
 
-    /// Lets the caller's span close, although the call's lock is still held.
+    /// Drops the reference to the caller's span, so that the span can close while the lock is still
+    /// held.
     pub(crate) fn leave_caller(&self) {
-        // Closing a span runs the application's subscriber, so that happens outside of the mutex.
+        // Drop the span after unlocking the mutex, because closing a span runs the application's
+        // subscriber.
         let caller = std::mem::replace(&mut *self.caller.lock(), Span::none());
         drop(caller);
     }
 
-    /// Returns the log field `function`.
+    /// Returns the value of the `function` log field.
     pub(super) fn logged_function(&self) -> Option<&'static str> {
         self.function.or(self.job)
     }
 
-    /// Opens the spans of a call for `key`, which begins to acquire its lock.
+    /// Opens the span for a call on `key`, and the span for its `acquire` phase.
     pub(crate) fn spans(&self, key: &str) -> CallSpans {
         if !self.origin.is_traced() {
             return CallSpans::default();
@@ -217,27 +220,28 @@ impl CallContext {
     }
 }
 
-/// The span of a call's phase, and that of the call. `None` if the call isn't traced.
+/// The spans for a call's current phase and for the whole call, or `None` if the call isn't traced.
 ///
-/// They are entered only for distlock's own work. So the function's body runs in its caller's span.
+/// The spans are entered only while distlock's own code runs, so the function's body runs in its
+/// caller's span.
 #[derive(Default)]
 pub(crate) struct CallSpans(Option<(Span, Span)>);
 
 impl CallSpans {
-    /// Runs a step of the acquisition or the release in the spans.
-    #[inline] // Otherwise this module would get a further copy of each future that is polled here.
+    /// Runs one step of the acquisition or release inside both spans.
+    #[inline] // Avoids compiling another copy of each polled future in this module.
     pub(crate) fn in_scope<T>(&self, step: impl FnOnce() -> T) -> T {
         let _call = self.0.as_ref().map(|(_, call)| call.enter());
         let _phase = self.0.as_ref().map(|(phase, _)| phase.enter());
         step()
     }
 
-    /// Ends the span `acquire`, and opens `hold`.
+    /// Closes the `acquire` span and opens the `hold` span.
     pub(crate) fn begin_hold(&mut self) {
         self.end_phase();
 
-        // The parent is entered, and not passed as `parent:`. A subscriber that was installed after
-        // the call began doesn't know the call's span, and would panic.
+        // Enter the call's span instead of passing it as `parent:`. A subscriber that was installed
+        // after the call started has never seen that span, and would panic on the unknown parent.
         if let Some((phase, call)) = &mut self.0 {
             *phase = call.in_scope(|| debug_span!(target: "distlock", "hold"));
         }

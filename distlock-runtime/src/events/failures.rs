@@ -25,20 +25,21 @@ const MAX_SILENCE: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(crate) struct FailureLog {
     warnings: Budget,
-    /// The budgets for the lines of slow calls. They are separate, so that a crowd of waiters
-    /// doesn't hide the holder that it waits for.
+    /// The budgets for logging slow calls. Waits and holds have separate budgets, so that many
+    /// waiters can't crowd out the line about the holder that is blocking them.
     pub(super) long_waits: Budget,
     pub(super) long_holds: Budget,
-    /// The budget for calls that can't use the record of their key.
+    /// The budget for warnings about a saved record that a call can't use.
     pub(super) refused_replays: Budget,
     /// The number of shards that are down.
     outages: Gauge,
 }
 
 impl FailureLog {
-    /// Like [`allows_warning`](Self::allows_warning), for a failure that an outage would explain.
+    /// Like [`allows_warning`](Self::allows_warning), but for a failure that an outage could have
+    /// caused.
     pub(super) fn allows_transient_warning(&self) -> bool {
-        // The outage has its own warning.
+        // Suppress the warning during an outage, which `OutageLog` already reports.
         if self.outages.get() > 0 {
             self.warnings.suppress();
             return false;
@@ -95,7 +96,7 @@ pub(crate) struct OutageLog<'a> {
 }
 
 impl OutageLog<'_> {
-    /// Logs that the outage goes on, if the next report is due.
+    /// Logs that the store is still down, if the next report is due.
     pub(crate) fn still_down(&mut self, error: &StoreError) {
         if Time::now() >= self.next {
             let down_for = self.since.age();
@@ -105,7 +106,7 @@ impl OutageLog<'_> {
         }
     }
 
-    /// Logs that the outage has ended with a permanent error.
+    /// Logs that the store is responding again, but with a permanent error.
     pub(crate) fn back_but_refusing(self) {
         let failures = self.log.warnings.take_suppressed();
         warn!(
@@ -125,7 +126,7 @@ impl OutageLog<'_> {
     }
 }
 
-/// Logs that the background connection of `build_lazy` has failed.
+/// Logs that a lock manager created by `build_lazy` failed to connect in the background.
 pub(crate) fn not_connected(error: &StoreError) {
     warn!(
         target: "distlock",

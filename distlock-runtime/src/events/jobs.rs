@@ -10,14 +10,14 @@ use super::meters::recorders;
 use crate::LockError;
 use crate::base::text::OneLine;
 
-/// The gauge of the time at which the run in progress counts as hanging.
+/// The gauge for the time after which the current run is considered hung.
 const OVERRUN: &str = "distlock_job_overrun_timestamp_seconds";
 
 const FAILURE: &str = "distlock_job_failure_timestamp_seconds";
 
 const OVERDUE: &str = "distlock_job_overdue_timestamp_seconds";
 
-/// The fields that name a run in the log.
+/// The fields that identify a run in the log.
 pub(crate) struct LoggedRun {
     pub(crate) due: u64,
     /// The due time in the schedule's time zone.
@@ -42,8 +42,8 @@ macro_rules! event {
     };
 }
 
-/// Logs and counts the events of one job. Unlike the metrics of locks, these have the key as a
-/// label: its cardinality is bounded by the number of jobs.
+/// Records the log events and metrics of one job. Unlike lock metrics, job metrics can use the key
+/// as a label, because there is only one key per job.
 pub(crate) struct JobLog {
     /// The path of the annotated function, if there is one.
     function: Option<&'static str>,
@@ -59,8 +59,8 @@ impl JobLog {
             shown,
         };
 
-        // Register the counters at zero. An alert sees an increase only if the series existed
-        // before.
+        // Register the counters at zero. An alert can only detect an increase in a series that
+        // already exists, so it would otherwise miss the first run.
         for result in ["succeeded", "failed", "skipped"] {
             log.count(result, 0);
         }
@@ -82,7 +82,7 @@ impl JobLog {
             key = self.key, advice, "{problem}");
     }
 
-    /// Warns that the function `other` of another program has the job's key, too.
+    /// Warns that the function `other`, in another program, uses the same job key.
     pub(crate) fn shared_key(&self, own: &str, other: &str) {
         let problem = format!(
             "`{}` has the same job key as `{}` in another program, so only one of them runs when \
@@ -109,8 +109,8 @@ impl JobLog {
         );
     }
 
-    /// Opens the span of a run of the job `key`. It begins a trace, because a job's task outlives
-    /// whatever has started it.
+    /// Opens the span for one run of the job `key`. The span starts a new trace, because the job's
+    /// task outlives the code that started the job.
     pub(crate) fn span(&self, function: &str, key: &str, run: &LoggedRun) -> RunSpan {
         let span = info_span!(
             target: "distlock",
@@ -157,20 +157,21 @@ impl JobLog {
         self.count("failed", 1);
     }
 
-    /// Reports that the run of the replica `owner` has ended without an outcome.
+    /// Reports that a run on the replica `owner` stopped without recording an outcome.
     pub(crate) fn interrupted(&self, run: &LoggedRun, owner: Option<&str>) {
         let owner = owner.map(|owner| OneLine(owner).to_string());
         event!(warn, self, run, owner, "job was interrupted");
     }
 
-    /// Reports `skipped` due times, of which `run` is the last.
+    /// Reports skipped runs. `skipped` is how many there were, and `run` is the latest.
     pub(crate) fn skipped(&self, run: &LoggedRun, skipped: u64, reason: &str) {
         let reason = OneLine(reason);
         event!(warn, self, run, skipped, "job was skipped because {reason}");
         self.count("skipped", skipped);
     }
 
-    /// Logs a due time of a paused job. It isn't counted, so that it raises no alert.
+    /// Logs that a run was skipped because the job is paused. The run is left out of the metrics,
+    /// so that it doesn't trigger an alert.
     pub(crate) fn paused(&self, run: &LoggedRun) {
         event!(info, self, run, "job was skipped because it is paused");
     }
@@ -186,7 +187,7 @@ impl JobLog {
         );
     }
 
-    /// Warns of a permanent error of the store, which the job retries.
+    /// Warns that the store returned a permanent error. The job keeps retrying anyway.
     pub(crate) fn store_refuses(&self, error: &LockError) {
         warn!(
             target: "distlock",
@@ -206,15 +207,16 @@ impl JobLog {
         );
     }
 
-    /// Logs that `forget` has removed a job that this replica still has. That is no warning, because
-    /// the replicas of a service never stop a job at the same moment.
+    /// Logs that `forget` removed a job that this replica is still scheduling. This is logged at
+    /// info level because it is expected: a service's replicas never all stop a job at the same
+    /// moment.
     pub(crate) fn put_back(&self) {
         info!(target: "distlock", function = self.function, key = self.key,
             "job was removed with `forget`, but this replica will keep scheduling it until you \
              call `stop_job`");
     }
 
-    /// Warns that the job's due time has passed while it waited for its turn.
+    /// Warns that the job's due time passed while the job was queued behind other jobs.
     pub(crate) fn overloaded(&self) {
         self.advise(
             "more jobs are due than this replica can start in time; the jobs will take turns, and \
@@ -231,7 +233,8 @@ impl JobLog {
         self.advise(&problem, "if it should run, resume it");
     }
 
-    /// Returns the text of an error, unless the log must not show the keys in it.
+    /// Returns the error's message, or `None` if keys are hidden, because the message may contain a
+    /// key.
     fn cause(&self, error: &LockError) -> Option<String> {
         self.shown.in_events.then(|| error.to_string())
     }
@@ -248,15 +251,18 @@ impl JobLog {
         }
     }
 
-    /// Resets the gauges so that the alerts ignore this replica, because a series can't be removed.
-    /// The alerts then use the other replicas' values, or the last values that they recorded.
+    /// Sets the gauges to values that make the alerts ignore this replica, since there is no way to
+    /// remove a series. The alerts then use the other replicas' values, or the last recorded
+    /// values.
     pub(crate) fn withdraw_gauges(&self) {
-        // The NaN comes first, so that the alerts don't take the 0 for the end of a failure.
+        // Set the NaN first. Otherwise, the alerts could interpret the 0 as a recovery from a
+        // failure.
         recorders::set_gauge(OVERDUE, &[self.label()], f64::NAN);
         self.set_gauge(FAILURE, 0);
     }
 
-    /// Tells the alerts that the job was removed. They end unless another replica has it.
+    /// Clears the gauges of a removed job, which resolves its alerts unless another replica still
+    /// schedules the job.
     pub(crate) fn end_alerts(&self) {
         self.set_gauge(OVERDUE, 0);
         self.set_gauge(FAILURE, 0);
@@ -294,7 +300,8 @@ impl RunSpan {
 }
 
 impl Drop for RunSpan {
-    /// Marks a run that has failed or was stopped, in the way that `tracing-opentelemetry` reads.
+    /// Sets the error status that `tracing-opentelemetry` expects, if the run failed or was
+    /// stopped.
     fn drop(&mut self) {
         if !self.has_succeeded {
             self.span.record("otel.status_code", "ERROR");
@@ -302,7 +309,7 @@ impl Drop for RunSpan {
     }
 }
 
-/// Sets the gauge of the run in progress to zero when it is dropped.
+/// A guard that resets the job's overrun gauge to zero when dropped.
 pub(crate) struct RunningGauge<'a>(&'a JobLog);
 
 impl Drop for RunningGauge<'_> {
@@ -311,7 +318,7 @@ impl Drop for RunningGauge<'_> {
     }
 }
 
-/// Warns that the store refuses the request by which a lock manager learns of triggers.
+/// Warns that the store rejected the lock manager's request to check for job triggers.
 pub(crate) fn triggers_not_read(error: &LockError) {
     warn!(
         target: "distlock",
@@ -322,14 +329,15 @@ pub(crate) fn triggers_not_read(error: &LockError) {
     );
 }
 
-/// Logs the error that has ended a job, because a job's task is rarely awaited.
+/// Logs the error that stopped a job. Applications rarely await a job's task, so the error would
+/// otherwise go unnoticed.
 pub(crate) fn job_not_scheduled(
     function: Option<&str>,
     key: Option<&str>,
     shown: ShownKeys,
     error: &LockError,
 ) {
-    // The text of any other error may quote the key.
+    // If keys are hidden, show only these two errors. Other error messages may contain the key.
     let may_show = shown.in_events
         || matches!(
             error,

@@ -25,12 +25,12 @@ pub struct LockEvent {
     /// The annotated function, including its module path, or `None` if the call doesn't use the
     /// attribute.
     pub function: Option<&'static str>,
-    /// The mode of the lock, or `None` if the lock has permits.
+    /// The mode of the lock, or `None` if the lock is a semaphore.
     ///
     /// Writers are also reported as [`Mode::Exclusive`].
     pub mode: Option<Mode>,
-    /// The number of calls that may hold the lock at the same time, or `None` if the lock doesn't
-    /// have permits.
+    /// The number of calls that may hold the lock at the same time, or `None` if the lock isn't a
+    /// semaphore.
     pub permits: Option<u32>,
     /// The lock token that identifies this acquisition. The same token appears in the log.
     pub token: String,
@@ -127,8 +127,7 @@ pub enum LockEventKind {
         /// The store's error message.
         error: String,
     },
-    /// distlock cleaned up in the background after a call that left a lock behind, or might have
-    /// done so.
+    /// distlock finished releasing, in the background, a lock that a call may have left behind.
     #[non_exhaustive]
     Reclaimed {
         /// Whether there was actually a lock to release.
@@ -170,8 +169,8 @@ const MAX_QUEUED_EVENTS: usize = 4_096;
 /// The application's listener.
 pub(crate) type Callback = Box<dyn Fn(&LockEvent) + Send>;
 
-/// The sending end of the channel. The listener's thread drains the channel and ends once this is
-/// dropped.
+/// The sending end of the event channel. When it is dropped, the listener's thread delivers the
+/// remaining events and exits.
 pub(crate) struct Listener {
     events: SyncSender<LockEvent>,
     /// The number of events dropped since the last one that was queued.
@@ -193,8 +192,8 @@ impl Listener {
     /// Queues an event without blocking. If the channel is full, drops the event and counts it.
     pub(super) fn send(&self, event: LockEvent) {
         let missed = self.missed.swap(0, Ordering::Relaxed);
-        // If the channel is full, put the count back. Warn only of the first dropped event in a
-        // row.
+        // If the channel is full, restore the `missed` count and add this event to it. When several
+        // events are dropped in a row, warn only about the first.
         if let Err(TrySendError::Full(_)) = self.events.try_send(LockEvent { missed, ..event })
             && self.missed.fetch_add(missed + 1, Ordering::Relaxed) == 0
             && missed == 0

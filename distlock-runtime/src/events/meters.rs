@@ -97,13 +97,13 @@ pub(super) fn count(reporter: Reporter<'_>, event: &LockEventKind) {
     let result = |value| with(reporter, "result", value);
     let count_call = |name, labels: &[Label]| increment_counter(name, labels, 1);
 
-    // A call with several keys counts once for each key.
+    // The per-lock metrics are updated once for each of the call's keys.
     let locks = u32::try_from(reporter.keys.len()).unwrap_or(u32::MAX);
     let count_locks = |name, labels: &[Label]| increment_counter(name, labels, locks.into());
     let time_locks = |name, time| record_time(name, common, time, reporter.keys.len());
 
     match *event {
-        // These are about a call, and are counted once.
+        // These events describe a whole call, so they are counted once, however many keys it has.
         LockEventKind::GaveUp { reason, waited, .. } => {
             search_ended(reporter, reason, waited);
             if reason == "busy" && reporter.context.skips_if_busy {
@@ -152,13 +152,13 @@ pub(super) fn count(reporter: Reporter<'_>, event: &LockEventKind) {
     }
 }
 
-/// Records that a call has got its locks.
+/// Records that a call acquired its locks.
 pub(super) fn found(reporter: Reporter<'_>, nested: bool) {
     let result = if nested { "nested" } else { "acquired" };
     search_ended(reporter, result, reporter.context.waited());
 }
 
-/// Records the result and the duration of a call's attempt to get its locks.
+/// Records the outcome of a call's acquisition phase, and how long the phase took.
 fn search_ended(reporter: Reporter<'_>, result: &'static str, waited: Duration) {
     let labels = with(reporter, "result", result);
     increment_counter("distlock_acquires_total", &labels, 1);
@@ -172,7 +172,7 @@ fn labels(reporter: Reporter<'_>) -> [Label; 2] {
     [("function", function.into()), ("kind", kind.into())]
 }
 
-/// Returns the common labels and one more.
+/// Returns the common labels, plus the label `name` with the given `value`.
 fn with(reporter: Reporter<'_>, name: &'static str, value: &'static str) -> [Label; 3] {
     let [function, kind] = labels(reporter);
     [function, kind, (name, value.into())]

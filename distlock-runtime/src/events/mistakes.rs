@@ -8,12 +8,15 @@ use super::ShownKeys;
 use crate::LockError;
 use crate::base::log_once::LogOnce;
 
-/// Logs that an annotated function didn't run. Its caller gets the error, too, but `or_else` may
-/// discard it.
+/// Logs that an annotated function didn't run. The error is also returned to the caller, but could
+/// go unnoticed if `or_else` discards it.
 ///
-/// An invalid key or option may come from an end user, so it is a warning each time, without the
-/// key. Other errors persist, so they are logged once for each function: a shutdown at info level,
-/// because every deployment has one, and the rest as mistakes in the program.
+/// An invalid key or option may come from an end user, so it is logged as a warning every time,
+/// without the key.
+///
+/// Other errors would repeat on every call, so they are logged once per function. A shutdown is
+/// part of every deployment, and is logged at info level. The remaining errors are mistakes in the
+/// program, and are logged at error level.
 pub(crate) fn not_run(function: Option<&'static str>, error: &LockError) {
     static LOGGED: LogOnce = LogOnce::new();
 
@@ -50,8 +53,8 @@ pub(crate) fn polled_after_its_end() {
     });
 }
 
-/// Warns, once for each function, that a drop of its caller would stop a `#[once]` function that
-/// borrows.
+/// Warns that a `#[once]` function borrows from its caller, and would be cancelled if the caller
+/// were dropped. The warning is logged once per function.
 #[cfg(feature = "idempotent")]
 pub(crate) fn nothing_would_finish(function: &'static str) {
     static LOGGED: LogOnce = LogOnce::new();
@@ -72,7 +75,8 @@ pub(crate) fn nothing_would_finish(function: &'static str) {
     );
 }
 
-/// Logs that the end of a Tokio runtime has dropped work that was to finish without its caller.
+/// Logs that a Tokio runtime shut down and cancelled work that should have run to completion, even
+/// without its caller.
 pub(crate) fn runtime_ended(function: &str) {
     error!(
         target: "distlock",
@@ -83,8 +87,8 @@ pub(crate) fn runtime_ended(function: &str) {
     );
 }
 
-/// Warns, once for each function, that its bare key differs from the one that `format!` makes of the
-/// same values.
+/// Warns that a bare key was percent-encoded, so it differs from the key that `format!` would build
+/// from the same values. The warning is logged once per function.
 pub(crate) fn key_is_escaped(function: &'static str, key: &str, shown: ShownKeys) {
     static LOGGED: LogOnce = LogOnce::new();
 
@@ -103,7 +107,7 @@ pub(crate) fn key_is_escaped(function: &'static str, key: &str, shown: ShownKeys
     );
 }
 
-/// Warns that `from_env` doesn't use the prefix that the command `distlock` uses.
+/// Warns that `from_env` ignores the prefix variable that the `distlock` command reads.
 pub(crate) fn prefix_ignored() {
     warn!(
         target: "distlock",
@@ -124,12 +128,13 @@ pub(crate) fn prefix_cleaned() {
     );
 }
 
-/// Warns of an order of nested locks that can deadlock.
+/// Warns that nested locks are acquired in an order that can deadlock.
 pub(crate) fn lock_order(text: &str) {
     warn!(target: "distlock", "{text}");
 }
 
-/// Warns of an environment variable that resembles the variable `meant`, which isn't set.
+/// Warns that the environment variable `given` looks like a misspelling of `meant`, which isn't
+/// set.
 pub(crate) fn unknown_variable(given: &str, meant: &str) {
     let advice = format!("if you mean {meant}, rename it");
     warn!(target: "distlock", advice, "ignoring unknown environment variable {given:?}");

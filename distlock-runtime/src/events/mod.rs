@@ -92,7 +92,7 @@ macro_rules! event {
     };
 }
 
-// Declared after the macro, which it uses.
+// This module uses `event!`, so it must be declared after the macro.
 mod slow;
 
 impl Reporter<'_> {
@@ -162,7 +162,7 @@ impl Reporter<'_> {
         self.emit(|| LockEventKind::Replayed { waited });
     }
 
-    /// Reports that `recover` is asked in place of a saved result.
+    /// Reports that the call is falling back to `recover` because the saved result is unreadable.
     #[cfg(feature = "idempotent")]
     pub(crate) fn recovering_unreadable(self) {
         let text = "an earlier call already did the work, but the saved result can't be read; \
@@ -170,7 +170,8 @@ impl Reporter<'_> {
         self.not_replayed(None, text);
     }
 
-    /// Reports that the key is in doubt after an attempt that differs from this call for `reason`.
+    /// Reports that a different request left the key in doubt. `reason` says how that request
+    /// differs from this call.
     #[cfg(feature = "idempotent")]
     pub(crate) fn other_request_in_doubt(self, reason: &str) {
         self.emit(|| LockEventKind::InDoubt { outcome: "refused" });
@@ -179,8 +180,8 @@ impl Reporter<'_> {
         self.not_replayed(Some(reason), text);
     }
 
-    /// Warns about a record that the call can't use. Clients can cause this at will, so once the
-    /// rate limit is reached, it is logged at debug level instead.
+    /// Warns about a record that the call can't use. Clients can trigger this warning as often as
+    /// they like, so it drops to debug level once the rate limit is reached.
     fn not_replayed(self, reason: Option<&str>, text: &str) {
         let reason = reason.map(|reason| field::display(OneLine(reason)));
 
@@ -223,8 +224,8 @@ impl Reporter<'_> {
         event!(warn, self, "dropped", {}, "{text}");
     }
 
-    /// Reports that an at-most-once function was dropped by code inside the future that was to
-    /// finish it.
+    /// Reports that an at-most-once function was cancelled from inside its finisher, for example by
+    /// a timeout inside `finish_on_drop`.
     #[cfg(feature = "idempotent")]
     pub(crate) fn dropped_inside_finisher(self) {
         event!(
@@ -248,8 +249,8 @@ impl Reporter<'_> {
         event!(warn, self, "in doubt", { outcome, }, "{text}");
     }
 
-    /// Reports that the store has kept refusing a result. `has_tombstone` says whether a tombstone
-    /// was saved in its place.
+    /// Reports that the store repeatedly rejected a result. `has_tombstone` is true if a tombstone
+    /// was saved instead.
     pub(crate) fn saving_refused(self, error: &StoreError, has_tombstone: bool) {
         if has_tombstone {
             self.result_unusable(&self.redact(error));
@@ -301,7 +302,7 @@ impl Reporter<'_> {
             holder, remaining, ..
         } = refusal;
 
-        // A caller that has only waited in the local queue has made no attempt to report.
+        // Skip the event if the caller only waited in the local queue, and never sent a request.
         if self.attempts() > 0 {
             self.emit(|| LockEventKind::Refused {
                 holder: refusal.plain_holder(),
@@ -315,7 +316,8 @@ impl Reporter<'_> {
             Finality::Interim => {
                 event!(debug, self, "refused", { holder, ?remaining, }, "lock is busy; retrying");
             }
-            // All replicas of a job but one are refused at each due time, and a try-lock expects it.
+            // Use debug level if the refusal is expected. All but one of a job's replicas are
+            // refused at each due time, and a try-lock is meant to skip a busy lock.
             Finality::Last if self.context.origin.is_quiet() || self.context.skips_if_busy => {
                 event!(debug, self, "refused", { holder, ?remaining, }, "lock is already held");
             }
@@ -341,7 +343,7 @@ impl Reporter<'_> {
         self.log_failure("failed", error, None, text, text);
     }
 
-    /// Reports a grant whose reply arrived after its lease had ended.
+    /// Reports that the store granted the lock, but the lease expired before the reply arrived.
     pub(crate) fn late_grant(self) {
         self.emit(|| LockEventKind::Failed {
             error: "the store granted the lock, but the lease expired before the response arrived"
@@ -354,7 +356,7 @@ impl Reporter<'_> {
         );
     }
 
-    /// Reports a renewal. `late` is its delay after the scheduled time.
+    /// Reports a successful renewal. `late` is the time since the renewal was due.
     pub(crate) fn renewed(self, late: Duration, remaining: Duration) {
         self.context.answered();
         self.emit(|| LockEventKind::Renewed { late });
@@ -421,7 +423,7 @@ impl Reporter<'_> {
         self.log_failure("unknown", error, None, warning, "release failed");
     }
 
-    /// Reports that the watchdog has released a lock that a call had, or may have, left behind.
+    /// Reports that the watchdog released a lock that a call may have left behind.
     pub(crate) fn cleaned_up(self, released: Released) {
         self.released(released);
         self.emit(|| LockEventKind::Reclaimed {
@@ -438,8 +440,8 @@ impl Reporter<'_> {
         );
     }
 
-    /// Logs `warning` for the call's first failure in a row, if the rate limit allows it. Otherwise
-    /// logs `text` at debug level.
+    /// Logs a failed request. The first in a series of failures logs `warning`, if the rate limit
+    /// allows it. Any other failure logs `text` at debug level.
     fn log_failure(
         self,
         result: &str,
@@ -486,14 +488,15 @@ impl Reporter<'_> {
         }
     }
 
-    /// Returns the error's text for the log. A server may quote a key in it, so keys are replaced
-    /// by their hashes if the log must not show them.
+    /// Returns the error's message for the log. A server's message may contain a key, so if keys
+    /// are hidden, each key is replaced with its hash.
     fn redact(self, error: &StoreError) -> String {
         let shown = self.context.shown;
         let mut text = error.to_string();
         if !shown.in_events {
             for key in self.keys.iter().map(Key::as_str) {
-                // Redis has the key as a hash tag, and the other stores have it unchanged.
+                // Replace both forms of the key: Redis encodes it as a hash tag, and the other
+                // stores use it unchanged.
                 let hash = shown.in_event(key);
                 let hash_tag = encode_hash_tag(key);
                 let parts = text.split(&*hash_tag);
@@ -542,15 +545,17 @@ impl Reporter<'_> {
     }
 }
 
-/// Whether a refusal is the one with which the call gives up.
+/// Whether the call keeps trying after a refusal, or gives up.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Finality {
     Interim,
     Last,
 }
 
-/// Tracks the phase in which a call tries to get its locks, and reports its end exactly once.
-/// Dropping this reports a cancellation. It holds `None` if there are no metrics and no listener.
+/// A guard that reports the outcome of a call's acquisition phase exactly once.
+///
+/// If the guard is dropped without an outcome, it reports a cancellation. It contains `None` if
+/// neither metrics nor a listener are enabled.
 pub(crate) struct AcquireReport<'a>(Option<Reporter<'a>>);
 
 impl<'a> AcquireReport<'a> {
@@ -558,9 +563,9 @@ impl<'a> AcquireReport<'a> {
         AcquireReport(reporter.context.listens().then_some(reporter))
     }
 
-    /// Reports that the call has its locks. `nested` says that its task already held them.
+    /// Reports that the call acquired its locks. `nested` is true if its task already held them.
     pub(crate) fn acquired(mut self, nested: bool) {
-        // A listener gets an event for each lock instead.
+        // Only update the metrics. The listener receives a separate event for each lock.
         if let Some(reporter) = self.0.take()
             && HAS_METRICS
         {
@@ -568,7 +573,8 @@ impl<'a> AcquireReport<'a> {
         }
     }
 
-    /// Ends the phase without a report. `Reporter::replayed` follows once the result is parsed.
+    /// Finishes the phase without reporting anything. `Reporter::replayed` reports the outcome
+    /// later, once the saved result is parsed.
     pub(crate) fn replayed(mut self) {
         self.0 = None;
     }

@@ -26,7 +26,8 @@ pub(crate) fn shared_name(name: &str, mut functions: [&str; 2]) {
     }
 }
 
-/// Warns that `unmarked` uses the keys in `class`, which `marked` may leave in doubt.
+/// Warns that two functions share the keys in `class`: `marked` may leave a key in doubt, but
+/// `unmarked` doesn't check for in-doubt keys.
 pub(crate) fn ignored_marks(class: &str, marked: &str, unmarked: &str) {
     if LOGGED.is_new(&["marks", class, marked, unmarked]) {
         warn!(
@@ -39,7 +40,7 @@ pub(crate) fn ignored_marks(class: &str, marked: &str, unmarked: &str) {
     }
 }
 
-/// Warns that a replay hasn't read a member of the saved result.
+/// Warns that a field of the saved result was ignored during deserialization.
 pub(crate) fn dropped_member(function: Option<&str>, result_type: Option<&str>, member: &str) {
     let [path, result_type] = [function, result_type].map(Option::unwrap_or_default);
     if LOGGED.is_new(&["member", path, result_type, ""]) {

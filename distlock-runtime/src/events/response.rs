@@ -13,10 +13,11 @@ use tracing::{error, field, info};
 
 use crate::LockError;
 
-/// The problem that stands for all mistakes in the program.
+/// The problem type that is used for any mistake in the program.
 const MISCONFIGURED: &str = "misconfigured";
 
-/// Whether any lock manager keeps keys out of the log. An error doesn't know its lock manager.
+/// Whether any lock manager hides keys from the log. The flag is global, because an error doesn't
+/// record which lock manager it came from.
 static HIDES_KEYS: AtomicBool = AtomicBool::new(false);
 
 /// Converts the error into an HTTP response, in the same way as `http::IdempotencyLayer`.
@@ -48,7 +49,7 @@ impl IntoResponse for LockError {
     }
 }
 
-/// Makes responses log only the kind of their error, because its text has the key.
+/// Makes responses log only the error's kind, because its message contains the key.
 pub(crate) fn hide_keys() {
     HIDES_KEYS.store(true, Ordering::Relaxed);
 }
@@ -60,7 +61,8 @@ fn log_cause(cause: &LockError, problem: &str) {
     let shows_keys = !HIDES_KEYS.load(Ordering::Relaxed);
     let error = shows_keys.then(|| field::display(cause));
 
-    // The lock manager has already reported an outage, a loss or a doubt at its proper level.
+    // Only a misconfiguration needs error level. The lock manager has already logged an outage, a
+    // lost lock or an in-doubt key at the appropriate level.
     if problem == MISCONFIGURED {
         error!(target: "distlock", status, kind, error, "{TEXT}");
     } else {

@@ -6,7 +6,7 @@ use super::ShownKeys;
 use crate::store::Holder;
 use crate::types::key::Key;
 
-/// Logs each revoked holder, in the process that has revoked the lock.
+/// Logs each revoked holder. This runs in the process that revoked the lock.
 pub(crate) fn revoked(shown: ShownKeys, key: &Key, holders: &[Holder]) {
     for Holder { owner, token, .. } in holders {
         info!(

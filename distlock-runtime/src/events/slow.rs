@@ -21,10 +21,11 @@ const MILESTONES: [Duration; 6] = [
     Duration::from_secs(24 * 3_600),
 ];
 
-/// The number of lines of each kind that a lock manager logs in a period of its budget.
+/// How many lines a lock manager may log per rate-limit period. Waits and holds are limited
+/// separately.
 const MAX_LINES: u32 = 20;
 
-/// The time that a line reports.
+/// The duration of a slow wait or hold.
 #[derive(Clone, Copy)]
 enum Slow {
     Wait(Duration),
@@ -32,21 +33,21 @@ enum Slow {
 }
 
 impl Reporter<'_> {
-    /// Logs that the call still waits, if it has passed a further milestone.
+    /// Logs that the call is still waiting, if the wait has reached a new milestone.
     pub(crate) fn still_waiting(self, waited: Duration) {
         if is_new_milestone(&self.context.wait_milestones, waited) {
             self.log_slow(Slow::Wait(waited), "call is still waiting for its lock");
         }
     }
 
-    /// Logs a long wait when it is over, with or without the lock.
+    /// Logs the end of a long wait, whether or not the call acquired the lock.
     pub(crate) fn wait_ended(self, waited: Duration) {
         if waited >= MILESTONES[0] {
             self.log_slow(Slow::Wait(waited), "call waited a long time for its lock");
         }
     }
 
-    /// Logs that the lock is still held, if the hold has passed a further milestone.
+    /// Logs that the lock is still held, if the hold has reached a new milestone.
     pub(crate) fn still_held(self, held_for: Duration) {
         let excess = held_for.saturating_sub(self.context.min_hold);
         if is_new_milestone(&self.context.hold_milestones, excess) {
@@ -74,7 +75,8 @@ impl Reporter<'_> {
             Slow::Hold(time) => (&budgets.long_holds, None, Some(field::debug(time))),
         };
 
-        // The caller may be unwinding, and a second panic would abort the process.
+        // Catch any panic in the logger. The caller may already be unwinding, and a second panic
+        // would abort the process.
         let _ = super::contained(|| {
             if !budget.take(MAX_LINES) {
                 budget.suppress();
@@ -88,7 +90,8 @@ impl Reporter<'_> {
     }
 }
 
-/// Records the milestones up to `time` in `passed`. Returns whether one of them is new.
+/// Updates `passed` to the number of milestones that `time` has reached, and returns whether the
+/// number increased.
 fn is_new_milestone(passed: &AtomicU8, time: Duration) -> bool {
     let reached = MILESTONES.partition_point(|milestone| *milestone <= time);
     let reached = u8::try_from(reached).unwrap_or(u8::MAX);

@@ -238,8 +238,8 @@ impl Call {
         }
     }
 
-    /// Sets the value that must match for two calls with the same key to be treated as the same
-    /// request.
+    /// Sets the call's fingerprint. Two calls with the same key are treated as the same request
+    /// only if their fingerprints match.
     #[must_use]
     #[inline(never)]
     pub fn fingerprint<T: serde::Serialize + ?Sized>(self, of: &T) -> Call {
@@ -297,7 +297,7 @@ impl LeaseSource {
         body: F,
         saving: Saving<F::Output>,
     ) -> impl Future<Output = F::Output> {
-        // A panic leaves the lease in a valid state.
+        // `AssertUnwindSafe` is justified, because a panic leaves the lease in a valid state.
         let source = AssertUnwindSafe(self);
         body.inspect(move |returned| {
             // Make the closure capture the whole `AssertUnwindSafe`, rather than just its field.

@@ -70,7 +70,7 @@ impl<T> Deref for Parameter<'_, T> {
     }
 }
 
-#[allow(clippy::unused_self)] // The compiler finds these methods by the value.
+#[allow(clippy::unused_self)] // Auto-deref only finds methods that take `self`.
 impl<T> Unserializable<T> {
     /// Causes the compile error.
     pub fn required(&self, argument: Argument) -> Argument

@@ -93,7 +93,7 @@ impl<E: Display + From<LockError>> JobError for E {
 pub struct JobFunctions<T, G> {
     of_run: fn(T) -> Result<(), String>,
     at_shutdown: fn() -> T,
-    /// The closure of `or_else`, or the conversion that replaces it.
+    /// The `or_else` closure, or the default error conversion if the job has no `or_else`.
     or_else: G,
     not_started: fn(G, LockError) -> T,
 }
@@ -170,8 +170,8 @@ pub fn every(period: Duration) -> Result<Schedule, LockError> {
 
 /// Sets the function name for a job.
 ///
-/// The `distlock` command passes the name of the program that it runs, because all of its jobs use
-/// the same closure.
+/// The `distlock` command uses the same closure for all of its jobs, so it tells them apart by
+/// passing the name of the program that each job runs.
 pub fn name_job(request: LockRequest, function: &'static str) -> LockRequest {
     request.with(|options| options.in_job(function))
 }
@@ -200,7 +200,8 @@ pub async fn schedule<F: Future, G>(
     }
 }
 
-/// Builds the job's request. Logs an error, as `LockRequest::schedule` does with its own.
+/// Builds the job's request. Any error is logged in the same way as an error in
+/// `LockRequest::schedule`.
 fn prepare(
     call: Call,
     schedule: Result<Schedule, LockError>,

@@ -28,9 +28,11 @@ pub struct Grant {
     pub fencing_token: Option<FencingToken>,
     /// Whether callers from other processes may be waiting in the store's queue.
     ///
-    /// If this is `true`, the process returns the lock to the store soon. Otherwise, it first hands
-    /// the lock over to more of its own callers. This field only matters for
-    /// [`Store::wait`](super::Store::wait), so a store without a queue sets it to `false`.
+    /// If this is `true`, the process releases the lock soon, so that those callers can acquire it.
+    /// Otherwise, the process keeps handing the lock over to its own callers for longer.
+    ///
+    /// This field only matters for [`Store::wait`](super::Store::wait), so a store without a queue
+    /// sets it to `false`.
     pub contended: bool,
 }
 
@@ -68,7 +70,7 @@ impl Refusal {
         Refusal::by(ANOTHER_CALLER, remaining)
     }
 
-    /// Returns whether the store has named the holder.
+    /// Returns whether `holder` is a real name rather than the placeholder.
     pub(crate) fn has_name(&self) -> bool {
         self.holder != ANOTHER_CALLER
     }
@@ -87,7 +89,7 @@ impl Refusal {
         self
     }
 
-    /// Creates a refusal that names one of several holders, and counts the others.
+    /// Creates a refusal that names one holder and says how many other holders there are.
     pub(crate) fn by_several(holder: &str, others: usize, remaining: Duration) -> Refusal {
         match others {
             0 => Refusal::by(holder, remaining),

@@ -30,7 +30,7 @@ pub struct StoreError {
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
-/// The class of an error. Each has a constructor of the same name, which describes it.
+/// The class of an error. Each variant is documented on the constructor of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Interrupted,
@@ -42,7 +42,8 @@ enum Kind {
     Revoked,
 }
 
-/// A specific cause that some code handles. It is independent of the error's class.
+/// A specific cause of an error, for callers that handle it specially. The cause is independent of
+/// the error's class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(dead_code, reason = "most belong to one store")]
 pub(crate) enum Cause {
@@ -50,13 +51,14 @@ pub(crate) enum Cause {
     ConnectionLimit,
     /// The statement timed out or deadlocked on a lock within the database.
     LockTimeout,
-    /// etcd doesn't know the lease.
+    /// The lease doesn't exist in etcd.
     LeaseNotFound,
     /// etcd has compacted the requested revision.
     Compacted,
     /// The store doesn't implement an optional method.
     NotImplemented,
-    /// The store's user may acquire a lock, but lacks a permission to renew or release it.
+    /// The store's user has permission to acquire a lock, but is missing a permission needed to
+    /// renew or release it.
     IncompleteRights,
     /// The server doesn't permit our user to make this request.
     Forbidden,
@@ -81,11 +83,12 @@ impl StoreError {
         StoreError::new(Kind::Interrupted, text)
     }
 
-    /// Creates an error for when the store sent a release to undo an attempt, but received no
-    /// response.
+    /// Creates an error for an attempt that the store tried to undo with a release, but the release
+    /// received no response.
     ///
-    /// The release may still be in flight, and must not affect a later attempt. This can happen,
-    /// for example, when the servers of a cluster granted only some of the requested locks.
+    /// The release may still be in flight, so distlock retries with a new token that the release
+    /// can't affect. A store may need to undo an attempt if, for example, the servers of a cluster
+    /// granted only some of the requested locks.
     pub fn unsettled(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Unsettled, text)
     }
@@ -136,8 +139,8 @@ impl StoreError {
         self.index
     }
 
-    /// Creates an error. A server may have written part of the text, so it is escaped for logs
-    /// here, in one place.
+    /// Creates an error. Part of the message may come from a server, so every constructor goes
+    /// through this function, which escapes the message for logging.
     fn new(kind: Kind, text: impl Into<String>) -> StoreError {
         StoreError {
             kind,
@@ -217,8 +220,8 @@ impl StoreError {
         self.kind == Kind::Revoked
     }
 
-    /// Turns an unanswered error into a transient one, if the request is known not to have been
-    /// executed.
+    /// Converts an unanswered error to a transient error. Use this when the request is known to
+    /// have had no effect.
     pub(crate) fn nothing_done(mut self) -> StoreError {
         if self.is_unanswered() {
             self.kind = Kind::Transient;
@@ -226,7 +229,7 @@ impl StoreError {
         self
     }
 
-    /// Marks the error as unsettled, so that the next attempt gets a new token.
+    /// Marks the error as unsettled, so that the next attempt uses a new token.
     pub(crate) fn into_unsettled(self) -> StoreError {
         StoreError {
             kind: Kind::Unsettled,
@@ -234,9 +237,9 @@ impl StoreError {
         }
     }
 
-    /// Marks the error of a retry as unanswered, because the earlier request may have been
-    /// executed. A foreign value is the exception: it proves that the earlier request has set
-    /// nothing.
+    /// Marks a retry's error as unanswered, because the earlier request may have been executed. A
+    /// foreign error is left unchanged: the key contains something other than a lock, so the
+    /// earlier request didn't set the lock.
     pub(crate) fn after_unanswered(mut self) -> StoreError {
         if !self.is_unanswered() && !self.is_foreign() {
             self.kind = Kind::Unanswered;

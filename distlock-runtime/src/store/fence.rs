@@ -30,9 +30,9 @@ use std::fmt;
 /// keep increasing after the store restarts without its data, and after a failover that loses the
 /// latest writes.
 ///
-/// This works because a token is never lower than the store's current time in microseconds. A
-/// server that takes over must therefore have an accurate clock. Its clock must not be behind by
-/// more than the duration of the failover.
+/// This works because a token is never lower than the store's current time in microseconds. After a
+/// failover, the new server's clock must therefore not be behind by more than the duration of the
+/// failover.
 ///
 /// Tokens for different keys can't be compared. A token is at most 2⁵³, so it fits in an `i64` and
 /// in a JSON number.
@@ -96,7 +96,7 @@ impl FencingToken {
         }
     }
 
-    /// Returns the token for the next caller of this process that takes over the lock.
+    /// Returns the token to use when the lock is handed over to the next caller in this process.
     pub(crate) fn next(self) -> Option<FencingToken> {
         FencingToken::new(self.0 + 1)
     }
@@ -121,7 +121,7 @@ impl From<FencingToken> for u64 {
 
 impl From<FencingToken> for i64 {
     fn from(token: FencingToken) -> i64 {
-        // A token is at most 2⁵³, so the cast keeps its value.
+        // A token is at most 2⁵³, so the cast can't overflow.
         token.0.cast_signed()
     }
 }

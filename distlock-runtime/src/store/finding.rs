@@ -88,7 +88,7 @@ impl Finding {
         Finding::problem(Severity::Error, check, found, fix)
     }
 
-    /// Returns the findings for a store that can't be reached, or refuses us.
+    /// Returns the findings for a store that is unreachable or rejects the connection.
     pub(crate) fn of_connection(error: &StoreError) -> Vec<Finding> {
         let fix = "check the URL and credentials, and make sure that the server is running and \
                    reachable";
@@ -125,8 +125,9 @@ impl Finding {
         }
     }
 
-    /// Checks whether a cluster with this many voting `members` keeps its quorum after a failure,
-    /// and whether the URL's `hosts` can all be among `all_members`.
+    /// Checks whether a cluster with this many voting `members` still has a quorum after one member
+    /// fails. Also checks that the URL doesn't list more `hosts` than the cluster has members in
+    /// total (`all_members`).
     #[cfg(any(feature = "etcd", feature = "zookeeper"))]
     pub(crate) fn of_quorum(members: usize, all_members: usize, hosts: usize) -> Finding {
         match members {

@@ -12,7 +12,7 @@ pub(crate) enum HolderKind {
     Lease,
     /// The lock is free, but reserved for the named waiter.
     Waiter,
-    /// A PostgreSQL transaction keeps the lock.
+    /// An open PostgreSQL transaction holds the lock.
     Transaction,
     /// Another program's lock, which never expires.
     WithoutExpiry,
@@ -22,8 +22,8 @@ pub(crate) enum HolderKind {
 }
 
 impl HolderKind {
-    /// Returns the text that follows the holder's name. `schema.sql` and Redis' scripts write the
-    /// same texts.
+    /// Returns the suffix that follows the holder's name. `schema.sql` and the Redis scripts write
+    /// the same suffixes.
     pub(crate) const fn suffix(self) -> &'static str {
         match self {
             HolderKind::Waiter => ", which waits for it",

@@ -43,8 +43,8 @@ pub struct Lock<'a> {
     pub asked_before: bool,
     /// The time until the caller retries if it is refused, or `None` if this is its last attempt.
     ///
-    /// If other callers share the lock, the store refuses new callers in their mode until that
-    /// retry. Otherwise, this caller could starve.
+    /// If the lock is currently shared, the store refuses new callers in the holders' mode until
+    /// the retry. Otherwise, new holders could keep arriving and starve this caller.
     ///
     /// Zero means that the caller will join the store's queue if it is refused. In that case, the
     /// store doesn't need to name the holder or wait for a connection.
@@ -54,10 +54,11 @@ pub struct Lock<'a> {
     pub idempotent: bool,
     /// The result to save when the lock is released or renewed.
     pub save: Option<Save<'a>>,
-    /// When the caller asked for the lock, in milliseconds since 1970, or 0. It stays the same
-    /// while a request may have set the lock.
+    /// When the caller requested the lock, in milliseconds since 1970, or 0 if not set. The value
+    /// doesn't change as long as an earlier request may have set the lock.
     pub(crate) asked_at: u64,
-    /// The change of a mark that the store may make with this acquisition or release.
+    /// A change to the key's mark, which the store may apply as part of this acquisition or
+    /// release.
     pub(crate) mark: Option<&'a Arc<MarkChange>>,
     /// The [tail](result_tail) of the result that [`Store::forget`](super::Store::forget) should
     /// delete. Built-in stores don't delete any other result. `None` matches any result. For
@@ -69,34 +70,38 @@ pub struct Lock<'a> {
         allow(dead_code)
     )]
     pub(crate) replaces_result: bool,
-    /// Whether this ping, read or replacement is made for a renewal, a release or a deletion. Like
-    /// those, it doesn't wait for replicas.
+    /// Whether this ping, read or replacement is sent on behalf of a renewal, release or deletion.
+    /// Those operations don't wait for replicas, so this request doesn't either.
     pub(crate) is_of_holder: bool,
     /// Whether [`Store::wait`](super::Store::wait) may skip queueing, and grant the lock in any
     /// order.
     #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
     pub(crate) allows_any_order: bool,
-    /// Whether this process has just released the lock. A store without a queue then lets other
-    /// processes go first. Otherwise this process would always be the first to ask again.
+    /// Whether this process just released the lock. If so, a store without a queue lets other
+    /// processes go first, because this process would otherwise always win the race to reacquire
+    /// the lock.
     #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
     pub(crate) was_ours: bool,
     /// Whether the caller is a standby. If a place in the queue needs frequent heartbeats,
     /// [`Store::wait`](super::Store::wait) returns `None`, so that the standby polls.
     pub(crate) is_standby: bool,
-    /// Whether the lock is probably still held, and no request can have set it with this token. A store
-    /// may then refuse it after a cheap read that neither names the holder nor looks for a result.
+    /// Whether the caller expects to be refused: the lock is probably still held, and no earlier
+    /// request can have set it with this token. If so, the store may refuse the caller after a
+    /// cheap read, without looking up the holder's name or a saved result.
     pub(crate) expects_refusal: bool,
 }
 
 /// The [`Lock::next_try`] of a caller that waits in the store's queue if it is refused.
 pub(crate) const WILL_QUEUE: Option<Duration> = Some(Duration::ZERO);
 
-/// The length of a result's tail. The Lua script and the SQL statement have this number, too.
+/// The length of a result's tail. The Lua script and the SQL statement use the same number.
 const TAIL_BYTES: usize = 40;
 
-/// Returns the last bytes of a result, which a deletion uses to identify it. Every record except
-/// the plain tombstone ends with a random token, so the tail identifies a record of any length.
-/// Returns `None` if the tail would start in the middle of a character.
+/// Returns a result's *tail*: its last bytes, which identify the result to delete.
+///
+/// The tail is enough to identify a record of any length, because every record except the plain
+/// tombstone ends with a random token. Returns `None` if the tail would start in the middle of a
+/// character.
 pub(crate) fn result_tail(result: &str) -> Option<&str> {
     result.get(result.len().saturating_sub(TAIL_BYTES)..)
 }
@@ -150,15 +155,18 @@ impl<'a> Lock<'a> {
         self.result_tail.is_none() || self.result_tail == result_tail(result)
     }
 
-    /// Returns the tail of `old`, the result that a replacement expects, if the store may compare
-    /// just the tail. A wrapper may have changed the result, in which case the tail proves nothing.
+    /// Returns the tail of the expected result `old`, if a replacement can compare just the tail
+    /// instead of the whole result.
+    ///
+    /// A store wrapper may have rewritten `old` so that it no longer ends with `result_tail`. The
+    /// tail then doesn't identify the result, so this method returns `None`.
     pub(crate) fn tail_of(&self, old: Option<&str>) -> Option<&'a str> {
         self.result_tail
             .filter(|tail| old.and_then(result_tail) == Some(tail))
     }
 
-    /// Returns the part of the pause before the next try that a reservation covers: at most a
-    /// second. It is zero if the caller gives up or will queue.
+    /// Returns how long to reserve the lock for this caller: until its next attempt, but for at
+    /// most a second. Returns zero if a refusal makes the caller give up or join the queue.
     pub(crate) fn reserved_pause(&self) -> Duration {
         self.next_try
             .unwrap_or_default()

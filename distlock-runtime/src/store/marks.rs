@@ -12,21 +12,22 @@ pub(crate) const MARK_SUFFIX: &str = "%distlock.mark";
 /// The contents of a mark whose attempt had no effect. It is treated as if there were no mark.
 pub(crate) const CLEARED_MARK: &str = r#"{"mark":1,"state":"cleared"}"#;
 
-/// Returns whether [`Store::list_results`](super::Store::list_results) has to find this key.
+/// Returns whether `key` belongs to one of distlock's own records, which
+/// [`Store::list_results`](super::Store::list_results) must be able to list.
 pub(crate) fn is_listed(key: &str) -> bool {
     key.rsplit_once('%')
         .is_some_and(|(_, end)| end.starts_with("distlock."))
 }
 
-/// A change of a mark that a store may piggyback on a request for the lock, to save a round trip.
+/// A change to a mark, which a store may piggyback on a lock request to save a round trip.
 ///
 /// - With `acquire`: if the lock is granted, and `key` has neither a holder nor a result, the store
 ///   saves `text` as the result of `key`.
 /// - With a `release` that saves a result: once that result is saved, the store deletes the result
 ///   of `key`.
 ///
-/// A store may ignore it. Unless the store calls [`confirm`](Self::confirm), distlock makes the
-/// change with `Store::replace_result`.
+/// A store is free to ignore the change. If the store doesn't call [`confirm`](Self::confirm),
+/// distlock applies the change separately with `Store::replace_result`.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 pub(crate) struct MarkChange {

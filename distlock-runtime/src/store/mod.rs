@@ -197,10 +197,11 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Call `answer` with each lock's index and outcome as soon as the outcome is known. If you
     /// don't call `answer` for a lock, distlock retries its renewal.
     ///
-    /// The timeout is normally half of the time left on the leases. For a store with
-    /// [shards](Self::shard), it is all of the remaining time. In that case, distlock sends
-    /// [pings](Self::ping) while a slow renewal is pending, and retries the renewal if a ping
-    /// overtakes it.
+    /// The timeout is normally half of the time left on the leases.
+    ///
+    /// For a store with [shards](Self::shard), the timeout is all of the remaining time. distlock
+    /// sends [pings](Self::ping) to such a store while a slow renewal is pending, and retries the
+    /// renewal if a ping is answered first.
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()>;
 
     /// Releases each lock that is still stored with its token.
@@ -227,8 +228,10 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// **Work must not start unless distlock can renew its lock, save its result and release the
     /// lock.** Return an error here if the store would grant a lock but then reject one of those
     /// steps. distlock doesn't acquire any locks until this method has succeeded on the lock
-    /// manager's runtime. If only some calls need a step, you can check it in
-    /// [`acquire`](Self::acquire) for those calls instead.
+    /// manager's runtime.
+    ///
+    /// If only some calls need a step, you can instead check that the step is allowed when those
+    /// calls reach [`acquire`](Self::acquire).
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
         boxed(ready(Ok(())))
     }
@@ -312,8 +315,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// The store checks the lock token and issues the fencing token in a single step. It returns
     /// `None` if the lock isn't held, and never acquires a lock.
     ///
-    /// This method is only needed by a nested call whose calling function has no fencing token for
-    /// the keys. With the default implementation, such a call fails.
+    /// distlock only uses this method when a nested call needs a fencing token, and the outer call
+    /// acquired the same keys without one. With the default implementation, the nested call fails.
     fn fencing_token<'a>(
         &'a self,
         lock: Lock<'a>,
@@ -470,8 +473,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 
     /// Returns whether a lock request can also carry a change to the key's mark.
     ///
-    /// Only built-in stores may return `true`. Behind a wrapper that rewrites or routes keys, the
-    /// mark would be stored where no later call looks for it.
+    /// Only built-in stores may return `true`. If a wrapper that rewrites or routes keys returned
+    /// `true`, the mark would bypass that logic, and later calls wouldn't find it.
     #[doc(hidden)]
     fn carries_marks(&self) -> bool {
         false
@@ -483,8 +486,11 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Returns whether a failure that loses a confirmed write to `key` also loses every later write
-    /// to `other`. This is the case if both keys use the same replication stream.
+    /// Returns whether the store preserves the order of writes to `key` and `other` across a
+    /// failure.
+    ///
+    /// If it does, a failure that loses a confirmed write to `key` also loses every later write to
+    /// `other`. This is the case if both keys use the same replication stream.
     #[doc(hidden)]
     fn keeps_write_order(&self, key: &str, other: &str) -> bool {
         // A store without shards has a single replication stream.
@@ -514,8 +520,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 /// The maximum size of a saved result on any store.
 pub(crate) const MAX_RESULT_BYTES: usize = 1 << 20;
 
-/// The size in bytes above which reading or saving a result is subject to a limit on the bytes in
-/// flight. The Lua scripts use the same number.
+/// The maximum size of a short result, in bytes. Reading or saving a larger result is subject to a
+/// limit on the bytes in flight. The Lua scripts use the same number.
 pub(crate) const SHORT_RESULT: usize = 8 << 10;
 
 fn no_results() -> StoreError {
@@ -556,8 +562,8 @@ pub type OnWaitEvent<'a> = &'a (dyn Fn(WaitEvent<'_>) + Send + Sync);
 pub struct Shard {
     /// A number that uniquely identifies the shard within its store.
     pub id: u64,
-    /// The number of concurrent acquisitions that saturates the shard. Additional acquisitions are
-    /// queued within the process.
+    /// The maximum number of concurrent acquisitions to send to the shard. Additional acquisitions
+    /// are queued within the process.
     pub max_in_flight: usize,
     /// The replication stream that carries writes to the key, or `None` if a proxy hides it. This
     /// is stored in the shard because wrappers forward [`Store::shard`], but not the hidden

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Lock, MarkChange, Save};
 
-/// A [`Lock`] that owns its strings, so that it can outlive the borrow of a request.
+/// A [`Lock`] that owns its strings, so that it can outlive the request it came from.
 #[derive(Clone)]
 pub(crate) struct OwnedLock {
     key: String,
@@ -15,7 +15,7 @@ pub(crate) struct OwnedLock {
     result: Option<(String, Duration, bool)>,
     mark: Option<Arc<MarkChange>>,
     result_tail: Option<String>,
-    /// All other fields. Its strings are empty.
+    /// The remaining fields. The strings in this `Lock` are empty placeholders.
     lock: Lock<'static>,
 }
 

@@ -27,7 +27,7 @@ const TOMBSTONE_KEEP: Duration = Duration::from_secs(1);
 const NOT_REPLACED: &str =
     "`Store::release` didn't overwrite the key's existing result with the new result";
 
-/// The arguments of [`Store::replace_result`], after the lock.
+/// The arguments of [`Store::replace_result`], other than the lock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Replacement<'a> {
     pub(crate) old: Option<&'a str>,
@@ -51,13 +51,15 @@ impl<'a> Replacement<'a> {
     }
 }
 
-/// Returns the error for a replacement that another request has prevented.
+/// Returns the error for a replacement that conflicts with another request.
 pub(crate) fn key_is_busy() -> StoreError {
     StoreError::transient("another request is changing the saved result")
 }
 
-/// Replaces a result under the lock of its key. After a transient error that may have left that
-/// lock in the store, the caller gets an unsettled error, and has to release the lock.
+/// Replaces a result while holding its key's lock.
+///
+/// If a transient failure may have left the lock in the store, this function returns an unsettled
+/// error, and the caller must release the lock.
 pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
     store: &S,
     lock: Lock<'_>,
@@ -101,7 +103,8 @@ pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
         Ok(released) => released,
         Err(error) if error.is_transient() => return Err(error.into_unsettled()),
         Err(error) => {
-            // A store keeps the lock if it can't save the result.
+            // The lock stays held if the store fails to save the result, so release it again
+            // without the result.
             release(store, lock).await.map_err(unsettled)?;
             return Err(error);
         }
@@ -116,8 +119,8 @@ pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
         return Err(StoreError::unsettled(NOT_REPLACED));
     }
 
-    // A custom store may keep the first result of a key, and still reply that it has saved the new
-    // one.
+    // Read the result back, because a custom store may report success without overwriting the key's
+    // first result.
     if replacement.old != Some(replacement.new) && store.result(lock).await? == found {
         return Err(StoreError::permanent(NOT_REPLACED).because(Cause::NotImplemented));
     }
@@ -125,7 +128,8 @@ pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
     Ok(found)
 }
 
-/// Saves the first result of a free key. Returns whether it did.
+/// Saves a result if the key has neither a holder nor a result. Returns whether the result was
+/// saved.
 async fn create<S: Store + ?Sized>(
     store: &S,
     lock: Lock<'_>,

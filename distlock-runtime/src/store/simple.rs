@@ -73,8 +73,9 @@ where
                     }))
                 }
                 (answer, Rollback::Settled) => answer,
-                // This error makes distlock release the locks again, and retry with a new token. A
-                // release that is still in flight would otherwise free the locks of that retry.
+                // An unsettled error makes distlock release the locks again and retry with a new
+                // token. If the retry reused the token, a release that is still in flight could
+                // free the retry's locks.
                 (Ok(_), _) => Err(StoreError::unsettled(
                     "the store didn't confirm that the call's other locks were released",
                 )

@@ -12,7 +12,7 @@ use crate::base::erased::boxed;
 ///
 /// Don't use the status to decide whether it is safe to run some work. Acquire the lock instead.
 ///
-/// Keys and owner names are strings chosen by others, so escape them before you display them.
+/// Keys and owner names are untrusted strings, so escape them before you display them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LockStatus {
@@ -22,8 +22,9 @@ pub struct LockStatus {
     pub holders: Vec<Holder>,
     /// The waiters in the store's queue, starting at the front.
     ///
-    /// Calls from the same process share one position if they want the lock exclusively. Calls that
-    /// only retry aren't listed. If the store has no queue, no calls are listed.
+    /// Calls from the same process appear as a single waiter if they request the lock exclusively.
+    /// Calls that retry instead of queueing aren't listed. The list is empty if the store has no
+    /// queue.
     pub waiters: Vec<Waiter>,
     /// The saved result, if an idempotent call has saved one.
     pub result: Option<SavedResult>,
@@ -74,8 +75,9 @@ pub struct Waiter {
 pub struct SavedResult {
     /// The time at which the store deletes the result, or `None` if the result never expires.
     pub expires: Option<SystemTime>,
-    /// The time until the result expires, by the store's own clock. Only built-in stores set this,
-    /// because another store's `expires` may come from any wall clock.
+    /// The time until the result expires, according to the store's clock. Only built-in stores set
+    /// this field. It can't be derived from a custom store's `expires`, which may be based on any
+    /// wall clock.
     pub(crate) remaining: Option<Duration>,
 }
 
@@ -132,7 +134,7 @@ impl Waiter {
 }
 
 impl SavedResult {
-    /// Describes a result that expires after `remaining`, or never.
+    /// Describes a result that expires after `remaining`. `None` means that it never expires.
     pub(crate) fn lasting(remaining: Option<Duration>) -> SavedResult {
         SavedResult {
             expires: remaining
@@ -142,8 +144,8 @@ impl SavedResult {
     }
 }
 
-/// Returns a stream of pages, from the cursor `first` on. `page` reads one page, and returns the
-/// next cursor if there is one.
+/// Returns a stream of pages, starting at the cursor `first`. `page` reads one page, and returns
+/// the next cursor if there is one.
 pub(crate) fn pages<'a, T: 'a, C: Send + 'a, F>(
     first: C,
     mut page: impl FnMut(C) -> F + Send + 'a,
@@ -160,7 +162,7 @@ where
     }))
 }
 
-/// Does the same as [`pages`] for locks, and filters out the free ones.
+/// Like [`pages`], but lists locks and leaves out those that aren't held.
 pub(crate) fn paged<'a, C: Send + 'a, F>(
     first: C,
     mut page: impl FnMut(C) -> F + Send + 'a,

@@ -6,8 +6,8 @@ use crate::base::task;
 
 /// The random UUID of one acquisition, as text. The store compares it on each renewal and release.
 ///
-/// A counter would be cheaper. But if a running virtual machine is cloned, both copies would
-/// produce the same tokens, and hold the same lock.
+/// A counter would be cheaper, but if a running virtual machine were cloned, both copies would
+/// produce the same tokens and could hold the same lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Token {
     text: [u8; 36],
@@ -28,7 +28,7 @@ impl Token {
         }
     }
 
-    /// Returns a new token of an acquisition that waits in the store's queue.
+    /// Creates a token for an acquisition that waits in the store's queue.
     pub(crate) fn waiting() -> Token {
         Token {
             waits: true,

@@ -12,8 +12,8 @@ use crate::base::sync::Mutex;
 /// Whether `follow` was ever called. If not, `now` skips the mutex.
 static IS_USED: AtomicBool = AtomicBool::new(false);
 
-/// The runtimes that follow Tokio's clock, each with the instant of the call to `follow` and its
-/// wall clock at that instant.
+/// The runtimes that follow Tokio's clock. Each entry records when `follow` was called, both as a
+/// Tokio instant and as wall-clock time.
 static RUNTIMES: Mutex<Vec<(Id, Instant, Duration)>> = Mutex::new(Vec::new());
 
 /// Makes distlock follow Tokio's clock on the current runtime until the runtime shuts down. `start`

@@ -144,8 +144,8 @@ pub struct Found<V> {
     pub record: Option<(String, V)>,
     /// The current time according to the backend's clock.
     ///
-    /// The backend may read its clock before it reads the record, but not before the request is
-    /// made.
+    /// The backend must read its clock after the request is made, but may do so before it reads the
+    /// record.
     pub now: u64,
 }
 

@@ -26,7 +26,8 @@ const ROLES: [(CallerRole, &str); 4] = [
 
 /// Serializes a record.
 pub(super) fn write(record: &Record) -> String {
-    // This has room for one holder. Writing to a `String` can't fail.
+    // The capacity is enough for a record with one holder. Write errors are ignored, because
+    // writing to a `String` can't fail.
     let mut text = String::with_capacity(256);
     let _ = writeln!(text, "{VERSION}\ntoken {}", record.last_token);
 

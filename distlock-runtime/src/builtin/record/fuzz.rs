@@ -29,7 +29,7 @@ pub fn record(text: &str) {
     };
     for record in read(text).into_iter().chain([around]) {
         assert_eq!(read(&write(&record)).as_ref(), Some(&record));
-        // `status` does arithmetic on the stored times.
+        // Check that `status` doesn't panic when it does arithmetic on the stored times.
         record.status(
             "key",
             Now {

@@ -31,10 +31,11 @@ use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::store::{Lock, OwnedLock, Reply, StoreError};
 
-/// The shortest time that a step waits before it cancels another, however short its timeout is.
+/// The minimum time that a step waits before cancelling another step, even if its own timeout is
+/// very short.
 const MIN_PATIENCE: Duration = Duration::from_millis(50);
 
-/// What a step is for. This decides which steps it may cancel.
+/// The purpose of a step, which determines which other steps it may cancel.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StepKind {
     /// Extends a lease, and saves no result.
@@ -73,10 +74,12 @@ impl StepRequest {
         self.is_caller_gone.load(Ordering::Acquire)
     }
 
-    /// Returns how long this step waits before it cancels another, or `None` if it never does.
+    /// Returns how long this step waits before cancelling the step that blocks it, or `None` if
+    /// this kind of step never cancels other steps.
     fn patience(&self) -> Option<Duration> {
         let patience = match self.kind {
-            // The watchdog may abandon a renewal after half of its timeout.
+            // Wait for only a quarter of the timeout, because the watchdog may abandon the renewal
+            // after half of it.
             StepKind::Renewal => self.timeout / 4,
             StepKind::Finish => self.timeout / 2,
             StepKind::Read | StepKind::Other => return None,
@@ -118,7 +121,8 @@ impl Drop for CallerGuard {
 pub(super) struct KeyMutexes(Mutex<HashMap<String, Arc<KeyMutex>>>);
 
 impl KeyMutexes {
-    /// Runs `step` while it holds the mutexes of the request's keys, unless it is cancelled.
+    /// Locks the mutexes for the request's keys and runs `step`. Returns an error if the step is
+    /// cancelled.
     pub(super) async fn run<T>(&self, request: &Arc<StepRequest>, step: Reply<'_, T>) -> Result<T> {
         let mut keys: Vec<_> = request.locks().map(|lock| lock.key).collect();
         // All steps lock their keys in the same order, so they can't deadlock.
@@ -142,7 +146,7 @@ impl KeyMutexes {
         }
     }
 
-    /// Returns the mutex of a key, unlocked. Creates the mutex if the key has none.
+    /// Returns a handle to a key's mutex without locking it. Creates the mutex if necessary.
     fn handle<'a>(&'a self, key: &'a str) -> Handle<'a> {
         let mutex = self.0.lock().entry(key.to_owned()).or_default().clone();
         Handle {
@@ -186,7 +190,7 @@ impl KeyMutex {
 /// A handle to the mutex of a key. Dropping the last handle removes the mutex from the map.
 struct Handle<'a> {
     mutex: Arc<KeyMutex>,
-    /// Dropped after `mutex`.
+    /// Must be dropped after `mutex`, so that this handle's reference is no longer counted.
     _cleanup: RemoveUnused<'a>,
 }
 
@@ -198,7 +202,8 @@ struct RemoveUnused<'a> {
 
 impl Drop for RemoveUnused<'_> {
     fn drop(&mut self) {
-        // A step clones a mutex only while it has locked the map.
+        // Steps only clone the `Arc` while the map is locked, so the count can't increase between
+        // the check and the removal.
         let mut all = self.all.0.lock();
         let is_unused = |mutex| Arc::strong_count(mutex) == 1;
         if all.get(self.key).is_some_and(is_unused) {

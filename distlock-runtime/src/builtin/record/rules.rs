@@ -45,7 +45,7 @@ use crate::store::{
     Save, SavedResult, StoreError, Waiter, key_is_busy,
 };
 
-/// How much later than announced a retry may arrive and still find its reservation.
+/// Extra time that is added to a reservation, in case the retry arrives late.
 const RETRY_SLACK: Duration = Duration::from_millis(250);
 
 /// The token of the cooldown entry, which stays in the queue longer than its reservation. Nobody
@@ -57,7 +57,7 @@ const COOLDOWN: &str = "cooldown";
 const WRITTEN: &str = "written";
 
 /// Records are corrected only if the clock has moved back by more than this. A smaller difference
-/// may just mean that the time was estimated.
+/// may just be the error in an estimated time.
 const MIN_CLOCK_STEP_MILLIS: u64 = 1_000;
 
 /// The current time, by the store's two clocks.
@@ -94,15 +94,15 @@ pub(crate) struct Caller {
     pub(crate) owner: String,
 }
 
-/// A caller's relation to the lock.
+/// Whether a caller holds the lock, waits for it or has reserved it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallerRole {
     Holds,
     /// Holds the lock, but can't renew it.
     Revoked,
     Waits,
-    /// A reservation for callers of this mode, which nobody owns or renews. The [`COOLDOWN`] and
-    /// [`WRITTEN`] entries have this role, too.
+    /// Reserves the lock for any caller in this mode. A reservation has no owner and is never
+    /// renewed. The [`COOLDOWN`] and [`WRITTEN`] entries also use this role.
     Reserves,
 }
 
@@ -145,7 +145,8 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
     Acquired::Refused(refusal)
 }
 
-/// Makes the caller a holder of all locks. The caller must have passed [`Record::refusal`].
+/// Adds the caller as a holder of every lock. [`Record::refusal`] must have returned `None` for
+/// each of them.
 fn grant(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
     let mut grant = Grant::default();
     for (record, lock) in records.iter_mut().zip(locks) {
@@ -186,7 +187,8 @@ impl Caller {
 }
 
 impl Record {
-    /// Removes the expired holders, queue entries and result. Each step begins with this.
+    /// Removes the expired holders, queue entries and result. Every step calls this before applying
+    /// its rule.
     pub(crate) fn prune(&mut self, now: Now) {
         self.holders.retain(|holder| holder.until > now.time);
         self.queue.retain(|entry| entry.until > now.time);
@@ -225,8 +227,8 @@ impl Record {
     /// Corrects the record if the clock was set back since the last write. Returns whether the
     /// record has changed.
     ///
-    /// Each caller keeps the remaining time that it had at that write. Results keep their expiry
-    /// time, because the clock may be set forward again.
+    /// Each holder and queue entry is left with the time that it had remaining at the last write. A
+    /// result's expiry time doesn't change, because the clock may be set forward again.
     ///
     /// Records written by older versions of distlock don't include the time of the write. If
     /// `trusts_since` is set, each caller's arrival time is used instead.
@@ -254,7 +256,8 @@ impl Record {
         has_changed
     }
 
-    /// Returns the latest expiry in the record. After that, only the fencing token is left.
+    /// Returns the time at which everything in the record has expired, except for the fencing
+    /// token.
     pub(crate) fn end(&self) -> Time {
         let callers = self
             .holders
@@ -269,8 +272,8 @@ impl Record {
 
     /// Enqueues a waiter or refreshes its entry, and grants the lock if the waiter is next.
     ///
-    /// An entry that was refreshed less than `slack` ago stays as it is, so that most polls write
-    /// nothing.
+    /// An entry that was refreshed less than `slack` ago is left unchanged, so that most polls
+    /// don't cause a write.
     pub(crate) fn wait(&mut self, lock: &Lock<'_>, slack: Duration, now: Now) -> Acquired {
         if let Some(done) = self.replay(lock) {
             self.remove(lock);
@@ -287,8 +290,8 @@ impl Record {
     /// Extends a waiter's entry to `time` from now, and returns who still blocks the waiter. Never
     /// adds an entry or grants the lock.
     ///
-    /// Returns `None` if the waiter has to call [`wait`](Self::wait): its entry is gone, it can get
-    /// the lock, or there is a result for it.
+    /// Returns `None` if the waiter needs to call [`wait`](Self::wait), because its entry is gone,
+    /// it can now acquire the lock, or a saved result is available.
     pub(crate) fn heartbeat(
         &mut self,
         lock: &Lock<'_>,
@@ -307,7 +310,7 @@ impl Record {
         Some(refusal)
     }
 
-    /// Adds or extends a waiter's entry, unless that was done less than `slack` ago.
+    /// Adds or extends a waiter's entry, unless the entry was refreshed less than `slack` ago.
     fn keep_waiting(&mut self, lock: &Lock<'_>, time: Duration, slack: Duration, now: Now) {
         let fresh = now.time.saturating_add(time).saturating_sub(slack);
         if !self.queue.iter().any(|own| {
@@ -323,7 +326,7 @@ impl Record {
             Some(CallerRole::Holds) => {
                 upsert(&mut self.holders, CallerRole::Holds, lock, lock.ttl, now);
             }
-            // A revoked holder gets no more time, but may still save its result.
+            // A revoked holder can't extend its lease, but can still save its result.
             Some(_) if lock.save.is_none() => return Err(StoreError::revoked()),
             _ => {}
         }
@@ -411,9 +414,11 @@ impl Record {
         }
     }
 
-    /// Returns the tokens of the waiters to wake. After a new result, that is every waiter.
-    /// Otherwise, it is the next waiter if there is room for it, which is how a reader that
-    /// acquires the lock wakes the next reader.
+    /// Returns the tokens of the waiters to wake.
+    ///
+    /// A new result wakes every waiter. Otherwise, only the next waiter is woken, and only if there
+    /// is room for it. Queued readers therefore wake in a chain: each reader that acquires the lock
+    /// wakes the next.
     pub(crate) fn due_waiters(&self, has_new_result: bool) -> impl Iterator<Item = &str> {
         let first = self
             .next_waiter()
@@ -487,8 +492,9 @@ impl Record {
         self.queue.retain(|entry| entry.token != lock.token);
     }
 
-    /// Saves the result that `lock` carries, if it is allowed to. Returns whether that result is
-    /// now saved or, if `lock` carries no result, whether the lock is held.
+    /// Saves the result in `lock` if the caller is allowed to, and returns whether the record now
+    /// contains that result. If `lock` has no result to save, returns whether the caller holds the
+    /// lock.
     fn save(&mut self, lock: &Lock<'_>, now: Now) -> bool {
         let held = self.holder(lock).is_some();
         let Some(Save { result, keep, late }) = lock.save else {
@@ -503,7 +509,8 @@ impl Record {
             return true;
         }
 
-        // This may be the retry of a request that saved the result, and whose reply was lost.
+        // Report success if the same result is already saved. An earlier request may have saved it,
+        // and the caller may be retrying because the reply was lost.
         self.result
             .as_ref()
             .is_some_and(|saved| *saved.text == *result)
@@ -512,12 +519,12 @@ impl Record {
     /// Returns whether one more holder in `mode` is compatible with all current holders.
     fn has_room_for(&self, mode: LockMode) -> bool {
         let mut modes = self.holders.iter().map(|holder| holder.mode).chain([mode]);
-        // If callers disagree on the number of permits, the lowest number counts.
+        // If callers disagree on the number of permits, the lowest number applies.
         modes.all(|other| other.is_like(mode) && self.holders.len() < other.max_holders())
     }
 
-    /// Returns who blocks the caller: the holders, a reservation, or the next waiter. Returns
-    /// `None` if the caller may have the lock.
+    /// Returns a refusal that says what blocks the caller: the holders, a reservation or the next
+    /// waiter. Returns `None` if the caller can acquire the lock.
     fn refusal(&self, lock: &Lock<'_>, now: Now) -> Option<Refusal> {
         if self.holder(lock).is_some() {
             return None;
@@ -532,8 +539,8 @@ impl Record {
             ));
         }
 
-        // Report the holder whose expiry lets the caller in. One free permit is enough, but a
-        // writer needs all readers to leave.
+        // Report the holder whose expiry would unblock the caller. A caller that needs a permit
+        // waits for the first holder to expire, but a writer waits for the last reader.
         let alike = self
             .holders
             .iter()

@@ -44,14 +44,15 @@ use crate::builtin::sweeping::Sweeping;
 use crate::builtin::wait::waiters::Waiters;
 use crate::store::{Lock, StoreError, is_listed};
 
-/// The time without a step after which a backend may have closed its connections.
+/// How long the store must be idle before we assume that the backend may have closed its
+/// connections.
 const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
 
-/// How long a record is kept for its last fencing token. Tokens keep rising if the clock is set
-/// back by less than this.
+/// How long to retain a record just to remember its last fencing token. Tokens keep increasing as
+/// long as the clock is set back by less than this.
 const TOKEN_LIFE_MICROS: u64 = 3_600_000_000;
 
-/// How long a write without a reply may still reach the backend.
+/// The maximum time that an unanswered write can take to reach the backend.
 const MAX_WRITE_DELAY: Duration = Duration::from_secs(60);
 
 /// The upper bound of the backoff after a conflict.
@@ -68,7 +69,8 @@ pub(super) const REVOKER: &str = "revoker";
 /// concurrently, in about this many rounds.
 const MAX_SERIAL_WRITES: usize = 16;
 
-/// Changes the records of some locks. Its types are erased, so that all rules share one copy of a step.
+/// A function that changes the records of a step's locks. It is type-erased, so that the step's
+/// code is compiled once rather than for each rule.
 pub(super) type Rule = dyn Fn(&mut [Record], &[Lock<'_>], Now) -> Output + Send + Sync;
 
 /// The value that a [`Rule`] returns to its caller.
@@ -79,13 +81,14 @@ pub(super) struct Steps<B> {
     pub(super) backend: B,
     pub(super) waiters: Waiters,
     pub(super) sweeping: Sweeping,
-    /// Stays empty if the backend is on this machine, and so has no connections.
+    /// The held leases, for which the store keeps a connection open. They aren't tracked for a
+    /// local backend, which has no connections.
     pub(super) leases: Leases,
     /// When the most recent step or `connect` finished.
     last_use: Mutex<Option<Time>>,
     mutexes: KeyMutexes,
-    /// The tokens that have a write that may still arrive, each with the latest possible arrival
-    /// time.
+    /// Maps each token with an unanswered write to the latest time at which that write could
+    /// arrive.
     unanswered: Mutex<HashMap<String, Time>>,
 }
 
@@ -136,12 +139,13 @@ impl<B: Backend> Steps<B> {
         is_gone: impl Fn() -> bool,
         rule: &Rule,
     ) -> Result<Output> {
-        // Whether this step may have changed a record. A write without a reply counts, except for a
-        // guessed one that is tracked in `lost_reply`.
+        // Whether this step may have changed a record. This includes unanswered writes, except for
+        // the one that `lost_reply` tracks.
         let mut has_written = false;
         let mut max_pause = 0;
 
-        // The error of a guessed write to an existing record, if that write got no reply.
+        // The error from an unanswered write to an existing record, if that write was based on a
+        // guess.
         let mut lost_reply = None;
         if let [lock] = locks
             && let Some(found) = self.backend.guess(lock.key)
@@ -179,8 +183,9 @@ impl<B: Backend> Steps<B> {
                     .await
             };
             let conflict = match attempt.await {
-                // If nothing was left to write, the lost request may have made the change. A
-                // release would then wrongly report that the lock wasn't held.
+                // If there was nothing left to write, the unanswered request may have already made
+                // the change. Return its error in that case, because a release would otherwise
+                // wrongly report that the lock wasn't held.
                 Ok(Applied::Done(output)) => {
                     return match lost_reply {
                         Some(error) if !has_written => Err(error),
@@ -191,7 +196,8 @@ impl<B: Backend> Steps<B> {
                 Err(error) => break error,
             };
 
-            // Give up before the timeout, which would report the request as unanswered.
+            // Give up shortly before the deadline. If the step timed out instead, the request would
+            // be reported as unanswered.
             if Instant::now() + 2 * Duration::from_millis(MAX_PAUSE_MILLIS) >= deadline {
                 let place = self.backend.locate(conflict);
                 break StoreError::transient(format!(
@@ -215,10 +221,12 @@ impl<B: Backend> Steps<B> {
         })
     }
 
-    /// Makes one try: applies `rule` to the `found` records, and writes those that have changed.
+    /// Makes one attempt at a step: applies `rule` to the `found` records, and writes the records
+    /// that changed.
     ///
-    /// Records are written in key order, and the first one alone. So of two callers that race for
-    /// the same keys, the loser fails on the first key and writes none.
+    /// Records are written in key order, and the first write finishes before the others start. If
+    /// two callers race for the same keys, the loser therefore fails on the first key without
+    /// writing anything.
     async fn apply<'a>(
         &self,
         locks: &[Lock<'a>],
@@ -343,7 +351,8 @@ impl<B: Backend> Steps<B> {
         {
             record.prune(now);
 
-            // Ignore a failure: a read-only user gets the record uncorrected.
+            // Ignore a failed write, so that a read-only user can still read the uncorrected
+            // record.
             let _ = self
                 .backend
                 .put_if(lock.key, Some(old), change(lock, &record, &record, now))
@@ -373,12 +382,14 @@ impl<B: Backend> Steps<B> {
         old: Option<B::Version>,
         change: Change,
     ) -> Result<bool> {
-        // Count failed writes too, because expired records may have filled up the backend.
+        // Count the write even if it fails. The backend may be full of expired records, and only
+        // counted writes trigger the sweep that deletes them.
         if change.record.is_some() && !change.is_renewal {
             self.sweeping.count_writes(1);
         }
 
-        // A guard, because this future is dropped at the timeout, or if the step is cancelled.
+        // Use a guard, so that the token is also marked if a timeout or a cancellation drops this
+        // future.
         let mut guard = UnansweredGuard(Some(&self.unanswered), lock.token);
         let written = self.backend.put_if(lock.key, old, change).await;
         if !written.as_ref().is_err_and(StoreError::is_unanswered) {
@@ -388,15 +399,15 @@ impl<B: Backend> Steps<B> {
     }
 }
 
-/// Where the records of a try come from.
+/// Where an attempt's records come from.
 #[derive(Clone, Copy)]
 enum Origin {
-    /// The backend has predicted them, and no read has confirmed them.
+    /// The backend predicted the records without reading them.
     Guess,
     Read,
 }
 
-/// The result of one try of a step.
+/// The outcome of one attempt at a step.
 enum Applied<'a> {
     /// All changed records are written. Contains the output of the rule.
     Done(Output),
@@ -404,7 +415,7 @@ enum Applied<'a> {
     Conflict(&'a str),
 }
 
-/// Derives both of the rules' clocks from the backend's.
+/// Builds the `Now` for a rule, using the backend's time for both clocks.
 fn clocks(unix_micros: u64) -> Now {
     Now {
         time: format::time(unix_micros),
@@ -421,7 +432,8 @@ fn corrected<V>(lock: &Lock<'_>, found: &Found<V>) -> Option<Record> {
         .then_some(record)
 }
 
-/// Builds the write that replaces `before` with `after`. It deletes a record that has expired.
+/// Builds the write that replaces `before` with `after`, or that deletes the record if `after` has
+/// expired.
 fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change {
     let expires = expires(after);
     let lease_end = after

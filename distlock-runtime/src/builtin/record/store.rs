@@ -36,17 +36,18 @@ use crate::store::{
 };
 use crate::{FencingToken, LockError};
 
-/// The limit on concurrent steps: for acquisitions, and within each list of renewals, releases or
-/// heartbeats.
+/// The maximum number of concurrent steps. The limit applies to acquisitions, and separately to
+/// each batch of renewals, releases or heartbeats.
 const MAX_IN_FLIGHT: usize = 64;
 
 /// The limit on concurrent steps of a sweep or a listing.
 const MAX_BACKGROUND: usize = MAX_IN_FLIGHT / 4;
 
-/// The number of threads for a backend that may block. One thread would limit the rate of calls.
+/// The number of threads for a backend that may block. A single thread would be a bottleneck.
 const BLOCKING_THREADS: usize = 2;
 
-/// The shortest pause between two pages of a sweep, unless the first had many expired records.
+/// The minimum pause between the pages of a sweep. The pause is skipped after a page with many
+/// expired records.
 const SWEEP_PAUSE: Duration = Duration::from_secs(2);
 
 /// The interval between two pings while a lock is held.
@@ -55,7 +56,8 @@ const PING_PERIOD: Duration = Duration::from_secs(2);
 /// About how many round trips a request takes if it has to log in first.
 const LOGIN_ROUND_TRIPS: u32 = 10;
 
-/// The timeout of sweeps and migrations, and the longest time that a step retries after conflicts.
+/// The timeout for sweeps and migrations. It also limits how long a step keeps retrying after
+/// conflicts.
 const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a shutdown waits for requests in flight, so that it can close their connections.
@@ -67,12 +69,13 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct RecordStore<B> {
     steps: Arc<Steps<B>>,
     connect_timeout: Duration,
-    /// The threads that run the calls of the backend. Only a backend that may block has more than
-    /// one.
+    /// The threads that run the backend's methods. There is only one thread, unless the backend may
+    /// block.
     threads: Vec<IoThread>,
     /// An extra thread that enforces timeouts, used if the backend may block `threads`.
     timers: Option<IoThread>,
-    /// Set from a shutdown until the next acquisition. Pauses the sweep, which would reconnect.
+    /// Set by a shutdown, and cleared by the next acquisition. Sweeping pauses while this is set,
+    /// because a sweep would reopen a connection.
     is_disconnected: AtomicBool,
 }
 
@@ -110,8 +113,10 @@ impl<B: Backend> RecordStore<B> {
             .await
     }
 
-    /// Spawns `work` on the thread of `key`, and waits at most `time` for it. Dropping this future
-    /// doesn't cancel the work. A key always has the same thread, so its steps begin in order.
+    /// Spawns `work` on the thread assigned to `key`, and waits up to `time` for its result.
+    ///
+    /// Dropping the returned future doesn't cancel the work. A key is always assigned to the same
+    /// thread, so its steps start in order.
     async fn on_thread_of<T: Send + 'static>(
         &self,
         key: &str,
@@ -145,8 +150,8 @@ impl<B: Backend> RecordStore<B> {
         }
     }
 
-    /// Applies `rule` to the records of `locks`, with the timeout and on the thread of the first
-    /// lock.
+    /// Applies `rule` to the records of `locks`. The first lock determines the timeout and the
+    /// thread.
     async fn step<T: Send + 'static>(
         &self,
         kind: StepKind,
@@ -173,8 +178,9 @@ impl<B: Backend> RecordStore<B> {
             .first()
             .map_or(("", LONG_TIMEOUT), |lock| (lock.key, self.timeout_of(lock)));
 
-        // A backend on this machine has no connection that could go silent. If its disk is slow,
-        // cancelling a step gains nothing.
+        // Cancelling a step only helps when a connection stops responding, and a local backend has
+        // no connections. It wouldn't help with a slow disk, so use `Other` to turn cancellation
+        // off.
         let kind = if B::MAY_BLOCK { StepKind::Other } else { kind };
         let request = StepRequest::new(locks, kind, time);
         let _caller = CallerGuard(request.clone());
@@ -226,7 +232,8 @@ impl<B: Backend> RecordStore<B> {
         })
     }
 
-    /// Deletes the mark of a call whose result is saved. After a failure, distlock tries again.
+    /// Deletes a call's mark after its result is saved. If the deletion fails, the change stays
+    /// unconfirmed, so distlock retries it.
     async fn delete_mark(&self, mark: &MarkChange, timeout: Duration) {
         let lock = Lock {
             timeout,
@@ -251,8 +258,9 @@ impl<B: Backend> RecordStore<B> {
         .await
     }
 
-    /// Pings the backend while a lock is held. Otherwise, the connections could close between two
-    /// renewals, and a full server would refuse a new one. Never returns.
+    /// Pings the backend whenever a lock is held. Otherwise, the connections could close between
+    /// renewals, and a server at its connection limit wouldn't let the store reconnect. Never
+    /// returns.
     async fn stay_connected(&self) {
         loop {
             sleep(PING_PERIOD).await;
@@ -295,14 +303,15 @@ impl<B: Backend> RecordStore<B> {
         }
     }
 
-    /// Deletes the expired records of one page. Returns their number, and the cursor of the next
-    /// page.
+    /// Deletes one page of expired records. Returns how many were deleted, and the cursor for the
+    /// next page.
     async fn sweep(&self, from: Option<B::Cursor>) -> Result<(usize, Option<B::Cursor>)> {
         let (keys, next) = self.keys(Search::Expired, from, LONG_TIMEOUT).await?;
 
         let mut deleted = 0;
         for keys in keys.chunks(MAX_BACKGROUND) {
-            // The rule changes nothing. The step reads the record again, so it spares a record that
+            // The rule is empty, because the `SWEEPER` token is what makes the step delete an
+            // expired record. The step rereads the record first, so it won't delete a record that
             // another process has used since the search.
             let delete = |key| self.step_one(Lock::new(key, SWEEPER, Duration::ZERO), |_, _, _| ());
             for outcome in join_all(keys.iter().map(|key| delete(key))).await {
@@ -379,8 +388,8 @@ impl<B: Backend> Store for RecordStore<B> {
         let step = self.step(StepKind::Other, locks, |records, locks, now| {
             let answer = rules::acquire(records, locks, now);
             if locks.len() > 1 && !matches!(answer, Acquired::Granted(_)) {
-                // Records are written one by one, so an earlier try of this step may have acquired
-                // some of the locks. Give those back.
+                // Records are written one by one, so an earlier attempt at this step may have
+                // acquired some of the locks. Release those locks.
                 for (record, lock) in records.iter_mut().zip(locks) {
                     record.holders.retain(|holder| holder.token != lock.token);
                 }
@@ -580,8 +589,8 @@ impl<B: Backend> SendHeartbeats for RecordStore<B> {
             let mut steps = Vec::new();
             for lock in locks {
                 let time = waiter_timeout(lock);
-                // A short timeout, so that one stuck key doesn't cost the other waiters their
-                // positions.
+                // Use a short timeout, so that one stuck key can't delay the other waiters'
+                // heartbeats until they lose their places in the queue.
                 let lock = Lock {
                     timeout: time / 4,
                     ..*lock

@@ -103,10 +103,11 @@ pub(in crate::compat) fn value(lock: &Lock<'_>) -> String {
     format!("{}/{}{end}", lock.token, lock.owner)
 }
 
-/// Splits a value into token and owner. A value in another format is returned as both.
+/// Splits a value into its token and owner. If the format isn't recognized, the whole value is used
+/// for both.
 pub(in crate::compat) fn split(value: &str) -> (&str, &str) {
     match value.split_once('/') {
-        // A backend may append a `+` while others wait.
+        // A backend may append a `+` while other callers are waiting.
         Some((token, owner)) if Uuid::try_parse(token).is_ok() => (
             token,
             owner

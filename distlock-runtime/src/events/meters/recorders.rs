@@ -20,7 +20,8 @@ pub(crate) const HAS_METRICS: bool = cfg!(any(feature = "metrics", feature = "me
 /// The name and the value of a label.
 pub(in crate::events) type Label = (&'static str, Cow<'static, str>);
 
-/// Evaluates `$write` once for each version, in which `facade` names that version's crate.
+/// Evaluates `$write` once for each enabled version of `metrics`. Inside `$write`, `facade` refers
+/// to that version's crate.
 macro_rules! for_each_version {
     ($write:expr) => {
         #[cfg(feature = "metrics")]
@@ -36,7 +37,8 @@ macro_rules! for_each_version {
     };
 }
 
-/// Sets the text that an exporter shows as a metric's `HELP`. The end of the name tells its type.
+/// Sets the text that an exporter shows as a metric's `HELP`. The metric's type is inferred from
+/// the suffix of its name.
 pub(super) fn describe(name: &'static str, text: &'static str) {
     for_each_version!(if name.ends_with("_total") {
         facade::describe_counter!(name, text);
@@ -69,8 +71,8 @@ pub(super) fn record_time(name: &'static str, labels: &[Label], time: Duration, 
     for_each_version!(facade::histogram!(name, labels).record_many(time, count));
 }
 
-/// Runs `write`, which calls a recorder. A panic is caught, so that it fails no call or renewal, and
-/// is logged once.
+/// Runs `write` and catches any panic in the application's recorder, so that the panic can't make a
+/// call or a renewal fail. Only the first panic is logged.
 fn catch_panic(write: impl FnOnce()) {
     static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
     if let Err(panic) = contained(write)
