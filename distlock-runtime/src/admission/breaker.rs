@@ -65,8 +65,8 @@ pub(crate) struct Breaker {
 struct Incident {
     shard: u64,
     health: Mutex<Health>,
-    /// A latch: it has no permits, and is closed when the incident ends. That wakes the waiters in
-    /// FIFO order.
+    /// A semaphore with no permits, used as a latch. It is closed when the incident ends, which
+    /// wakes the waiters in FIFO order.
     end: Semaphore,
     /// A second latch. After an outage, it is closed [`HEAD_START`] later than `end`.
     saves_done: Semaphore,
@@ -101,8 +101,9 @@ impl Outage {
     pub(crate) async fn ended(&self, settings: &Settings, lane: Lane) {
         let _closed = self.incident.end.acquire().await;
 
-        // When the outage began, a third of the ttl may have passed since the last renewal. The
-        // first failure may have taken another third to time out.
+        // A lease can expire in an incident as short as a third of the `ttl`. One third may have
+        // passed between the last renewal and the outage, and another third before the first
+        // request timed out and opened the incident.
         let may_have_expired = self.incident.begin.age() > settings.ttl / 3;
         if may_have_expired && settings.idempotent.is_some() && !lane.frees_locks() {
             let _closed = self.incident.saves_done.acquire().await;
@@ -152,7 +153,8 @@ impl Breaker {
         }
     }
 
-    /// Records the outcome of a request for one key. A permanent error counts as a reply.
+    /// Records the outcome of a request for one key. A permanent error is treated as a reply from a
+    /// working shard.
     pub(crate) fn record_key(self: &Arc<Self>, key: &Key, error: Option<&StoreError>) {
         if error.is_some_and(StoreError::is_transient) {
             self.suspect(key);
@@ -161,8 +163,8 @@ impl Breaker {
         }
     }
 
-    /// Pings the shard of a key for the application. A success ends the shard's incident, so the
-    /// next call is admitted.
+    /// Pings a key's shard on behalf of the application. A successful ping closes the shard's
+    /// incident, so that the next call is admitted.
     pub(crate) async fn ping(self: &Arc<Self>, key: &Key) -> Result<(), StoreError> {
         let answer = self.send_ping(key).await;
         match self.incident(key) {
@@ -195,7 +197,7 @@ impl Breaker {
         oldest.map_or(Duration::ZERO, |incident| incident.begin.age())
     }
 
-    /// Waits until the incidents of these keys' shards have ended. Returns whether there was one.
+    /// Waits for any open incidents on these keys' shards to end. Returns whether there were any.
     pub(crate) async fn recovery(&self, keys: &Keys) -> bool {
         let incidents: Vec<_> = keys.iter().filter_map(|key| self.incident(key)).collect();
         for incident in &incidents {
@@ -308,7 +310,7 @@ impl Probe {
 
             if incident.begin.age() >= GRACE {
                 incident.health.lock().down = Some((error.clone(), latency));
-                // Wakes the requests that queue for a slot, so that they see the outage.
+                // Wake the requests that are waiting for a slot, so that they notice the outage.
                 breaker.lanes.reset(incident.shard);
                 log.get_or_insert_with(|| breaker.log.down(incident.begin, &error))
                     .still_down(&error);
@@ -318,7 +320,8 @@ impl Probe {
         if let Some(log) = log {
             breaker.end(incident);
             log.back();
-            // Delays the drop of this probe, which closes `saves_done`.
+            // Dropping this probe closes `saves_done`, so give pending saves their head start
+            // first.
             tokio::time::sleep(HEAD_START).await;
         }
     }
@@ -331,12 +334,13 @@ impl Probe {
 
         let key = incident.health.lock().key.clone();
         let sent = Time::now();
-        // After a failover, the key belongs to a different shard.
+        // Also stop probing if a failover has moved the key to a different shard.
         if incident.is_over() || breaker.shard(&key) != Some(incident.shard) {
             return None;
         }
 
-        // The ping may have to connect first, and the connect timeout may be long.
+        // Add our own timeout, because the ping may have to connect first and the store's connect
+        // timeout may be long.
         let time = 3 * breaker.timeout;
         let store = &breaker.store;
         let timed_out = |_| {
@@ -349,7 +353,7 @@ impl Probe {
             .unwrap_or_else(timed_out);
         let error = answer.err()?;
 
-        // The incident may have ended during the ping, and then its failure doesn't count.
+        // Ignore the failure if the incident ended during the ping.
         if incident.is_over() {
             return None;
         }
@@ -358,8 +362,8 @@ impl Probe {
 }
 
 impl Drop for Probe {
-    /// Ends the incident on every path: a panic of the store or of the log must not keep the shard
-    /// down.
+    /// Ends the incident however the probe exits, so that a panic in the store or the logger can't
+    /// leave the shard marked as down.
     fn drop(&mut self) {
         self.breaker.end(&self.incident);
         self.incident.saves_done.close();

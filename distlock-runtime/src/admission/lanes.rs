@@ -21,21 +21,22 @@ use crate::base::sync::Mutex;
 use crate::base::task;
 use crate::store::{SHORT_RESULT, Shard};
 
-/// The kind of a request, for admission.
+/// The kind of a request, which determines the limit that applies to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
     /// Acquisitions of calls that haven't waited for a holder or for an outage.
     New,
     /// Calls that have waited out an outage, and other requests that aren't urgent.
     Backlog,
-    /// Calls that already wait for a held lock. The store reserves a free lock for them only
-    /// briefly.
+    /// Calls that are already waiting for a held lock. They have their own lane because the store
+    /// reserves a released lock for them only briefly.
     Waiter,
     /// The watchdog's releases.
     Cleanup,
     /// The watchdog's releases with a short result. They must not queue behind plain releases.
     Save,
-    /// Releases with a long result, of this many bytes. The limit of this lane is in bytes.
+    /// Releases that carry a large result, along with its size in bytes. This lane limits bytes
+    /// instead of requests.
     Upload(u32),
     /// A second slot that acquisitions need while the watchdog's releases are queued. Without it,
     /// acquisitions would outpace the releases.
@@ -49,7 +50,7 @@ const MAX_UPLOAD_BYTES: u32 = 1 << 20;
 impl Lane {
     /// Returns the lane in which a result is saved.
     pub(crate) fn of_result(result: &str) -> Lane {
-        // A result above the limit takes the whole lane. It would never be admitted otherwise.
+        // Cap the size at the lane's limit, because a larger result would never be admitted.
         let bytes = u32::try_from(result.len())
             .unwrap_or(MAX_UPLOAD_BYTES)
             .min(MAX_UPLOAD_BYTES);
@@ -163,7 +164,7 @@ impl Lanes {
             return Some(slot);
         }
 
-        // The first request that has to queue starts the check for slots that nobody frees.
+        // The first request that has to queue starts the task that detects a stuck lane.
         let limiter = self.limiter(shard, lane);
         if let Some(runtime) = self.runtime.get()
             && !limiter.is_watched.swap(true, Ordering::Relaxed)
@@ -186,7 +187,7 @@ impl Lanes {
 
     /// Resets all lanes of a shard, which wakes their waiters.
     pub(super) fn reset(&self, shard: u64) {
-        // Collected first, so that no waker runs under the mutex.
+        // Collect the limiters before closing them, so that no waker runs while the mutex is held.
         let removed: Vec<_> = self
             .limiters
             .lock()

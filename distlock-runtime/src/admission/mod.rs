@@ -35,7 +35,7 @@ pub(crate) struct Admission {
     store: Arc<dyn Store>,
 }
 
-/// The permission to send one request. Keep it until the request has ended.
+/// Permission to send one request. Hold it until the request completes.
 #[derive(Default)]
 pub(crate) struct Permit {
     /// The slot in the request's own lane, and one in [`Lane::Yielding`] if that was needed.
@@ -91,7 +91,8 @@ impl Admission {
     pub(crate) async fn admit(&self, keys: &Keys, lane: Lane) -> Result<Permit, Outage> {
         let mut permit = None;
         loop {
-            // Also checked after `enter`: the shard may have gone down while this request queued.
+            // This check runs again after `enter`, because the shard may have gone down while the
+            // request was queued.
             if let Some(outage) = self.outage(keys, lane) {
                 return Err(outage);
             }

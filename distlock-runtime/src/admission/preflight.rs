@@ -25,7 +25,7 @@ type Outcome = Option<Result<(), StoreError>>;
 
 pub(crate) struct Preflight {
     store: Arc<dyn Store>,
-    /// The watchdog's runtime, which is set only if the tables are to be created.
+    /// The watchdog's runtime. This is set only if the `migrate` option is enabled.
     migrator: OnceLock<Handle>,
     has_passed: AtomicBool,
     /// The latest attempt.
@@ -47,7 +47,7 @@ impl Preflight {
         let _ = self.migrator.set(runtime.clone());
     }
 
-    /// Waits until the tables exist, if the lock manager is to create them.
+    /// Waits until the tables exist, if the `migrate` option is enabled.
     pub(crate) async fn migrated(self: &Arc<Self>) -> Result<(), StoreError> {
         match self.migrator.get() {
             Some(runtime) if !self.has_passed() => boxed(self.run(runtime)).await,

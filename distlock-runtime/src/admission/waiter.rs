@@ -25,7 +25,7 @@ impl Admission {
         on_outage: impl Fn(&Outage),
     ) -> F::Output {
         let signal = Arc::new(Signal {
-            // The first poll counts as a wake-up.
+            // Start as woken, so that the first poll can queue for a permit.
             is_woken: true.into(),
             task: AtomicWaker::new(),
         });
@@ -63,7 +63,7 @@ impl Admission {
                 return Poll::Pending;
             }
 
-            // The flag is cleared before the poll, so that a wake-up during the poll counts.
+            // Clear the flag before polling, so that a wake-up during the poll isn't lost.
             signal.is_woken.swap(false, Ordering::AcqRel);
             let polled = waiting.as_mut().poll(&mut Context::from_waker(&waker));
 

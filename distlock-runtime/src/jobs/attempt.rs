@@ -38,7 +38,7 @@ use crate::events::contained;
 use crate::types::options::{Options, Origin};
 use crate::{Lease, LockError, LockRequest, LostReason, OnLost, Release};
 
-/// The shortest wait for a lock. With zero, a call wouldn't wait at all.
+/// The minimum time to wait for a lock. A `wait` of zero would turn off waiting altogether.
 const MIN_WAIT: Duration = Duration::from_millis(100);
 
 /// The maximum time for which a finished run delays saving its outcome so that other jobs can start
@@ -52,30 +52,32 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 /// afford this delay waits in the store's queue instead.
 const STANDBY_DELAY: Duration = Duration::from_secs(2);
 
-/// The outcome of a run, as this replica has learned it.
+/// The outcome of a run, and how this replica found out about it.
 pub(super) struct Ended {
     pub(super) run: Run,
     pub(super) source: Source,
 }
 
-/// Tells how a replica has learned of an outcome.
+/// How this replica found out about an outcome.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source {
-    /// It has run the job's function, and has recorded the outcome in the state.
+    /// This replica ran the job's function and recorded the outcome in the state.
     OwnRun,
-    /// The outcome is in the state. This replica has decided it, read it or inferred it.
+    /// The outcome is in the job's state. This replica either decided, read or inferred the
+    /// outcome.
     State,
-    /// It has found the result of another replica's call, and hasn't seen the state since.
+    /// This replica found the saved result of another replica's call, and hasn't read the state
+    /// since.
     Result,
 }
 
-/// The reason why a call has ended without an outcome.
+/// The reason why a call returned without an outcome.
 pub(super) enum NoOutcome {
-    /// This other run has to end first.
+    /// The given run has to finish first.
     After(Box<Run>),
     /// Another replica holds the outer lock.
     Held,
-    /// The job's lock was held until the end of the wait, and the run may still start later.
+    /// The wait for the job's lock timed out, but the run may still start later.
     JobIsBusy,
     Error(LockError),
 }
@@ -86,25 +88,25 @@ impl From<LockError> for NoOutcome {
     }
 }
 
-/// How far a call has come.
+/// The progress of a call.
 enum Stage {
-    /// It doesn't have the outer lock yet.
+    /// The call hasn't acquired the outer lock yet.
     Acquiring,
-    /// It waits for the job's lock.
+    /// The call is waiting for the job's lock.
     Waiting,
-    /// It holds the job's lock, and is checking the job's state.
+    /// The call holds the job's lock, and is checking the job's state.
     Locked,
-    /// It has started the job's function as this run, at this time.
+    /// The job's function has started. Contains the run and its start time.
     Started(Box<Run>, Time),
 }
 
-/// What a call does if another replica has the outer lock.
+/// What a call does if another replica holds the outer lock.
 #[derive(Clone, Copy)]
 enum IfHeld {
     Leave,
-    /// It waits in the store's queue, because the run should be over.
+    /// Wait in the store's queue, because the other replica's run should be over.
     Queue,
-    /// It waits as a standby, because the run may take hours.
+    /// Wait as a standby, because the other replica's run may take hours.
     StandBy,
 }
 
@@ -112,11 +114,11 @@ enum IfHeld {
 pub(super) struct RunCall<'a> {
     job: &'a Job,
     id: RunId,
-    /// When the waits for the locks end.
+    /// When the call stops waiting for either lock.
     deadline: Time,
     if_held: IfHeld,
     stage: Mutex<Stage>,
-    /// The permit of the step in progress: first of the start, and then of the end.
+    /// The permit for the current step, which is either starting or ending the run.
     permit: Mutex<Permit>,
 }
 
@@ -131,7 +133,8 @@ impl RunCall<'_> {
         }
     }
 
-    /// Prepares a call that waits out another replica's run for `wait`, and takes it over after a crash.
+    /// Prepares a call that waits up to `wait` for another replica's run to finish. If that replica
+    /// crashes, the call takes over the run.
     pub(super) fn standby(job: &Job, id: RunId, wait: Duration) -> RunCall<'_> {
         let if_held = if job.tolerates_standby(id) {
             IfHeld::StandBy
@@ -144,7 +147,7 @@ impl RunCall<'_> {
         }
     }
 
-    /// Prepares a call that waits for both locks for `wait`, and so can take the run over.
+    /// Prepares a call that waits up to `wait` for both locks, so that it can take over the run.
     pub(super) fn waiting(job: &Job, id: RunId, wait: Duration) -> RunCall<'_> {
         RunCall {
             job,
@@ -156,20 +159,21 @@ impl RunCall<'_> {
         }
     }
 
-    /// Runs the job here, or returns the outcome of another replica.
+    /// Runs the job on this replica, or returns the outcome that another replica saved.
     pub(super) async fn outcome<F: Work>(
         self,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Ended, NoOutcome> {
         let RunCall { job, id, .. } = self;
 
-        // Set if this replica has decided the outcome. The value delays a shutdown until the state
-        // is written.
+        // Set if this replica decides the outcome. It holds a guard that delays a shutdown until
+        // the state is written.
         let mut decided = None;
         let decide = async {
             *self.stage.lock() = Stage::Waiting;
 
-            // Boxed, so that a job that only sleeps, or leaves at once, has a small future.
+            // Box the run, so that the future stays small for a job that only sleeps or gives up
+            // immediately.
             let outcome = Box::pin(self.run_locked(work)).await?;
             decided = Some(job.locks.delay_shutdown());
             Ok::<_, NoOutcome>(self.prepare_to_save(outcome).await)
@@ -190,7 +194,7 @@ impl RunCall<'_> {
         let run = match saved {
             Ok(saved) => Run::parse_outcome(id, &saved),
             Err(NoOutcome::Error(LockError::Busy { .. })) => return Err(NoOutcome::Held),
-            // The store has refused to save the outcome, and keeps a tombstone in its place.
+            // The store rejected the outcome, so a tombstone was saved instead.
             Err(NoOutcome::Error(LockError::UnreadableResult { .. })) => {
                 Run::skipped(id, SkipReason::NotSaved, Seconds::now())
             }
@@ -204,7 +208,7 @@ impl RunCall<'_> {
         }
 
         if let Err(error) = job.record_outcome(&run).await {
-            // The next run makes up for it.
+            // Logging is enough, because the next run will record the missing outcome.
             job.log.state_not_saved(&error);
         }
 
@@ -230,7 +234,8 @@ impl RunCall<'_> {
     fn outer_lock(&self) -> LockRequest {
         let RunCall { job, id, .. } = *self;
 
-        // `run_locked` stops the job if the outer lock is lost, so that it can tell why.
+        // Use `OnLost::Finish` so that losing the outer lock doesn't drop `run_locked`, which stops
+        // the job itself and can then report the reason.
         let request = job
             .lock([id.key(&job.name)])
             .with(|options| options.made_by(Origin::JobRun))
@@ -249,20 +254,20 @@ impl RunCall<'_> {
     /// The run always joins the store's queue. If it polled as a standby, overlapping readers of the
     /// job's key could keep it out forever.
     fn inner_lock(&self, wait: Duration) -> LockRequest {
-        // The outcome is saved without waiting for this release.
+        // Release in the background, so that saving the outcome doesn't wait for the release.
         let request = self.job.own_lock().release(Release::Background);
         request.wait(wait.clamp(MIN_WAIT, Options::MAX_WAIT))
     }
 
-    /// Takes the job's lock and runs the job, or skips it. An `Err` saves no outcome, so another
-    /// replica takes over.
+    /// Acquires the job's lock and runs the job, or skips the run. If this returns an `Err`, no
+    /// outcome is saved and another replica takes over.
     async fn run_locked<F: Work>(
         &self,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Run, NoOutcome> {
         let (job, id) = (self.job, self.id);
         let time_to_start = job.last_start(id, StartKind::Repeat).remaining();
-        // A run that is too late even for a repeat needs no lock to be skipped.
+        // If it is too late even to repeat the run, skip it without acquiring the job's lock.
         if time_to_start.is_zero() {
             return self.skip_without_lock(SkipReason::TooLate).await;
         }
@@ -293,8 +298,9 @@ impl RunCall<'_> {
             LockError::Lost { reason, .. }
                 if *reason == LostReason::Revoked && job.is_stale(id, Seconds::now()) =>
             {
-                // `revoke` also marks the run in the state, but an older version doesn't. If the
-                // outer lock was revoked, the outcome may not be saved, so record the skip first.
+                // Older versions of `revoke` don't mark the run in the state, so handle the
+                // revocation here too. Record the skip right away, because saving the outcome may
+                // fail if the outer lock was revoked.
                 let skip = Run::skipped(id, SkipReason::Revoked, Seconds::now());
                 let _ = job.record_outcome(&skip).await;
                 Ok(skip)
@@ -303,7 +309,8 @@ impl RunCall<'_> {
         }
     }
 
-    /// Returns the outcome of a run that can't get the job's lock in time, unless it may still start.
+    /// Returns the outcome of a run that couldn't acquire the job's lock in time. Fails with
+    /// `JobIsBusy` if the run may still start later.
     async fn skip_without_lock(&self, reason: SkipReason) -> Result<Run, NoOutcome> {
         let job = self.job;
         let skip = |state: &State| job.outcome_without_start(state, self.id, reason, Millis::now());
@@ -313,7 +320,8 @@ impl RunCall<'_> {
     /// Completes when the call for the job's lock has to stop, either because of the `outer` lock
     /// or because the job was stopped before the run began.
     async fn stopped(&self, outer: &Lease) {
-        // A shutdown lets a holder wait for further locks, so end the wait for the job's lock here.
+        // During a shutdown, a call that holds a lock may still wait for additional locks. This
+        // call holds the outer lock, so it has to cancel its own wait for the job's lock.
         let (stopping, stopped) = (outer.stopping(), self.job.stop.stopped());
         select(
             select(pin!(stopping), pin!(stopped)),
@@ -324,7 +332,7 @@ impl RunCall<'_> {
             return;
         }
 
-        // A run that has begun may go on until the deadline of the shutdown.
+        // A run that has already started may continue until the shutdown's deadline.
         if self.job.on_lost == OnLost::Finish {
             pending::<()>().await;
         }
@@ -345,7 +353,8 @@ impl RunCall<'_> {
                 let _ = boxed(job.change(Purpose::Progress, take)).await;
                 job.set_gauges(Wait::ForLock);
 
-                // The end of the run looks for a trigger, so this wake-up isn't lost.
+                // It is safe to consume this wake-up, because the replica checks for a trigger
+                // again when the run finishes.
                 job.triggers.wake.notified().await;
             }
         }
@@ -353,7 +362,7 @@ impl RunCall<'_> {
         pending::<()>().await;
     }
 
-    /// Starts the run if the job's state allows it. `lease` is that of the job's lock.
+    /// Starts the run if the job's state allows it. `lease` is the lease on the job's lock.
     async fn start<F: Work>(
         &self,
         outer: &Lease,
@@ -394,7 +403,7 @@ impl RunCall<'_> {
             Either::Left((result, _)) if result.is_ok() || !lease.is_stopping() => {
                 self.ended(result)
             }
-            // `run_locked` turns the end of `max_hold` into a failure.
+            // If the run reached `max_hold`, `run_locked` turns this interruption into a failure.
             _ => None,
         };
         ended.ok_or_else(|| interruption(lease).into())
@@ -405,10 +414,12 @@ impl RunCall<'_> {
     async fn record_start(&self, run: &Run, lease: &Lease) -> Result<Decision, LockError> {
         let job = self.job;
         let decide = |state: &mut State| {
-            // `OnLost::Finish` doesn't cancel this, and another replica may have taken over.
+            // With `OnLost::Finish`, this code keeps running after the lock is lost. Check the
+            // lease, because another replica may have taken over.
             lease.ensure_held()?;
 
-            // A start that the store has recorded is a run in progress.
+            // If the store has already recorded this start, the run is in progress and may continue
+            // even if the job was stopped.
             if state.running.as_ref() != Some(run) {
                 job.stop.ensure_not_stopped()?;
             }
@@ -417,7 +428,7 @@ impl RunCall<'_> {
         job.change(Purpose::Start, decide).await
     }
 
-    /// Calls the job's function, and converts its panic into an error.
+    /// Calls the job's function, and converts any panic into an error.
     async fn call<F: Work>(
         &self,
         lease: &Lease,
@@ -429,11 +440,11 @@ impl RunCall<'_> {
             is_triggered: self.id.is_trigger(),
             lease: lease.clone(),
         };
-        // Call `work` inside the future, so that `contained` also catches a panic of that call.
+        // Call `work` inside the future, so that `contained` also catches a panic in `work` itself.
         let mut work = pin!(async { work(run).await });
 
-        // A job has no caller that could cancel it, so a function that borrows its arguments can
-        // finish inside the job.
+        // Poll the job as a finisher. No caller can cancel a job, so the locked functions that it
+        // calls can run to completion even if they borrow their arguments.
         let finisher = Started::default();
         let mut poll = |cx: &mut Context<'_>| {
             contained(|| finishers::poll_in(&finisher, || work.as_mut().poll(cx)))
@@ -484,7 +495,8 @@ impl RunCall<'_> {
         })
     }
 
-    /// Reports a finished run, waits for the turn to save its outcome, and returns that as JSON.
+    /// Reports a finished run and waits for a permit to save its outcome. Returns the outcome as
+    /// JSON.
     async fn prepare_to_save(&self, outcome: Run) -> Value {
         let job = self.job;
         if self.has_started() && outcome.has_finished() {
@@ -493,7 +505,7 @@ impl RunCall<'_> {
             self.replace_permit(job.limiter.enter_soon(Priority::End, delay).await);
         }
 
-        // The log has the whole error.
+        // Truncate the saved error. The full message has already been logged.
         let error = outcome.error.as_ref();
         let error = error.map(|error| error.chars().take(MAX_ERROR_CHARS).collect());
         let saved = serde_json::to_value(Run { error, ..outcome });
@@ -516,14 +528,15 @@ impl RunCall<'_> {
 }
 
 impl Job {
-    /// Returns whether it is acceptable for a replica to find out [`STANDBY_DELAY`] late that it
-    /// can proceed with the run `id`.
+    /// Returns whether this replica can afford to wait for the run `id` as a standby, which may
+    /// take up to [`STANDBY_DELAY`] to notice that the lock is free.
     fn tolerates_standby(&self, id: RunId) -> bool {
         let RunId::Due { due, attempt } = id else {
             return true;
         };
 
-        // After a failure, this replica has to try before the one that has failed.
+        // If the attempt fails, this replica should retry before the replica on which it failed.
+        // With a short backoff, a standby would notice the failure too late.
         let pause = self
             .schedule
             .pause_after(due, attempt, FailedOn::ThisReplica);
@@ -534,7 +547,7 @@ impl Job {
     }
 }
 
-/// Waits for the end of `max_hold`, which also stops a job with `OnLost::Finish`.
+/// Completes when the run reaches `max_hold`. This stops the run even with `OnLost::Finish`.
 async fn held_too_long(lease: &Lease) {
     if lease.lost().await != LostReason::HeldTooLong {
         pending::<()>().await;
@@ -548,7 +561,8 @@ fn current_lease() -> Result<Lease, LockError> {
     lease.ok_or(LockError::ShuttingDown)
 }
 
-/// Returns why `lease` is stopping: its loss, or else a shutdown.
+/// Returns the error for a `lease` that is stopping: `Lost` if the lock is no longer held, and
+/// `ShuttingDown` otherwise.
 fn interruption(lease: &Lease) -> LockError {
     lease.ensure_held().err().unwrap_or(LockError::ShuttingDown)
 }

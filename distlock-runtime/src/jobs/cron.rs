@@ -18,7 +18,7 @@ pub(super) struct Cron {
     zone: TimeZone,
     /// The expression and the zone, with normalized case and spacing.
     pub(super) text: String,
-    /// A warning if cron implementations read the expression differently.
+    /// A warning to log if cron implementations disagree about what the expression means.
     pub(super) warning: Option<String>,
 }
 
@@ -27,8 +27,8 @@ impl Cron {
         let parsed = distlock_duration::cron::parse(expression)
             .map_err(|problem| invalid("cron", format!("the expression {}", OneLine(&problem))))?;
 
-        // Use the bundled time zone database. The machines' own may differ, and then the replicas
-        // would disagree on due times.
+        // Use the bundled time zone database. System databases may differ between machines, which
+        // would make the replicas disagree on due times.
         let zone = TimeZoneDatabase::bundled()
             .get(tz.trim_start_matches('\u{feff}').trim())
             .ok()
@@ -62,8 +62,10 @@ impl Cron {
             .ok()
     }
 
-    /// Returns the end of a daylight saving gap between `start` and `due` that skips a fixed time
-    /// of the expression. The job is due then, but `croner` misses a gap that ends at midnight.
+    /// Looks for a daylight saving gap between `start` and `due` that skips one of the expression's
+    /// fixed times, and returns the end of the gap.
+    ///
+    /// The job is due at the end of such a gap, but `croner` misses gaps that end at midnight.
     fn end_of_missed_gap(&self, start: Timestamp, due: Timestamp) -> Option<Timestamp> {
         let mut offset = self.zone.to_offset(start);
         let is_fixed = self.pattern.determine_job_type() == JobType::FixedTime;

@@ -27,10 +27,10 @@ use crate::{LockError, LockManager, LockRequest, OnLost};
 /// set, or that the machine was suspended.
 pub(super) const MAX_SLEEP: Duration = Duration::from_secs(60);
 
-/// How long a replica repeats a request for the job's state.
+/// How long a replica retries a request for the job's state.
 const REPLICA_PATIENCE: Duration = Duration::from_secs(30);
 
-/// The future of one run. Its `Err` is the text of the function's error.
+/// The future of one run. Its `Err` contains the function's error message.
 pub(super) trait Work: Future<Output = Result<(), String>> {}
 
 impl<F: Future<Output = Result<(), String>>> Work for F {}
@@ -54,20 +54,21 @@ pub(super) struct Job {
     pub(super) triggers: Subscription,
     pub(super) stop: Arc<StopSignal>,
     pub(super) limiter: Arc<StepLimiter>,
-    /// The last due time for which this replica has got a permit in time.
+    /// The last due time for which this replica received a permit in time.
     pub(super) last_turn: Mutex<Seconds>,
     /// When this replica last checked the job's entry in the list of jobs.
     pub(super) listed: Mutex<Time>,
     future_run: Mutex<FutureRun>,
     pub(super) log: JobLog,
-    /// The function that the span of each run names.
+    /// The function name that appears in each run's tracing span.
     pub(super) traced_as: &'static str,
-    /// The same function as the job's state names it.
+    /// The same function name, in the form that is saved in the job's state.
     pub(super) function: String,
 }
 
 impl Job {
-    /// Validates the keys and options now, so that a mistake doesn't wait for the first due time.
+    /// Creates the job and validates its keys and options, so that mistakes are reported
+    /// immediately instead of at the first due time.
     pub(super) fn new(
         request: LockRequest,
         schedule: Schedule,
@@ -84,7 +85,7 @@ impl Job {
         let locks = LockManager { engine };
         let name = keys.first().cloned().unwrap_or_default();
 
-        // An attempt's key is longer than the job's key, so the longest one is checked, too.
+        // An attempt's key is longer than the job's key, so also validate the longest attempt key.
         let longest_key = format!("{name}@{}/{:02}", u32::MAX, schedule.attempts);
         for keys in [keys.clone(), vec![longest_key]] {
             let request = locks.lock_all(keys).with(|_| options);
@@ -132,7 +133,7 @@ impl Job {
         }
     }
 
-    /// Returns the first due time after `time`, which may be never.
+    /// Returns the first due time after `time`, or `Seconds::NEVER` if there is none.
     pub(super) fn next_due(&self, time: Seconds) -> Seconds {
         self.schedule.next(time).unwrap_or(Seconds::NEVER)
     }
@@ -177,8 +178,8 @@ impl Job {
             self.limiter.observe(begin.age());
         }
 
-        // A finished run is reported by the replica that ran it, even if that replica can't record
-        // it.
+        // Leave out finished runs. The replica that ran them reports them, even if it fails to
+        // record them in the state.
         for run in changed.added.iter().filter(|run| !run.has_finished()) {
             self.report(run);
         }
@@ -221,7 +222,7 @@ impl Job {
         });
     }
 
-    /// Logs and counts an outcome.
+    /// Logs a run's outcome and updates the metrics.
     pub(super) fn report(&self, run: &Run) {
         let logged = self.describe(run.id);
         let error = run.error.as_deref().unwrap_or_default();
@@ -250,8 +251,8 @@ impl Job {
     }
 }
 
-/// Rewrites the error of a store that saves no results. The user hasn't set `idempotent`, so the
-/// error names the option that needs it.
+/// Rewrites the error for a store that can't save results, so that it names `schedule`. The
+/// original error names `idempotent`, which the user never set.
 fn blame_schedule(error: LockError) -> LockError {
     match error {
         LockError::InvalidOption {

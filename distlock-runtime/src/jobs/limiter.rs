@@ -46,39 +46,43 @@ const INITIAL_STEPS: usize = 16;
 
 const MIN_STEPS: usize = 4;
 
-/// The limit is kept in these fractions of a step, so that it can change slowly.
+/// The number of units per step. The limit is stored in these units so that it can change
+/// gradually.
 const FRACTIONS: usize = 4;
 
-/// How much longer than twice the fastest write a write may take, before it counts as slow.
+/// A write is considered slow if it takes longer than twice the fastest write plus this tolerance.
 const TOLERANCE: Duration = Duration::from_millis(100);
 
-/// A write that takes longer was delayed by an outage, and tells nothing of the store's speed.
+/// A write that takes longer than this was delayed by an outage, so it says nothing about the
+/// store's normal speed.
 const MAX_NORMAL_WRITE: Duration = Duration::from_secs(2);
 
-/// The interval between two warnings of overload.
+/// The minimum interval between overload warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The order in which waiting steps get a permit. Equal ones get it in the order of their arrival.
+/// The order in which waiting steps receive permits. Steps with equal priority are served in FIFO
+/// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Priority {
     /// The start of a triggered run, and any step that has waited long enough.
     Urgent,
-    /// A step that an announcement has made necessary.
+    /// A step of a job that was woken by an announcement.
     Woken,
-    /// The start of a due time.
+    /// The start of a scheduled run.
     Due {
-        /// The last due time for which this replica has got a permit in time. The job that has waited
-        /// longest goes first, so none starves.
+        /// The last due time for which this replica received a permit in time. The job that has
+        /// waited longest goes first, so no job starves.
         last_turn: Seconds,
-        /// Whether another replica had the job's last run. Each replica begins with its own jobs,
-        /// whose states it has, so replicas seldom compete until all jobs have started.
+        /// Whether the job last ran on another replica. Each replica starts with the jobs that it
+        /// ran last, whose states it has cached, so replicas rarely compete until all jobs have
+        /// started.
         is_foreign: bool,
-        /// A random number, so that replicas with equal jobs take them in different orders.
+        /// A random tiebreaker, so that replicas start otherwise equal jobs in different orders.
         draw: u32,
     },
     /// The end of a run, which saves its outcome.
     End,
-    /// A look at what another replica has done, or a skip.
+    /// Checking on another replica's run, or recording a skip.
     Idle,
     /// The registration of a job that isn't due yet.
     Registration,
@@ -91,10 +95,10 @@ pub(super) struct StepLimiter {
 }
 
 struct Steps {
-    /// The number of the next waiter or permit.
+    /// The counter used to number waiters and permits.
     next: u64,
     waiting: BTreeMap<(Priority, u64), oneshot::Sender<Permit>>,
-    /// When each permit that still counts was given, by its number.
+    /// The permits that count against the limit. Maps each permit's number to when it was granted.
     in_progress: HashMap<u64, Time>,
     limit: Limit,
     has_expiry_task: bool,
@@ -103,10 +107,10 @@ struct Steps {
 
 /// The adaptive limit on the steps in progress.
 struct Limit {
-    /// In [`FRACTIONS`] of a step.
+    /// The current limit in steps, multiplied by [`FRACTIONS`].
     current: usize,
     max_steps: usize,
-    /// The shortest time that a write of a state has taken.
+    /// The duration of the fastest state write so far.
     fastest: Option<Duration>,
     has_been_slow: bool,
 }
@@ -116,11 +120,11 @@ struct Limit {
 #[derive(Default)]
 pub(super) struct Permit(Option<(Arc<StepLimiter>, u64)>);
 
-/// Takes a step out of the queue when it is dropped.
+/// A guard that removes a step from the queue when dropped.
 struct Waiter<'a>(&'a StepLimiter, (Priority, u64));
 
 impl StepLimiter {
-    /// Returns the limiter of a lock manager. `key` is that of one of its jobs.
+    /// Returns a lock manager's limiter. `key` is the key of any of its jobs.
     pub(super) fn of(locks: &LockManager, key: &str) -> Arc<StepLimiter> {
         static ALL: Mutex<Vec<(u64, Weak<StepLimiter>)>> = Mutex::new(Vec::new());
         per_manager(&ALL, locks, || {
@@ -171,7 +175,8 @@ impl StepLimiter {
         }
     }
 
-    /// Waits for a permit, and becomes urgent after `patience`. A shutdown ends the wait.
+    /// Waits for a permit, raising the priority to `Urgent` after `patience`. Returns an empty
+    /// permit if a shutdown interrupts the wait.
     pub(super) async fn enter_soon(
         self: &Arc<Self>,
         priority: Priority,
@@ -184,12 +189,12 @@ impl StepLimiter {
         permit.ok().flatten().unwrap_or_default()
     }
 
-    /// Adjusts the limit to the time that a write of a state has taken.
+    /// Adjusts the limit based on how long a state write took.
     pub(super) fn observe(self: &Arc<Self>, write_time: Duration) {
         self.change(|steps| steps.limit.observe(write_time));
     }
 
-    /// Warns, once in a while, that a due time has passed in the queue.
+    /// Logs a rate-limited warning that a job missed a due time while waiting for a permit.
     pub(super) fn warn_of_overload(&self, job: &JobLog) {
         let mut steps = self.steps.lock();
         if steps
@@ -222,7 +227,8 @@ impl StepLimiter {
             granted.push((waiter, self.permit(&mut steps)));
         }
 
-        // A permit whose waiter has just left is dropped, which takes the mutex again.
+        // Unlock before sending. If a waiter has just left, its permit is dropped here, and
+        // dropping a permit locks the mutex again.
         drop(steps);
         for (waiter, permit) in granted {
             let _ = waiter.send(permit);
@@ -232,13 +238,14 @@ impl StepLimiter {
     fn start_expiry_task(self: &Arc<Self>) -> Result<(), LockError> {
         let runtime = self.locks.engine.watchdog.ensure_running()?;
         if !std::mem::replace(&mut self.steps.lock().has_expiry_task, true) {
-            // On the watchdog's runtime, the task doesn't depend on the runtime of any one job.
+            // Use the watchdog's runtime, so that the task doesn't depend on any one job's runtime.
             task::spawn_on(runtime, self.clone().expire_permits());
         }
         Ok(())
     }
 
-    /// Stops counting the permits that are too old, for as long as steps wait.
+    /// Expires old permits so that they stop counting against the limit. Runs until no step is
+    /// waiting.
     async fn expire_permits(self: Arc<Self>) {
         let mut is_needed = true;
         while is_needed {
@@ -300,8 +307,8 @@ impl Limit {
         }
     }
 
-    /// Returns how long a permit counts: the three requests of a start, if each is slow, and a
-    /// fourth for a conflict.
+    /// Returns how long a permit counts against the limit. This allows for four slow requests:
+    /// three to start a run, and one to retry after a conflict.
     fn max_step_time(&self) -> Duration {
         4 * (2 * self.fastest.unwrap_or(TOLERANCE) + TOLERANCE)
     }

@@ -21,17 +21,17 @@ use crate::types::options::{Options, TRIGGER_POLL};
 use crate::types::reserved::job_of;
 use crate::{LockError, LockManager};
 
-/// How long the author of a trigger waits for a replica while no run is in progress, if the
-/// replicas poll at the default interval.
+/// How long the process that sent a trigger waits for a replica to start the run, if no other run
+/// is in progress. This is extended if the replicas poll less often than the default.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The shortest interval at which the author of a trigger reads the job's state.
+/// The minimum interval at which the process that sent a trigger polls the job's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The point at which the process that sent a trigger stops polling its run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FollowUntil {
-    /// The run has started, or waits for another run.
+    /// The run has started, or is queued behind another run.
     Accepted,
     /// The run is over.
     Over,
@@ -56,16 +56,18 @@ impl LockManager {
     /// The run takes place on one of the job's replicas. This method returns once the run has
     /// started, which takes about a second.
     ///
+    /// A triggered run has only one attempt, and doesn't affect the job's due times. It runs even
+    /// if the job is paused.
+    ///
     /// If another run is in progress, this method returns immediately. The triggered run is
     /// [queued](JobOutcome::Queued), and starts when the other run finishes. It also queues behind
-    /// any other holder of the job's lock, and behind a run that was due before the trigger. If you
-    /// trigger the job again before the run starts, the triggers share that run. The run is skipped
-    /// if it hasn't started an hour after the first trigger.
+    /// any other holder of the job's lock, and behind a run that was due before the trigger.
     ///
-    /// A triggered run has only one attempt, and doesn't affect the job's due times. It runs even
-    /// if the job is paused. If the run is interrupted, it is repeated for up to an hour after the
-    /// trigger. It isn't repeated if it was revoked, or if the job has been paused since the
-    /// trigger.
+    /// If you trigger the job again before the run starts, the triggers share that run. The run is
+    /// skipped if it hasn't started an hour after the first trigger.
+    ///
+    /// If the run is interrupted, it can be repeated for up to an hour after the trigger. It isn't
+    /// repeated if it was revoked, or if the job has been paused since the trigger.
     ///
     /// # Errors
     ///
@@ -117,7 +119,7 @@ impl LockManager {
     ///
     /// # Cancel safety
     ///
-    /// The same as for `trigger_job`.
+    /// As with `trigger_job`, the run may still start if you drop the future.
     pub async fn trigger_job_for(
         &self,
         key: impl Into<String>,
@@ -128,7 +130,8 @@ impl LockManager {
         let check = |state: &mut State| check_due_time(state, due);
         let due = self.change_job(&key, check).await??;
 
-        // Each redo of a period needs a key of its own, or it would replay the outcome of the last.
+        // Find an unused key. If two redos of a period shared a key, the second would replay the
+        // outcome of the first instead of running.
         let id = loop {
             let at = Millis(due.millis().0 + fastrand::u64(1..1_000));
             let asked = Some(Millis::now());
@@ -162,11 +165,12 @@ impl LockManager {
         }
 
         if let Err(error) = Announcements::of(self).announce(&key, PATIENCE).await {
-            // An earlier trigger that this one has joined stays.
+            // Withdraw only our own trigger. If this call joined an earlier trigger, leave it
+            // queued.
             let withdraw = |state: &mut State| {
                 state.withdraw_trigger(own, SkipReason::NotAnnounced, Seconds::now());
             };
-            // If the withdrawal fails, too, the trigger starts or expires by itself.
+            // If the withdrawal also fails, the triggered run will eventually start or expire.
             let _ = self.change_job(&key, withdraw).await;
             return Err(error);
         }
@@ -250,7 +254,7 @@ impl LockManager {
                 let operation = format!("forget the result of `{key}`");
                 Err(self.engine.store_error(operation, 1, error))
             }
-            // A job couldn't read such a value either.
+            // A job couldn't read this value either, so don't treat it as a job's record.
             Err(_) => Ok(false),
         }
     }
@@ -260,12 +264,13 @@ impl LockManager {
         match self.job_status(key).await {
             Ok(Some(_)) => {}
             Err(error) if error.is_transient() => return Err(error),
-            // Most keys aren't jobs, and their users may have no right to read a job's state.
+            // Ignore permanent errors, because most keys aren't jobs and the caller may not have
+            // permission to read a job's state.
             Ok(None) | Err(_) => return Ok(false),
         }
 
         match self.change_job(key, State::unregister).await {
-            // Another replica has removed the job at the same time.
+            // `UnknownJob` means that another replica removed the job concurrently.
             Ok(()) | Err(LockError::UnknownJob { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -274,11 +279,11 @@ impl LockManager {
         Ok(true)
     }
 
-    /// Takes a removed job off the list of jobs, ends its alerts, and tells the replicas that may
-    /// still have it.
+    /// Deletes a removed job from the list of jobs, clears its alerts, and notifies any replicas
+    /// that are still scheduling it.
     ///
-    /// Errors are ignored: `jobs` skips an entry that stays, and a replica checks its state and its
-    /// entry when it runs the job.
+    /// Errors are safe to ignore. `jobs` skips a leftover list entry, and a replica checks the
+    /// job's state and list entry when it runs the job.
     pub(super) async fn publish_removal(&self, key: &str) {
         JobLog::new(None, key, self.engine.shown_keys).end_alerts();
 
@@ -288,15 +293,15 @@ impl LockManager {
         let _ = Announcements::of(self).announce(key, PATIENCE).await;
     }
 
-    /// Changes the state of a job, and has its replicas read it. They then raise no alert during a
-    /// pause, and can restore it if the store loses it.
+    /// Changes a job's state, and tells its replicas to read the new state. Replicas that know
+    /// about a pause don't raise alerts during it, and can restore the pause if the store loses it.
     async fn change_and_announce<T>(
         &self,
         key: &str,
         change: impl Fn(&mut State) -> T,
     ) -> Result<T, LockError> {
         let output = self.change_job(key, change).await?;
-        // Without the announcement, the replicas see the change at the next due time.
+        // If the announcement fails, the replicas still see the change at the next due time.
         let _ = Announcements::of(self).announce(key, PATIENCE).await;
         Ok(output)
     }
@@ -322,12 +327,13 @@ impl LockManager {
             }
         };
 
-        // Replicas confirm the write, so that a failover doesn't undo a pause.
+        // `Purpose::Start` waits for the store's replicas to confirm the write, so that a failover
+        // doesn't undo a pause.
         Ok(record.change(Purpose::Start, change).await?.output)
     }
 
-    /// Polls the triggered run `id` until it has come as far as `until` says. Withdraws the
-    /// trigger if no replica starts it.
+    /// Polls the triggered run `id` until it reaches the stage given by `until`. Withdraws the
+    /// trigger if no replica starts the run.
     async fn follow(
         &self,
         key: &str,
@@ -377,22 +383,24 @@ impl LockManager {
         }
     }
 
-    /// Returns whether a replica knows of the triggered `run`, and waits for the job's lock: for
-    /// that run, whose outer lock it then holds, or for a due time before it.
+    /// Returns whether a replica has seen the triggered `run` and is waiting for the job's lock.
+    ///
+    /// The replica may be waiting to start `run` itself, in which case it holds the run's outer
+    /// lock, or to start a run that was due earlier.
     async fn replica_waits(&self, job: &str, run: &Run) -> Result<bool, LockError> {
         Ok(self.status(run.id.key(job)).await?.is_held()
             || run.is_taken && self.status(job).await?.is_held())
     }
 }
 
-/// Returns `time` if it is a past due time of the job. `time` counts from 1970.
+/// Checks that `time`, measured from 1970, is one of the job's past due times, and returns it.
 fn check_due_time(state: &State, time: Duration) -> Result<Seconds, LockError> {
     let (due, now) = (Seconds(time.as_secs()), Millis::now());
     if due > now.seconds() {
         return Err(invalid("due", "the given time is in the future"));
     }
 
-    // The history may have a due time of an earlier schedule.
+    // Also check the history, which may contain due times from an earlier schedule.
     let is_in_history = state
         .history
         .iter()
@@ -439,8 +447,10 @@ impl TriggeredRun {
     }
 }
 
-/// Marks the run in progress as revoked, if `key` is one of its locks. Its replica may block or
-/// crash before it notices, and the one that takes over has to know.
+/// Marks the run in progress as revoked, if `key` is one of its locks.
+///
+/// The run's replica may block or crash before it notices the revocation, so the replica that takes
+/// over needs to find the revocation in the job's state.
 pub(crate) async fn note_revocation(locks: &LockManager, key: &str, holders: &[Holder]) {
     let is_due = |due: &str| {
         due.bytes()

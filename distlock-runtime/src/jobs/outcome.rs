@@ -79,7 +79,8 @@ impl Job {
                 }
                 Err(NoOutcome::Held | NoOutcome::JobIsBusy) => {}
                 Err(NoOutcome::Error(error)) => {
-                    // After an outage, all jobs come back at once, so they need a permit again.
+                    // Wait for a permit again, because all jobs retry at the same time after an
+                    // outage.
                     is_elsewhere = false;
                     self.back_off(error).await?;
                 }
@@ -127,8 +128,8 @@ impl Job {
             return Ok(permit);
         }
 
-        // All that remains is to record a skip. If that isn't possible before the next due time,
-        // the next run records it.
+        // It is too late to start, so the permit is only needed to record a skip. If no permit is
+        // available before the next due time, the next run records the skip.
         self.enter_when_idle(self.look_patience(), deadline).await
     }
 
@@ -141,7 +142,7 @@ impl Job {
             Ok(ended) => ended.run.skip_reason() != Some(SkipReason::TooLate),
             Err(NoOutcome::Held | NoOutcome::After(_)) => true,
             Err(NoOutcome::JobIsBusy) => false,
-            // An earlier turn wouldn't help a job that the store refuses.
+            // A permanent error uses up the job's turn, because going earlier wouldn't have helped.
             Err(NoOutcome::Error(error)) => !error.is_transient(),
         };
 
@@ -150,8 +151,8 @@ impl Job {
         }
     }
 
-    /// Waits for a permit. An announcement makes the wait urgent, because a trigger may wait behind
-    /// this step.
+    /// Waits for a permit. An announcement raises the priority, because a triggered run may be
+    /// waiting for this step to finish.
     pub(super) async fn enter_unless_woken(
         &self,
         priority: Priority,
@@ -160,15 +161,15 @@ impl Job {
         let (deadline, wake) = (Time::after(time), &self.triggers.wake);
         match select(pin!(self.enter(priority, time)), pin!(wake.notified())).await {
             Either::Left((entered, _)) => return entered,
-            // The wait has consumed the wake-up, which the job's loop still has to see.
+            // We consumed a wake-up that the job's loop still needs, so send it again.
             Either::Right(_) => wake.notify_one(),
         }
 
         self.enter(Priority::Woken, deadline.remaining()).await
     }
 
-    /// Waits until no start and no end needs a permit, and becomes urgent after `patience`. Returns
-    /// `None` if `deadline` comes first.
+    /// Waits for a permit, letting runs that are starting or ending go first. Raises the priority
+    /// to `Urgent` after `patience`. Returns `None` if `deadline` passes first.
     async fn enter_when_idle(
         &self,
         patience: Duration,
@@ -184,8 +185,8 @@ impl Job {
         Ok(permit)
     }
 
-    /// Returns how long a step that isn't urgent lets others go first. After a crash, a takeover
-    /// takes that long anyway.
+    /// Returns how long a low-priority step lets other steps go first. This delay is acceptable
+    /// because a takeover after a crash takes just as long.
     pub(super) fn look_patience(&self) -> Duration {
         self.ttl.max(MAX_LOOK_DELAY)
     }
@@ -201,11 +202,11 @@ impl Job {
         let sleep = self.sleep(self.look_delay(id).min(time / 2));
         match select(pin!(sleep), pin!(wake.notified())).await {
             Either::Left((slept, _)) => slept?,
-            // The wait has consumed the wake-up, which the job's loop still has to see.
+            // We consumed a wake-up that the job's loop still needs, so send it again.
             Either::Right(_) => wake.notify_one(),
         }
 
-        // A takeover needs time to start.
+        // Limit the wait for a permit, to leave time for taking over the run.
         let patience = (self.last_start(id, StartKind::Repeat).remaining() / 2)
             .clamp(MAX_LOOK_DELAY, self.look_patience());
         let Some(_permit) = self.enter_when_idle(patience, deadline).await? else {
@@ -219,18 +220,21 @@ impl Job {
         }
 
         let outcome = |state: &State| {
-            // `take_triggers` may have consumed the wake-up of a trigger that still waits.
+            // If a trigger is still queued, wake the job's loop, because `take_triggers` may have
+            // consumed the original wake-up.
             if state.trigger.is_some() {
                 wake.notify_one();
             }
             state.find(id).filter(|run| run.is_over()).cloned()
         };
 
-        // After an error, the call that waits for the run's lock finds the outcome.
+        // Errors can be ignored, because the call that waits for the run's lock will find the
+        // outcome.
         Ok(boxed(self.look(outcome)).await.ok().flatten())
     }
 
-    /// Reads the saved outcome of a run, if that can spare this replica a read of the state.
+    /// Reads a run's saved outcome, but only if the job's state could then be inferred instead of
+    /// read.
     async fn read_outcome(&self, id: RunId) -> Option<Run> {
         let may_infer = |state: &State| state.may_infer(&self.schedule, id, Millis::now());
         if !self.state.with_latest(may_infer)? {
@@ -255,17 +259,18 @@ impl Job {
         self.look(|_| ()).await
     }
 
-    /// Returns how long the job's last run has taken, as far as this replica knows.
+    /// Returns how long the job's last run took, as far as this replica knows.
     fn last_run_time(&self) -> Duration {
         let took = |state: &State| state.last.as_ref()?.took;
         self.state.with_latest(took).flatten().unwrap_or_default()
     }
 
-    /// Returns how long the run of another replica probably takes, until its end is recorded.
+    /// Estimates how long another replica needs to finish a run and record its outcome.
     fn look_delay(&self, id: RunId) -> Duration {
         let mut delay = self.last_run_time().min(MAX_LOOK_DELAY) * 5 / 4 + MAX_END_DELAY * 3 / 2;
 
-        // After a failure, this replica has to try before the one that has failed.
+        // Check before our backoff would end. If the attempt fails, this replica should retry
+        // before the replica on which it failed.
         if let Some(due) = id.due_time()
             && id.attempt() < self.schedule.attempts
         {
@@ -284,19 +289,21 @@ impl Job {
             .min(time_to_start / 2)
     }
 
-    /// Finishes the run `earlier`, which has to end before this replica's own run can start, and
-    /// records its outcome. This replica has just held the job's lock, so nobody runs it now.
+    /// Finishes the run `earlier` and records its outcome, so that this replica's own run can
+    /// start. This replica held the job's lock a moment ago, so no other replica is running
+    /// `earlier`.
     async fn finish_first<F: Work>(
         &self,
         mut earlier: Run,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<(), LockError> {
-        // The run's process may have crashed, and so may one that has taken over.
+        // Allow for two leases to expire, because both the run's process and a process that took
+        // over may have crashed.
         let wait = 2 * self.ttl + TAKEOVER_MARGIN;
         let recorded = loop {
             match RunCall::waiting(self, earlier.id, wait).outcome(work).await {
                 Ok(ended) => break self.record_outcome(&ended.run).await,
-                // That run has found a still earlier one.
+                // An even earlier run has to finish before `earlier` can start.
                 Err(NoOutcome::After(first)) => earlier = *first,
                 Err(NoOutcome::Held) => break self.abandon_if_blocked(&earlier).await,
                 Err(NoOutcome::JobIsBusy) => break Ok(()),
@@ -310,11 +317,11 @@ impl Job {
         }
     }
 
-    /// Skips a run whose process has lost the job's lock, but goes on renewing the outer one. The
-    /// run blocks its thread, so it can't be stopped, and no other replica can take it over.
+    /// Records a run as skipped if its process has lost the job's lock but is still renewing the
+    /// outer lock. Such a run is blocking its thread, so it can't be stopped or taken over.
     async fn abandon_if_blocked(&self, run: &Run) -> Result<(), LockError> {
         let holders = self.locks.status(run.id.key(&self.name)).await?.holders;
-        // Only the token shows that the run's own process holds the lock, and not a successor.
+        // Compare tokens, which is the only way to tell the run's own process from a successor.
         if run.token.is_none() || !holders.iter().any(|holder| holder.token == run.token) {
             return Ok(());
         }
@@ -334,7 +341,7 @@ impl Job {
         self.change(Purpose::Progress, skip).await
     }
 
-    /// Records an outcome in the state, unless that has it already.
+    /// Records an outcome in the job's state, unless it is already recorded.
     pub(super) async fn record_outcome(&self, run: &Run) -> Result<(), LockError> {
         let end = |state: &mut State| {
             state.end(&self.schedule, run, Seconds::now());

@@ -34,8 +34,8 @@ use crate::base::erased::boxed;
 use crate::call::Purpose;
 use crate::request::Identity;
 
-/// The threshold above which the wall clock counts as set back. A smaller step only delays the next
-/// run.
+/// How far the wall clock must jump backwards to be treated as set back. A smaller jump only delays
+/// the next run.
 const MIN_CLOCK_STEP: Duration = Duration::from_secs(2);
 
 /// The backoff after a permanent store error. It is long, because each retry is logged.
@@ -57,7 +57,8 @@ impl Job {
         let Err(error) = self.run_due_times(work).await;
 
         if self.stop.is_stopped() {
-            // An outage must not hold up the job's end. A job that stays shows as overdue.
+            // Use a deadline, so that an outage can't keep the job from stopping. If the removal
+            // fails, the job will be reported as overdue.
             let (deadline, removal) =
                 (Time::after(2 * PATIENCE), boxed(self.remove_if_forgotten()));
             let _ = self.locks.engine.until(deadline, removal).await;
@@ -77,7 +78,8 @@ impl Job {
             return Ok(());
         }
 
-        // A stopped job withdraws from the state with each change, also with this empty one.
+        // Although `look` changes nothing itself, it performs the removal, because every state
+        // change of a stopped job calls `State::withdraw`.
         if self.look(State::is_forgotten).await? {
             self.locks.publish_removal(&self.name).await;
         }
@@ -101,8 +103,10 @@ impl Job {
         }
     }
 
-    /// Adds this replica's schedule to the state, and retries after store errors. Returns the time
-    /// after which this replica runs due times: its start, or just before a missed due time.
+    /// Adds this replica's schedule to the state, retrying after store errors.
+    ///
+    /// The replica should run the due times after the returned time. This is normally the replica's
+    /// start time, or just before a missed due time if there is one to catch up on.
     async fn register(&self) -> Result<Seconds, LockError> {
         let start = Seconds::now();
         let mut has_failed = false;
@@ -123,18 +127,20 @@ impl Job {
         Ok(missed.map_or(start, Seconds::before))
     }
 
-    /// Saves the schedule and lists the job. Returns the due time that has to be caught up.
+    /// Saves the schedule and adds the job to the list of jobs. Returns the missed due time to
+    /// catch up on, if any.
     async fn try_to_register(&self, start: Seconds) -> Result<Option<Seconds>, LockError> {
         let _permit = self.turn_to_register(start).await?;
 
-        // Each run checks this too, but the first one may be a long time away.
+        // Each run repeats this check, but the first run may be a long way off, so fail early.
         let own_lock = self.own_lock().prepare(Identity::default())?.acquisition;
         self.locks
             .engine
             .ensure_no_job_record(&own_lock.request)
             .await?;
 
-        // `stop_job` waits for the listing, too, because a `forget` has to find the entry.
+        // Make `stop_job` wait until the job is listed too, so that a later `forget` finds the list
+        // entry and removes it.
         let _in_flight = self.stop.begin_change();
         self.stop.ensure_not_stopped()?;
 
@@ -159,7 +165,8 @@ impl Job {
             Ok((missed, state.started, state.next_in_line().is_some()))
         };
         let list = async {
-            // The listing takes one or two requests, so its time lets the limit grow.
+            // Listing takes only one or two requests, so report its duration to the limiter like a
+            // state write. This lets the limit grow.
             let begin = Time::now();
             self.list().await?;
             self.limiter.observe(begin.age());
@@ -170,7 +177,8 @@ impl Job {
         let (missed, started, has_work) = changed?;
         listed?;
 
-        // Whoever has removed the job may have deleted the entry that `list` has just seen.
+        // List the job again, because the process that removed it may have deleted the entry just
+        // after `list` saw it.
         if was_removed {
             boxed(self.list()).await?;
         }
@@ -182,8 +190,10 @@ impl Job {
         Ok(missed)
     }
 
-    /// Waits until no other step needs a permit, but only until the job's own next due time, and
-    /// for some minutes at most. The registration then counts as the first part of a run's start.
+    /// Waits for a permit to register the job, letting all other steps go first.
+    ///
+    /// After a few minutes, or at the job's next due time if that is sooner, the registration is
+    /// given the priority of a run that is starting.
     async fn turn_to_register(&self, start: Seconds) -> Result<Option<Permit>, LockError> {
         let patience = Duration::from_secs(fastrand::u64(REGISTRATION_PATIENCE));
         let patience = patience.min(self.next_due(start).remaining());
@@ -194,7 +204,7 @@ impl Job {
             return Ok(permit);
         }
 
-        // Among the jobs that have waited equally long, those that can start at once go first.
+        // Among jobs that have waited equally long, go after those that can start immediately.
         let priority = Priority::Due {
             last_turn: *self.last_turn.lock(),
             is_foreign: true,
@@ -221,8 +231,8 @@ impl Job {
         }
     }
 
-    /// Sleeps until a due time later than `after` has come. If several have, returns the latest.
-    /// `registered` is the era of the last registration.
+    /// Sleeps until the first due time after `after`, and returns it. If several due times have
+    /// passed, returns the latest. `registered` is the era of the last registration.
     async fn wait_for_due_time<F: Work>(
         &self,
         mut after: Seconds,
@@ -251,7 +261,7 @@ impl Job {
                 boxed(self.register()).await?;
             }
 
-            // The end of a pause changes the gauges, but not the state.
+            // Refresh the gauges, because a pause can expire without any change to the state.
             self.set_gauges(Wait::None);
             self.idle(next.remaining(), work).await?;
         }
@@ -272,7 +282,7 @@ impl Job {
         }
 
         if let Err(error) = Box::pin(self.serve_next_in_line(deadline, work)).await {
-            // The run may still be in line, so the next sleep has to end at once.
+            // The run may still be waiting, so interrupt the next sleep immediately to try again.
             wake.notify_one();
             self.back_off(error).await?;
         }
@@ -285,7 +295,8 @@ impl Job {
         deadline: Time,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<(), LockError> {
-        // A closure would have its own type for each job, and so its own copy of `look`.
+        // Use a function because a closure would have a different type for each job, and `look`
+        // would be compiled once for each type.
         fn next_in_line(state: &State) -> Option<RunId> {
             state.next_in_line().map(|run| run.id)
         }
@@ -300,19 +311,20 @@ impl Job {
         };
 
         let ended = self.outcome(id, || deadline.remaining(), work).await?;
-        // The replica that has decided the outcome may have crashed before it recorded it.
+        // Record the outcome, in case the replica that decided it crashed before updating the
+        // state.
         if let Some(ended) = ended.filter(|ended| ended.source == Source::Result) {
             return self.record_outcome(&ended.run).await;
         }
 
-        // A further trigger may wait, or this one still does.
+        // Wake the loop again if this run is still pending, or if another trigger is queued.
         if self.state.with_latest(next_in_line).flatten().is_some() {
             self.triggers.wake.notify_one();
         }
         Ok(())
     }
 
-    /// Makes attempts at one due time, until one doesn't fail or none is left.
+    /// Runs the job for one due time, and retries after a failure until no attempts are left.
     async fn run_due<F: Work>(
         &self,
         due: Seconds,
@@ -345,7 +357,7 @@ impl Job {
             };
             let pause = self.schedule.pause_after(due, attempt, failed_on);
 
-            // A replica that has read the failure in the state has waited already.
+            // If the failure was read from the state, part of the backoff has already passed.
             let waited = match run.end() {
                 Some(end) if source == Source::State => Millis::now().since(end),
                 _ => Duration::ZERO,
@@ -369,7 +381,7 @@ impl Job {
         Ok(())
     }
 
-    /// Now and then, puts the job back on the list, from which an operator may have removed it.
+    /// Periodically adds the job to the list of jobs again, in case an operator removed it.
     async fn keep_listed(&self) {
         let is_due = self.listed.lock().age() >= LISTING_INTERVAL;
         if is_due && !self.locks.engine.is_closing() && !self.stop.is_stopped() {

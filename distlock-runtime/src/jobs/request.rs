@@ -16,10 +16,13 @@ impl LockRequest {
     ///
     /// The job runs at each due time of `schedule`, until the lock manager
     /// [shuts down](crate::LockManager::shutdown) or [stops the job](crate::LockManager::stop_job).
+    /// To schedule a function instead, use the `scheduled` attribute.
+    ///
     /// If several processes call this method with the same key, only one of them runs the job for
-    /// each due time. Each run holds the lock on the key. A run never follows a run with a later
-    /// due time, unless a clock is set back. The `scheduled` attribute does the same for a
-    /// function.
+    /// each due time. Each run holds the lock on the key. Runs start in the order of their due
+    /// times, unless a clock is set back.
+    ///
+    /// # Failed and interrupted runs
     ///
     /// An attempt fails if it returns an `Err`, panics or reaches [`max_hold`](Self::max_hold).
     /// distlock logs and saves the error message, and the schedule continues. An `Err` that is
@@ -30,30 +33,40 @@ impl LockRequest {
     /// [`start_within`](Schedule::start_within)), if the job is paused, or if the run was revoked
     /// after the next due time.
     ///
+    /// A run that blocks its thread can't be stopped, but it still loses its lock when it reaches
+    /// `max_hold`. If the blocked process is still alive, another replica waits for twice the `ttl`
+    /// after the next due time. It then records the run as skipped and continues with the schedule.
+    ///
+    /// # Keys
+    ///
     /// With `lock_all`, the first key identifies the job, and each run locks all of the keys.
     ///
     /// If two jobs have the same key and are due at the same time, only one of them runs. distlock
     /// logs a warning if the two jobs have different functions, or if they are in the same process.
     ///
+    /// # Load
+    ///
     /// Between due times, the lock manager polls for triggers with one request per second, which
     /// all of its jobs share. Use the builder's
-    /// [`trigger_poll`](crate::LockManagerBuilder::trigger_poll) to change the interval. If more
-    /// jobs are due than a replica can start, the jobs take turns, and the runs that don't get a
-    /// turn are skipped.
+    /// [`trigger_poll`](crate::LockManagerBuilder::trigger_poll) to change the interval.
     ///
-    /// A run that blocks its thread can't be stopped, but it still loses its lock when it reaches
-    /// `max_hold`. If the blocked process is still alive, another replica records the run as
-    /// skipped, and continues with the schedule twice the `ttl` after the next due time.
+    /// If more jobs are due than a replica can start, the jobs take turns, and the runs that don't
+    /// get a turn are skipped.
+    ///
+    /// # Schedule and clock changes
     ///
     /// After you change the schedule, the job catches up on a missed run only if that run was also
     /// due under the old schedule. While replicas use two different schedules, or two versions of
     /// the time zone rules, the job runs at the due times of both.
     ///
-    /// If the replica with the fastest clock stops, the other replicas continue after one period
-    /// plus 5 s. They may then run the job for earlier due times that have never run. If a
-    /// replica's clock is set back, the replica logs a warning and continues from the new time
-    /// within one period or one minute. If a replica restarts and finds that the last run is up to
-    /// an hour in the future, the job is delayed by one period plus 5 s.
+    /// An incorrect clock can delay the job:
+    ///
+    /// - If the replica whose clock is furthest ahead stops, the other replicas continue after one
+    ///   period plus 5 s. They may then run the job for earlier due times that have never run.
+    /// - If a replica's clock is set back, the replica logs a warning and continues from the new
+    ///   time within one period or one minute.
+    /// - If a replica restarts and finds that the last run is up to an hour in the future, the job
+    ///   is delayed by one period plus 5 s.
     ///
     /// # Errors
     ///
@@ -98,7 +111,8 @@ impl LockRequest {
         F: Future<Output = Result<(), E>>,
         E: Display,
     {
-        // Without the attribute, the type of a closure names the function that contains it.
+        // If no attribute supplied a function name, take it from the closure's type name, which
+        // includes the enclosing function.
         let of_closure = type_name_of_val(&job).trim_end_matches("::{{closure}}");
         let traced_as = self.options.job().unwrap_or(of_closure);
 

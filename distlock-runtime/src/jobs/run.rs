@@ -50,8 +50,8 @@ impl SkipReason {
         }
     }
 
-    /// Reads a saved reason that a rule depends on. These three texts are part of the format, and
-    /// the others are only shown.
+    /// Parses the skip reasons that affect a job's behavior. These three strings are part of the
+    /// storage format, while the other reasons are only displayed.
     fn parse(text: &str) -> Option<SkipReason> {
         let reasons = [
             SkipReason::Paused,
@@ -78,7 +78,7 @@ pub enum JobOutcome {
     ///
     /// The run is later repeated or skipped, which adds another entry to the history.
     Interrupted,
-    /// The run didn't start, or wasn't repeated.
+    /// The run never started, or was interrupted and not repeated.
     Skipped,
 }
 
@@ -138,7 +138,7 @@ impl RunId {
         }
     }
 
-    /// Returns the `due` that the job's function gets.
+    /// Returns the `due` that is passed to the job's function.
     pub(super) fn due(self) -> Millis {
         self.redone().map_or(self.time(), Seconds::millis)
     }
@@ -180,26 +180,27 @@ impl RunId {
     }
 }
 
-/// One start of a run, or one skip. Older versions of distlock save no `owner`, `start` or `took`.
+/// The record of one start or skip of a run. Older versions of distlock don't save `owner`, `start`
+/// or `took`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Run {
     pub(super) id: RunId,
     pub(super) outcome: JobOutcome,
-    /// The replica that has started the run. Until a trigger starts, this is its author.
+    /// The replica that started the run. For a queued run, this is the process that triggered it.
     pub(super) owner: Option<Arc<str>>,
     /// The token of the outer lock of a run in progress.
     pub(super) token: Option<String>,
     pub(super) start: Option<Millis>,
-    /// When a run in progress counts as hanging.
+    /// The time after which the run is considered to be hanging, if it is still in progress.
     pub(super) overrun: Option<Seconds>,
     /// When the run ended or was skipped.
     pub(super) ended: Option<Seconds>,
     pub(super) took: Option<Duration>,
     /// The error of a failed run, or the reason for a skip.
     pub(super) error: Option<String>,
-    /// The number of due times that a skip stands for. `id` is the last of them.
+    /// The number of due times that a skip covers. `id` identifies the last of them.
     pub(super) count: u64,
-    /// Whether a replica has learned of a queued trigger, and waits for the job's lock.
+    /// Whether a replica has seen this queued trigger and is waiting for the job's lock.
     pub(super) is_taken: bool,
     /// Whether an operator has revoked a lock of the run in progress.
     pub(super) is_revoked: bool,
@@ -231,22 +232,23 @@ impl Run {
         }
     }
 
-    /// Returns whether the job's function has come to an end, with or without success.
+    /// Returns whether the job's function has finished, successfully or not.
     pub(super) fn has_finished(&self) -> bool {
         matches!(self.outcome, JobOutcome::Succeeded | JobOutcome::Failed)
     }
 
-    /// Returns whether the run has an outcome, and so doesn't start again.
+    /// Returns whether the run has finished or been skipped, which means that it won't start again.
     pub(super) fn is_over(&self) -> bool {
         self.has_finished() || self.outcome == JobOutcome::Skipped
     }
 
-    /// Returns when the job's function has ended, by the clock of its replica.
+    /// Returns when the job's function finished, according to its replica's clock.
     pub(super) fn end(&self) -> Option<Millis> {
         Some(self.start? + self.took?)
     }
 
-    /// Returns why the run was skipped, if a rule depends on that reason.
+    /// Returns why the run was skipped, if it is one of the reasons that `SkipReason::parse`
+    /// recognizes.
     pub(super) fn skip_reason(&self) -> Option<SkipReason> {
         if self.outcome != JobOutcome::Skipped {
             return None;
@@ -254,7 +256,8 @@ impl Run {
         SkipReason::parse(self.error.as_deref()?)
     }
 
-    /// Returns this start of a run with its outcome, and without what only a run in progress has.
+    /// Returns a copy of this run with the given outcome, keeping only its ID, owner and start
+    /// time.
     pub(super) fn with_outcome(&self, outcome: JobOutcome) -> Run {
         Run {
             owner: self.owner.clone(),
@@ -263,7 +266,8 @@ impl Run {
         }
     }
 
-    /// Reads a saved run. An unknown result counts as `Skipped`, so it starts no further attempt.
+    /// Parses a saved run. An unknown result is treated as `Skipped`, so that it doesn't cause a
+    /// retry.
     pub(super) fn parse(saved: &Value) -> Run {
         let attempt = number(saved, "attempt").and_then(|attempt| attempt.try_into().ok());
         let id = match number(saved, "trigger") {
@@ -298,7 +302,8 @@ impl Run {
         }
     }
 
-    /// Reads the saved outcome of the run `id`. An older version's outcome doesn't name its run.
+    /// Parses the saved outcome of the run `id`. The ID is passed in because older versions don't
+    /// save it with the outcome.
     pub(super) fn parse_outcome(id: RunId, saved: &Value) -> Run {
         let run = Run::parse(saved);
         let outcome = if run.has_finished() {
@@ -316,7 +321,7 @@ impl Run {
     }
 }
 
-/// A run with the value of its member `due`.
+/// A run to serialize, and the value to write in its `due` field.
 struct Saved<'a>(&'a Run, Seconds);
 
 impl Serialize for Run {

@@ -21,8 +21,8 @@ use crate::base::task;
 use crate::events::JobLog;
 use crate::{Lease, LockManager};
 
-/// The jobs whose futures haven't ended, by their key. A key has several while a stopped job
-/// finishes its run beside its successor, or if several lock managers have the job.
+/// The jobs whose futures are still running, by key. A key can have several entries if several lock
+/// managers schedule the job, or if a stopped job is still finishing a run after being replaced.
 static RUNNING: LazyLock<Mutex<HashMap<String, Vec<Instance>>>> = LazyLock::new(Mutex::default);
 
 /// The registry's entry for a job's future: its lock manager, and the signal that stops it.
@@ -57,8 +57,8 @@ impl LockManager {
         let mut starting = Some(self.engine.jobs.starting.subscribe());
         let mut job = Box::pin(self.scope(job));
 
-        // The first poll registers the job. It belongs in the new task, where the caller's locks and
-        // task-local values are out of sight.
+        // The first poll registers the job. Leave that poll to the new task, so that the job
+        // doesn't see the caller's locks or task-local values.
         task::spawn_with_handle(poll_fn(move |cx| {
             let _until_polled = starting.take();
             job.as_mut().poll(cx)
@@ -134,8 +134,8 @@ impl LockManager {
         // caller may be the very task that polls the job.
         let deadline = Time::after(PATIENCE);
 
-        // A task doesn't tell its key before its first poll. Yielding lets a task begin that the caller
-        // has just passed to `tokio::spawn` on its own thread.
+        // A job can't be found until its task is first polled. Yield, so that a task that the
+        // caller just passed to `tokio::spawn` has a chance to start on this thread.
         if has_starting_jobs || !had_job {
             tokio::task::yield_now().await;
             let all_begun = self.engine.jobs.starting.closed();
@@ -150,7 +150,7 @@ impl LockManager {
         had_job
     }
 
-    /// Returns this lock manager's futures of the job `key`.
+    /// Returns this lock manager's registry entries for the job `key`.
     fn instances(&self, key: &str) -> Vec<Instance> {
         let mut jobs = RUNNING.lock().get(key).cloned().unwrap_or_default();
         jobs.retain(|job| job.locks.engine.number == self.engine.number);
@@ -168,7 +168,7 @@ impl Job {
         let Some(other) = &state.function else {
             return;
         };
-        // The key of a removed job is free for another program.
+        // Don't warn about a removed job, because another program is free to reuse its key.
         if *other == self.function || !state.is_job() {
             return;
         }
@@ -242,7 +242,8 @@ impl Drop for RunningGuard<'_> {
         }
         drop(running);
 
-        // `stop_job` has withdrawn the gauges, which may be a successor's by now.
+        // For a stopped job, `stop_job` already withdrew the gauges. Don't withdraw them again,
+        // because a new job with the same key may be using them.
         if !job.stop.is_stopped() {
             job.log.withdraw_gauges();
         }

@@ -104,10 +104,11 @@ impl Schedule {
     /// A run that can't start in time is skipped. The limit also applies to retries of a failed run
     /// and to repeats of an interrupted run.
     ///
-    /// Regardless of this setting, an attempt never starts for the first time after the next due
-    /// time. Only the repeat of an interrupted run can start that late. If you don't set
-    /// `start_within`, an interrupted run can be repeated until 30 minutes after the next due time,
-    /// or until twice the `ttl` after it if that is later.
+    /// Regardless of this setting, a new attempt never starts after the next due time.
+    ///
+    /// An interrupted run can be repeated later than that. If you don't set `start_within`, it can
+    /// be repeated until 30 minutes after the next due time. If twice the `ttl` is longer than 30
+    /// minutes, that is used instead.
     pub fn start_within(self, start_within: Duration) -> Schedule {
         Schedule {
             start_within: Some(start_within),
@@ -223,7 +224,8 @@ impl Schedule {
 
     /// Returns the last due time from `first` to `now`.
     ///
-    /// `first` may be long ago, and each second since may be a due time. So this is a binary search.
+    /// This uses a binary search, because `first` may be long ago and the job may be due every
+    /// second.
     pub(super) fn latest(&self, first: Seconds, now: Seconds) -> Seconds {
         // The usual case needs no search.
         if self.next(first).is_none_or(|next| next > now) {
@@ -242,10 +244,11 @@ impl Schedule {
         latest
     }
 
-    /// Returns the number of due times after `after` and up to `until`, with the last of them.
+    /// Returns how many due times lie after `after` and up to `until`, and the last of those due
+    /// times.
     ///
-    /// The due times of a cron expression can only be counted one by one. So beyond
-    /// [`MAX_COUNTED`] the number is an estimate.
+    /// Counts above [`MAX_COUNTED`] are estimates, because the due times of a cron expression can
+    /// only be counted one by one.
     pub(super) fn count(&self, after: Seconds, until: Seconds) -> Option<(u64, Seconds)> {
         let first = self.next(after).filter(|first| *first <= until)?;
         let last = self.latest(first, until);
@@ -259,13 +262,14 @@ impl Schedule {
             (count, reached) = (count + 1, due);
         }
 
-        // For a fixed period, this is exact.
+        // Extrapolate from the due times that were counted. For a fixed period, the result is
+        // exact.
         let all = u128::from(last.0 - first.0) * count / u128::from(reached.0 - first.0).max(1);
         Some((u64::try_from(all + 1).unwrap_or(u64::MAX), last))
     }
 
-    /// Returns how long the outcome of a run is kept: three periods or `start_within`, plus
-    /// `MAX_SKEW` for the replica with the slowest clock.
+    /// Returns how long a run's outcome is retained. This is the longer of three periods and
+    /// `start_within`, plus `MAX_SKEW` for the replica whose clock is furthest behind.
     pub(super) fn keep(&self, due: Seconds) -> Duration {
         let periods = self.after(due).take(3).last().unwrap_or(due).since(due);
         periods

@@ -30,11 +30,11 @@ pub(super) enum Decision {
     Start,
     /// The run doesn't start, and this is its outcome.
     Ended(Run),
-    /// This other run has to end first.
+    /// The given run has to finish first.
     After(Run),
 }
 
-/// Tells whether a run starts for the first time.
+/// Whether a run is starting for the first time or being repeated.
 #[derive(Clone, Copy)]
 pub(super) enum StartKind {
     First,
@@ -43,9 +43,10 @@ pub(super) enum StartKind {
 }
 
 impl Job {
-    /// Decides about `run`, and records its start in `state`. The caller holds the job's lock.
+    /// Decides whether `run` starts, and if so, records the start in `state`. The caller holds the
+    /// job's lock.
     pub(super) fn decide(&self, state: &mut State, run: &Run, now: Millis) -> Decision {
-        // The start is recorded already if the reply to an earlier request was lost.
+        // An earlier request may have recorded the start even though its reply was lost.
         if state.running.as_ref() == Some(run) {
             return Decision::Start;
         }
@@ -105,7 +106,8 @@ impl Job {
 
         match id {
             RunId::Trigger { .. } => {
-                // A trigger is written to the state before any replica learns of it.
+                // A trigger is saved in the state before any replica sees it, so if it is missing
+                // now, the store must have lost it.
                 if known.is_none() {
                     return Some(SkipReason::TriggerLost);
                 }
@@ -116,7 +118,7 @@ impl Job {
                 }
             }
             RunId::Due { due, .. } => {
-                // A due time within a pause is never made up for.
+                // A job never catches up on a due time that fell within a pause.
                 if state.was_paused_at(due) {
                     return Some(SkipReason::Paused);
                 }
@@ -127,7 +129,7 @@ impl Job {
                     return Some(SkipReason::Paused);
                 }
 
-                // Due times start in their order.
+                // Runs must start in the order of their due times.
                 if state.started > due && self.run_counts(state.started, now) {
                     return Some(SkipReason::Overtaken);
                 }
@@ -140,12 +142,12 @@ impl Job {
     /// Returns whether an operator has revoked `run` and it must not be repeated. `run` is the
     /// state's record of `id`.
     fn stays_revoked(&self, state: &State, run: &Run, id: RunId, now: Millis) -> bool {
-        // The job was paused while the run went on. That pause may be over already.
+        // Check whether the job has been paused since the run started, even if the pause is over.
         let was_paused = state.pause_at(run.start.unwrap_or_default()).is_some();
         run.is_revoked && (was_paused || self.is_stale(id, now.seconds()))
     }
 
-    /// Applies the rules 3 and 4, and returns the run that goes before `id`.
+    /// Applies rules 3 and 4, and returns the run that has to go before `id`, if any.
     fn run_before(&self, state: &State, id: RunId, now: Millis) -> Option<Run> {
         if let Some(running) = &state.running {
             return (running.id != id).then(|| running.clone());
@@ -156,7 +158,8 @@ impl Job {
             return trigger.filter(|run| run.id.time() <= id.time()).cloned();
         }
 
-        // The clock of the trigger's author may be ahead, and no due time starts early.
+        // Cap the trigger's time at `now`. The sender's clock may be ahead, and a scheduled run
+        // must not start before it is due.
         let due = state.unreached_due_time(&self.schedule, id.time().min(now).seconds())?;
         let earlier = RunId::Due { due, attempt: 1 };
         let may_start = self.outcome_without_start(state, earlier, SkipReason::TooLate, now);
@@ -164,7 +167,8 @@ impl Job {
             .then(|| Run::new(earlier, JobOutcome::Queued))
     }
 
-    /// Returns whether a run was triggered, or a later due time has come.
+    /// Returns whether a run is stale, meaning that the next due time has arrived. A triggered run
+    /// is always stale.
     pub(super) fn is_stale(&self, id: RunId, now: Seconds) -> bool {
         id.due_time().is_none_or(|due| now >= self.next_due(due))
     }
@@ -183,8 +187,8 @@ impl Job {
         }
     }
 
-    /// Returns when a run that starts at `start` counts as hanging: after one period. For a run that
-    /// starts on time, that is its next due time.
+    /// Returns when a run is considered to be hanging, which is one period after `start`. For a run
+    /// that starts on time, this is the next due time.
     pub(super) fn overrun_time(&self, id: RunId, start: Seconds) -> Seconds {
         let start = start.max(id.time().seconds());
         let due = id.due_time().unwrap_or_else(|| self.next_due(start));

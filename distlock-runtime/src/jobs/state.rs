@@ -32,7 +32,7 @@ use super::time::{Millis, Seconds};
 /// The number of runs in the history.
 const HISTORY: usize = 20;
 
-/// The length to which the history truncates an error. `last` has more of it.
+/// The length to which errors in the history are truncated. `last` stores a longer version.
 const HISTORY_ERROR_CHARS: usize = 160;
 
 /// How long a trigger waits for a replica while no run is in progress, in addition to the replicas'
@@ -40,34 +40,36 @@ const HISTORY_ERROR_CHARS: usize = 160;
 /// for errors in that process's clock.
 const TRIGGER_PATIENCE: Duration = Duration::from_secs(60);
 
-/// The time after a trigger in which its run may start, or be repeated.
+/// How long after a trigger its run may still start or be repeated.
 pub(super) const TRIGGER_WINDOW: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct State {
-    /// The schedule of the replica that has last started or run the job. Empty if there is no job.
+    /// The schedule of the replica that most recently registered or ran the job. Empty if there is
+    /// no job.
     pub(super) schedule: String,
-    /// All active schedules, each with the time after which its due times count.
+    /// All active schedules, each with the time at which it took effect.
     schedules: BTreeMap<String, Seconds>,
-    /// The schedule of the replica that has last started. Older versions don't write it. It is
-    /// empty from the job's removal until a replica starts with the job again.
+    /// The schedule of the replica that registered most recently. Removing the job clears this
+    /// field until a replica registers the job again. Older versions don't write it.
     deployed: String,
-    /// The function of the replica that has last started, or has last begun a run. Older versions leave
-    /// it as it is.
+    /// The name of the job's function on the replica that most recently registered or started a
+    /// run. Older versions leave this field unchanged.
     pub(super) function: Option<String>,
     /// The `start_within` of `schedule`.
     pub(super) start_within: Option<Duration>,
-    /// How often the replica that has last started polls for triggers. `None` if it doesn't.
+    /// How often the most recently registered replica polls for triggers, or `None` if it doesn't
+    /// poll.
     pub(super) trigger_poll: Option<Duration>,
-    /// Counts the writes of the state, so that a replica notices if the store loses some.
+    /// How many times the state has been written. Replicas use this to detect lost writes.
     writes: u64,
-    /// The [`era`] in which a replica has last registered.
+    /// The [`era`] of the most recent registration.
     era: u64,
-    /// The last due time that has started or was skipped.
+    /// The last due time whose run started or was skipped.
     reached: Seconds,
-    /// The last due time that has started.
+    /// The last due time whose run started.
     pub(super) started: Seconds,
-    /// The last due time that gets no further attempt.
+    /// The last due time that won't be attempted again.
     done: Seconds,
     /// The run that has started, and whose outcome isn't recorded.
     pub(super) running: Option<Run>,
@@ -75,17 +77,17 @@ pub(super) struct State {
     pub(super) trigger: Option<Run>,
     /// The latest pause, which may be over.
     pub(super) pause: Option<Pause>,
-    /// The last run that has finished, and the last one that has succeeded. A triggered run counts
-    /// only if it [ends an alarm](State::ends_alarm).
+    /// The last finished run and the last successful run. A triggered run is stored here only if it
+    /// [clears an alarm](State::ends_alarm).
     pub(super) last: Option<Run>,
     pub(super) success: Option<Run>,
-    /// The last runs and skips, the oldest first.
+    /// The most recent runs and skips, oldest first.
     pub(super) history: Vec<Run>,
     /// The entries that the current change has added to the history. They aren't saved.
     added: Vec<Run>,
     /// How many of the latest runs a replica has [inferred](State::after_success). It isn't saved.
     inferred: usize,
-    /// The members that a later version has written.
+    /// JSON fields that a newer version wrote and this version doesn't recognize.
     unknown: serde_json::Map<String, serde_json::Value>,
 }
 
@@ -94,9 +96,9 @@ pub(super) struct State {
 pub(super) struct Pause {
     pub(super) owner: String,
     pub(super) since: Millis,
-    /// `None` until somebody resumes the job.
+    /// When the pause ends, or `None` if it lasts until the job is resumed.
     pub(super) until: Option<Millis>,
-    /// When an operator has last set `until`.
+    /// When an operator last set `until`.
     changed: Millis,
 }
 
@@ -125,7 +127,7 @@ impl State {
             .filter(|pause| pause.until.is_none_or(|until| now < until))
     }
 
-    /// Returns whether a due time has fallen into the latest pause.
+    /// Returns whether a due time falls within the latest pause.
     pub(super) fn was_paused_at(&self, due: Seconds) -> bool {
         let due = due.millis();
         self.pause_at(due).is_some_and(|pause| pause.since <= due)
@@ -133,8 +135,8 @@ impl State {
 
     /// Begins a pause, or replaces the end of the current one.
     pub(super) fn begin_pause(&mut self, owner: &str, now: Millis, until: Option<Millis>) {
-        // The last due time may have fallen into an earlier pause. If no replica has come to it
-        // yet, it has to stay paused.
+        // The last due time may have fallen within an earlier pause. If no replica has reached that
+        // due time yet, keep the earlier pause's start so that the run is still skipped.
         let schedule = Schedule::parse(&self.schedule);
         let unreached = schedule.and_then(|it| self.unreached_due_time(&it, now.seconds()));
         let earlier = if unreached.is_some_and(|due| self.was_paused_at(due)) {
@@ -175,9 +177,9 @@ impl State {
         }
     }
 
-    /// Queues the triggered run `id`, unless one is queued already. Returns the one that is.
+    /// Queues the triggered run `id`, unless a run is already queued. Returns the queued run.
     pub(super) fn add_trigger(&mut self, owner: &Arc<str>, id: RunId) -> Run {
-        // The reply to an earlier request for this trigger may have been lost.
+        // An earlier request may have added this trigger even though its reply was lost.
         if let Some(known) = self.find(id) {
             return known.clone();
         }
@@ -233,7 +235,8 @@ impl State {
         self.running = Some(run);
     }
 
-    /// Records the outcome of a run, and that `schedule` has come to its due time.
+    /// Records the outcome of a run, and that a replica with `schedule` has reached the run's due
+    /// time.
     pub(super) fn end(&mut self, schedule: &Schedule, run: &Run, now: Seconds) {
         // The cursors may have been set by a clock that has since been corrected, so they are
         // trusted only up to this time. If this run was allowed to start, `job::order` has already
@@ -263,7 +266,8 @@ impl State {
         !run.has_finished() && !is_running && self.schedules.len() == 1 && is_reached
     }
 
-    /// Moves `reached`, and `done` unless the run gets a further attempt.
+    /// Advances `reached` to the run's due time. Also advances `done`, unless the run will be
+    /// retried.
     fn advance_cursors(
         &mut self,
         schedule: &Schedule,
@@ -286,7 +290,8 @@ impl State {
         let own_start = self
             .running
             .take_if(|running| running.id == run.id && running.start == run.start);
-        // Otherwise the outcome is a skip, or comes from another start of the same run.
+        // If the run is still in `running`, this outcome is a skip or belongs to a different start
+        // of the same run. Either way, the recorded start was interrupted.
         if self.running.as_ref().is_some_and(|own| own.id == run.id) {
             self.interrupt();
         }
@@ -302,7 +307,7 @@ impl State {
             return;
         }
 
-        // The outcome of a blocked run may come after those of later runs.
+        // A blocked run may report its outcome after later runs do, and must not overwrite theirs.
         let is_latest = |known: &Option<Run>| {
             own_start.is_some()
                 || known
@@ -317,8 +322,9 @@ impl State {
         }
     }
 
-    /// Returns whether a triggered run makes up for the due times before it. It has to succeed, and
-    /// must not redo a period before the latest one that was meant to run.
+    /// Returns whether a triggered run makes up for the due times before it, which requires it to
+    /// have succeeded. A redo doesn't qualify if its period is older than the latest period that
+    /// was meant to run.
     fn ends_alarm(&self, run: &Run) -> bool {
         let history = self.history.iter();
         let unpaused = history.filter(|run| run.skip_reason() != Some(SkipReason::Paused));
@@ -329,7 +335,7 @@ impl State {
         run.outcome == JobOutcome::Succeeded && run.id.redone().is_none_or(|due| due >= latest)
     }
 
-    /// Moves the run in progress to the history, as an interrupted one.
+    /// Moves the run in progress to the history, and marks it as interrupted.
     pub(super) fn interrupt(&mut self) {
         if let Some(run) = self.running.take() {
             self.add_to_history(run.with_outcome(JobOutcome::Interrupted));
@@ -347,7 +353,7 @@ impl State {
         advance(&mut self.reached, due, credible_until);
     }
 
-    /// Adds the due times after `after` and up to `until` to the history, as skipped ones.
+    /// Records the due times after `after` and up to `until` as skipped in the history.
     fn skip_missed(
         &mut self,
         schedule: &Schedule,
@@ -355,7 +361,7 @@ impl State {
         until: Seconds,
         now: Seconds,
     ) {
-        // The latest pause splits them into those before it, within it and after it.
+        // Split the due times into three ranges: before, during and after the latest pause.
         let last_second_before = |time: Millis| Millis(time.0.saturating_sub(1)).seconds();
         let pause = self.pause.as_ref();
         let before_pause = pause.map_or(until, |pause| last_second_before(pause.since));
@@ -415,7 +421,8 @@ impl State {
             return false;
         }
 
-        // A pause skips the due times of every schedule, so it stays one entry if the schedule changes.
+        // A pause applies to every schedule, so its skips share one entry even if the schedule
+        // changes.
         let is_one_pause = self.was_paused_at(after) && self.was_paused_at(due);
         let has_no_gap = |schedule: Schedule| {
             let between = schedule.count(after, due);
@@ -425,7 +432,7 @@ impl State {
     }
 }
 
-/// Sets `cursor` to `due`, unless it is later than that and still credible.
+/// Sets `cursor` to `due`, unless the cursor is already between `due` and `credible_until`.
 fn advance(cursor: &mut Seconds, due: Seconds, credible_until: Seconds) {
     if *cursor < due || *cursor > credible_until {
         *cursor = due;

@@ -13,10 +13,10 @@ use crate::base::erased::sort_by;
 use crate::types::reserved::JOB_SUFFIX;
 use crate::{LockError, LockManager};
 
-/// How long an operator's request is repeated.
+/// How long an operator's request is retried.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The number of jobs that `jobs` reads at once.
+/// The number of jobs that `jobs` reads concurrently.
 const CONCURRENT_READS: usize = 16;
 
 /// The status of a scheduled job, including its recent runs and its next due time.
@@ -148,8 +148,8 @@ impl LockManager {
         Ok(Some(JobStatus::new(key, &state, wait)))
     }
 
-    /// Finds out whether a job seems overdue only because a replica waits for the job's lock. That
-    /// replica holds the lock of the due time.
+    /// Checks whether a job only looks overdue because a replica is waiting for the job's lock.
+    /// Such a replica holds the outer lock of the run that is due.
     async fn find_wait(&self, job: &str, state: &State) -> Result<Wait, LockError> {
         let health = state.health(None, Wait::None, Millis::now());
         if health.problem() == Some(JobProblem::Overdue)
@@ -161,7 +161,8 @@ impl LockManager {
         Ok(Wait::None)
     }
 
-    /// Corrects `state` if its run in progress is over, and no replica has recorded that yet.
+    /// Corrects `state` if it shows a run as in progress that has actually finished or been
+    /// interrupted.
     pub(super) async fn check_running(
         &self,
         job: &str,

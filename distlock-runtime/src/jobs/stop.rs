@@ -23,7 +23,7 @@ pub(super) struct StopSignal {
     changed: Notify,
 }
 
-/// Counts a change of the job's state as in flight until it is dropped.
+/// A guard that marks a change to the job's state as in flight.
 pub(super) struct ChangeGuard<'a>(&'a StopSignal);
 
 impl StopSignal {
@@ -60,8 +60,9 @@ impl StopSignal {
         }
     }
 
-    /// Marks a change as in flight. The change reads the signal only afterwards, so either it sees
-    /// the stop or [`changes_ended`](Self::changes_ended) waits for it.
+    /// Marks a change as in flight. Call this before checking the signal, so that either the change
+    /// sees that the job was stopped, or [`changes_ended`](Self::changes_ended) waits for the
+    /// change.
     pub(super) fn begin_change(&self) -> ChangeGuard<'_> {
         self.changes.fetch_add(1, Ordering::SeqCst);
         ChangeGuard(self)

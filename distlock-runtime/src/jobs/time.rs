@@ -31,12 +31,12 @@ impl Seconds {
         Seconds(self.0.saturating_sub(1))
     }
 
-    /// Returns the time from `earlier` to this one, or zero if that is later.
+    /// Returns the time elapsed from `earlier` to `self`, or zero if `earlier` is after `self`.
     pub(super) fn since(self, earlier: Seconds) -> Duration {
         Duration::from_secs(self.0.saturating_sub(earlier.0))
     }
 
-    /// Returns the time until the wall clock reaches this one, or zero if it has.
+    /// Returns the time until the wall clock reaches `self`, or zero if `self` is in the past.
     pub(super) fn remaining(self) -> Duration {
         self.millis().since(Millis::now())
     }
@@ -51,12 +51,12 @@ impl Millis {
         Seconds(self.0 / 1_000)
     }
 
-    /// Returns the time from `earlier` to this one, or zero if that is later.
+    /// Returns the time elapsed from `earlier` to `self`, or zero if `earlier` is after `self`.
     pub(super) fn since(self, earlier: Millis) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// Returns `None` for a time that can't be a date.
+    /// Converts to a `SystemTime`. Returns `None` if the value is out of range for a date.
     pub(super) fn to_system_time(self) -> Option<SystemTime> {
         from_unix_millis(self.0)
     }
@@ -78,7 +78,7 @@ impl Add<Duration> for Millis {
     }
 }
 
-/// Returns the whole milliseconds of `time`, or `u64::MAX` if there are more.
+/// Converts `time` to whole milliseconds, saturating at `u64::MAX`.
 pub(super) fn saturating_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

@@ -33,11 +33,11 @@ use crate::{LockError, LockManager, events};
 /// The key of the list of announcements.
 const KEY: &str = "jobs%distlock.triggers";
 
-/// The shortest poll interval while the store refuses the request.
+/// The minimum poll interval while the store is rejecting the polls.
 const SLOW_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The poll interval on virtual time, where a test may jump over a year. An announcement on the
-/// test's thread ends the wait.
+/// The poll interval in virtual time. It is long because a test may skip ahead by a year. An
+/// announcement on the test's thread causes an immediate poll.
 const VIRTUAL_INTERVAL: Duration = Duration::from_secs(3_600);
 
 thread_local! {
@@ -45,7 +45,7 @@ thread_local! {
     static ANNOUNCED: Arc<Notify> = Arc::default();
 }
 
-/// What one lock manager's jobs and operators share.
+/// Sends and receives the announcements for all jobs of one lock manager.
 pub(super) struct Announcements {
     locks: LockManager,
     /// The subscribed jobs, by the hash of the key and a unique number.
@@ -54,7 +54,7 @@ pub(super) struct Announcements {
     watcher: OnceLock<()>,
     /// The entries that have yet to be written, by a unique number.
     unwritten: Mutex<BTreeMap<u64, Announcement>>,
-    /// Held while the list is written. The next writer takes all waiting entries at once.
+    /// Held while writing the list. The next writer sends all pending entries in one batch.
     writer: tokio::sync::Mutex<()>,
 }
 
@@ -62,7 +62,7 @@ pub(super) struct Announcements {
 pub(super) struct Subscription {
     announcements: Arc<Announcements>,
     id: (u32, u64),
-    /// Has a permit while the job has to read its state.
+    /// Notified when the job needs to read its state.
     pub(super) wake: Arc<Notify>,
 }
 
@@ -83,7 +83,8 @@ impl Announcements {
         let number = task::uuid().as_u64_pair().1;
         let entry = Announcement::new(job, Seconds::now());
         self.unwritten.lock().insert(number, entry);
-        // If this call fails or is dropped, nobody else needs its entry.
+        // Remove the entry if this call fails or is dropped, because no other caller needs it
+        // written.
         let _entry = Unwritten(self, number);
 
         // The previous writer may have written this entry in its batch.
@@ -119,7 +120,7 @@ impl Announcements {
         }
     }
 
-    /// Wakes the jobs whose entries are in `list`, and not in the `earlier` one.
+    /// Wakes the jobs whose entries are in `list` but not in `earlier`.
     fn wake(&self, earlier: Option<&List>, list: &List) {
         let (new, has_gap) = list.since(earlier);
 
@@ -136,7 +137,8 @@ impl Announcements {
 }
 
 impl Subscription {
-    /// Starts the lock manager's polling, unless another job has, or it is turned off.
+    /// Starts polling for the lock manager's announcements, unless polling is disabled or another
+    /// job has already started it.
     pub(super) fn start_polling(&self) -> Result<(), LockError> {
         let locks = &self.announcements.locks;
         let Some(interval) = locks.engine.defaults.trigger_poll else {
@@ -146,7 +148,7 @@ impl Subscription {
         let runtime = locks.engine.watchdog.ensure_running()?;
         let record = SharedValue::new(locks, KEY, Duration::ZERO)?;
 
-        // On the watchdog's runtime, the task doesn't depend on the runtime of any one job.
+        // Use the watchdog's runtime, so that the task doesn't depend on any one job's runtime.
         self.announcements.watcher.get_or_init(|| {
             let announcements = Arc::downgrade(&self.announcements);
             task::spawn_on(
@@ -158,7 +160,7 @@ impl Subscription {
     }
 }
 
-/// Removes an entry from those that have yet to be written, when it is dropped.
+/// A guard that removes an entry from `unwritten` when dropped.
 struct Unwritten<'a>(&'a Announcements, u64);
 
 impl Drop for Unwritten<'_> {
@@ -185,7 +187,8 @@ async fn watch(
         let mut earlier = None;
         let mut is_refused = false;
         while announcements.strong_count() > 0 {
-            // `notified` is called before the read, so an announcement during the read counts.
+            // Call `notified` before the read, so that an announcement during the read isn't
+            // missed.
             let (sent, is_announced) = (Time::now(), announced.notified());
             match (read_and_tidy(&record).await, announcements.upgrade()) {
                 (Ok(list), Some(announcements)) => {
@@ -226,9 +229,10 @@ async fn read_and_tidy(record: &SharedValue<List>) -> Result<List, LockError> {
     }
 
     match record.change(Purpose::Progress, tidy).await {
-        // A list that is too long still works.
+        // Ignore a failure to shorten the list, because a long list still works.
         Err(_) if list.exists() => Ok(list),
-        // The entries that were dropped may be new to this lock manager.
+        // Prefer the original list, because this lock manager may not have seen the removed
+        // entries.
         tidied => tidied.map(|tidied| if list.exists() { list } else { tidied }),
     }
 }

@@ -24,8 +24,8 @@ use crate::store::{Cause, Replacement, StoreError, key_is_busy, result_tail};
 use crate::types::options::Options;
 use crate::{LockError, LockManager, Release};
 
-/// The name under which all jobs save their results. With one name, an annotated function and the
-/// command `distlock` can share a job.
+/// The name under which all jobs save their results. Using a single name lets an annotated function
+/// and the `distlock` command share a job.
 pub(super) const RESULT_NAME: &str = "distlock job";
 
 /// The maximum pause before a change is repeated after a conflict.
@@ -35,9 +35,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// succeeded, so the store is working and the writers will finish one by one.
 const CONFLICT_PATIENCE: Duration = Duration::from_secs(45);
 
-/// A type that a [`SharedValue`] can have.
+/// A type that can be stored in a [`SharedValue`].
 pub(super) trait Format: Clone + PartialEq + Send + Sync {
-    /// Reads the value, leniently. `saved` is null if there is none, or if it is unreadable.
+    /// Parses the value leniently. `saved` is null if the stored value is missing or unreadable.
     fn parse(saved: Value) -> Self;
 
     /// Appends the value as JSON.
@@ -58,7 +58,7 @@ impl Format for Value {
     }
 
     fn write(&self, json: &mut Vec<u8>) {
-        // JSON can always be written to memory.
+        // Writing JSON to a `Vec` can't fail.
         let _ = serde_json::to_writer(json, self);
     }
 }
@@ -76,11 +76,11 @@ impl<T> Seen<T> {
     }
 }
 
-/// Access to one value.
+/// A handle for reading and updating one value in the store.
 pub(super) struct SharedValue<T> {
     locks: LockManager,
     request: Arc<Request>,
-    /// The key that is read if this one has no value.
+    /// The fallback key, which is read if the main key has no value.
     backup: Option<Arc<Request>>,
     /// How long a request is retried after transient errors. If this is zero, a change isn't
     /// retried after a conflict either.
@@ -89,7 +89,7 @@ pub(super) struct SharedValue<T> {
 }
 
 impl<T: Format> SharedValue<T> {
-    /// Validates the key, and that the store saves results. Sends nothing.
+    /// Checks that the key is valid and that the store can save results. Doesn't send a request.
     pub(super) fn new(
         locks: &LockManager,
         key: &str,
@@ -115,12 +115,13 @@ impl<T: Format> SharedValue<T> {
         self.request.keys.first().as_str()
     }
 
-    /// Returns what the last request has seen, without a request.
+    /// Returns the cached value from the last request.
     pub(super) fn seen(&self) -> Option<Arc<Seen<T>>> {
         self.seen.lock().clone()
     }
 
-    /// Makes the next change begin with a read, because another process has written since.
+    /// Discards the cached value, so that the next change starts with a read. Called when another
+    /// process has written a newer value.
     pub(super) fn mark_stale(&self) {
         *self.seen.lock() = None;
     }
@@ -154,7 +155,8 @@ impl<T: Format> SharedValue<T> {
             // If the application uses the backup's key for something else, there is no backup.
             let copy = boxed(self.read_text(backup)).await?;
             value = parse(self.key(), copy.as_deref()).unwrap_or_default();
-            // An older version may have saved the value, and deleted its backup, between the reads.
+            // Read the main key again, because an older version may have saved the value and
+            // deleted the backup between our two reads.
             if value.is_null() {
                 text = boxed(self.read_text(&self.request)).await?;
                 value = parse(self.key(), text.as_deref())?;
@@ -170,8 +172,8 @@ impl<T: Format> SharedValue<T> {
         seen
     }
 
-    /// Applies `change` to the value, and saves the result. `change` may first get an outdated
-    /// value, and is then called again. The output of its last call is returned.
+    /// Applies `change` to the value, and saves the result. If the value turns out to be outdated,
+    /// `change` is called again with the current value. Returns the output of the last call.
     pub(super) async fn change<O>(
         &self,
         purpose: Purpose,
@@ -180,7 +182,7 @@ impl<T: Format> SharedValue<T> {
         let begin = Time::now();
         let mut pause = Duration::ZERO;
 
-        // Whether the store has returned `old` during this call.
+        // `is_confirmed` is true if `old` came from the store during this call, not from the cache.
         let (mut old, mut is_confirmed) = match self.seen() {
             Some(seen) => (seen, false),
             None => (self.read().await?, true),
@@ -190,7 +192,8 @@ impl<T: Format> SharedValue<T> {
             let mut new = old.value.clone();
             let output = change(&mut new);
             if output.is_err() || new == old.value {
-                // No compare-and-swap verifies this decision, so a read has to.
+                // There is nothing to write, so no compare-and-swap will detect an outdated `old`.
+                // Confirm it with a read instead.
                 let latest = if is_confirmed {
                     old.clone()
                 } else {
@@ -212,7 +215,8 @@ impl<T: Format> SharedValue<T> {
                 return Err(self.failed("save", key_is_busy()));
             }
 
-            // The first conflict is common: another replica has written since the last request.
+            // Retry the first conflict without a pause. It usually just means that another replica
+            // has written since our last request.
             if !pause.is_zero() {
                 let jittered = pause.mul_f64(fastrand::f64());
                 self.locks.engine.pause(jittered).await?;
@@ -221,7 +225,8 @@ impl<T: Format> SharedValue<T> {
         }
     }
 
-    /// Saves `value` if the store still has `old`. Otherwise returns what it has.
+    /// Saves `value` if the store still contains `old`. Otherwise, returns the store's current
+    /// value.
     async fn replace(
         &self,
         old: &Seen<T>,
@@ -246,8 +251,8 @@ impl<T: Format> SharedValue<T> {
             swap => swap.map_err(|source| self.failed("save", source))?,
         };
 
-        // If a reply was lost, the retry finds its own text. That is no conflict, and the change
-        // must not be applied twice.
+        // If a reply was lost, the retry finds the record that we just wrote. Treat this as a
+        // success, because treating it as a conflict would apply the change twice.
         if let Swap::Found(found) = swap
             && found.as_ref() != Some(&new)
         {
@@ -285,8 +290,8 @@ impl<T: Format> SharedValue<T> {
         lock().wait(self.patience).run(boxed(replace)).await
     }
 
-    /// Repeats a request after transient errors, until the patience ends or a shutdown begins.
-    /// During an outage, it sends nothing.
+    /// Retries a request after transient errors, until `patience` runs out or a shutdown begins. No
+    /// requests are sent during an outage.
     async fn retry<O, F: Future<Output = Result<O, StoreError>>>(
         &self,
         send: impl Fn() -> F,
@@ -307,12 +312,14 @@ impl<T: Format> SharedValue<T> {
 fn request(locks: &LockManager, key: &str) -> Result<Arc<Request>, LockError> {
     let lock = || locks.lock(key).with(Options::own_record);
     lock().idempotent(Options::MIN_KEEP).check()?;
-    // The default of `Store::replace_result` needs the lock although there is a result.
+    // Leave out `idempotent`, because the default implementation of `Store::replace_result` has to
+    // acquire the lock even though the key has a result.
     let prepared = lock().prepare(Identity::default())?;
     Ok(prepared.acquisition.request)
 }
 
-/// Returns the text of a result record with `value`. `old_length` is that of the one before.
+/// Serializes `value` as a result record. `old_length` is the length of the previous record, which
+/// is used to size the buffer.
 fn record_of(value: &impl Format, old_length: usize) -> String {
     let mut json = Vec::with_capacity(old_length + 512);
     member(&mut json, "format", Some(2));
@@ -326,15 +333,15 @@ fn record_of(value: &impl Format, old_length: usize) -> String {
     String::from_utf8(json).unwrap_or_default()
 }
 
-/// Returns the tail of a record that ends with its random token. The store can compare that in place of
-/// the whole record, which halves the size of a write.
+/// Returns the record's tail, if the record ends with its random token. The store can compare the
+/// tail instead of the whole record, which halves the size of a write.
 fn unique_tail(record: &str) -> Option<&str> {
     let tail = result_tail(record)?;
     let is_token = tail.is_ascii() && record.strip_suffix(tail)?.ends_with(r#""token""#);
     is_token.then_some(tail)
 }
 
-/// Returns the value in the text of a result record.
+/// Extracts the value from a serialized result record.
 fn parse(key: &str, stored: Option<&str>) -> Result<Value, LockError> {
     let mut record: Value = stored
         .and_then(|text| serde_json::from_str(text).ok())

@@ -35,7 +35,7 @@ const MAX_DELAY: Duration = Duration::from_secs(10);
 /// The initial backoff of a release.
 pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(50);
 
-/// Locks that the watchdog has to release. If their call has a result, that is saved first.
+/// Locks that the watchdog has to release. If their call has a result, the result is saved first.
 pub(super) struct Cleanup {
     pub(super) acquisition: Acquisition,
     pub(super) kind: Kind,
@@ -67,12 +67,12 @@ pub(super) enum Kind {
     /// Save the result of a call that has finished, and then release the locks. The lease is
     /// renewed until the save has succeeded or been abandoned.
     SaveAndRelease(Lease),
-    /// Only save the result, because a call still holds the locks. The retention delays that call's
-    /// release, and the channel tells it whether the result was saved.
+    /// Only save the result, because a call still holds the locks. The retention delays the call's
+    /// release, and the channel tells the call whether the result was saved.
     Save(Option<Retention>, oneshot::Sender<bool>),
 }
 
-/// The kind of the last outcome, and the exponent of the backoff.
+/// The outcome of the latest attempt, with a repeat count that serves as the backoff exponent.
 #[derive(Clone, Copy)]
 pub(super) enum Streak {
     /// The release has failed, or hasn't been sent yet.
@@ -195,7 +195,7 @@ impl Streak {
     fn pause(self, ttl: Duration) -> Duration {
         let (count, max_pause) = match self {
             Streak::Unanswered(count) => (count, Duration::from_millis(500).min(ttl / 4)),
-            // The more time has passed, the less likely a delayed request is to arrive.
+            // Allow a longer backoff, because a delayed request becomes less likely as time passes.
             Streak::Unsettled(count) => (count, ttl / 4),
         };
         FIRST_PAUSE

@@ -154,7 +154,7 @@ impl CleanupTask {
             reporter.result_lost("the lock was lost and another call has since acquired it");
         }
 
-        // The kind changes only after the report. If the application's log panics, the retry must
+        // Change `kind` only after reporting. If the application's logger panics, the retry must
         // still know that a call holds the locks.
         let kind = std::mem::replace(&mut cleanup.kind, Kind::Release);
         let Kind::Save(retention, holder) = kind else {
@@ -163,7 +163,7 @@ impl CleanupTask {
         };
 
         drop(retention);
-        // The call may have been dropped, or may have stopped waiting.
+        // Sending fails harmlessly if the call was dropped or has stopped waiting.
         let _ = holder.send(is_saved);
         self.finish(Ok(Released {
             held: true,
@@ -229,7 +229,8 @@ impl CleanupTask {
             Next::At(at) => state.schedule.add(cleanup, at).err(),
         };
 
-        // Otherwise, a lease that is being renewed for its unsaved result would be renewed forever.
+        // If the cleanup was abandoned, stop renewing the lease for its unsaved result. Otherwise,
+        // the lease would be renewed forever.
         if let Some(lease) = left.as_ref().and_then(|left| left.lease()) {
             state.schedule.unwatch(lease);
         }

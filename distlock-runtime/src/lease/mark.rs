@@ -83,7 +83,7 @@ impl Lease {
         self.mark_state().lock().hold_restarted = Some(now);
     }
 
-    /// Returns the time that counts against `max_hold`.
+    /// Returns how much of `max_hold` has been used.
     pub(crate) fn hold_age(&self) -> Duration {
         let restarted = self
             .0

@@ -84,7 +84,7 @@ use crate::{FencingToken, LockError, LostReason, events};
 /// A handle for checking whether a lock is still held.
 ///
 /// A `Lease` is cheap to clone. It can't release the lock, and keeping a clone doesn't keep the
-/// lock held. Only [`spawn_blocking`](Self::spawn_blocking) does that.
+/// lock held. To delay the release, use [`spawn_blocking`](Self::spawn_blocking).
 ///
 /// In an annotated function, `lease = lease` creates a variable of this type.
 ///
@@ -171,7 +171,7 @@ impl Lease {
         !self.remaining().is_zero()
     }
 
-    /// Returns the time left until the lease expires, unless it is renewed.
+    /// Returns how long the lease remains valid without another renewal.
     ///
     /// Returns zero if the lock has been lost or released.
     ///
@@ -453,7 +453,8 @@ impl Lease {
         self.wake_nested();
         self.0.lost.notify_waiters();
 
-        // The function may keep running without its lock, and its marks have to tell successors so.
+        // The function may keep running without its lock, so keep updating its marks to show later
+        // callers that it is still running.
         for mark in self.marks() {
             mark.outlive_lease();
         }

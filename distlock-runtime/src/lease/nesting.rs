@@ -27,7 +27,8 @@ impl Lease {
             return Lease::none();
         };
 
-        // A fencing token is valid only for the keys of its own lease.
+        // A fencing token is valid only for the keys of its own lease, so inherit a token only from
+        // a lease that holds all of this call's keys.
         let has_all_keys = |lease: &&Lease| request.keys.iter().all(|key| lease.has_key(key));
         let token = outer
             .iter()
@@ -46,7 +47,7 @@ impl Lease {
             Phase::Until(Time::FAR_FUTURE),
         );
 
-        // The outer leases wake this call's task when they end.
+        // Register with the outer leases, so that they wake this call's task when they end.
         for outer in &lease.0.outer {
             let mut nested = outer.0.nested.lock();
             nested.retain(|nested| nested.strong_count() > 0);

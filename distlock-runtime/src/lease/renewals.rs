@@ -124,7 +124,7 @@ impl Renewals {
         let timeout = if has_pings { left } else { left / 2 }.max(command_timeout);
 
         let mut locks = Vec::with_capacity(self.batch.len());
-        // The renewal and the key index of each entry of `locks`.
+        // For each entry in `locks`, the renewal that it belongs to and the index of its key.
         let mut origins = Vec::with_capacity(self.batch.len());
         for renewal in &self.batch {
             let ours = renewal.lease.acquisition().locks(timeout);

@@ -92,7 +92,8 @@ impl Schedule {
         progress.answered(verdict, sent, now, fastrand::f64());
 
         let goes_on = match verdict {
-            // A lease that has ended is still watched only while its result is unsaved.
+            // An ended lease can't be extended, but it is only in the schedule because its result
+            // is unsaved. Keep renewing it as long as the reply arrived in time.
             Verdict::Extended => {
                 lease.extend(progress.end(), now) || lease.has_ended() && now < end
             }

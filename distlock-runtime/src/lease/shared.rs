@@ -119,8 +119,8 @@ impl Shared {
     /// Schedules a cleanup for `at`. If the schedule is full, its locks are left to expire.
     pub(super) fn release(&self, cleanup: Cleanup, at: Time) {
         if let Err(cleanup) = self.add(|schedule| (at, schedule.add(cleanup, at))) {
-            // Otherwise, a lease that is being renewed for its unsaved result would be renewed
-            // forever.
+            // The cleanup won't run, so stop renewing the lease for its unsaved result. Otherwise,
+            // the lease would be renewed forever.
             if let Some(lease) = cleanup.lease() {
                 self.lock().schedule.unwatch(lease);
             }

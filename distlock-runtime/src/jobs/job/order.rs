@@ -27,7 +27,7 @@ use crate::base::clock::Time;
 use crate::jobs::schedule::MAX_SKEW;
 use crate::jobs::time::{Millis, Seconds};
 
-/// The time by which the next run of the other replica may start late.
+/// How late the other replica's next run is allowed to start.
 const MARGIN: Duration = Duration::from_secs(5);
 
 /// The last run whose due time was in the future when this replica learned of it.
@@ -43,7 +43,8 @@ impl Job {
     /// Returns whether the run for `due` blocks earlier due times.
     pub(in crate::jobs) fn run_counts(&self, due: Seconds, now: Millis) -> bool {
         self.track_run(due, now.seconds());
-        // The period counts on the monotonic clock, because the wall clock may be the wrong one.
+        // Measure the blocking period on the monotonic clock, because our own wall clock may be
+        // wrong.
         due <= now.seconds()
             || self
                 .future_run
@@ -67,8 +68,8 @@ impl Job {
         }
     }
 
-    /// Keeps the run for `due` from blocking earlier due times. This replica's own clock had
-    /// reached `due`, and has since been set back.
+    /// Stops the run for `due` from blocking earlier due times. Called when this replica's own
+    /// clock is set back after reaching `due`.
     pub(in crate::jobs) fn forget_future_run(&self, due: Seconds) {
         *self.future_run.lock() = FutureRun {
             due,

@@ -70,13 +70,14 @@ impl Format for State {
         };
 
         state.adopt_older_run();
-        // An adopted run is no outcome of this change, so it must not be reported.
+        // The current change didn't produce the adopted run, so don't report it.
         state.added.clear();
         state
     }
 
     fn write(&self, json: &mut Vec<u8>) {
-        // `member` opens the object only in an empty buffer, and `json` has the record's start.
+        // Use a separate buffer. `member` writes the opening brace only if the buffer is empty, and
+        // `json` already contains the start of the record.
         let object = &mut Vec::with_capacity(json.capacity());
 
         let since = self.schedules.get(&self.schedule);
@@ -106,7 +107,8 @@ impl Format for State {
         member(object, "trigger", self.trigger.as_ref());
         member(object, "pause", self.pause.as_ref());
 
-        // An older version skips each due time before `last.due`, and a trigger moves no due time.
+        // Save a triggered run with `started` as its due time. Older versions skip every due time
+        // before `last.due`, and a trigger must not affect the schedule.
         let last = self.last.as_ref();
         member(
             object,
@@ -117,7 +119,7 @@ impl Format for State {
         member(object, "history", Some(&self.history));
 
         for (name, value) in &self.unknown {
-            // The name may need escapes, which `member` doesn't write.
+            // Don't use `member` here, because it doesn't escape the name.
             object.push(b',');
             Value::from(name.as_str()).write(object);
             object.push(b':');
@@ -133,7 +135,8 @@ impl Format for State {
     }
 
     fn retention(&self) -> Duration {
-        // A pause stays in force if the job is deployed again, however late.
+        // Retain a paused job's state even after its removal, so that the pause still applies if
+        // the job is deployed again much later.
         if self.is_job() || self.pause_at(Millis::now()).is_some() {
             Options::MAX_KEEP
         } else {
@@ -202,7 +205,8 @@ fn parse_pause(saved: &Value) -> Option<Pause> {
     })
 }
 
-/// Reads a run, unless its time can't be a date. Other programs may have written anything.
+/// Parses a run, or returns `None` if its time isn't a valid date. The value can't be trusted,
+/// because another program may have written it.
 fn parse_run(saved: &Value) -> Option<Run> {
     let run = Some(saved).filter(|saved| !saved.is_null()).map(Run::parse);
     run.filter(|run| run.id.time().to_system_time().is_some())

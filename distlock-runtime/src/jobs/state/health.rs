@@ -20,11 +20,12 @@ use crate::jobs::time::{Millis, Seconds};
 /// How long a run may be ready to start, with nothing running, before the job is overdue.
 const GRACE: Duration = Duration::from_secs(5 * 60);
 
-/// The number of interruptions in a row from which a repeat no longer counts as progress. A
-/// rolling deployment may cause a few, when old replicas take the run over from each other.
+/// After this many consecutive interruptions, repeating a run is no longer treated as progress. A
+/// few are normal in a rolling deployment, when old replicas take over the run from each other.
 const MAX_INTERRUPTIONS: usize = 5;
 
-/// How long after its due time a schedule without a run counts as replaced by another.
+/// If no run has started this long after a schedule's due time, the schedule is assumed to have
+/// been replaced.
 const LAPSE: Duration = Duration::from_secs(2);
 
 /// The reason why a job [needs attention](crate::JobStatus::problem).
@@ -44,21 +45,22 @@ pub enum JobProblem {
     Unreadable,
 }
 
-/// The state of a due time that has no success.
+/// The state of a due time that hasn't had a successful run.
 enum Standing {
-    /// The due time gets no further attempt, and the job's last run has failed at `since`.
+    /// The job's last run failed at `since`, and the due time won't be attempted again.
     Failed { since: Seconds },
-    /// The due time gets no further attempt, because it was skipped.
+    /// The due time was skipped, and won't be attempted again.
     Skipped,
-    /// The runs keep being interrupted. They may be what kills their process.
+    /// The run keeps being interrupted, possibly because it crashes its own process.
     Crashing,
     /// The run is in progress again, after an interruption.
     Repeating { first_start: Seconds },
-    /// The run is in progress, and takes longer than a period from `overrun` on.
+    /// The run is in progress. At `overrun`, it will have been running for a full period.
     Running { overrun: Seconds },
     /// The run waits for another run, or for another holder of the job's locks.
     Blocked,
-    /// No run is in progress. One can start from `since` on, which may be in the future.
+    /// No run is in progress. A run can start at `since` or later, and `since` may be in the
+    /// future.
     Ready { since: Seconds },
 }
 
@@ -72,7 +74,7 @@ struct Alarm {
 /// A job's state, together with the other inputs to the rule.
 pub(in crate::jobs) struct Health<'a> {
     state: &'a State,
-    /// The schedules by which the job is judged, each with the time after which its due times count.
+    /// The schedules to check the job against, each with the time at which it took effect.
     schedules: Vec<(&'a str, Schedule, Seconds)>,
     now: Millis,
     wait: Wait,
@@ -87,7 +89,8 @@ pub(in crate::jobs) enum Wait {
 }
 
 impl State {
-    /// Prepares the rule for the time `now`. `own` is a schedule that needn't be parsed again.
+    /// Collects the inputs for checking the job's health at `now`. `own` is the caller's schedule,
+    /// which is passed in to avoid parsing it again.
     pub(in crate::jobs) fn health(
         &self,
         own: Option<&Schedule>,
@@ -122,7 +125,8 @@ impl State {
 impl Health<'_> {
     /// Returns the reason why the job currently needs attention, if there is one.
     pub(in crate::jobs) fn problem(&self) -> Option<JobProblem> {
-        // A run that hangs holds up all others, also if it was triggered or the job is paused.
+        // A hanging run blocks all other runs, so report it even if it was triggered or the job is
+        // paused.
         let now = self.now.seconds();
         let overrun = self.state.running.as_ref().and_then(|run| run.overrun);
         if overrun.is_some_and(|overrun| overrun <= now) {
@@ -145,9 +149,10 @@ impl Health<'_> {
         }
     }
 
-    /// Returns the time from which the job is overdue or hangs, unless its state changes before.
+    /// Returns when the job becomes overdue or hanging, unless its state changes first.
     pub(in crate::jobs) fn overdue_time(&self) -> Option<Seconds> {
-        // One failed due time has its own alert. A second one makes the job overdue.
+        // Skip the first failed due time, which has its own alert. The job becomes overdue if the
+        // next due time doesn't succeed either.
         let after = match self.failure() {
             Some(_) => self.first_open_due_time()?,
             None => self.covered_until(),
@@ -166,8 +171,9 @@ impl Health<'_> {
         Some(RunId::Due { due, attempt })
     }
 
-    /// Returns the schedule that is in use. That is the one of the last run, unless its next due
-    /// time has passed without a replica, and another schedule's hasn't.
+    /// Returns the schedule that is in use, which is normally the last run's schedule. If the
+    /// replicas have missed that schedule's next due time, a schedule with no missed due time is
+    /// preferred.
     pub(in crate::jobs) fn schedule(&self) -> Option<(&str, &Schedule)> {
         let state = self.state;
         let rank = |(text, schedule, since): &&(&str, Schedule, Seconds)| {
@@ -179,10 +185,13 @@ impl Health<'_> {
         Some((text, schedule))
     }
 
-    /// Returns the time up to which the last success makes up for due times. That is its end, but
-    /// the latest due time that came while it ran needs a run of its own.
+    /// Returns the time up to which due times are covered by the last successful run.
     ///
-    /// For example, a trigger runs from 1:50 to 2:10. The run of 2:00 follows it, and may be lost.
+    /// This is normally when the run finished. However, if any due times passed during the run, the
+    /// latest of them still needs its own run.
+    ///
+    /// For example, a triggered run from 1:50 to 2:10 doesn't cover 2:00. The 2:00 run should start
+    /// afterwards, and may still be missed.
     fn covered_until(&self) -> Seconds {
         let Some(success) = &self.state.success else {
             return Seconds(0);
@@ -197,17 +206,19 @@ impl Health<'_> {
         waiting.map_or(end, Seconds::before)
     }
 
-    /// Returns the time after which due times have had to wait for `run`.
+    /// Returns the time from which `run` made scheduled runs wait.
     fn begin_of(&self, run: &Run) -> Seconds {
         if let Some(due) = run.id.due_time() {
             return due;
         }
 
-        // A trigger is dated by the operator's clock. If that is fast, the run's start shows it.
+        // A trigger's time comes from the operator's clock, which may be ahead. Use the run's start
+        // time if that is earlier.
         let asked = run.id.time();
         let begin = run.start.map_or(asked, |start| start.min(asked)).seconds();
 
-        // If that clock is slow, a later due time may have run before the trigger.
+        // If the operator's clock is behind, a run with a later due time may have finished before
+        // the triggered run. That run didn't have to wait, so move past its due time.
         let history = self.state.history.iter().rev();
         let earlier = history.skip_while(|later| later.id != run.id);
         earlier
@@ -216,15 +227,16 @@ impl Health<'_> {
             .fold(begin, Seconds::max)
     }
 
-    /// Returns the first due time without a success. That is the last run's at the latest, which
-    /// may be of a schedule that has been replaced since.
+    /// Returns the first due time that hasn't had a successful run. If the last run failed, the
+    /// result is no later than that run's due time, even if its schedule has since been replaced.
     fn first_open_due_time(&self) -> Option<Seconds> {
         let first = self.next_due_time(self.after_pauses(self.covered_until()));
         let failed = self.failed_run().and_then(|run| run.id.due_time());
         first.into_iter().chain(failed).min()
     }
 
-    /// Returns the first due time after `after`, by the most lenient schedule.
+    /// Returns the first due time after `after`. If there are several schedules, uses the one that
+    /// is due last.
     fn next_due_time(&self, after: Seconds) -> Option<Seconds> {
         let next =
             |(_, schedule, since): &(&str, Schedule, Seconds)| schedule.next(after.max(*since));
@@ -236,8 +248,8 @@ impl Health<'_> {
         (alarm.from <= self.now.seconds()).then_some(alarm.problem)
     }
 
-    /// Returns the alarm for the first due time after `after` that no pause excuses, by the most
-    /// lenient schedule.
+    /// Returns the alarm for the first due time after `after` that isn't excused by a pause. If
+    /// there are several schedules, returns the alarm that fires last.
     fn alarm_after(&self, after: Seconds) -> Option<Alarm> {
         let after = self.after_pauses(after);
         let of_schedule = |(_, schedule, since): &(&str, Schedule, Seconds)| {
@@ -249,7 +261,8 @@ impl Health<'_> {
 
     /// Moves `after` past the due times that pauses excuse.
     fn after_pauses(&self, mut after: Seconds) -> Seconds {
-        // The state keeps only the latest pause, but the history has the due times of earlier ones.
+        // The state stores only the latest pause, so search the history for due times that earlier
+        // pauses skipped.
         for run in &self.state.history {
             match run.id.due_time() {
                 Some(due) if due > after && run.skip_reason() == Some(SkipReason::Paused) => {
@@ -264,7 +277,7 @@ impl Health<'_> {
             return after;
         };
 
-        // A due time from before the pause counts again when the pause ends.
+        // Once a pause is over, it no longer excuses a due time from before the pause.
         let is_over = self.state.pause_at(self.now).is_none();
         let next = self.next_due_time(after);
         if is_over && next.is_some_and(|due| due.millis() < pause.since) {
@@ -314,7 +327,7 @@ impl Health<'_> {
             };
         }
 
-        // A later due time also ends the attempts that are left.
+        // Once a later due time is reached, `due` isn't retried even if it has attempts left.
         if state.done >= due || state.reached > due {
             return match self.failed_run() {
                 Some(run) if run.id.due_time() >= Some(due) => {
@@ -332,7 +345,8 @@ impl Health<'_> {
         Standing::Ready { since }
     }
 
-    /// Returns from when an attempt at `due` can start: after the last run, and after a backoff.
+    /// Returns the earliest time at which an attempt for `due` can start, allowing for the end of
+    /// the last run and any backoff.
     fn ready_since(&self, due: Seconds) -> Seconds {
         let last_run = self.state.history.iter().rfind(|run| run.start.is_some());
         let free_since = last_run.map_or(due, end_of).max(due);
@@ -363,7 +377,7 @@ impl Health<'_> {
     }
 }
 
-/// Returns when a run has ended. An interrupted run has no end, so its start counts.
+/// Returns when a run finished. An interrupted run has no end time, so its start time is used.
 fn end_of(run: &Run) -> Seconds {
     let end = run.ended.or(run.start.map(Millis::seconds));
     run.id.time().seconds().max(end.unwrap_or_default())

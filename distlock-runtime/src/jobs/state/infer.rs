@@ -13,7 +13,8 @@ use crate::jobs::run::{JobOutcome, Run, RunId};
 use crate::jobs::time::Millis;
 
 impl State {
-    /// Returns whether a success of the run `id` would explain all that has happened since this state.
+    /// Returns whether the next state can be inferred if the run `id` succeeds. This requires that
+    /// no other change is expected.
     pub(in crate::jobs) fn may_infer(&self, schedule: &Schedule, id: RunId, now: Millis) -> bool {
         let RunId::Due { due, attempt: 1 } = id else {
             return false;
@@ -25,7 +26,8 @@ impl State {
             && self.pause_at(now).is_none()
             && self.schedules.len() == 1;
 
-        // An occasional read finds the changes that no outcome shows, such as a new deployment's.
+        // Read the real state occasionally, to pick up changes that outcomes don't show, such as a
+        // new deployment.
         is_next && is_ordinary && self.inferred < HISTORY
     }
 
@@ -36,7 +38,8 @@ impl State {
         run: &Run,
         now: Millis,
     ) -> Option<State> {
-        // The oldest versions of distlock save no start, and record their runs in another way.
+        // The oldest versions of distlock record runs differently, so their changes can't be
+        // inferred. Their outcomes have no `start`.
         let is_success = run.outcome == JobOutcome::Succeeded && run.start.is_some();
         if !is_success || !self.may_infer(schedule, run.id, now) {
             return None;
@@ -50,7 +53,7 @@ impl State {
         Some(state)
     }
 
-    /// Returns the last run that was inferred, if this state is an inferred one.
+    /// Returns the last inferred run, or `None` if this state wasn't inferred.
     pub(super) fn inferred_run(&self) -> Option<&Run> {
         if self.inferred == 0 {
             return None;

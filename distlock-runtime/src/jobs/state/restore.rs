@@ -10,11 +10,11 @@
 use super::{HISTORY, State};
 use crate::jobs::run::Run;
 
-/// The reason why a replica has written back the state that it knows.
+/// The reason why a replica wrote its copy of the state back to the store.
 #[derive(Clone, Copy)]
 pub(in crate::jobs) enum Repair {
     LostWrites,
-    /// Somebody has removed the job, and this replica still has it.
+    /// The job was removed while this replica was still scheduling it.
     Removal,
 }
 
@@ -22,7 +22,8 @@ impl State {
     /// Restores anything that is missing from this state but present in `known`, the last state
     /// that the replica saw.
     pub(super) fn repair(&mut self, known: &State) -> Option<Repair> {
-        // A run's replica saves the outcome before it records it here, so this needn't be a loss.
+        // A replica saves a run's outcome before it updates the state. An inferred run that still
+        // appears to be running therefore doesn't prove that a write was lost.
         let is_running = |run: &&Run| self.running.as_ref().is_some_and(|own| own.id == run.id);
         if let Some(run) = known.inferred_run().filter(is_running) {
             self.record(run);
@@ -40,19 +41,19 @@ impl State {
             return Some(Repair::LostWrites);
         }
 
-        // The job stays forgotten, so that it disappears when its last replica stops it.
+        // Keep the job marked as forgotten, so that it is removed when the last replica stops it.
         self.deployed.clear();
         Some(Repair::Removal)
     }
 
-    /// Returns whether this state lacks writes that `known` has.
+    /// Returns whether this state is missing writes that `known` includes.
     fn is_older_than(&self, known: &State) -> bool {
-        // Older versions of distlock leave `writes` as it is.
+        // Compare `started` too, because older versions of distlock don't increment `writes`.
         known.is_job()
             && (!self.is_job() || (self.writes, self.started) < (known.writes, known.started))
     }
 
-    /// Adds what `later` has, and keeps what others have written since the loss.
+    /// Restores the lost writes from `later`, preserving what other processes wrote after the loss.
     fn restore(&mut self, later: &State) {
         let stored = std::mem::replace(self, later.clone());
         self.inferred = 0;
@@ -72,7 +73,8 @@ impl State {
         // These runs were already reported by the replicas that recorded them.
         self.added.clear();
 
-        // An older version resumes a job without setting `changed`.
+        // Keep the pause that changed last. On a tie, prefer the pause with an end time, because
+        // older versions resume a job without updating `changed`.
         let pauses = stored.pause.into_iter().chain(self.pause.take());
         self.pause = pauses.max_by_key(|pause| (pause.changed, pause.until.is_some()));
 

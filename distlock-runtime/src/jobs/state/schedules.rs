@@ -42,12 +42,14 @@ impl State {
     /// example, a job may change from nightly to weekly, and back again before any weekly run. The
     /// nights in between aren't missed runs.
     ///
-    /// This is only for a replica that changes schedules at run time. A canary that has come and
-    /// gone leaves the same state, and then a replica that starts has to catch up.
+    /// Only call this on a replica that changes schedules at run time. A canary that was deployed
+    /// and then removed leaves the same state behind, but in that case a starting replica does have
+    /// to catch up.
     pub(in crate::jobs) fn retire_if_replaced(&mut self, schedule: &Schedule, now: Seconds) {
         let own = schedule.to_string();
 
-        // If a replica has come to a due time since the replacement, the schedule may be in use.
+        // Keep the schedule if a replica has reached a due time since it was replaced, because it
+        // may still be in use.
         if own != self.deployed
             && let Some(replaced) = self.schedules.get(&self.deployed)
             && let Some(due) = self.unreached_due_time(schedule, now)
@@ -57,15 +59,17 @@ impl State {
         }
     }
 
-    /// Removes the job. A replica that comes later finds a new job, and so catches nothing up.
+    /// Removes the job. A replica that registers it later treats it as new, and doesn't catch up on
+    /// missed runs.
     ///
-    /// The pause and the cursors stay, because a replica may still have the job.
+    /// The pause and the cursors are preserved, because a replica may still be scheduling the job.
     pub(in crate::jobs) fn unregister(&mut self) {
         self.schedule.clear();
         self.schedules.clear();
         self.deployed.clear();
 
-        // The history keeps these runs. They must cause no repeat and no alarm.
+        // Clear any unfinished or failed run, so that it doesn't cause a repeat or an alarm. The
+        // run remains in the history.
         let reported = self.added.len();
         self.interrupt();
         self.added.truncate(reported);
@@ -77,15 +81,16 @@ impl State {
         !self.is_job() && self.writes > 0
     }
 
-    /// Returns whether the job has been removed since a replica last registered it. A replica that
-    /// still has the job may have put it back.
+    /// Returns whether the job has been removed since a replica last registered it. This stays
+    /// `true` even if a replica that is still scheduling the job has restored it.
     pub(in crate::jobs) fn is_forgotten(&self) -> bool {
         self.deployed.is_empty()
     }
 
-    /// Ensures that the last writes of a stopped job neither put a forgotten job back, nor make
-    /// its `schedule` the current one in place of its successor's. `start_within` is that of the
-    /// state before the write.
+    /// Corrects a write by a stopped job, so that the write neither restores a forgotten job nor
+    /// replaces a successor's schedule with the old `schedule`.
+    ///
+    /// `start_within` is the value that the state had before the write.
     pub(in crate::jobs) fn withdraw(
         &mut self,
         schedule: &Schedule,
@@ -103,8 +108,8 @@ impl State {
         }
     }
 
-    /// Makes `schedule` the current one. If it is new, its due times count after `start`. A start
-    /// after `now` comes from a clock that was wrong.
+    /// Makes `schedule` the current schedule. If it is new, it takes effect after `start`. The time
+    /// is capped at `now`, because a later time must have come from an incorrect clock.
     fn adopt(&mut self, schedule: &Schedule, start: Seconds, now: Seconds) {
         self.schedule = schedule.to_string();
         self.start_within = schedule.start_within;
@@ -116,8 +121,8 @@ impl State {
         self.schedules.insert(self.schedule.clone(), since.min(now));
     }
 
-    /// Adds to the history the due times that the previous schedule has missed before `schedule` was
-    /// deployed. Only now is it certain that no replica of the old deployment comes to them.
+    /// Records the due times that the previous schedule missed before `schedule` was deployed. This
+    /// can't be done sooner, because a replica of the old deployment might still have run them.
     pub(super) fn skip_replaced(&mut self, schedule: &Schedule, due: Seconds, now: Seconds) {
         let deployed = self.schedules.get(&schedule.to_string());
         let Some(&deployed) = deployed.filter(|since| **since > self.reached) else {
@@ -136,8 +141,10 @@ impl State {
         }
     }
 
-    /// Records that `schedule` has come to `due`. Removes each other schedule with a due time
-    /// between `reached` and `due`: no replica has come to it, so the schedule isn't deployed.
+    /// Records that a replica with `schedule` has reached `due`, and removes unused schedules.
+    ///
+    /// If another schedule had a due time between `reached` and `due`, no replica reached that due
+    /// time, so the schedule is no longer deployed.
     pub(super) fn retire_schedules(&mut self, schedule: &Schedule, due: Seconds, now: Seconds) {
         let (own, reached) = (schedule.to_string(), self.reached);
         self.schedules.retain(|other, since| {
@@ -146,7 +153,8 @@ impl State {
         self.adopt(schedule, due.before(), now);
     }
 
-    /// Returns the latest due time of `schedule` up to `time`, unless a replica has come to it.
+    /// Returns the latest due time of `schedule` up to `time`, unless a replica has already reached
+    /// it.
     pub(in crate::jobs) fn unreached_due_time(
         &self,
         schedule: &Schedule,
@@ -156,8 +164,8 @@ impl State {
         (first <= time).then(|| schedule.latest(first, time))
     }
 
-    /// Returns the time after which no replica has come to a due time of `schedule`. Returns `None`
-    /// if the schedule is new to the state, and so has missed nothing.
+    /// Returns the time after which the due times of `schedule` haven't been reached by any
+    /// replica. Returns `None` for a new schedule, which can't have missed any.
     pub(super) fn unreached_after(&self, schedule: &Schedule) -> Option<Seconds> {
         let since = self.schedules.get(&schedule.to_string())?;
         Some(self.reached.max(*since))
@@ -170,10 +178,11 @@ impl State {
         schedules.any(|schedule| schedule.is_none_or(|it| it.next(time.before()) == Some(time)))
     }
 
-    /// Returns the latest due time of `schedule` up to `start`, if it has to be caught up.
+    /// Returns the latest due time of `schedule` up to `start`, if the job has to catch up on it.
     ///
-    /// For example, a replica with `@hourly` starts at 8:03. The state has `every 3600s` since
-    /// yesterday, and `done` is 7:00. Then 8:00 was due under an active schedule, and is returned.
+    /// For example, suppose that a replica with `@hourly` starts at 8:03, `every 3600s` has been
+    /// active since yesterday, and `done` is 7:00. This returns 8:00, because the job was due then
+    /// under an active schedule.
     pub(in crate::jobs) fn missed_due_time(
         &self,
         schedule: &Schedule,
@@ -192,7 +201,7 @@ impl State {
     }
 }
 
-/// Returns the first due time of a saved schedule after `after`. Returns `None` also if this
+/// Returns the first due time of a saved schedule after `after`, or `None` if there is none or this
 /// process can't parse the schedule.
 fn next_due(schedule: &str, after: Seconds) -> Option<Seconds> {
     Schedule::parse(schedule)?.next(after)

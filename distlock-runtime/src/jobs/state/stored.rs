@@ -22,14 +22,16 @@ const ERA_SECS: u64 = 100 * 24 * 60 * 60;
 pub(in crate::jobs) struct StateRecord {
     state: SharedValue<State>,
     listed: SharedValue<Value>,
-    /// The state after the last change that has succeeded. It shows if the store goes back in time.
+    /// The state after the last successful change. It is used to detect that the store has lost
+    /// writes.
     latest: Mutex<Option<Arc<Seen<State>>>>,
 }
 
-/// What a change of the state has done.
+/// The result of changing the state.
 pub(in crate::jobs) struct Changed<T> {
     pub(in crate::jobs) output: T,
-    /// The new entries of the history. No other process gets these, so each is reported once.
+    /// The entries that the change added to the history. They are returned only to this process, so
+    /// each entry is reported once.
     pub(in crate::jobs) added: Vec<Run>,
     /// Set if the change has also [repaired](State::repair) the state.
     pub(in crate::jobs) repair: Option<Repair>,
@@ -45,7 +47,8 @@ impl StateRecord {
     ) -> Result<StateRecord, LockError> {
         let state = SharedValue::new(locks, &format!("{job}@status"), patience)?;
         Ok(StateRecord {
-            // An older version deletes the state to replace it, and keeps a copy meanwhile.
+            // Older versions replace the state by deleting it first, and keep a backup under this
+            // key in the meantime.
             state: state.with_backup(&format!("{job}@copy"))?,
             listed: SharedValue::new(locks, &format!("{job}{JOB_SUFFIX}"), patience)?,
             latest: Mutex::default(),
@@ -59,7 +62,7 @@ impl StateRecord {
         Ok(state)
     }
 
-    /// Calls `look` with the state after the last change, without a request.
+    /// Calls `look` with the state that was cached after the last change. Doesn't send a request.
     pub(in crate::jobs) fn with_latest<T>(&self, look: impl FnOnce(&State) -> T) -> Option<T> {
         let latest = self.latest.lock().clone()?;
         Some(look(&latest.value))
@@ -84,7 +87,8 @@ impl StateRecord {
         purpose: Purpose,
         mut change: impl FnMut(&mut State) -> Result<T, LockError>,
     ) -> Result<Changed<T>, LockError> {
-        // Taken before the first request, so no reply can be older unless the store has lost writes.
+        // Take this snapshot before the first request. If a reply is then older than the snapshot,
+        // the store must have lost writes.
         let latest = self.latest.lock().clone();
         let change = |state: &mut State| {
             let repair = latest.as_ref().and_then(|it| state.repair(&it.value));
@@ -94,7 +98,7 @@ impl StateRecord {
             Ok(Changed {
                 output,
                 added: std::mem::take(&mut state.added),
-                // A stopped job has removed again what the repair has put back.
+                // Don't report a repair that a stopped job undid by removing the job again.
                 repair: if state.is_job() { repair } else { None },
             })
         };
@@ -117,8 +121,9 @@ impl StateRecord {
     pub(in crate::jobs) async fn unlist(&self) -> Result<(), LockError> {
         let deleted = self.listed.delete().await;
 
-        // A replica that has put the job back meanwhile may have found the old entry. Even a
-        // deletion without a reply may have removed that.
+        // If a replica restored the job in the meantime, it may be relying on the entry that we
+        // just deleted, so add the entry again. Do this even after an error, because an unanswered
+        // deletion may have succeeded.
         if self.read().await?.is_job() {
             self.list().await?;
         }

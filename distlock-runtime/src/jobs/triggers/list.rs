@@ -15,12 +15,13 @@ use sha2::{Digest, Sha256};
 use crate::jobs::time::Seconds;
 use crate::jobs::value::{Format, number};
 
-/// The number of entries that stay however old they are. Older versions of distlock keep no more.
+/// The number of entries that are retained regardless of age. Older versions of distlock retain
+/// only this many.
 const MIN_ENTRIES: usize = 32;
 
 const MAX_ENTRIES: usize = 4_096;
 
-/// An upper bound on the bytes of one entry as JSON, with its share of the rest of the record.
+/// An upper bound on the size of one entry as JSON, including its share of the record's overhead.
 const ENTRY_BYTES: usize = 40;
 
 /// How long an entry counts as recent.
@@ -40,7 +41,7 @@ pub(super) struct Announcement {
     pub(super) job: u32,
     /// A random number that tells the entries of one job apart.
     number: u64,
-    /// When the entry was made. Older versions of distlock don't write that.
+    /// When the entry was created. Older versions of distlock don't write this field.
     time: Option<Seconds>,
 }
 
@@ -89,7 +90,8 @@ impl List {
     pub(super) fn tidy(&mut self, now: Seconds) {
         if !self.exists() {
             self.epoch = Some(fastrand::u32(..).into());
-            // No job has the empty key. With this entry, each reader has a last one.
+            // Add a placeholder, so that every reader has a last entry to remember. It uses the
+            // empty key, which no job can have.
             self.entries.insert(0, Announcement::new("", now));
         }
 
@@ -104,7 +106,8 @@ impl List {
         old.saturating_sub(1).min(spare)
     }
 
-    /// Returns the entries that are new since the `earlier` list, and whether others may be missing.
+    /// Returns the entries that were added since `earlier`, and whether the reader may have missed
+    /// any other entries.
     pub(super) fn since(&self, earlier: Option<&List>) -> (&[Announcement], bool) {
         // Each job reads its state when it starts, so the first poll has missed nothing.
         let Some(earlier) = earlier else {
@@ -140,7 +143,8 @@ impl Format for List {
     }
 
     fn write(&self, json: &mut Vec<u8>) {
-        // Older versions compare whole entries, so theirs get no third number.
+        // Don't add a time to entries that older versions wrote, because those versions compare
+        // whole entries and would no longer recognize them.
         let entry = |entry: &Announcement| -> Value {
             let numbers = [entry.job.into(), entry.number].into_iter();
             numbers.chain(entry.time.map(|time| time.0)).collect()
