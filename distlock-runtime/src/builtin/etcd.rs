@@ -64,7 +64,7 @@ struct Etcd {
     others: mpsc::UnboundedSender<Queued<TxnPart>>,
     downloads: Downloads,
     sweeping: Sweeping,
-    /// Whether the user is known to have the right to save the result of any key.
+    /// Whether the etcd user is known to have permission to save a result for any key.
     may_save: AtomicBool,
     /// The thread that drives the connection, the sender tasks and the lease grants.
     _thread: IoThread,

@@ -86,8 +86,8 @@ fn diagnose_location(root: &Path) -> Option<Finding> {
     Some(Finding::warning("persistence", found, fix))
 }
 
-/// Returns the error for a root that has vanished. Its saved results are gone, and that must not
-/// pass unnoticed.
+/// Returns the error for a root that has disappeared. We fail instead of recreating the root, so
+/// that the loss of its saved results doesn't go unnoticed.
 fn root_is_gone() -> io::Error {
     io::Error::other(
         "the store's directory was deleted or unmounted, so all locks and saved results are \

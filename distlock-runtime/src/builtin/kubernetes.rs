@@ -33,7 +33,8 @@ use crate::types::error::{LockError, invalid};
 /// The directory that contains a pod's token, its namespace and the cluster's CA certificate.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// The protocols to offer by ALPN. A proxy before the API server may speak only HTTP/1.1.
+/// The protocols to offer through ALPN. A proxy in front of the API server may support only
+/// HTTP/1.1.
 const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
 
 /// The URL parameters that only this store has.
@@ -46,13 +47,13 @@ pub(super) const SYNTAX: Syntax = Syntax {
     own_setting: |name| Role::of(name, PARAMETERS, &[]),
 };
 
-/// The address of the Leases, and the source of our token.
+/// Where the Leases are stored, and where our bearer token comes from.
 struct Cluster {
     target: Arc<Target>,
     /// The path below which a proxy serves the API. It is empty, or begins with a slash.
     base_path: String,
     namespace: String,
-    /// The text that is put before each key.
+    /// The string that is prepended to each key.
     prefix: String,
     token_file: Option<PathBuf>,
 }

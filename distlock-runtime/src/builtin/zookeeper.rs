@@ -45,7 +45,7 @@ pub(super) const SYNTAX: Syntax = Syntax {
     own_setting: |name| Role::of(name, PARAMETERS, &[]),
 };
 
-/// The default session timeout in seconds. A server with default settings grants no more.
+/// The default session timeout in seconds, which is the most that a server grants by default.
 const SESSION_TIMEOUT: u64 = 40;
 
 /// Creates the store. Nothing is sent before the store is used.
@@ -108,7 +108,8 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
         .map_or(SESSION_TIMEOUT, |text| {
             text.trim_end_matches('s').parse().unwrap_or(0)
         });
-    // A session must outlast each ttl by `liveness::MARGIN`, so 5 s would fit no lock.
+    // The session timeout must exceed the ttl by `liveness::MARGIN`, so 5 s would be too short for
+    // any lock.
     if !(6..=100_000).contains(&seconds) {
         return Err(invalid(
             "url",

@@ -13,7 +13,7 @@ use crate::base::erased::{boxed, join_all};
 use crate::builtin::Result;
 use crate::store::{Acquired, Grant, Lock, Refusal, StoreError};
 
-/// The time added to a reservation, on top of the retry delay, so that the next request can arrive.
+/// How long a reservation lasts beyond the retry delay, so that the retry has time to arrive.
 const REQUEST_TIME: Duration = Duration::from_millis(500);
 
 impl<S: Service> CoordinatedStore<S> {
@@ -110,7 +110,8 @@ impl<S: Service> CoordinatedStore<S> {
         let releases = join_all(to_release.into_iter().map(undo)).await;
 
         match (answer, releases.into_iter().find_map(Result::err)) {
-            // A node may have been left behind, and the caller releases it only after an error.
+            // Return the error instead of the result. The failed release may have left a node
+            // behind, and a caller that receives a result would never release that node.
             (Ok(Acquired::Done(_)), Some(error)) => Err(error),
             (answer, _) => answer,
         }

@@ -44,7 +44,7 @@ use crate::store::{Acquired, Grant, Lock, StoreError};
 /// The limit on the rounds of a compare-and-swap loop.
 pub(super) const MAX_ROUNDS: usize = 12;
 
-/// The node that a refused caller keeps in the queue.
+/// Which node, if any, a refused caller leaves in the queue.
 pub(super) enum OnRefusal {
     /// No node.
     Leave,
@@ -55,8 +55,9 @@ pub(super) enum OnRefusal {
     Wait(Entry),
 }
 
-/// The outcome of an attempt, before a fencing token is added. For a refusal, the duration is the
-/// time until the next read, because no watch event reports that a node ahead has become evictable.
+/// The outcome of an attempt, before a fencing token is added. For a refusal, the duration says
+/// when to read the queue again. The caller needs this timer because no watch event fires when a
+/// node ahead becomes evictable.
 type Decision = (Acquired, Duration);
 
 /// The outcome of one round of an attempt.
@@ -96,8 +97,8 @@ impl<S: Service> CoordinatedStore<S> {
         decision
     }
 
-    /// Gets the first view, and runs rounds until one of them decides. `is_new` selects the fast
-    /// path, for a caller that has no node and doesn't queue.
+    /// Fetches the first view, and runs rounds until one reaches a decision. `is_new` enables the
+    /// fast path, and is set if the caller has no node and isn't a waiter.
     async fn decide(
         &self,
         lock: &Lock<'_>,
@@ -173,8 +174,8 @@ impl<S: Service> CoordinatedStore<S> {
             .collect();
 
         let Some(refusal) = rules::refusal(&entries, lock.mode) else {
-            // A delayed earlier request may have created a second node with this token. Then `own`
-            // may be that older node, whose ttl has begun earlier, so it has to be written again.
+            // A delayed request may have created a second node with this token. In that case, `own`
+            // may be the older node, whose ttl started earlier, so rewrite it to restart the ttl.
             let is_fresh = is_fresh && view.nodes.iter().filter(is_ours).count() == 1;
             return self.take(lock, own, &view, is_fresh).await;
         };
@@ -184,10 +185,10 @@ impl<S: Service> CoordinatedStore<S> {
             .copied()
             .filter(|(entry, _)| !rules::may_pass(entry, lock.mode))
             .collect();
-        // Evict reservations only if they alone keep the caller out.
+        // Evict reservations only if nothing else blocks the caller.
         let passes = rules::refusal(&obstacles, lock.mode).is_none();
 
-        // A node with our token that is ahead of `own` is left over from an ended session.
+        // Also evict any node ahead that has our token. It is left over from an earlier session.
         let evicted = ahead.iter().zip(&entries).filter(|(node, (entry, left))| {
             left.is_zero() || is_ours(node) || passes && rules::may_pass(entry, lock.mode)
         });
@@ -228,7 +229,8 @@ impl<S: Service> CoordinatedStore<S> {
             node.entry.reserves()
                 && node.entry.mode.is_like(lock.mode)
                 && rules::admitted(modes.chain([lock.mode])) > *position
-                // The registry has only the nodes of this store.
+                // The registry tracks only this store's nodes, so a match means that the node is
+                // ours.
                 && self.registry.get(&Lock { token: &node.entry.token, ..*lock }).is_some()
                 && !self.service.is_orphaned(node)
         })
@@ -289,7 +291,8 @@ impl<S: Service> CoordinatedStore<S> {
             return self.append(lock, entry, view).await;
         };
 
-        // Each watch event causes an attempt, so write only once a quarter of the ttl has passed.
+        // Every watch event triggers an attempt. To avoid a write each time, refresh an unchanged
+        // node only after a quarter of its ttl has passed.
         if node.entry != *entry || self.age(lock).is_none_or(|age| age > node.entry.ttl / 4) {
             let Some(node) = self.service.update(lock, node, entry).await? else {
                 return self.read_again(lock).await;
@@ -347,7 +350,8 @@ impl<S: Service> CoordinatedStore<S> {
             .begin_create(lock, |used| self.service.charge(lock.key, used))?;
         let answer = request.await;
 
-        // The reply answers only this request. An earlier one stays unanswered.
+        // Restore the previous value instead of clearing it, because an earlier request may still
+        // be unanswered.
         if !answer.as_ref().is_err_and(StoreError::is_unanswered) {
             self.registry
                 .change(lock, |caller| caller.unanswered_since = earlier);
@@ -377,8 +381,8 @@ pub(super) fn lost_races() -> StoreError {
 /// Returns how long a refused caller waits before it reads the queue again. `ahead` contains the
 /// entries before the caller's own, each with its remaining time.
 fn time_to_recheck(ahead: &[(&Entry, Duration)]) -> Duration {
-    // A node's ttl counts from when we first see its version. With three reads per ttl, we see
-    // a holder's last renewal at most a third of its ttl late.
+    // We measure a node's ttl from when we first see its current version. Read three times per ttl,
+    // so that we notice a holder's last renewal at most a third of its ttl late.
     let recheck = |(entry, left): &(&Entry, Duration)| {
         if entry.ttl.is_zero() {
             *left

@@ -36,11 +36,11 @@ const REVOKED: &str = ".revoked";
 pub(crate) enum EntryState {
     /// The caller holds the lock, provided that the nodes ahead admit it.
     Holds,
-    /// A waiter or a [reservation](Entry::reserves). Once admitted, the caller has `patience` to
-    /// take the lock. After that, others may evict the node.
+    /// A waiter or a [reservation](Entry::reserves). Once admitted, the caller must acquire the
+    /// lock within `patience`, or other callers may evict its node.
     Waits { patience: Duration },
-    /// The node of another client, such as `etcdctl lock`. It counts as exclusive, and is never
-    /// evicted.
+    /// A node created by another client, such as `etcdctl lock`. It is treated as exclusive, and is
+    /// never evicted.
     Foreign,
 }
 
@@ -133,7 +133,7 @@ impl Entry {
         .to_string()
     }
 
-    /// Returns the token as it is stored, with the suffix of a revocation.
+    /// Returns the token as it is stored, including the `REVOKED` suffix if the lock was revoked.
     pub(crate) fn stored_token(&self) -> String {
         self.token.clone() + if self.is_revoked { REVOKED } else { "" }
     }
@@ -169,7 +169,7 @@ impl Entry {
     }
 }
 
-/// Converts to milliseconds. Rounds up, because a node must never end before its ttl.
+/// Converts a duration to milliseconds, rounding up so that a node never expires before its ttl.
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

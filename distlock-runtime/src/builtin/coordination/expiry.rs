@@ -21,8 +21,8 @@ use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::store::Lock;
 
-/// The remaining time that is reported for the node of another client, which states no ttl. It
-/// never counts down.
+/// The remaining time that we report for another client's node, which has no ttl. This value never
+/// counts down.
 const FOREIGN_TTL: Duration = Duration::from_secs(10);
 
 /// How long an observation is retained beyond its node's ttl, for callers that retry infrequently.
@@ -36,7 +36,7 @@ const MAX_KEYS: usize = 50_000;
 #[derive(Default)]
 pub(super) struct Observations {
     by_key: Mutex<HashMap<String, Observed>>,
-    /// For each key that has had a reservation, the earliest time for the next one.
+    /// For each recently reserved key, the earliest time at which it may be reserved again.
     cooldowns: Mutex<HashMap<String, Time>>,
 }
 
@@ -109,8 +109,8 @@ impl Observations {
         !cooldowns.contains_key(key)
     }
 
-    /// Gives all keys of a call the longest of their cooldowns. Otherwise, the keys could be
-    /// reserved in turns, and never be free together.
+    /// Applies the longest cooldown among a call's keys to all of those keys. Otherwise, the keys
+    /// could be reserved at different times, and might never all be free at the same moment.
     pub(super) fn align_cooldowns(&self, locks: &[Lock<'_>]) {
         let mut cooldowns = self.cooldowns.lock();
         if let Some(&end) = locks
@@ -122,7 +122,7 @@ impl Observations {
         }
     }
 
-    /// Drops old observations, and ends the cooldowns that are over.
+    /// Removes old observations and expired cooldowns.
     pub(super) fn forget_old(&self, now: Time) {
         self.by_key
             .lock()

@@ -45,7 +45,7 @@ const LARGE_REVISION: i64 = 1 << 40;
 pub(crate) struct Base {
     /// The offset that is added to `STEP * revision`.
     pub(crate) value: i64,
-    /// The last token, once tokens come from the counter.
+    /// The last token issued by the counter, or `None` while tokens are derived from revisions.
     pub(crate) last: Option<i64>,
 }
 
@@ -103,12 +103,12 @@ impl<S: Service> CoordinatedStore<S> {
             .ok_or_else(used_up)
     }
 
-    /// Reads the base, and raises it or increments its counter if needed. `revision` is that of the
-    /// holder's last write.
+    /// Reads the base, and raises it or increments its counter if needed. `revision` is the
+    /// revision of the holder's last write.
     async fn next_base(&self, revision: Option<i64>, lock: &Lock<'_>) -> Result<Base> {
         let mut turn = None;
-        // Read the clock only once. On a slow store, the base that another caller has just written
-        // would otherwise be too low again in every round.
+        // Read the clock only once. If each round used a newer time, then on a slow store, even a
+        // base that another caller had just raised would always be too low.
         let now = unix_micros().into();
 
         for _ in 0..MAX_ROUNDS {
@@ -152,7 +152,7 @@ fn next(old: Option<Base>, revision: Option<i64>, now: i128, has_counter: bool) 
         return counted(last.into());
     }
 
-    // The base and the token, after a raise if the token would be below the clock.
+    // Compute the base and the token, raising both if the token would be behind the clock.
     let raised = by_revision.map(|token| match old {
         Some(_) if token >= now => (value.into(), token),
         _ => (i128::from(value) + now + LEAD - token, now + LEAD),
@@ -162,9 +162,10 @@ fn next(old: Option<Base>, revision: Option<i64>, now: i128, has_counter: bool) 
             value: value.try_into().ok()?,
             last: None,
         }),
-        // Start the counter above every token that revisions can have made.
+        // Start the counter above every token that could have been derived from a revision.
         Some((_, token)) if token <= MAX_TOKEN => counted(token),
-        // No valid token can come from such a revision, and earlier tokens were near the clock.
+        // This revision can't produce a valid token. Earlier tokens were close to the clock, so
+        // start the counter ahead of the clock.
         _ => counted((now + LEAD).max(value.into())),
     }
 }

@@ -100,8 +100,8 @@ impl<S: Service> CoordinatedStore<S> {
                 return Ok(Some(node));
             }
 
-            // The server may apply the write long before the reply arrives. Meanwhile, the
-            // background task must not remove the node as expired.
+            // The server may apply the write long before the reply arrives. Extend `keep_until` so
+            // that the background task doesn't remove the node as expired in the meantime.
             self.registry.change(lock, |caller| {
                 caller.keep_until = caller.keep_until.max(Time::after(lock.ttl));
             });
@@ -162,8 +162,8 @@ impl<S: Service> CoordinatedStore<S> {
         caller: &CallerState,
         since: Time,
     ) -> Result<(bool, bool)> {
-        // Otherwise, the caller's ttl could expire during the search, and the background task would
-        // start a second search.
+        // Extend `keep_until` while we search for the nodes. Otherwise, the caller could expire
+        // during the search, and the background task would start a second search.
         self.registry.change(lock, |caller| {
             caller.keep_until = caller.keep_until.max(Time::after(MAX_SEARCH_TIME));
         });
@@ -193,7 +193,8 @@ impl<S: Service> CoordinatedStore<S> {
         for _ in 0..MAX_ROUNDS {
             let mut is_complete = true;
             for node in self.nodes_of(lock).await? {
-                // In a queue, the node may also be a reservation that the caller has taken over.
+                // Without a queue, finding the node proves that the caller's request created it.
+                // With a queue, the node could instead be a reservation that the caller adopted.
                 if !S::HAS_QUEUE {
                     self.registry
                         .change(lock, |caller| caller.found_created(&node));
@@ -264,8 +265,8 @@ impl<S: Service> CoordinatedStore<S> {
             .result)
     }
 
-    /// Saves a result after its lock has ended, by acquiring and releasing the lock once more.
-    /// Returns `false` if the key has a result or another holder.
+    /// Saves a result after its lock was lost, by acquiring and releasing the lock once more.
+    /// Returns `false` if the key already has a result or another holder.
     ///
     /// Waiters are evicted first. One of them would otherwise get the lock, and repeat the work.
     async fn save_late(&self, lock: &Lock<'_>) -> Result<bool> {
@@ -286,7 +287,8 @@ impl<S: Service> CoordinatedStore<S> {
             return Ok(false);
         }
 
-        // A removal may lose its compare-and-swap. The attempt below then finds that node.
+        // Ignore a removal that fails its compare-and-swap, because the attempt below will find the
+        // remaining node.
         try_join_all(
             view.nodes
                 .iter()

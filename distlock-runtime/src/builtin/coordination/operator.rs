@@ -12,7 +12,7 @@ use crate::base::clock::{from_unix_millis, unix_millis};
 use crate::builtin::Result;
 use crate::store::{Holder, Lock, LockStatus, Pages, SavedResult, Waiter, paged};
 
-/// The limit on the locks in one page.
+/// The maximum number of locks in one page.
 const MAX_PAGE_LEN: usize = 1_000;
 
 /// The maximum number of concurrent reads or revocations. This limits how many of them a renewal
@@ -37,8 +37,8 @@ impl<S: Service> CoordinatedStore<S> {
             repeat_if_interrupted(|| self.status_of(&lock)).await
         };
 
-        // The state is the listed keys that are still unread, and the service's next cursor. A page
-        // of the service can be much longer than one of ours.
+        // The service's pages can be much longer than ours, so the paging state holds the listed
+        // keys that we haven't read yet, as well as the service's next cursor.
         paged(
             (Vec::new(), Some(String::new())),
             move |(mut keys, mut cursor): (Vec<Listed>, Option<String>)| async move {

@@ -43,7 +43,7 @@ pub(super) struct CallerState {
     pub(super) node: Option<Node>,
     /// Whether the caller was told that it holds the lock through that node.
     pub(super) is_granted: bool,
-    /// The send time of the earliest request that may have created a node, and has had no reply.
+    /// When the earliest unanswered request that may have created a node was sent.
     pub(super) unanswered_since: Option<Time>,
     /// When the last write of `node` was confirmed.
     pub(super) written: Time,
@@ -111,8 +111,8 @@ impl CallerState {
         self.node = node.cloned();
     }
 
-    /// Records that a read has found `node`, which only a request of this caller can have created.
-    /// If there was only one such request, it can't take effect again.
+    /// Records that a read found `node`, which this caller must have created. If the caller sent
+    /// only one creation request, that request has now been applied, so it is treated as answered.
     pub(super) fn found_created(&mut self, node: &Node) {
         if self.creations == 1 {
             self.unanswered_since = None;
@@ -152,8 +152,8 @@ impl Registry {
 
     /// Begins an attempt. Returns its guard and a copy of the caller's state.
     ///
-    /// The background task leaves the caller's node alone for one ttl, which is longer than any
-    /// lease that begins now.
+    /// The background task won't remove the caller's node for one ttl, which is longer than any
+    /// lease that starts now.
     pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (AttemptGuard<'a>, CallerState) {
         let mut registry = self.0.lock();
         let caller = registry.callers.entry(id(lock)).or_default();
@@ -176,7 +176,7 @@ impl Registry {
         drop(attempt);
 
         self.remove_if(lock, |caller| {
-            // No creation is outstanding, so from here on only the node's own ttl counts.
+            // No creation request is outstanding, so let the caller expire with its node's ttl.
             if caller.unanswered_since.is_none() {
                 caller.keep_until = Time::default();
             }
@@ -216,8 +216,8 @@ impl Registry {
         }
     }
 
-    /// Calls `is_over`, which may change the caller's state. Removes the caller if that returns
-    /// `true` and no attempt is running.
+    /// Removes the caller if `is_over` returns `true` and no attempt is running. `is_over` may also
+    /// modify the caller's state.
     pub(super) fn remove_if(
         &self,
         lock: &Lock<'_>,

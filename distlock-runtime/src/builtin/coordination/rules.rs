@@ -32,8 +32,8 @@ pub(super) fn admitted(modes: impl IntoIterator<Item = LockMode>) -> usize {
 /// Returns the refusal for a caller that stands behind the entries `ahead`, or `None` if the caller
 /// is admitted. Each entry comes with its remaining time.
 ///
-/// The refusal names a holder if the holders alone keep the caller out, and otherwise the first
-/// waiter.
+/// If the current holders are enough to block the caller, the refusal names one of them. Otherwise,
+/// it names the first waiter.
 pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Refusal> {
     let fits = |entries: &[(&Entry, Duration)]| {
         admitted(entries.iter().map(|(entry, _)| entry.mode).chain([mode])) > entries.len()
@@ -80,8 +80,8 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
     Some(refusal.revoked_if(holder.is_revoked))
 }
 
-/// Returns `true` if the entry is a reservation that a caller of `mode` may evict. A reservation
-/// keeps out only callers that would share the lock in another mode.
+/// Returns `true` if the entry is a reservation that a caller in `mode` may evict. A reservation
+/// blocks only callers whose mode is shared and differs from the reservation's own.
 pub(super) fn may_pass(entry: &Entry, mode: LockMode) -> bool {
     entry.reserves() && (!mode.is_shared() || entry.mode.is_like(mode))
 }

@@ -24,7 +24,7 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// Whether a key can have several nodes, so that waiters can queue.
     const HAS_QUEUE: bool;
 
-    /// The limit on concurrent requests. This many are enough to keep the service busy.
+    /// The maximum number of concurrent requests, chosen to be enough to keep the service busy.
     const MAX_IN_FLIGHT: usize;
 
     /// The size of the longest result that the service can save.
@@ -47,8 +47,8 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// Checks that the service accepts writes, without changing anything.
     fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Result<()>> + Send;
 
-    /// Replaces the connection if it has been silent for the `time` that a renewal, or a ping on
-    /// behalf of a renewal, has spent waiting.
+    /// Replaces the connection if it has been silent for `time`, which is how long a renewal, or a
+    /// ping on behalf of a renewal, waited for its reply.
     fn retire_if_silent_for(&self, time: Duration);
 
     /// Reads the nodes of a key, and the result if the lock is idempotent.
@@ -115,8 +115,8 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// Deletes the key's result if [`Lock::may_forget`] allows it. Returns whether it did.
     fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Replaces or deletes the key's result in one write, if it is the expected one and the key has
-    /// no nodes.
+    /// Replaces or deletes the key's result in one write, provided that the stored result matches
+    /// `replacement.old` and the key has no nodes.
     fn replace_result(
         &self,
         lock: &Lock<'_>,
@@ -136,8 +136,8 @@ pub(crate) trait Service: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Page<Listed>>> + Send;
 
     /// Lists one page of the keys that have a result. Together, the pages include every such key
-    /// that has `prefix` and passes [`is_listed`](crate::store::is_listed). They may include
-    /// others.
+    /// that starts with `prefix` and passes [`is_listed`](crate::store::is_listed). They may also
+    /// include other keys.
     fn results(
         &self,
         prefix: &str,
@@ -169,8 +169,8 @@ pub(crate) trait Service: Send + Sync + 'static {
         false
     }
 
-    /// Returns how much of the session's budget a new node of `key` takes. `used` is the sum for
-    /// our other nodes.
+    /// Returns how much of the session's budget a new node for `key` would use. `used` is the
+    /// amount that our other nodes already use.
     ///
     /// # Errors
     ///
@@ -179,7 +179,8 @@ pub(crate) trait Service: Send + Sync + 'static {
         Ok(0)
     }
 
-    /// Returns the state of the service's sweeps, in which the store counts its writes.
+    /// Returns the service's sweep schedule. The store reports its writes there, because they
+    /// determine when the next sweep is due.
     fn sweeping(&self) -> &Sweeping;
 
     /// Does the service's background work, for as long as a lock manager exists.
@@ -205,7 +206,7 @@ pub(crate) enum First {
 /// The outcome of [`Service::replace_result`].
 pub(crate) enum Replaced {
     Done,
-    /// The key has this result, which isn't the expected one.
+    /// The stored result isn't the expected one. Contains the result that was found instead.
     Found(Option<String>),
     /// The key may have nodes, or has changed during the request. Nothing was written.
     Contended,
@@ -214,11 +215,11 @@ pub(crate) enum Replaced {
 /// A key in a page of [`Service::keys`].
 pub(crate) struct Listed {
     pub(crate) key: String,
-    /// The key's nodes and its result, if the list request has returned them. This saves two reads.
+    /// The key's nodes and result, if the list request included them, which saves two reads.
     pub(crate) view: Option<(View, Option<SavedResult>)>,
 }
 
-/// The state of a key, as one read has found it.
+/// The state of a key, as returned by one read.
 #[derive(Default)]
 pub(crate) struct View {
     /// The key's queue, in the order of creation.
@@ -234,7 +235,7 @@ pub(crate) struct View {
 pub(crate) struct Container {
     /// The Lease's `resourceVersion`.
     pub(crate) version: String,
-    /// How often the holder has changed.
+    /// The number of times that the holder has changed.
     pub(crate) transitions: u64,
 }
 
@@ -250,7 +251,7 @@ pub(crate) struct Node {
     /// The revision of the last write, which increases across all keys. `None` if the server's
     /// version can't be used as such a number.
     pub(crate) revision: Option<i64>,
-    /// The value that a compare-and-swap compares. It changes with each write.
+    /// The version that a compare-and-swap checks. It changes with every write.
     pub(crate) version: String,
     /// The ZooKeeper session that owns the node. 0 on other services.
     pub(crate) session: i64,
@@ -283,7 +284,7 @@ impl Node {
         lock.save.is_none() && !self.entry.waits() && !entry.waits()
     }
 
-    /// Returns `true` if both are versions of one node, with the same token.
+    /// Returns `true` if `self` and `other` are versions of the same node and have the same token.
     pub(super) fn is_same(&self, other: &Node) -> bool {
         (&self.name, self.created, &self.entry.token)
             == (&other.name, other.created, &other.entry.token)

@@ -42,7 +42,7 @@ pub(crate) struct CoordinatedStore<S> {
     timeout: Duration,
     /// The nodes of this store's callers.
     pub(super) registry: Registry,
-    /// The nodes that stand ahead of this store's callers.
+    /// Tracks the expiry of the nodes that are queued ahead of this store's callers.
     pub(super) observations: Observations,
     /// Counts the callers that wait.
     pub(super) waiters: Gauge,
@@ -95,7 +95,7 @@ impl<S: Service> CoordinatedStore<S> {
         let mut expired = self
             .registry
             .select(self.timeout, |caller| caller.is_expired(now));
-        // With a fixed order, a caller whose cleanup always fails could starve all the others.
+        // Shuffle the callers, so that one whose cleanup always fails can't starve the rest.
         fastrand::shuffle(&mut expired);
 
         let mut is_clean = true;
@@ -121,9 +121,9 @@ impl<S: Service> CoordinatedStore<S> {
         let lock = &lock;
         let nodes = self.nodes_of(lock).await?;
 
-        // Check again after the read, because the caller may have begun a new attempt. An attempt
-        // that begins after this check writes the node before it relies on it, and then the removal
-        // fails its compare-and-swap.
+        // Check the expiry again, because the caller may have started a new attempt during the
+        // read. An attempt that starts after this check is safe too. It rewrites the node before
+        // relying on it, which makes our removal fail its compare-and-swap.
         if self
             .registry
             .get(lock)
@@ -267,7 +267,8 @@ impl<S: Service> Store for CoordinatedStore<S> {
                     Ok(replacement.done())
                 }
                 Replaced::Found(found) => Ok(found),
-                // Only an acquisition can evict the node of a holder that has crashed.
+                // Fall back to acquiring the lock, because only an acquisition can evict the node
+                // of a crashed holder.
                 Replaced::Contended => boxed(replace_under_lock(self, lock, replacement)).await,
             }
         })

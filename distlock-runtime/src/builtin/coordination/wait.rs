@@ -26,19 +26,21 @@ use crate::store::{Acquired, Lock, OnWaitEvent, Refusal};
 /// because the waiters behind it evict it when it misses its turn.
 const MIN_TTL_SECS: u64 = 21;
 
-/// The store's number of waiters is divided by this to give a waiter's ttl in seconds. Each waiter
-/// writes about three times per ttl, so all waiters together perform at most about three times this
-/// number of writes per second.
+/// A waiter's ttl in seconds is the store's number of waiters divided by this constant. Each waiter
+/// writes about three times per ttl, so all waiters together perform at most about
+/// `3 * WAITERS_PER_SECOND` writes per second.
 const WAITERS_PER_SECOND: u64 = 150;
 
 /// How long a process waits before it requests a lock that it has just released, if the service has
 /// no queue. The delay gives other processes a chance.
 const YIELD_MILLIS: std::ops::Range<u64> = 25..75;
 
-/// The pause after a watch has broken. While no watch works, the waiter polls at this interval.
+/// The delay before a broken watch is restarted. If watches keep failing, the waiter polls at this
+/// interval.
 const POLL: Duration = Duration::from_millis(300);
 
-/// The longest pause between two attempts. A watch on a dead connection reports nothing.
+/// The longest pause between two attempts. The pause needs a limit because a watch on a dead
+/// connection would never wake the waiter.
 const MAX_PAUSE: Duration = Duration::from_secs(20);
 
 impl<S: Service> CoordinatedStore<S> {
@@ -93,7 +95,8 @@ impl<S: Service> CoordinatedStore<S> {
 
         let (mut acquired, recheck) = self.attempt(lock, &on_refusal).await?;
         if let Acquired::Granted(grant) = acquired {
-            // Without a queue, there is no way to tell whether others are waiting.
+            // Without a queue, we can't tell whether other callers are waiting, so assume that they
+            // are.
             acquired = self
                 .granted(Some(lock), grant.contended || !S::HAS_QUEUE)
                 .await?;
@@ -102,7 +105,8 @@ impl<S: Service> CoordinatedStore<S> {
         Ok((acquired, recheck))
     }
 
-    /// Returns the time after which the waiter has to write its node again, or zero if it has none.
+    /// Returns how long the waiter may pause before it must rewrite its node, or zero if it has no
+    /// node.
     fn until_heartbeat(&self, lock: &Lock<'_>) -> Duration {
         let node = self.registry.get(lock).and_then(|caller| caller.node);
         node.map(|node| node.entry.ttl / 3).unwrap_or_default()

@@ -26,8 +26,8 @@
 use std::collections::{HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// The limit on the top-level operations of a transaction. etcd allows 128 by default, including
-/// those nested in one of them.
+/// The maximum number of top-level operations in a transaction. By default, etcd allows 128, but
+/// that total includes the operations nested inside a top-level operation.
 const MAX_OPERATIONS: usize = 120;
 
 /// The limit on the size of a transaction. etcd allows 1.5 MiB by default.
@@ -46,15 +46,15 @@ pub(super) struct Scope {
 /// The class of a request, which decides its queue and its priority.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestKind {
-    /// A plain renewal. Renewals have their own queue, so that they wait for no other request. Each
-    /// compares the revision of its node, so they may also overtake each other.
+    /// A plain renewal. Renewals have their own queue, so they never wait for other requests. They
+    /// may also overtake each other, which is safe because each checks its node's revision.
     Renewal,
     /// A request that creates a node.
     Creation,
     Other,
 }
 
-/// A request, with what the batching needs to know about it.
+/// A queued request, with the information needed to assign it to a batch.
 pub(super) struct Queued<T> {
     pub(super) scope: Scope,
     pub(super) operation_count: usize,
@@ -62,8 +62,8 @@ pub(super) struct Queued<T> {
     pub(super) request: T,
 }
 
-/// The unsent requests, as two FIFO queues by priority. The second has the requests that create a
-/// node, and the first has all others.
+/// The unsent requests, in two FIFO queues ordered by priority. Requests that create a node go into
+/// the second queue, and all other requests go into the first.
 pub(super) struct Queue<T>([VecDeque<Queued<T>>; 2]);
 
 impl Scope {
@@ -143,8 +143,8 @@ impl<T> Queue<T> {
         .push_back(request);
     }
 
-    /// Removes and returns the requests of the next transaction. The batch is empty if no request
-    /// can be sent before one in flight has finished.
+    /// Removes and returns the requests for the next transaction. The batch is empty if every
+    /// queued request must wait for a request in flight to finish.
     pub(super) fn next_batch(&mut self, in_flight: impl Iterator<Item = Scope>) -> Vec<Queued<T>> {
         let mut taken = BusyScopes::default();
         for scope in in_flight {
@@ -158,7 +158,8 @@ impl<T> Queue<T> {
             let mut skipped = Vec::new();
             let mut is_full = false;
             while !is_full && let Some(next) = queue.pop_front() {
-                // A request that exceeds the limits by itself is still sent, alone.
+                // The first request always fits, so that an oversized request is still sent on its
+                // own.
                 is_full = !batch.is_empty()
                     && (operations + next.operation_count > MAX_OPERATIONS
                         || bytes + next.bytes > MAX_BYTES);

@@ -47,7 +47,7 @@ pub(super) struct MemberConnection {
     token: Mutex<Option<String>>,
 }
 
-/// The reason why a request has no message to decode.
+/// The reason why a gRPC request failed.
 enum Failure {
     /// etcd has replied with a gRPC error.
     Status { code: u8, message: String },
@@ -95,7 +95,7 @@ impl Client {
                 matches!(&answer, Err(Failure::Broken(broken)) if broken.is_unprocessed);
             let answer = answer.map_err(|failure| failure.explain(&member.name));
             if answer.as_ref().is_err_and(StoreError::is_unanswered) {
-                // The member may have lost its quorum.
+                // The member may have lost its quorum, so stop using this connection.
                 member.retire();
             }
 
@@ -105,8 +105,9 @@ impl Client {
         }
     }
 
-    /// Opens one stream with `watches`, and notifies `wakeup` of each message. The first message of
-    /// a watch confirms that it has begun. Returns `None` when the stream ends or can't be opened.
+    /// Opens one stream for all `watches`, and notifies `wakeup` of each message, including the
+    /// confirmation that a watch has started. Returns `None` when the stream closes or can't be
+    /// opened.
     pub(super) async fn watch(&self, watches: &[WatchRequest], wakeup: &Notify) -> Option<()> {
         let member = self.link.get().await.ok()?;
         let body = watches.iter().flat_map(frame).collect();
@@ -147,7 +148,7 @@ pub(super) fn link(target: Arc<Target>, layout: Layout, runtime: Handle) -> Link
 /// Connects to the first member that accepts the login and has a quorum, and serves that connection
 /// until it ends.
 async fn connect(attempt: ConnectAttempt<MemberConnection>, target: Arc<Target>, layout: Layout) {
-    // Only a member with a quorum answers a linearizable read.
+    // Test the member with a linearizable read, which it can answer only if it has a quorum.
     let read = Txn::of(vec![layout.base().get()]);
     let greet = |stream| MemberConnection::open(stream, &target, &read);
     let trial_of = |host: &Host| trial(target.clone(), host.clone(), layout.ping());
@@ -168,7 +169,7 @@ fn trial(target: Arc<Target>, host: Host, write: Txn) -> Trial {
 }
 
 impl MemberConnection {
-    /// Logs in over `stream`, and sends a `first` transaction.
+    /// Logs in over `stream`, and sends the transaction `first` to test the connection.
     async fn open(
         stream: Stream,
         target: &Target,
@@ -191,13 +192,14 @@ impl MemberConnection {
         Ok((member, driver))
     }
 
-    /// Gets a new auth token, if there is a login and the cluster has authentication enabled.
+    /// Fetches a new auth token, if credentials are configured and the cluster has authentication
+    /// enabled.
     async fn log_in(&self, target: &Target) -> Result<()> {
         let Some((user, password)) = target.login().await? else {
             return Ok(());
         };
 
-        // Send no token: etcd 3.4 refuses a login that comes with an expired one.
+        // Omit the auth token, because etcd 3.4 rejects a login that includes an expired token.
         let request = grpc(&self.http, "/etcdserverpb.Auth/Authenticate");
         let token = match self
             .send::<Authenticated>(request, frame(&Authenticate { user, password }))
@@ -266,8 +268,8 @@ impl MemberConnection {
     }
 }
 
-/// Starts a gRPC request. With the header `hasleader`, a member without a leader fails the request
-/// at once.
+/// Starts building a gRPC request. The `hasleader` header tells a member to fail the request
+/// immediately if it has no leader.
 fn grpc(http: &Http2, path: &str) -> Builder {
     http.request(Method::POST, path)
         .header("content-type", "application/grpc")
@@ -291,7 +293,8 @@ fn unframe(frames: &[u8]) -> Option<&[u8]> {
 
 const NO_LEASE: &str = "requested lease not found";
 
-/// The messages of transient errors. Their status codes differ between versions of etcd.
+/// The messages that identify transient errors. We match on the text because the status codes
+/// differ between versions of etcd.
 const TRANSIENT: [&str; 4] = [
     "too many requests",
     "auth store is old",
@@ -339,7 +342,7 @@ impl Failure {
             ),
         ];
 
-        // etcd has no distinct status codes for these errors.
+        // Match on the message, because etcd has no distinct status codes for these errors.
         let causes = [
             (NO_LEASE, Cause::LeaseNotFound),
             ("has been compacted", Cause::Compacted),

@@ -62,8 +62,8 @@ fn version(Status { version }: Status) -> Finding {
 async fn compaction(client: &Client, time: Duration) -> Result<Finding> {
     let fix = "run etcd with `--auto-compaction-retention=1h`";
 
-    // Ignore an error: in later versions only root may list alarms. An alarm also shows in the
-    // error of an acquisition.
+    // Ignore errors, because newer versions of etcd allow only root to list alarms. An alarm would
+    // still show up in the error of an acquisition.
     let alarms: Alarms = client
         .call("/etcdserverpb.Maintenance/Alarm", &(), time)
         .await

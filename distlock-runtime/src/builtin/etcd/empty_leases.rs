@@ -45,7 +45,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// How many leases a process examines at once.
 const CONCURRENCY: usize = 8;
 
-/// The limit on the keys that one request lists.
+/// The maximum number of keys that one request lists.
 const MAX_PAGE_LEN: i64 = 1_000;
 
 /// The minimum age at which another process's lease is revoked. A younger lease may be about to
@@ -86,8 +86,8 @@ impl Client {
             let mut states;
             (states, rest) = self.page(range).await?;
 
-            // Start with the newest leases. Older ones have already survived a pass, and a
-            // short-lived process has time for only a few.
+            // Start with the newest leases, because a short-lived process has time to check only a
+            // few, and the older leases have already survived a sweep.
             sort_by_key(&mut states, |state| Reverse(state.mod_revision));
             let ids = states.iter().map(|state| state.lease).collect();
             self.revoke_each(ids, MIN_AGE).await;
@@ -136,7 +136,8 @@ impl Client {
         self.revoke(id, TIMEOUT).await.map(|()| true)
     }
 
-    /// Revokes a lease, unless it has expired, or another process has revoked it.
+    /// Revokes a lease. Also succeeds if the lease has already expired or another process revoked
+    /// it.
     pub(super) async fn revoke(&self, id: i64, time: Duration) -> Result<()> {
         match self
             .call("/etcdserverpb.Lease/LeaseRevoke", &id, time)
@@ -147,7 +148,7 @@ impl Client {
         }
     }
 
-    /// Returns the times and the keys of a lease, or `None` if it is gone.
+    /// Returns a lease's length, remaining time and keys, or `None` if the lease is gone.
     async fn look_up(&self, id: i64) -> Result<Option<TimeToLive>> {
         let lookup = LeaseLookup {
             id,
@@ -159,7 +160,7 @@ impl Client {
         Ok((found.granted > 0).then_some(found))
     }
 
-    /// Returns whether a lease has no other keys than its listing and its state.
+    /// Returns whether a lease has no keys besides its listing and its state key.
     fn is_empty(&self, found: &TimeToLive) -> bool {
         let folder = self.layout.leases_folder();
         found
@@ -190,7 +191,7 @@ impl Client {
     }
 }
 
-/// Logs the error for one lease, and returns whether the others would fail, too.
+/// Logs a failure to revoke a lease, and returns whether the remaining revocations would fail too.
 fn is_outage(error: &StoreError) -> bool {
     debug!(target: "distlock", %error, "failed to revoke an empty etcd lease");
     error.is_transient()

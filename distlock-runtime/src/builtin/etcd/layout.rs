@@ -25,8 +25,8 @@ impl Layout {
         [&self.prefix, &*key.replace('%', "%25").replace('/', "%2F")].concat()
     }
 
-    /// Returns the ranges with the nodes of all keys that begin with `prefix`, from the name `from`
-    /// on. There are up to two ranges: before and after distlock's own keys.
+    /// Returns the ranges that cover the nodes of all keys with `prefix`, starting at the name
+    /// `from`. There are up to two ranges, one before distlock's internal keys and one after them.
     pub(super) fn nodes_from(&self, prefix: &str, from: &str) -> Vec<Range> {
         let first = self.name(prefix);
         let end = format!("{first}{}", char::MAX);
@@ -61,8 +61,8 @@ impl Layout {
             .map_or_else(|| format!("{node}\0"), |key| self.nodes(&key).end)
     }
 
-    /// Returns the name of a node. Names are reused, because a range read walks over every deleted
-    /// name until the next compaction.
+    /// Returns the name of a node. Names are reused to keep range reads fast, because etcd scans
+    /// every deleted name in the range until the next compaction.
     pub(super) fn node(&self, key: &str, slot: usize) -> String {
         format!("{}distlock.{slot}", self.nodes(key).key)
     }
@@ -76,13 +76,13 @@ impl Layout {
         self.own(&format!("results/{key}"))
     }
 
-    /// Returns the empty key that flags a result as long. etcd can't report a value's length
-    /// without the value.
+    /// Returns the key whose presence flags a result as long. Its value is empty. We need this flag
+    /// because etcd can't report a value's length without sending the value.
     pub(super) fn long_flag(&self, key: &str) -> Range {
         self.own(&format!("long/{key}"))
     }
 
-    /// Returns `true` if `name` is a result, or the flag of one.
+    /// Returns `true` if `name` is the key of a result, or of the flag for a long result.
     pub(super) fn is_result(&self, name: &str) -> bool {
         name.strip_prefix(&self.prefix)
             .is_some_and(|name| name.starts_with("%results/") || name.starts_with("%long/"))
@@ -103,7 +103,7 @@ impl Layout {
         self.own("hours")
     }
 
-    /// Returns the beginning of all keys that describe leases.
+    /// Returns the common prefix of all keys that describe leases.
     pub(super) fn leases_folder(&self) -> String {
         self.own("leases/").key
     }
@@ -125,7 +125,7 @@ impl Layout {
         self.own(&format!("leases/revocable/{id:x}.open"))
     }
 
-    /// Returns the key that replaces [`open_lease`](Self::open_lease).
+    /// Returns the key that replaces [`open_lease`](Self::open_lease) when the lease is closed.
     pub(super) fn closed_lease(&self, id: i64) -> Range {
         self.own(&format!("leases/revocable/{id:x}.closed"))
     }

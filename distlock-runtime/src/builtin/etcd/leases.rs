@@ -45,11 +45,12 @@ use crate::store::StoreError;
 /// One hour in seconds.
 const HOUR: i64 = 3_600;
 
-/// The limit on the keys of one lease. With more keys, etcd stalls when the lease expires.
+/// The maximum number of keys on one lease. With more keys, etcd stalls when the lease expires.
 const MAX_KEYS: u32 = 1_000;
 
-/// The same limit for a client with a login or a certificate. At each put of a user other than
-/// root, current versions of etcd check the user's right to every key of the lease.
+/// The maximum number of keys on one lease for a client with a login or a certificate. It is lower
+/// because, for users other than root, current versions of etcd check the permissions of every key
+/// on the lease during each put.
 const MAX_CHECKED_KEYS: u32 = 50;
 
 /// The age at which a pending grant stops being shared, because its connection may be dead.
@@ -61,17 +62,18 @@ const MAX_EXACT_SHARING: Duration = Duration::from_secs(10);
 /// An empty lease of up to this many seconds is left to expire instead of being revoked.
 const MAX_UNREVOKED_SECS: i64 = 300;
 
-/// The value of a listing. Some earlier versions revoke a lease whose listing is empty, without
-/// closing it.
+/// The value stored in a lease's listing. It must not be empty, because some earlier versions of
+/// distlock would then revoke the lease without closing it first.
 pub(super) const LISTED: &str = "2";
 
 /// How closely a lease fits the ttl of its keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum LeaseFit {
-    /// The lease may outlast a long ttl by a hundredth of it, so that many keys share the lease.
+    /// The lease may exceed a long ttl by 1%, so that many keys can share the lease.
     Loose,
-    /// The lease is shared for at most [`MAX_EXACT_SHARING`], however long the ttl is. Its
-    /// remaining time then tells a mark's age. A long exact lease is revoked once it is empty.
+    /// The lease is shared for at most [`MAX_EXACT_SHARING`], however long the ttl is, so that a
+    /// mark's age can be derived from the lease's remaining time. A long exact lease is revoked
+    /// once it is empty.
     Exact,
 }
 
@@ -92,7 +94,7 @@ pub(super) struct Lease {
     pub(super) terms: Terms,
 }
 
-/// The listing or the comparison that a transaction needs in order to attach a key to a lease.
+/// What a transaction must do in order to attach a key to a lease.
 #[derive(Clone, Copy)]
 pub(super) enum Terms {
     None,
@@ -100,7 +102,7 @@ pub(super) enum Terms {
     Listed {
         last_hour: i64,
     },
-    /// The transaction requires the lease to still be open, as it has been since this revision.
+    /// The transaction checks that the lease, which was opened at `revision`, is still open.
     Open {
         revision: i64,
     },
@@ -109,9 +111,9 @@ pub(super) enum Terms {
 /// The newest lease of a class, to which more keys can be attached.
 pub(super) struct SharedLease {
     grant: LeaseGrant,
-    /// When the grant was requested. The lease has begun no earlier.
+    /// When the grant was requested. The lease can't have started before this time.
     asked: Time,
-    /// The number of keys that room is reserved for.
+    /// The number of keys that have reserved room on the lease.
     keys: u32,
 }
 
@@ -172,14 +174,14 @@ impl Client {
             return shared.grant.clone();
         }
 
-        // Other callers share a pending grant for up to `SLOW_GRANT`, and may be more patient than
-        // this one.
+        // Raise the timeout, because other callers can join this pending grant for up to
+        // `SLOW_GRANT`, and their timeouts may be longer than this caller's.
         let time = time.max(self.target.command_timeout).max(SLOW_GRANT);
         let grant = self.ask_for_lease(class, time);
 
         // Forget the classes whose newest lease has expired.
         latest.retain(|class, shared| now.saturating_since(shared.asked) < length(class.seconds));
-        // The keys that describe the lease are attached to it, too.
+        // The key count includes the lease's listing and state key, which are also attached to it.
         latest.insert(
             class,
             SharedLease {
@@ -196,7 +198,8 @@ impl Client {
         let (sender, receiver) = watch::channel(None);
         let client = self.clone();
         self.runtime.spawn(async move {
-            // These are a call's first requests, so their connection may have died while it was idle.
+            // These are a call's first requests, so retry them in case the connection died while
+            // idle.
             let grant = repeat_if_interrupted(|| client.grant(class.seconds, time));
             let read_hour = || repeat_if_interrupted(|| client.read_hour(time));
             let hour = OptionFuture::from(class.is_listed.then(read_hour));
@@ -214,8 +217,8 @@ impl Client {
             sender.send_replace(Some(terms.map(|terms| Lease { id, terms })));
 
             if !is_usable {
-                // No caller has received this lease, and there may never be a listing through which
-                // a sweep could find it.
+                // Revoke the lease now. No caller has received it, and it may have no listing, so a
+                // sweep might never find it.
                 let _ = client.revoke(id, time).await;
             } else if class.is_revocable {
                 client.revoke_when_empty(id).await;
@@ -228,8 +231,8 @@ impl Client {
     /// Returns the terms of a new lease that must be listed. A revocable lease is listed and opened
     /// immediately.
     async fn list(&self, id: i64, class: Class, now: &Hour, time: Duration) -> Result<Terms> {
-        // One more hour because the division rounds down, and one because the current hour may be
-        // almost over.
+        // Add one hour because the division rounds down, and another because the current hour may
+        // be almost over.
         let last_hour = now.number + class.seconds / HOUR + 2;
         if !class.is_revocable {
             return Ok(Terms::Listed { last_hour });
@@ -308,7 +311,7 @@ impl Client {
 }
 
 impl LeaseGrant {
-    /// Waits for the grant. After an error, the caller's own request hasn't been sent.
+    /// Waits for the lease to be granted. An error means that the caller's own request wasn't sent.
     pub(super) async fn lease(mut self) -> Result<Lease> {
         match self.0.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(lease))) => Ok(*lease),
@@ -320,8 +323,9 @@ impl LeaseGrant {
     }
 }
 
-/// Returns the length of the lease for a ttl. The time beyond the ttl is how long the lease can be
-/// shared. The length is rounded down, so that similar ttls get the same one.
+/// Returns the lease length in seconds for a ttl. The lease is longer than the ttl, and can be
+/// shared for that extra time. The length is rounded down, so that similar ttls map to the same
+/// length.
 fn seconds(ttl: Duration, fit: LeaseFit) -> i64 {
     let floor = match fit {
         LeaseFit::Loose => ttl / 100,

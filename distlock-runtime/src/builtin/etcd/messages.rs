@@ -24,7 +24,7 @@ pub(super) struct KeyValue {
     pub(super) create_revision: i64,
     #[prost(int64, tag = "3")]
     pub(super) mod_revision: i64,
-    /// How often the key was written.
+    /// The number of times that the key has been written.
     #[prost(int64, tag = "4")]
     pub(super) version: i64,
     #[prost(bytes = "vec", tag = "5")]
@@ -346,7 +346,8 @@ impl TimeToLive {
 }
 
 impl TxnAnswer {
-    /// Takes the keys that the operation at `index` has read. Empty if that was no read.
+    /// Takes the keys read by the operation at `index`. Returns no keys if that operation wasn't a
+    /// read.
     pub(super) fn take_range(&mut self, index: usize) -> Vec<KeyValue> {
         self.answers
             .get_mut(index)
@@ -355,8 +356,8 @@ impl TxnAnswer {
             .kvs
     }
 
-    /// Takes the reply of the nested transaction at `index`. If there is none, the reply is empty
-    /// and hasn't succeeded.
+    /// Takes the reply to the nested transaction at `index`. If there is no such transaction,
+    /// returns an empty reply with `succeeded` set to `false`.
     pub(super) fn take_nested(&mut self, index: usize) -> TxnAnswer {
         self.answers
             .get_mut(index)

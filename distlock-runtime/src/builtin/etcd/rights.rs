@@ -23,7 +23,8 @@ impl Etcd {
     /// Fails if the user may not save the result of `lock`.
     pub(super) async fn check_rights(&self, lock: &Lock<'_>) -> Result<()> {
         let layout = &self.layout;
-        // A save also reads the hour, and lists its lease for revocation. See `leases`.
+        // Saving a result also reads the hour and lists the lease for revocation (see `leases`), so
+        // check those permissions too.
         let save = |key| {
             vec![
                 Op::put(layout.result(key).key, String::new(), 0),
@@ -33,8 +34,8 @@ impl Etcd {
             ]
         };
 
-        // The empty key stands for the prefix of all results. A role that covers only some results
-        // is checked in each call.
+        // First probe the empty key, which stands for the prefix of all results. If the role covers
+        // only some results, each call has to probe its own key.
         match self.probe(save(""), lock.timeout).await {
             Err(error) if !error.is_transient() => self.probe(save(lock.key), lock.timeout).await,
             probed => {
@@ -56,9 +57,9 @@ impl Layout {
         self.dry_run(vec![Op::put(self.base().key, String::new(), 0)])
     }
 
-    /// Wraps operations in a condition that never holds. etcd still needs its quorum, and checks
-    /// the user's permissions and the space to write. It skips those checks for a nested put, so
-    /// this transaction must not be batched.
+    /// Wraps operations in a condition that is never true, so that nothing is written. etcd still
+    /// requires a quorum, and checks the user's permissions and the free space. This transaction
+    /// must not be batched, because etcd skips those checks for a nested put.
     fn dry_run(&self, operations: Vec<Op>) -> Txn {
         Txn::when(self.base().has_revision(-1), operations)
     }

@@ -54,8 +54,9 @@ const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// One caller's part of a transaction.
 pub(super) struct TxnPart {
     operations: Vec<Op>,
-    /// The leases of these operations. Their terms are met once for the whole transaction, because
-    /// callers share leases, and a transaction may write a key only once.
+    /// The leases that these operations use. Their `Terms` are added once to the whole transaction
+    /// rather than to each part, because callers share leases and a transaction may write a key
+    /// only once.
     leases: Vec<Lease>,
     timeout: Duration,
     answer: oneshot::Sender<Result<TxnAnswer>>,
@@ -83,7 +84,8 @@ impl Etcd {
             .await
     }
 
-    /// Like [`send`](Self::send), with a choice of how long the puts may outlast their ttl.
+    /// Like [`send`](Self::send), but `fit` controls how far the written keys may outlive their
+    /// ttl.
     pub(super) async fn send_with(
         &self,
         scope: Scope,
@@ -155,7 +157,7 @@ impl Etcd {
         } else {
             &self.others
         };
-        // If the thread has ended, this drops the reply's sender, which is reported below.
+        // If the thread has stopped, the failed send drops `answer`, which causes an error below.
         let _ = queue.send(Queued {
             scope,
             operation_count,
@@ -212,8 +214,8 @@ impl Client {
                 continue;
             }
 
-            // Nothing can be sent now. Wait for a new request, for a transaction to finish, or for
-            // the head start to end.
+            // Nothing can be sent now. Wait until a new request arrives, a transaction finishes, or
+            // `HEAD_START` elapses.
             let finished = async {
                 match (in_flight.is_empty(), has_room) {
                     (true, _) => pending().await,
@@ -288,7 +290,8 @@ impl Client {
         let _ = request.answer.send(answer);
     }
 
-    /// Sends the operations of `batch` as one transaction, under the terms of their leases.
+    /// Sends the operations of `batch` as one transaction, together with the listings and
+    /// comparisons that their leases require.
     async fn send(&self, batch: &[TxnPart]) -> Result<TxnAnswer> {
         // Use the longest timeout, even though a caller may give up sooner. If a transaction times
         // out, every caller that is left without a reply has to repeat its release.
@@ -336,7 +339,8 @@ impl Client {
                 );
                 Err(StoreError::transient(text).because(Cause::LeaseNotFound))
             }
-            // Reject a short reply, because a missing part would read as a key without nodes.
+            // Reject an incomplete reply, because a missing part would make a key appear to have no
+            // nodes.
             Ok(answer) if answer.answers.len() != txn.success.len() => Err(StoreError::unanswered(
                 format!("{} returned an incomplete response", self.target),
             )),

@@ -30,7 +30,7 @@ use crate::store::{
     Cause, Finding, Lock, Replacement, SHORT_RESULT, Save, SavedResult, StoreError, Unsupported,
 };
 
-/// The limit on the names that one request lists.
+/// The maximum number of names that one request lists.
 const MAX_PAGE_LEN: i64 = 2_000;
 
 /// The shortest interval at which overdue and empty leases are revoked.
@@ -39,8 +39,9 @@ const MAINTENANCE: Duration = Duration::from_secs(600);
 impl Etcd {
     /// Returns the operations that read a view: the nodes and, for an idempotent lock, the result.
     ///
-    /// A long result would delay the other callers of a shared transaction. So only its name is
-    /// read, and [`view`](Self::view) downloads it separately.
+    /// For a long result, these operations read only the name, because the value would delay the
+    /// other callers in the shared transaction. [`view`](Self::view) downloads the value
+    /// separately.
     fn reads(&self, lock: &Lock<'_>) -> Vec<Op> {
         let mut reads = vec![self.layout.nodes(lock.key).get()];
         if lock.idempotent {
@@ -65,7 +66,7 @@ impl Etcd {
 
         let mut found = answer.take_nested(first + 1);
         let result = match found.take_range(0).pop() {
-            // The flag of a long result exists, so the reply has only the result's name.
+            // The result is flagged as long, so the reply contains only its name.
             Some(_) if !found.succeeded => boxed(self.download(lock)).await?,
             short => short,
         };
@@ -78,8 +79,9 @@ impl Etcd {
         })
     }
 
-    /// Reads a result outside the batches. Its length is unknown, but HTTP/2 flow control bounds
-    /// the bytes in flight, so the read counts as one stream window.
+    /// Reads a result in its own transaction. The result's length is unknown, so the read reserves
+    /// one HTTP/2 stream window of the download limit, which is the most that flow control allows
+    /// in flight.
     async fn download(&self, lock: &Lock<'_>) -> Result<Option<KeyValue>> {
         let read = self.client.get(self.layout.result(lock.key), lock.timeout);
         Ok(self
@@ -156,7 +158,8 @@ impl Service for Etcd {
             .await?;
         let view = self.view(lock, answer, 0).await?;
 
-        // Without a result, the caller may go on to run its function.
+        // With no saved result, the caller may run its function, so check that it can save a
+        // result.
         if view.result.is_none() && self.must_check_rights(lock) {
             boxed(self.check_rights(lock)).await?;
         }
@@ -165,7 +168,7 @@ impl Service for Etcd {
 
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Result<First> {
         if self.must_check_rights(lock) {
-            // Take the slow path, whose read checks the rights before a node is created.
+            // Take the slow path, where `read` checks the permissions before a node is created.
             return self.read(lock).await.map(First::Found);
         }
 
@@ -182,7 +185,8 @@ impl Service for Etcd {
 
         let sent = self.send(Scope::new_node(lock.key), vec![txn], lock.timeout);
         let mut answer = match sent.await {
-            // A full etcd can't grant leases, but a replay doesn't need one.
+            // A full etcd can't grant leases. Replaying a saved result needs no lease, so look for
+            // a result before failing.
             Err(error) if error.is(Cause::Full) && lock.idempotent => {
                 let view = boxed(self.read(lock)).await.ok();
                 let done = view.filter(|view| view.result.is_some());
@@ -220,7 +224,8 @@ impl Service for Etcd {
         let is_created = answer.take_nested(0).succeeded;
         Ok((
             is_created,
-            // The node may exist by now, so an error of the download must count as unanswered.
+            // The node may exist by now. Report a failed download as unanswered, so that the caller
+            // releases the node.
             self.view(lock, answer, 1)
                 .await
                 .map_err(StoreError::after_unanswered)?,
@@ -286,8 +291,8 @@ impl Service for Etcd {
     }
 
     async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
-        // etcd can't compare part of a value, so the deletion is conditional on the result's
-        // revision.
+        // etcd can't compare part of a value, so check the result here, and delete it only if its
+        // revision is unchanged.
         let is_meant = |found: &KeyValue| lock.may_forget(&String::from_utf8_lossy(&found.value));
         let Some(found) = self.download(lock).await?.filter(is_meant) else {
             return Ok(false);
@@ -361,7 +366,8 @@ impl Service for Etcd {
             return Ok(None);
         }
 
-        // From 3.7 on, etcd returns the lease of a key only together with its value.
+        // Download the result to find its lease. etcd 3.7 and later return a key's lease only
+        // together with its value.
         let Some(KeyValue { lease, .. }) = self.download(lock).await? else {
             return Ok(None);
         };
@@ -376,8 +382,8 @@ impl Service for Etcd {
         }))))
     }
 
-    /// Lists the keys that have nodes, from the name `from` on. Skips distlock's own keys, since
-    /// results may be large.
+    /// Lists the keys that have nodes, starting at the name `from`. Skips distlock's internal keys,
+    /// because results may be large.
     async fn keys(&self, prefix: &str, from: &str, time: Duration) -> Result<Page<Listed>> {
         let mut ranges = self.layout.nodes_from(prefix, from).into_iter();
         let Some(range) = ranges.next() else {
@@ -405,7 +411,7 @@ impl Service for Etcd {
         ))
     }
 
-    /// Lists the keys that have a result, from the name `from` on.
+    /// Lists the keys that have a result, starting at the name `from`.
     async fn results(&self, prefix: &str, from: &str, time: Duration) -> Result<Page<String>> {
         let first = self.layout.result(prefix).key;
         let range = Range::between(
@@ -440,8 +446,9 @@ impl Service for Etcd {
         diagnose(&self.client, time).await
     }
 
-    /// Watches for deleted nodes and for the result. A watch starts at the current revision, and
-    /// its start makes the waiter read the key. So a compaction can't hide an event.
+    /// Watches for deleted nodes and for the result. A compaction can't make the waiter miss a
+    /// change, because the watch starts at the current revision and the waiter then rereads the
+    /// key.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
         const NO_PUT: i32 = 0;
         let mut watches = vec![self.layout.nodes(lock.key).watch(vec![NO_PUT])];

@@ -35,8 +35,8 @@ pub(super) fn unchecked(cause: &io::Error) -> Finding {
     Finding::unknown(CHECK, found, FIX)
 }
 
-/// Returns a finding to log if the file system isn't known to be local. The type is only available
-/// on Linux, and on other systems a warning at every startup wouldn't help.
+/// Returns a finding to log if the file system isn't known to be local. Always returns `None`
+/// outside Linux, where we can't detect the file system's type and would warn at every startup.
 pub(super) fn risk(folder: &Path) -> Option<Finding> {
     let is_risk =
         |finding: &Finding| matches!(finding.severity, Severity::Error | Severity::Unknown);
@@ -96,7 +96,7 @@ fn rights(tree: &Tree) -> Option<Finding> {
 /// Checks the type of the file system that the folder is on.
 #[cfg(target_os = "linux")]
 fn file_system(folder: &Path) -> Finding {
-    // The type is signed on some platforms, and has 32 bits on all.
+    // Mask the type to its 32 significant bits, because it is signed on some platforms.
     match rustix::fs::statfs(folder).map(|system| i128::from(system.f_type) & 0xFFFF_FFFF) {
         Ok(magic) => judge(magic),
         Err(error) => Finding::unknown(CHECK, error.to_string(), FIX),

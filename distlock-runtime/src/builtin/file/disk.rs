@@ -12,7 +12,8 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::base::sync::Mutex;
 
-/// The limit on concurrent operations. Each has a thread, and up to three file descriptors.
+/// The maximum number of concurrent operations. Each uses a thread and up to three file
+/// descriptors.
 const MAX_OPERATIONS: usize = 32;
 
 /// How long an idle thread waits for work before it exits.
@@ -31,7 +32,8 @@ struct Threads {
     has_jobs: Condvar,
 }
 
-/// Never has more jobs than idle threads, so no job waits for another one.
+/// The jobs that idle threads are about to pick up. There are never more jobs than idle threads, so
+/// one job never waits for another.
 #[derive(Default)]
 struct Queue {
     jobs: VecDeque<Job>,

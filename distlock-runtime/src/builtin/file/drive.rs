@@ -59,8 +59,8 @@ pub(super) fn unchecked(cause: &impl Display) -> Finding {
 
 fn is_on_network(folder: &Path) -> io::Result<bool> {
     let mut unchecked = None;
-    // This user may be unable to open the folder, but still able to open a parent on the same
-    // drive.
+    // Also try the ancestors, because a user who can't open the folder may still be able to open a
+    // parent on the same drive.
     for path in folder.ancestors().filter(|path| path.exists()) {
         // This resolves a mapped drive or a link to the share behind it.
         match path.canonicalize() {

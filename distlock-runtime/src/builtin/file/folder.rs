@@ -61,7 +61,7 @@ pub(super) struct Folder {
     /// Whether this system drops the sticky bit from files. If it does, expendable files can't be
     /// recognized, so every file must be synced.
     drops_sticky_bit: AtomicBool,
-    /// Whether the disk had no room for the test file of [`connect`](Self::connect).
+    /// Whether the test in [`connect`](Self::connect) was postponed because the disk was full.
     owes_test: AtomicBool,
 }
 
@@ -121,7 +121,8 @@ impl Folder {
     fn try_all_steps(&self, syncs: bool) -> io::Result<()> {
         let root = self.tree.root()?;
         let (first, file) = match self.temporary(&root, "", FileKind::Expendable) {
-            // A user who can't create files may still inspect locks, and can't acquire any.
+            // Skip the test for a user who can't create files. Such a user can't acquire locks, but
+            // may still inspect them.
             Err(error)
                 if [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem]
                     .contains(&error.kind()) =>
@@ -186,13 +187,14 @@ impl Folder {
 
         let text = match envelope::unwrap(key, &bytes) {
             Some(text) => text.to_owned(),
-            // A power failure may have truncated this unsynced file.
+            // A power failure may have truncated this unsynced file, so treat it as an empty
+            // record.
             None if is_expendable(&file) => "record 1\n".to_owned(),
             None => return Ok(None),
         };
 
-        // The writer may be between its rename and its sync of the subfolder. Sync here, so that a
-        // power failure can't undo a result that was already replayed.
+        // The writer may have renamed the file but not yet synced the subfolder. Sync it here, so
+        // that a power failure can't undo a result that we have already replayed.
         if text.contains("\nresult ") && !is_older(&file, WRITEBACK_SECS) {
             drop(file);
             self.off_thread(move |folder| {
@@ -234,7 +236,8 @@ impl Folder {
             is_guess: change.guessed_now.is_some(),
         };
 
-        // An expendable write only touches the page cache, which is faster than switching threads.
+        // Run an expendable write on this thread. It only touches the page cache, which is faster
+        // than switching threads.
         if swap.kind == FileKind::Expendable
             && let Some(folder) = self.tree.subfolder(number, IfMissing::ReturnNone)?
         {
@@ -242,8 +245,8 @@ impl Folder {
             return self.write(&folder, swap, has_timed_out);
         }
 
-        // This write needs a sync, even if only for a new subfolder. `waiting` is dropped along
-        // with this future.
+        // Use another thread, because either the file or a new subfolder needs a sync. `waiting` is
+        // dropped along with this future, which tells the thread that the caller has given up.
         let waiting = Arc::new(());
         let caller = Arc::downgrade(&waiting);
         self.off_thread(move |this| {
@@ -297,7 +300,8 @@ impl Folder {
             if swap.kind == FileKind::Synced {
                 file.sync_all()?;
             } else if !temporary.is_expendable {
-                // The step tries again, and that write is synced.
+                // The system dropped the sticky bit. Report a conflict, so that the record store
+                // retries with a synced file.
                 self.drops_sticky_bit.store(true, Ordering::Relaxed);
                 return Ok(Written::Conflict);
             }
@@ -317,7 +321,7 @@ impl Folder {
         Ok(if !is_swapped {
             Written::Conflict
         } else if swap.is_durable {
-            // The new name is part of the subfolder, so the sync of the file hasn't covered it.
+            // Sync the subfolder too, because syncing the file doesn't persist its new name.
             Written::after_syncing(folder)
         } else {
             Written::Done
@@ -327,8 +331,8 @@ impl Folder {
     /// Returns the keys of one subfolder that match the search, and deletes abandoned temporary
     /// files. Blocks the thread.
     ///
-    /// Skips a file whose first line is damaged. The calls for its key report the error. A sweep
-    /// deletes such a file if it is expendable.
+    /// Skips a file whose first line is damaged, and leaves it to calls for that key to report the
+    /// error. A sweep deletes such a file if it is expendable.
     pub(super) fn keys(&self, scan: Scan) -> io::Result<Vec<String>> {
         let Scan { search, number, .. } = scan;
         let mut keys = Vec::new();
@@ -355,9 +359,10 @@ impl Folder {
                 let Some((bytes, file)) = file else { continue };
 
                 let Some(head) = envelope::head(&bytes) else {
-                    // A power failure has truncated this file, so it counts as an empty record.
+                    // If the file is expendable, a power failure truncated it, so treat it as an
+                    // empty record.
                     if matches!(search, Search::Expired) && is_expendable(&file) {
-                        // After a failure, the file stays for a later sweep.
+                        // If the deletion fails, a later sweep tries again.
                         let _ = self.swap(&folder, name, Some(&bytes), None, None);
                     }
                     continue;
@@ -374,7 +379,7 @@ impl Folder {
                     .open(&folder, name, OFlags::RDONLY)
                     .is_ok_and(|file| is_older(&file, ABANDONED_SECS))
             {
-                // After a failure, the file stays for a later sweep.
+                // If the deletion fails, a later sweep tries again.
                 let _ = unlinkat(&folder, name, AtFlags::empty());
             }
         }
@@ -445,8 +450,9 @@ impl Folder {
     /// returned file is closed. Returns `None` if the record has changed, or another writer has the
     /// lock.
     fn lock_if(&self, folder: &File, name: &str, old: &[u8]) -> io::Result<Option<File>> {
-        // NFS 4 turns an exclusive `flock` into a write lock, which needs a writable descriptor.
-        // Other systems also lock a file that this user may only read.
+        // Open the file for writing, because NFS 4 turns an exclusive `flock` into a write lock,
+        // which needs a writable descriptor. If this user may only read the file, fall back to a
+        // read-only descriptor, which other file systems can lock.
         let found = match self.read_with(folder, name, OFlags::RDWR, MAX_FILE_BYTES) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 self.read(folder, name, MAX_FILE_BYTES)?
@@ -462,8 +468,8 @@ impl Folder {
             locked => locked?,
         }
 
-        // Between our `open` and our `flock`, another writer may have replaced or deleted the file
-        // and released its lock. We would then have locked a file without a name.
+        // Check that the name still refers to the file that we locked. Between our `open` and our
+        // `flock`, another writer may have replaced or deleted the file and released its lock.
         let own = fstat(&file)?;
         let named = existing(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map_err(Into::into))?;
         Ok(named

@@ -27,7 +27,7 @@ pub(super) struct Scan {
     pub(super) max_keys: usize,
 }
 
-/// Returns the name of a prefix's folder. The empty prefix has none.
+/// Returns the name of a prefix's folder, or `None` if the prefix is empty.
 pub(super) fn prefix_folder(prefix: &str) -> Option<String> {
     let mut name = "prefix=".to_owned();
     for byte in prefix.bytes() {
@@ -60,10 +60,10 @@ pub(super) fn is_record(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-/// Returns what a page of a search reads, and the subfolder of the next page.
+/// Returns the `Scan` for one page of a search, and the number of the next page's subfolder.
 ///
-/// A sweep starts at a random subfolder and wraps around, because a short-lived process sweeps only
-/// one.
+/// A sweep starts at a random subfolder and wraps around. A short-lived process sweeps only one
+/// subfolder, so with a fixed start, the rest might never be swept.
 pub(super) fn page(search: Search, from: Option<u8>) -> (Scan, Option<u8>) {
     let (number, max_keys) = match (from, search) {
         (Some(number), _) => (number, usize::MAX),

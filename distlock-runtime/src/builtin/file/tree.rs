@@ -137,7 +137,7 @@ impl Tree {
             .and_then(|new| {
                 self.set_access(&new, 0o770)?;
                 // A rename replaces an empty folder, even one that another process has just created
-                // and opened. This file keeps every folder from being empty.
+                // and opened. To prevent this, put a `.keep` file in every folder.
                 self.open(&new, ".keep", OFlags::CREATE)?;
 
                 let renamed = renameat(parent, &temporary, parent, name);
@@ -151,7 +151,7 @@ impl Tree {
                 }
             });
 
-        // The temporary name is gone if the rename has succeeded.
+        // Remove the temporary folder. This fails harmlessly if the rename succeeded.
         let _ = unlinkat(parent, &temporary, AtFlags::REMOVEDIR);
         placed?;
 
@@ -161,9 +161,9 @@ impl Tree {
 
     /// Sets the owner, group and mode of a new file or folder.
     ///
-    /// If the root is group-writable, the file is shared with the root's group or ACL, and gets
-    /// `shared_mode`. What the superuser creates is given to the root's owner, who would otherwise
-    /// be locked out.
+    /// If the root is group-writable, the file is shared with the root's group or ACL, using
+    /// `shared_mode`. Files created by the superuser are transferred to the root folder's owner,
+    /// who would otherwise be locked out.
     ///
     /// This is best effort. If other users are left without access, `doctor` reports that.
     ///

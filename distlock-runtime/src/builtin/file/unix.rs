@@ -28,8 +28,8 @@ pub(super) struct Files {
     folder: Arc<Folder>,
     /// Ensures that the file system warning is logged only once.
     warning: Once,
-    /// The files that this process has last read or written, so that a write needs no read before
-    /// it. A stale entry is harmless, because the write compares the bytes.
+    /// The contents of the files that this process recently read or wrote, which let a write skip
+    /// the initial read. A stale entry is harmless, because the write compares the bytes.
     cache: Mutex<HashMap<String, Vec<u8>>>,
 }
 
@@ -42,7 +42,7 @@ impl Files {
         }
     }
 
-    /// Caches a key's file. `None` means that the key has none.
+    /// Caches the contents of a key's file. `None` means that the file doesn't exist.
     fn remember(&self, key: &str, file: Option<&[u8]>) {
         let mut cache = self.cache.lock();
         if cache.len() == MAX_CACHED_FILES {
@@ -55,8 +55,8 @@ impl Files {
         };
     }
 
-    /// Ends a request: reopens the spare file descriptors that the request has used up, and adds
-    /// `path` to its error.
+    /// Reopens any spare file descriptors that a request used up, and adds `path` to the request's
+    /// error.
     fn finish<T>(&self, result: io::Result<T>, path: impl FnOnce(&Folder) -> PathBuf) -> Result<T> {
         self.folder.tree.refill_spares();
         result.map_err(|error| explain(&path(&self.folder), &error))
@@ -118,7 +118,8 @@ impl Backend for Files {
         let path = |folder: &Folder| folder.path(key);
         let new = envelope::wrap(key, &change);
 
-        // If the write conflicts, the step rereads the file, which corrects the cache.
+        // Caching before the write is safe, because after a conflict, the record store rereads the
+        // file and corrects the cache.
         self.remember(key, new.as_deref().map(str::as_bytes));
 
         // If the disk is full, delete a record that only stores a fencing token, so that `forget`

@@ -57,7 +57,8 @@ pub(super) fn path(url: &str, is_windows: bool) -> Result<String, LockError> {
 fn windows_path(location: &str) -> Result<String, LockError> {
     let location = location.replace('\\', "/");
 
-    // `Path::canonicalize` returns this prefix, and editors encode the colon.
+    // Accept the `//?/` prefix that `Path::canonicalize` adds, and the percent-encoded colon that
+    // editors produce.
     let path = location.trim_start_matches("//?/").trim_start_matches('/');
     let path = match path.split_at_checked(1) {
         Some((drive, rest)) if rest.starts_with("%3A") || rest.starts_with("%3a") => {

@@ -75,7 +75,7 @@ struct Folder {
     records: PathBuf,
     /// Whether the root was checked and created. From then on, a missing root is an error.
     has_seen_root: AtomicBool,
-    /// Whether the disk had no room for the test file of `connect`.
+    /// Whether the test in `connect` was postponed because the disk was full.
     owes_test: AtomicBool,
 }
 
@@ -118,7 +118,7 @@ impl Files {
         self.folder.records.join(layout::subfolder(number))
     }
 
-    /// Returns a path that no record has.
+    /// Returns a path for a test file that can't collide with a record.
     fn test_path(&self) -> PathBuf {
         self.subfolder(0).join(task::uuid().to_string())
     }
@@ -156,9 +156,11 @@ impl Backend for Files {
         let folder = self.folder.clone();
         let test = move |path: &Path| {
             match try_all_steps(path) {
-                // A user who can't create files may still inspect locks, and can't acquire any.
+                // Skip the test for a user who can't create files. Such a user can't acquire locks,
+                // but may still inspect them.
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
-                // A full disk can still be read and cleaned, so the test waits for the first write.
+                // A full disk can still be read and cleaned up, so postpone the test until the
+                // first write.
                 Err(error) if is_full(&error) => folder.owes_test.store(true, Ordering::Relaxed),
                 tried => tried?,
             }
@@ -264,7 +266,8 @@ fn swap(
         return Ok(Written::Conflict);
     }
 
-    // Windows would refuse the change with the same error as for a file that is in use.
+    // Check for a read-only file ourselves, because Windows would report the same error as for a
+    // file that is in use, which we would mistake for a conflict.
     if old.is_some() && path.metadata()?.permissions().readonly() {
         let reason = "the file is read-only";
         return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
@@ -288,7 +291,7 @@ fn swap(
     let renamed = unless_in_use(patiently(MAX_WRITE_WAIT, || fs::rename(&temporary, path)))?;
     Ok(match renamed {
         None => Written::Conflict,
-        // The first flush came before the rename, so it hasn't covered the new name.
+        // Flush again to persist the new name, because the first flush came before the rename.
         Some(()) if is_durable => Written::after_syncing(&file),
         Some(()) => Written::Done,
     })
@@ -313,8 +316,8 @@ fn lock(record: &Path) -> io::Result<Option<File>> {
             fs::create_dir_all(record.parent().unwrap_or(record))?;
             unless_in_use(open(&path))
         }
-        // Windows also returns this error for a file that is being deleted. Try a new name to tell
-        // the two cases apart.
+        // This error means either that we don't have permission or that the file is being deleted.
+        // Try a new name to tell the two cases apart.
         Err(error) if error.raw_os_error() == Some(ERROR_ACCESS_DENIED) => {
             open(&record.with_file_name(format!("{}.lock", task::uuid()))).map(|_| None)
         }
@@ -353,10 +356,11 @@ fn try_all_steps(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the keys of one subfolder that match the search. A sweep also deletes what killed writers
-/// have left.
+/// Returns the keys in one subfolder that match the search. A sweep also deletes files left behind
+/// by killed writers.
 ///
-/// Skips a file whose first line is damaged. The calls for its key report the error.
+/// Skips a file whose first line is damaged, and leaves it to calls for that key to report the
+/// error.
 fn keys(subfolder: &Path, scan: layout::Scan) -> io::Result<Vec<String>> {
     let layout::Scan { search, number, .. } = scan;
     let (mut keys, now) = (Vec::new(), unix_micros());
@@ -388,8 +392,8 @@ fn keys(subfolder: &Path, scan: layout::Scan) -> io::Result<Vec<String>> {
             && name.strip_suffix(".new").is_some_and(layout::is_record)
             && let Ok(Some(_lock)) = lock(&path)
         {
-            // The lock file proves that no writer is using this file. After a failure, the file
-            // stays for a later sweep.
+            // We hold the lock file, so no writer is using this file. If the deletion fails, a
+            // later sweep tries again.
             let _ = fs::remove_file(path);
         } else if search == Search::Expired && is_abandoned_test_file(&path) {
             let _ = fs::remove_file(path);

@@ -10,13 +10,13 @@ pub(super) enum Written {
     Conflict,
     /// The record is in place, and synced if it has to be.
     Done,
-    /// The record is in place, but the final sync has failed. Other processes see the change, and a
+    /// The record is in place, but the final sync failed. Other processes can see the change, but a
     /// power failure may undo it.
     Unsynced(io::Error),
 }
 
 impl Written {
-    /// Ends a write whose record is in place, with a sync of `file`.
+    /// Completes a write by syncing `file`, once the record is in place.
     pub(super) fn after_syncing(file: &File) -> Written {
         match file.sync_all() {
             Ok(()) => Written::Done,

@@ -29,13 +29,13 @@ use crate::store::{Cause, StoreError};
 /// The age at which the token is read again. The kubelet replaces a token long before it expires.
 const MAX_TOKEN_AGE: Duration = Duration::from_secs(60);
 
-/// The part of its timeout that a request must have left to be retried.
+/// A request is retried only if at least this much of its timeout remains.
 const MIN_RETRY_TIME: Duration = Duration::from_millis(100);
 
-/// The time since 1970 beyond which the `Date` of a reply is ignored: a thousand years.
+/// A reply's `Date` is ignored if it is this long after 1970 (a thousand years) or later.
 const MAX_DATE: Duration = Duration::from_secs(1_000 * 365 * 24 * 60 * 60);
 
-/// The fix in an error about a missing right.
+/// The advice included in an error about a missing permission.
 pub(super) const ROLE: &str = "the user's Role must grant `create` on `leases`, and `get`, \
     `patch` and `delete` on each key's Lease (and on the `distlock-tokens` Lease if you use \
     fencing tokens)";
@@ -47,19 +47,19 @@ const THROTTLED: &str =
 pub(super) struct Kubernetes {
     pub(super) cluster: Arc<Cluster>,
     pub(super) rights: Mutex<Rights>,
-    /// The bearer token, and when its last refresh has begun.
+    /// The bearer token, and when its last refresh started.
     token: Mutex<Option<(String, Time)>>,
     pub(super) link: Link<Client>,
     pub(super) creations: Arc<Creations>,
     throttle: Throttle,
-    /// The `Date` of the last successful reply, and when that has arrived.
+    /// The `Date` header of the last successful reply, and when the reply arrived.
     date: Mutex<Option<(SystemTime, Time)>>,
     pub(super) sweeping: Sweeping,
     /// The thread that drives the connections.
     thread: IoThread,
 }
 
-/// What is known of our user's rights to renew and release a Lease.
+/// What we know about our user's permission to renew and release Leases.
 #[derive(Default)]
 pub(super) enum Rights {
     /// The store hasn't connected yet.
@@ -70,8 +70,9 @@ pub(super) enum Rights {
     /// The server didn't list a complete set of rules, but it allowed dry runs on a Lease that no
     /// Role names.
     All,
-    /// The server rejected those dry runs too. The Role may name individual Leases, so each Lease
-    /// is tested before its first use. The set contains the Leases that have passed.
+    /// The server didn't list a complete set of rules, and also rejected the dry runs. The Role may
+    /// name individual Leases, so each Lease is tested before its first use. The set contains the
+    /// Leases that have passed.
     Tried(BTreeSet<String>),
 }
 
@@ -88,9 +89,10 @@ pub(super) struct Call {
     body: Bytes,
     /// The timeout, including retries and pauses.
     time: Duration,
-    /// Whether the request serves a renewal or release, which throttling may delay but not refuse.
+    /// Whether the request is part of a renewal or release, which throttling may delay but not
+    /// reject.
     is_of_holder: bool,
-    /// The token of the caller that the request makes the holder.
+    /// The caller's lock token, if this request acquires the Lease.
     new_holder: Option<String>,
 }
 
@@ -114,7 +116,7 @@ impl Call {
         }
     }
 
-    /// Marks the request as one that makes the caller with `token` the holder, if there is one.
+    /// Marks the request as an acquisition by the caller with `token`, unless `token` is `None`.
     pub(super) fn acquiring(self, token: Option<&str>) -> Call {
         Call {
             new_holder: token.map(str::to_owned),
@@ -191,8 +193,8 @@ impl Kubernetes {
         })
     }
 
-    /// Watches a Lease. Notifies `wakeup` when the watch has begun, and of each change. Returns the
-    /// HTTP status when the watch ends, or `None` if it has failed without one.
+    /// Watches a Lease, and notifies `wakeup` when the watch starts and on each change. Returns the
+    /// HTTP status when the watch finishes, or `None` if it failed without a status.
     pub(super) async fn watch_lease(
         &self,
         name: &str,
@@ -202,8 +204,8 @@ impl Kubernetes {
         sleep(self.throttle.pause()).await;
         let connection = self.link.get().await.ok()?;
 
-        // With version 0, the server's cache starts the watch before it replies. So no change after
-        // the reply is missed.
+        // With `resourceVersion=0`, the server starts the watch on its cache before it replies, so
+        // we can't miss a change that happens after the reply.
         let path = self.cluster.path(&format!(
             "?watch=1&resourceVersion=0&fieldSelector=metadata.name%3D{name}"
         ));
@@ -227,7 +229,7 @@ impl Kubernetes {
         }
 
         let found = parse(&self.cluster.target, &response)?;
-        // A date near the year 9999 would give an expiry that RFC 3339 can't express.
+        // Ignore far-future dates. Near the year 9999, a result's expiry wouldn't fit in RFC 3339.
         let date = found.as_ref().and_then(|found| found.date);
         if let Some(date) = date.filter(|date| *date < SystemTime::UNIX_EPOCH + MAX_DATE) {
             *self.date.lock() = Some((date, Time::now()));
@@ -248,8 +250,8 @@ impl Kubernetes {
             let request = self.cluster.request(&connection, &call.method, path, token);
             let response = self.exchange(&connection, request, call, time).await?;
 
-            // The server closes a connection after a 401. After a 5xx, another server may do
-            // better.
+            // Retire the connection after a 401, because the server closes it, and after a 5xx,
+            // because another server may be healthy.
             let is_usable = |status: StatusCode| {
                 status != StatusCode::UNAUTHORIZED && !status.is_server_error()
             };
@@ -375,7 +377,8 @@ pub(super) fn parse(server: &Target, response: &Response) -> Result<Option<Found
 
     let detail = |path| found.as_ref()?.text(path);
     match response.status().as_u16() {
-        // A missing namespace is an error, and so is a reply that names no kind of object.
+        // Report an error instead if the namespace is missing, or if the reply doesn't say which
+        // kind of object it refers to.
         404 | 409 if detail("/details/kind").is_some_and(|kind| kind != "namespaces") => Ok(None),
         200..300 if found.is_some() => Ok(found),
         _ => Err(explain(

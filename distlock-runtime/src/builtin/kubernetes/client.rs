@@ -67,7 +67,7 @@ impl Client {
             runtime: Handle::current(),
         };
 
-        // The pool outlives each of its connections, so its driver never ends by itself.
+        // The pool outlives its individual connections, so give it a driver that never finishes.
         Ok((Client::Http1(http), tokio::spawn(pending())))
     }
 
@@ -182,8 +182,8 @@ impl Http1 {
         }
     }
 
-    /// Opens another connection. That happens on the store's thread, so that the connection doesn't
-    /// depend on the caller's runtime.
+    /// Opens another connection on the store's thread, so that the connection doesn't depend on the
+    /// caller's runtime.
     async fn connect(&self) -> Result<Sender, Broken> {
         let target = self.target.clone();
         let peer = self.peer.clone();

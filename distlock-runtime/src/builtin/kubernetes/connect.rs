@@ -22,7 +22,8 @@ pub(super) const PING: &str = "distlock-ping";
 impl Cluster {
     /// Connects, and serves the connection until it ends.
     pub(super) async fn serve(self: Arc<Self>, attempt: ConnectAttempt<Client>) {
-        // Send no first request: the TLS handshake already shows that the server is alive.
+        // No test request is needed, because the TLS handshake already shows that the server is
+        // alive.
         let greet = |stream| Client::open(stream, &self.target);
         let trial = |host: &Host| -> Trial {
             let (cluster, host) = (self.clone(), host.clone());

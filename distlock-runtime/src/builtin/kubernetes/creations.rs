@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use crate::base::clock::Time;
 use crate::base::sync::{Mutex, when};
 
-/// The creations of one store.
+/// Tracks one store's requests to acquire a Lease.
 #[derive(Default)]
 pub(super) struct Creations {
     /// The number of requests in flight, by token.
@@ -24,7 +24,7 @@ pub(super) struct Creations {
     ended: Notify,
 }
 
-/// One request in flight. It ends when this is dropped.
+/// A guard that marks one request as in flight until it is dropped.
 pub(super) struct Creation {
     creations: Arc<Creations>,
     token: String,
@@ -45,8 +45,8 @@ impl Creations {
         }
     }
 
-    /// Waits until no request with `token` is in flight. Returns `false` if one that was sent after
-    /// `since` may have ended without a reply.
+    /// Waits until no request with `token` is in flight. Returns `false` if a request sent after
+    /// `since` may have finished without a reply.
     pub(super) async fn are_answered(&self, token: &str, since: Time) -> bool {
         let have_ended = || (!self.in_flight.lock().contains_key(token)).then_some(());
         when(&self.ended, have_ended).await;
@@ -56,7 +56,7 @@ impl Creations {
 }
 
 impl Creation {
-    /// Ends the request with a reply.
+    /// Marks the request as answered and no longer in flight.
     pub(super) fn answered(mut self) {
         self.is_answered = true;
     }
@@ -66,7 +66,8 @@ impl Drop for Creation {
     fn drop(&mut self) {
         let creations = &self.creations;
 
-        // This comes first, because a release reads it once the request is no longer in flight.
+        // Update `last_unanswered` first, because a release reads it as soon as the request is no
+        // longer in flight.
         if !self.is_answered {
             let mut last = creations.last_unanswered.lock();
             *last = Some(self.sent).max(*last);

@@ -18,14 +18,16 @@ use crate::builtin::Result;
 use crate::builtin::coordination::{Container, Entry, EntryState, Node, View};
 use crate::store::{Save, StoreError};
 
-/// The label that marks the Leases that distlock has created. distlock deletes no others.
+/// The label on the Leases that distlock creates. distlock never deletes a Lease without this
+/// label.
 pub(super) const LABEL: &str = "app.kubernetes.io/managed-by";
 
-/// The time that is subtracted from a Lease's age. The server's times have whole seconds, and the
-/// clocks of several servers may differ.
+/// The safety margin that is subtracted from a Lease's age, because the server reports times in
+/// whole seconds, and the clocks of different servers may disagree.
 const CLOCK_MARGIN: Duration = Duration::from_secs(5);
 
-/// The ttl of a foreign holder that states no duration. client-go would take such a Lease at once.
+/// The ttl that we assume if another client holds a Lease without specifying a duration. By
+/// contrast, client-go would take over such a Lease immediately.
 const UNSTATED_DURATION: Duration = Duration::from_secs(10);
 
 /// Returns the name of a key's Lease. A valid name is used as it is, so that other clients find the
@@ -78,14 +80,15 @@ pub(super) fn held(key: &str, entry: &Entry, version: &str, transitions: Option<
     json!({ "metadata": metadata, "spec": spec(entry, transitions) })
 }
 
-/// Returns a patch that frees a Lease as client-go does. The annotation with the key stays, so that
-/// a list can name a saved result.
+/// Returns a patch that frees a Lease in the same way as client-go. It preserves the key
+/// annotation, so that a listing can show which key a saved result belongs to.
 pub(super) fn freed(version: &str) -> Value {
     let metadata = json!({ "resourceVersion": version, "annotations": { "distlock/entry": null } });
     json!({ "metadata": metadata, "spec": { "holderIdentity": "", "leaseDurationSeconds": 1 } })
 }
 
-/// Adds a result to a patch. The Lease then stays until the result has expired, counted from `now`.
+/// Adds a result to a patch. The result's expiry is measured from `now`, and the Lease is retained
+/// until the result expires.
 pub(super) fn saving(mut patch: Value, save: Option<Save<'_>>, now: SystemTime) -> Value {
     if let Some(save) = save
         && let Some(Value::Object(annotations)) = patch.pointer_mut("/metadata/annotations")
@@ -140,8 +143,8 @@ fn identity(entry: &Entry) -> String {
 }
 
 impl Found {
-    /// Returns the `resourceVersion`. It stays text, because Kubernetes doesn't promise a 64-bit
-    /// number.
+    /// Returns the `resourceVersion` as a string, because Kubernetes doesn't guarantee that it is a
+    /// 64-bit number.
     pub(super) fn version(&self) -> Result<String> {
         match self.text("/metadata/resourceVersion") {
             None | Some("") => Err(StoreError::unanswered(
@@ -171,11 +174,12 @@ impl Found {
             });
         }
 
-        // Another client that takes the Lease over leaves our annotation in place. So the
-        // annotation counts only if it matches the holder.
+        // Use our annotation only if it matches the holder, because another client that takes over
+        // the Lease leaves the annotation in place.
         let ours = Entry::decode(self.annotation("entry").unwrap_or_default().as_bytes())
             .filter(|entry| identity(entry) == holder);
-        // A foreign holder states a duration, so its node can expire. It isn't `Foreign`.
+        // Another client's Lease has a duration and can expire, so use `Holds` rather than
+        // `Foreign`, which is never evicted.
         let entry = ours.unwrap_or_else(|| {
             let ttl =
                 number("/spec/leaseDurationSeconds").map_or(UNSTATED_DURATION, Duration::from_secs);
@@ -194,7 +198,8 @@ impl Found {
             revision: version.parse().ok(),
             version,
             age: self.age().unwrap_or_default(),
-            // A deletion would lose the result, so such a Lease is freed by a patch.
+            // A Lease with a result must be freed by a patch, because deleting it would lose the
+            // result.
             owns_container: self.may_be_deleted() && self.result().is_none(),
             ..Node::new(
                 text("/metadata/name").to_owned(),
@@ -211,8 +216,8 @@ impl Found {
         })
     }
 
-    /// Returns whether distlock has created the Lease, and can delete it. With a finalizer, a
-    /// deleted Lease would stay with its holder and its result.
+    /// Returns whether distlock created the Lease and can delete it. A Lease with a finalizer is
+    /// excluded, because it would remain after a deletion, along with its holder and result.
     pub(super) fn may_be_deleted(&self) -> bool {
         self.text("/metadata/labels/app.kubernetes.io~1managed-by") == Some("distlock")
             && self.object.pointer("/metadata/finalizers/0").is_none()

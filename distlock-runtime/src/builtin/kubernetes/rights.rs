@@ -20,17 +20,19 @@ const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
 /// The verbs that a holder needs on its Lease. A ping checks `create`.
 const VERBS: [&str; 3] = ["get", "patch", "delete"];
 
-/// The cap on the names in [`Rights::Tried`]. It is reached only if the Role has been widened.
+/// The maximum number of names in [`Rights::Tried`]. This limit is reached only if the Role has
+/// since been extended to more Leases.
 const MAX_TRIED: usize = 1_000;
 
 impl Kubernetes {
-    /// Fails unless our user may either work with locks, or only inspect and delete them.
+    /// Checks that our user can either acquire locks, or is meant only to inspect and delete them.
     pub(super) async fn check_user(&self) -> Result<()> {
         let time = self.cluster.target.connect_timeout;
         match unless_full(self.try_to_create(time).await) {
             Ok(()) => self.read_rights(None).await,
             Err(error) if error.is(Cause::Forbidden) => {
-                // A user who may renew a Lease is meant to hold locks, and its Role is incomplete.
+                // A user who can renew a Lease is meant to hold locks. For such a user, the missing
+                // `create` permission is a mistake in the Role, so report it.
                 let rules = self.fetch_rules().await;
                 let may_renew = match &rules {
                     Some(rules) => rules.iter().any(|rule| grants(rule, "patch")),
@@ -80,8 +82,9 @@ impl Kubernetes {
         )))
     }
 
-    /// Returns all RBAC rules of our user. A cluster may forbid that review, or have an authorizer
-    /// that lists no rules, such as that of a cloud provider.
+    /// Returns all of our user's RBAC rules. Returns `None` if they are unavailable, because the
+    /// cluster may forbid the rules review or use an authorizer that can't list rules, such as a
+    /// cloud provider's.
     async fn fetch_rules(&self) -> Option<Vec<Value>> {
         let review = json!({ "spec": { "namespace": self.cluster.namespace } });
         let review = Call::with_body(Method::POST, &review, self.cluster.target.connect_timeout);
@@ -94,8 +97,8 @@ impl Kubernetes {
         status.get("resourceRules")?.as_array().cloned()
     }
 
-    /// Tries each of [`VERBS`] on the Lease `name`, and changes nothing. The server checks the right
-    /// before it looks for the Lease.
+    /// Tries each of [`VERBS`] on the Lease `name`, without changing anything. The Lease doesn't
+    /// have to exist, because the server checks permissions first.
     async fn try_verbs(&self, name: &str) -> Result<()> {
         let (path, time) = (format!("/{name}"), self.cluster.target.connect_timeout);
         let answers = try_join3(
@@ -111,7 +114,7 @@ impl Kubernetes {
         self.call(&format!("/{name}?dryRun=All"), call).await
     }
 
-    /// Returns a finding if our rights can't be checked without a key.
+    /// Returns a finding if our permissions can only be checked for a specific key.
     pub(super) fn unchecked_rights(&self) -> Option<Finding> {
         let found = "the Kubernetes user's permissions can't be listed, so distlock will check \
             them the first time each key is used";

@@ -34,17 +34,18 @@ const TOKENS: &str = "distlock-tokens";
 /// The shortest interval at which expired Leases are deleted.
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
-/// The number of Leases that a sweep may read for each write. A list can't begin at a random
-/// Lease, so each sweep reads all.
+/// The number of Leases that sweeps may read per write by this store. Each sweep reads all Leases,
+/// because a list can't start at a random position.
 const LEASES_PER_WRITE: usize = 4;
 
 /// The maximum number of writes that the store waits for before its next sweep.
 const MAX_WRITES: usize = 100_000;
 
-/// The number of pages that a sweep works on at a time, and its concurrent deletions in each.
+/// The number of pages that a sweep processes concurrently, and of concurrent deletions per page.
 const SWEEP_CONCURRENCY: usize = 4;
 
-/// The interval at which a waiter without a watch reads the Lease. It is that of client-go.
+/// The interval at which a waiter without a watch polls the Lease. client-go uses the same
+/// interval.
 const POLL: Duration = Duration::from_secs(2);
 
 /// The number of polls after a forbidden watch, before the waiter tries to watch again.
@@ -61,9 +62,10 @@ impl Kubernetes {
     ) -> Result<Option<View>> {
         let create = Call::with_body(Method::POST, lease, time).acquiring(holder);
         match self.view("", create).await {
-            // The server checks its quota first, and a replay must work in a full namespace.
+            // The server checks the quota before it checks whether the Lease exists. Look the Lease
+            // up, so that a saved result can still be replayed in a full namespace.
             Err(error) if error.is(Cause::Full) => {
-                // Expired Leases may have used up the quota.
+                // Make a sweep due, because expired Leases may have used up the quota.
                 self.sweeping.count_writes(MAX_WRITES);
 
                 let name = lease.pointer("/metadata/name").and_then(Value::as_str);
@@ -132,9 +134,10 @@ impl Kubernetes {
         Ok(count)
     }
 
-    /// Deletes the expired Leases of a page. Skips those that are refused, and stops at an outage.
+    /// Deletes the expired Leases in a page. Skips a Lease if the server rejects its deletion, and
+    /// stops if there is an outage.
     async fn sweep_page(&self, mut leases: Vec<Found>, time: Duration) -> Result<()> {
-        // In a fixed order, all processes would try the same Leases first.
+        // Shuffle the Leases, so that processes don't all try the same ones first.
         fastrand::shuffle(&mut leases);
 
         let delete = |found| async move {
@@ -231,8 +234,8 @@ impl Service for Kubernetes {
         self.sweeping.wait().await;
     }
 
-    /// Creates a Lease as a dry run. That checks the namespace, the right to create, and the API
-    /// server's own store.
+    /// Creates a Lease as a dry run, which checks the namespace, the `create` permission and the
+    /// API server's own storage.
     async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         self.try_to_create(lock.timeout).await.map(drop)
     }
@@ -257,8 +260,8 @@ impl Service for Kubernetes {
         })
     }
 
-    /// Creates the Lease, or else reads it. A caller that has asked before only reads, because the
-    /// Lease is probably still held.
+    /// Creates the Lease, or reads it if it already exists. A caller that is retrying skips the
+    /// creation, because the Lease is probably still held.
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Result<First> {
         self.check_rights(&lease::name(&self.key(lock))).await?;
 
@@ -344,7 +347,7 @@ impl Service for Kubernetes {
         };
 
         let version = found.version()?;
-        // An empty Lease would still count against the namespace's quota.
+        // Delete the Lease if possible, because an empty Lease still uses the namespace's quota.
         let call = if found.may_be_deleted() && found.view()?.nodes.is_empty() {
             Call::with_body(Method::DELETE, &lease::unchanged(&version), lock.timeout)
         } else {
@@ -363,8 +366,8 @@ impl Service for Kubernetes {
             .ok_or_else(changed)
     }
 
-    /// Creates the Lease for the first result of a key. Any other write needs the Lease's version,
-    /// and so a read before it.
+    /// Saves a key's first result by creating the Lease. Any other write must first read the Lease
+    /// to find its version.
     async fn replace_result(
         &self,
         lock: &Lock<'_>,
@@ -479,7 +482,8 @@ impl Service for Kubernetes {
         findings
     }
 
-    /// Watches the Lease. If the Role forbids that, this wakes the waiter at each [`POLL`] instead.
+    /// Watches the Lease. If the Role doesn't allow watches, wakes the waiter every [`POLL`]
+    /// instead.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
         let begin = Time::now();
         let status = self
@@ -493,7 +497,7 @@ impl Service for Kubernetes {
             }
         }
 
-        // Keep a watch that fails at once from causing a tight loop of requests.
+        // Pause so that a watch that fails immediately doesn't cause a tight loop of requests.
         sleep(POLL.saturating_sub(begin.age())).await;
     }
 
@@ -526,7 +530,7 @@ impl Service for Kubernetes {
     }
 }
 
-/// Describes the result that a Lease keeps.
+/// Describes the result that is stored in a Lease, if any.
 fn saved_result(found: &Found) -> Option<SavedResult> {
     found.result().map(|_| SavedResult {
         expires: found.expires(),
@@ -534,8 +538,8 @@ fn saved_result(found: &Found) -> Option<SavedResult> {
     })
 }
 
-/// Returns a request that changes `node`. It has a holder's priority unless the node belongs to
-/// another caller.
+/// Returns a request that changes `node`. If the node is the caller's own, the request is marked as
+/// a holder's, so that throttling can't reject it.
 fn change(method: Method, body: &Value, lock: &Lock<'_>, node: &Node) -> Call {
     Call::with_body(method, body, lock.timeout).of_holder(node.entry.token == lock.token)
 }

@@ -10,7 +10,7 @@ use crate::base::sync::Mutex;
 /// The shortest pause. It also applies if the header is missing or invalid.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 
-/// The longest pause, before jitter. A wrong header must not stop all locks for longer.
+/// The longest pause, before jitter. This limits how long a bad header can block all locks.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// The time until which the server has asked for a pause.
@@ -32,7 +32,7 @@ impl Throttle {
             || status == StatusCode::SERVICE_UNAVAILABLE && header.is_some();
 
         if is_throttled {
-            // The jitter keeps processes from returning all at once.
+            // Add jitter, so that processes don't all retry at the same time.
             let pause = retry_after(header.unwrap_or_default(), SystemTime::now())
                 .mul_f64(1.0 + fastrand::f64() / 8.0);
             let mut until = self.0.lock();

@@ -45,12 +45,12 @@ use crate::base::erased::{boxed, join_all};
 use crate::base::gauge::Gauge;
 use crate::base::sync::Mutex;
 
-/// The limit on the members or lookups of one multi. With results of up to `SHORT_RESULT`, a multi
-/// stays far below the server's limit of one megabyte.
+/// The maximum number of members or lookups in one multi. Batched results are at most
+/// `SHORT_RESULT` bytes each, so a multi stays far below the server's limit of one megabyte.
 const MAX_BATCH_LEN: usize = 32;
 
-/// The number of concurrent lookups that are sent without batching. A batched lookup that finds its
-/// znode needs a second request.
+/// How many concurrent lookups are sent individually before batching starts. Batching isn't always
+/// better, because a batched lookup needs a second request if its znode exists.
 const MAX_LONE_LOOKUPS: usize = 8;
 
 /// The longest time that a batch waits for the previous one. On a slow server, it would otherwise
@@ -61,7 +61,8 @@ const MAX_DELAY: Duration = Duration::from_millis(10);
 /// its znode already existed.
 const PRECHECK_TIME: Duration = Duration::from_secs(1);
 
-/// The replies to one caller's operations. The index in an error counts within those operations.
+/// The replies to one caller's operations. An error's index is relative to that caller's
+/// operations.
 pub(super) type WriteResult = Result<Vec<MultiWriteResult>, MultiWriteError>;
 
 /// One operation of a multi: the path, the data if any, and the options or the expected version.
@@ -96,7 +97,7 @@ struct Batch {
 /// A batched check of whether a znode is missing.
 struct Lookup {
     path: String,
-    /// Gets a message if the znode is missing. Otherwise, or after an error, it is dropped.
+    /// Signaled if the znode is missing. Dropped instead if the znode exists or the lookup fails.
     is_missing: oneshot::Sender<()>,
 }
 
@@ -106,7 +107,8 @@ struct PendingWrite {
     caller: oneshot::Sender<WriteResult>,
 }
 
-/// The receiver of a member's reply. Dropping it withdraws the write, unless that has been sent.
+/// Receives the reply to a batched write. Dropping the guard cancels the write if it hasn't been
+/// sent.
 struct ReplyGuard<'a> {
     answer: oneshot::Receiver<WriteResult>,
     batches: &'a Batches,
@@ -114,8 +116,8 @@ struct ReplyGuard<'a> {
 
 impl Drop for ReplyGuard<'_> {
     fn drop(&mut self) {
-        // Wait for a `send` task that has seen this channel open, and is handing the write to the
-        // client.
+        // A `send` task may have seen this channel open and be passing the write to the client.
+        // Lock the mutex to wait until the task has done so.
         let _unsent = self.batches.unsent.lock();
         self.answer.close();
     }
@@ -140,10 +142,11 @@ impl Batches {
 
     /// Sends operations as a member of the next batch.
     ///
-    /// All members of a multi get the same zxid. So don't use this for a write whose zxid becomes a
-    /// fencing token: two holders of one key could get the same token.
+    /// Don't use this for a write whose zxid becomes a fencing token. All members of a multi share
+    /// one zxid, so two holders of the same key could receive the same token.
     ///
-    /// If the connection ends, this may never return. The caller has to watch for that.
+    /// This method may never return if the connection closes, so the caller must also watch the
+    /// connection.
     pub(super) async fn write_in_batch(
         self: &Arc<Self>,
         operations: Vec<Operation>,
@@ -161,7 +164,7 @@ impl Batches {
         });
 
         let Ok(written) = (&mut caller.answer).await else {
-            // The `send` task has ended with the connection's runtime.
+            // The connection's runtime has shut down and dropped the `send` task.
             return pending().await;
         };
         written
@@ -211,16 +214,17 @@ impl Batches {
         // writes.
         let lookups = self.send_lookups(lookups);
         let writing = async {
-            // Most failures concern one member. But a missing folder fails every member, so the
-            // last round sends each alone, and gives each its own reply.
+            // Most failures affect only one member, but a missing folder makes every member fail.
+            // The last round therefore sends the members individually, so that each receives its
+            // own reply.
             for size in [MAX_BATCH_LEN, MAX_BATCH_LEN, 1] {
                 if writes.len() > 1 && Time::now() < *self.precheck_until.lock() {
                     writes = self.refuse_existing(writes).await;
                 }
 
                 let sent = {
-                    // Keep callers from cancelling between the check and the send. See
-                    // `ReplyGuard`.
+                    // Hold the mutex so that a caller can't cancel after `send_writes` has checked
+                    // for it but before its write is sent. See `ReplyGuard`.
                     let _unsent = self.unsent.lock();
                     self.send_writes(writes, size)
                 };
@@ -254,8 +258,8 @@ impl Batches {
         others
     }
 
-    /// Tells a member that its operation at `index` has failed. A znode that exists turns the
-    /// precheck on.
+    /// Tells a member that its operation at `index` failed. If the first operation found that its
+    /// znode already exists, this also enables the precheck for `PRECHECK_TIME`.
     fn fail(&self, member: PendingWrite, index: usize, source: Error) {
         if index == 0 && source == Error::NodeExists {
             *self.precheck_until.lock() = Time::after(PRECHECK_TIME);
@@ -282,7 +286,8 @@ impl Batches {
     /// Sends read-only multis immediately. The returned future reports whether each znode exists,
     /// or `None` after an error.
     ///
-    /// A multi can't request only a stat, and the data may be large, so this requests the children.
+    /// This lists each znode's children, because a multi can't request only a stat, and the znode's
+    /// data may be large.
     fn exists<'a>(
         &self,
         paths: impl Iterator<Item = &'a String>,
@@ -324,8 +329,8 @@ impl Batches {
             // The client queues a request when `commit` is called, not when its future is polled.
             let sent = multi(&self.client, operations).map(|mut writer| writer.commit());
             async move {
-                // The client has rejected one member's operation. Retry, so that in the end only
-                // that member fails.
+                // The client rejected one member's operation. Retry the batch until the last round
+                // sends the members individually, so that only the faulty member fails.
                 if sent.is_err() && batch.len() > 1 {
                     return batch;
                 }

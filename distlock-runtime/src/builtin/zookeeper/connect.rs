@@ -46,7 +46,8 @@ pub(super) struct Ensemble {
     uses_sasl: bool,
     /// The session to resume, and when it last had a connection.
     session: Mutex<Option<(SessionInfo, Time)>>,
-    /// Locked while a connection finishes its requests, before the next one takes the session.
+    /// Held while the old connection finishes its requests, so that the next connection doesn't
+    /// take over the session too early.
     handover: tokio::sync::Mutex<()>,
 }
 
@@ -89,12 +90,14 @@ impl Ensemble {
         None
     }
 
-    /// Sends `closeSession`, without which the server would log a warning. The client crate sends
-    /// that only when it drops a client that isn't detached, so this resumes the session with one.
+    /// Sends `closeSession`, so that the server doesn't log a warning. The client crate sends this
+    /// request only when a non-detached client is dropped, so we resume the session with such a
+    /// client and then drop it.
     pub(super) async fn end_session(&self, session: SessionInfo) -> Option<()> {
         let login = self.target.login().await.ok()?;
 
-        // The last connection went to this host. Another one would leave that connection open.
+        // Use the same host as the last connection. Closing the session through a different host
+        // would leave that connection open.
         let hosts = &self.target.hosts;
         let last = self
             .target
@@ -162,21 +165,23 @@ impl Ensemble {
     /// Returns when a connection must make way for the next one. The next connection takes over the
     /// session, so requests on the old connection can't finish after that.
     async fn until_replaced(&self, connection: &Connection<Session>, peer: &NameWatch) {
-        // A connection that was retired has failed, so its requests aren't waited for.
+        // Drain requests only if the host name has moved. A retired connection has already failed.
         if let Either::Right(_) = select(pin!(connection.retired()), pin!(peer.moved())).await {
             let _handover = self.handover.lock().await;
             connection.retire();
 
-            // New requests wait until this connection ends, so the drain has a short limit.
+            // Keep the timeout short, because new requests are blocked until this connection
+            // closes.
             let drained = connection.drained(DRAIN_CHECK);
             let _ = timeout(self.target.connect_timeout / 3, drained).await;
         }
     }
 
-    /// Tries the servers one after the other. Two concurrent connections would take the session
-    /// from each other.
+    /// Tries the servers one at a time, because concurrent connections would steal the session from
+    /// each other.
     async fn connect(self: &Arc<Self>) -> Result<(Arc<Connection<Session>>, NameWatch)> {
-        // Resuming the session would abort the requests that the old connection is finishing.
+        // Wait for the old connection to finish its requests, which resuming the session would
+        // abort.
         drop(self.handover.lock().await);
         self.forget_old_session();
 
@@ -206,8 +211,8 @@ impl Ensemble {
                 .await
                 .ok_or_else(late)
                 {
-                    // The client crate now runs a task that ends only with this thread. So don't
-                    // try another server here, even if opening the session fails.
+                    // Don't try another server from here on, even if opening the session fails. The
+                    // client crate has started a task that stops only when this thread exits.
                     Ok(Ok(client)) => {
                         let opened = handshake(
                             time,
@@ -235,7 +240,7 @@ impl Ensemble {
         Err(self.target.unreachable(errors))
     }
 
-    /// Watches the name of a connection to `address`, which is one of
+    /// Watches for `host`'s name to move away from `address`, which comes from
     /// [`addresses`](Self::addresses).
     async fn watch(self: &Arc<Self>, host: &Host, address: &Host) -> NameWatch {
         let names = &self.target.names;
@@ -253,7 +258,7 @@ impl Ensemble {
     /// ends when its client is dropped.
     async fn try_address(self: Arc<Self>, mut host: Host, address: SocketAddr) -> Result<()> {
         let name = format!("ZooKeeper at {host}");
-        // With TLS, the client crate needs the name, and chooses an address.
+        // With TLS, the client crate needs the host name, so it has to choose the address itself.
         if self.target.tls.is_none() {
             host.name = address.ip().to_string();
         }
@@ -272,8 +277,9 @@ impl Ensemble {
             .map_err(|error| explain(error, &name))
     }
 
-    /// Resolves a host. Each `round` begins with another address. With TLS, this returns the host
-    /// itself, because the client crate needs the name, and chooses an address.
+    /// Resolves a host, and rotates the addresses so that each `round` starts with a different one.
+    /// With TLS, returns the host unresolved, because the client crate needs the name and chooses
+    /// an address itself.
     async fn addresses(&self, host: &Host, round: usize) -> Vec<Host> {
         let (names, time) = (&self.target.names, self.target.connect_timeout);
         if self.target.tls.is_none()
@@ -318,7 +324,7 @@ impl Ensemble {
         }
     }
 
-    /// Returns a host's address as the client crate writes it.
+    /// Returns a host's address in the format that the client crate expects.
     fn url_of(&self, host: &Host) -> String {
         match self.target.tls {
             Some(_) => format!("tcp+tls://{host}"),
@@ -355,8 +361,9 @@ impl Ensemble {
         Ok(connector)
     }
 
-    /// Gives up a session that has had no connection for twice its timeout. A server with an older
-    /// state would refuse to resume it for ever.
+    /// Abandons a session that has been disconnected for twice its timeout. Otherwise, we could
+    /// keep trying to resume the session forever on a server that rejects it because the server's
+    /// state is older.
     fn forget_old_session(&self) {
         let mut session = self.session.lock();
         if let Some((_, connected)) = *session
@@ -366,7 +373,7 @@ impl Ensemble {
         }
     }
 
-    /// Remembers the client's session, and warns if a new one is shorter than was asked for.
+    /// Stores the client's session, and warns if a new session's timeout is shorter than requested.
     fn set_session(&self, client: &Client) {
         let asked = self.session_timeout;
         let granted = client.session_timeout();
@@ -396,7 +403,8 @@ fn tls_options(
     }
 }
 
-/// Finds out why a connect has failed, with a plain TCP connect. The client crate gives no reason.
+/// Opens a plain TCP connection to find out why connecting failed, because the client crate doesn't
+/// report the reason.
 async fn diagnose(host: &Host, name: &str) -> StoreError {
     StoreError::transient(
         match TcpStream::connect((host.name.as_str(), host.port)).await {

@@ -10,8 +10,8 @@ use crate::store::StoreError;
 /// The server's error code for an ephemeral znode in a local session.
 pub(super) const EPHEMERAL_ON_LOCAL_SESSION: i32 = -120;
 
-/// Converts an error from the server `name` to a `StoreError`, with a fix where one is known. An
-/// unknown error counts as possibly applied.
+/// Converts an error from the server `name` to a `StoreError`, and suggests a fix where possible.
+/// After an unknown error, we assume that the request may have been applied.
 pub(super) fn explain(error: Error, name: &str) -> StoreError {
     let text = format!("{name}: {error}");
     let with_fix = |fix| StoreError::permanent(format!("{text}; {fix}"));

@@ -13,8 +13,8 @@ use crate::types::error::{LockError, invalid};
 
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/');
 
-/// The limit on an escaped key, because all paths of a session must fit into one packet. A longer
-/// name is truncated, and ends with a hash.
+/// The maximum length of an escaped key. Names must be short because all of a session's paths must
+/// fit into one packet. A longer name is truncated and ends with a hash.
 const MAX_NAME_BYTES: usize = 200;
 /// The separator between a truncated name and its hash. No escaped key contains it.
 const CUT: &str = "%~";
@@ -82,8 +82,8 @@ impl Layout {
 
     /// Returns the path of a key's result.
     ///
-    /// The name of a key that must be listable isn't truncated, because the list recovers the key
-    /// from the name. A result belongs to no session, so its name may be long.
+    /// If the key must be listable, its name isn't truncated, because listing recovers the key from
+    /// the name. A long name is safe here, because a result doesn't belong to a session.
     pub(super) fn result(&self, key: &str) -> String {
         format!(
             "{}/{}",
@@ -106,7 +106,7 @@ impl Layout {
 /// truncated, and a fixed marker otherwise. A client has no other way to tell our container from
 /// another application's persistent znode.
 pub(super) fn parent_data(key: &str) -> &[u8] {
-    // Escaping at most triples the length, so a short key needs no look at its name.
+    // Escaping at most triples the length, so there is no need to build the name of a short key.
     if 3 * key.len() > MAX_NAME_BYTES && name(key).contains(CUT) {
         key.as_bytes()
     } else {
@@ -119,7 +119,7 @@ pub(super) fn key_of(name: &str) -> Option<String> {
     (!name.contains(CUT)).then(|| percent_decode_str(name).decode_utf8_lossy().into_owned())
 }
 
-/// Percent-encodes a key. A leading dot is encoded, too, because `.` and `..` are no valid names.
+/// Percent-encodes a key. A leading dot is also encoded, because `.` and `..` aren't valid names.
 fn escaped(key: &str) -> String {
     let (dot, rest) = key
         .strip_prefix('.')

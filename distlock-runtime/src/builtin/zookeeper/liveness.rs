@@ -22,8 +22,8 @@ pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
 /// to 4 s.
 const PROPAGATION: Duration = Duration::from_secs(2);
 
-/// The time by which the session timeout must exceed a ttl. The latest heartbeat that counts is up
-/// to four intervals old.
+/// The time by which the session timeout must exceed a ttl. The margin is needed because the latest
+/// confirmed heartbeat can be up to four intervals old.
 pub(super) const MARGIN: Duration = Duration::from_secs(5);
 
 /// The evidence that a session is alive, from the heartbeats of one connection.
@@ -32,12 +32,13 @@ pub(super) struct Liveness {
     timeout: Duration,
     /// The latest time at which the leader is known to have seen the session alive.
     known: Time,
-    /// The send and reply times of the heartbeats that don't count yet, oldest first.
+    /// The send and reply times of the heartbeats that aren't confirmed yet, oldest first.
     pending: VecDeque<(Time, Time)>,
 }
 
 impl Liveness {
-    /// Starts counting at the connect, which reaches the leader directly.
+    /// Starts from when the connect request was sent. That request reaches the leader directly, so
+    /// it needs no confirmation.
     pub(super) fn new(connect_sent: Time, timeout: Duration) -> Liveness {
         Liveness {
             timeout,

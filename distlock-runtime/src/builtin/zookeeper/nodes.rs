@@ -20,14 +20,14 @@ use crate::base::erased::sort_by_key;
 use crate::builtin::coordination::{Container, Entry, Node, View};
 use crate::store::{Lock, SHORT_RESULT};
 
-/// The limit on attempts at one write, which differ in whether they expect a parent, a folder or an
-/// earlier result.
+/// The maximum number of attempts at one write. Each attempt corrects a guess about whether the
+/// parent, the result's folder or an earlier result exists.
 const MAX_ATTEMPTS: usize = 8;
 
-/// The limit on the znodes that one request reads.
+/// The maximum number of znodes that one request reads.
 const MAX_READ_LEN: usize = 500;
 
-/// What a read knows about the server of its session, which may be a follower.
+/// Whether the connected server, which may be a follower, is known to be up to date for a read.
 #[derive(Clone, Copy)]
 pub(super) enum Follower {
     /// The server may lag behind the leader.
@@ -47,7 +47,8 @@ impl Session {
     ) -> Result<(View, Option<usize>), Error> {
         let parent = self.layout.parent(lock.key);
 
-        // The client sends a request when it is made, so these two are pipelined.
+        // The client sends a request without waiting to be polled, so the `sync` and the listing
+        // are pipelined.
         let synced = match follower {
             Follower::MayLag => Some(self.client.sync("/")),
             Follower::UpToDate => None,
@@ -102,7 +103,7 @@ impl Session {
         };
 
         let mut nodes: Vec<_> = paths.into_iter().zip(found).filter_map(decode).collect();
-        // Sort by `czxid`. That is the order of the sequence numbers, too, until these overflow.
+        // Sort by `czxid`, which gives the same order as the sequence numbers until they overflow.
         sort_by_key(&mut nodes, |node| node.created);
 
         Ok((
@@ -161,7 +162,8 @@ impl Session {
         ];
 
         match self.batches.write_in_batch(operations).await.as_deref() {
-            // ZooKeeper 3.8.0 returns a stat only for the parent, which has the same zxid.
+            // Use the parent's stat, because ZooKeeper 3.8.0 returns none for the child. Both
+            // znodes have the same zxid.
             Ok(
                 [
                     MultiWriteResult::Create { stat, .. },
@@ -223,9 +225,9 @@ impl Session {
     /// Writes `entry` into a node, or deletes the node if `entry` is `None`. Saves the lock's
     /// result in the same multi. Returns `None` if the node has changed or is gone.
     ///
-    /// The server deletes only 10,000 empty containers a minute. So a deletion also tries to delete
-    /// the parent: in the same multi if the node seemed to be the only child, and otherwise in a
-    /// later request.
+    /// Deleting a node also tries to delete its parent, because the server cleans up only 10,000
+    /// empty containers a minute. If the node appeared to be the only child, the parent is deleted
+    /// in the same multi. Otherwise, this takes a later request.
     pub(super) async fn change(
         &self,
         lock: &Lock<'_>,
@@ -256,7 +258,7 @@ impl Session {
                 Error::NoNode | Error::BadVersion if index == 0 => return Ok(None),
                 // The result's znode exists, so overwrite it.
                 Error::NodeExists => has_result = true,
-                // That znode has been deleted since the last attempt.
+                // The result's znode was deleted after the last attempt, so create it.
                 Error::NoNode if has_result => has_result = false,
                 // The result's folder is missing. Folders are created on first use.
                 Error::NoNode => {
@@ -320,8 +322,8 @@ impl Session {
             });
 
             if entry.is_some() {
-                // The node stays, but waiters wake only on a deletion. So create and delete a
-                // child, which nobody can see outside the multi.
+                // Waiters wake up only on a deletion, and this write keeps the node. To wake them,
+                // create and delete a temporary child, which is invisible outside the multi.
                 let signal = self.layout.new_node(key);
                 operations.extend([
                     Create(signal.clone(), Vec::new(), persistent()),
@@ -334,8 +336,8 @@ impl Session {
             operations.push(Delete(self.layout.parent(key), Some(0)));
         }
 
-        // Batch only deletions with at most a short result. The zxid of an update may become a
-        // fencing token, and a long result could exceed the size limit of a shared multi.
+        // Batch only deletions that save a short result or none. An update needs its own zxid,
+        // which may become a fencing token, and a long result could make a shared multi too large.
         if entry.is_none()
             && lock
                 .save

@@ -27,7 +27,7 @@ use crate::store::{Lock, Replacement, SHORT_RESULT, Save, SavedResult};
 /// The shortest interval at which a folder is swept, by whichever process comes first.
 const SWEEP: Duration = Duration::from_secs(3_600);
 
-/// How long an unfinished sweep keeps other processes from its folder.
+/// How long an unfinished sweep prevents other processes from sweeping the same folder.
 const CLAIM: Duration = Duration::from_secs(10);
 
 /// The data of a folder whose last sweep hasn't finished.
@@ -42,8 +42,8 @@ pub(super) fn encode(save: &Save<'_>) -> Vec<u8> {
 }
 
 impl Session {
-    /// Returns a result and its remaining time, or `None` if it has expired. Malformed data counts
-    /// as a result that never expires, so that no function runs again because of it.
+    /// Returns a result and its remaining time, or `None` if it has expired. Malformed data is
+    /// treated as a result that never expires, so that it can't cause a function to run again.
     fn decode(&self, data: &[u8], stat: &Stat) -> Option<(String, SavedResult)> {
         let text = String::from_utf8_lossy(data);
         let Some((keep, result)) = split(&text) else {
@@ -74,8 +74,9 @@ impl Session {
 
     /// Deletes the result that `lock` refers to. Returns whether there was one.
     ///
-    /// An expired result is left for the sweep. The sweep relies on nothing else deleting it,
-    /// because a recreated znode could have the same version that the sweep read.
+    /// An expired result is left for the sweep. If we deleted it here, a new result could be
+    /// created with the version that the sweep had read, and the sweep would delete that new
+    /// result.
     pub(super) async fn forget(&self, lock: &Lock<'_>) -> Result<bool, Error> {
         let path = &self.layout.result(lock.key);
 
@@ -153,7 +154,8 @@ impl Session {
         let persistent = || self.options(CreateMode::Persistent);
         let send = async || {
             let path = self.layout.result(key);
-            // A multi can't test that a znode is missing, but it can create and delete it.
+            // A multi can't test that the parent is missing, so create and delete the parent
+            // instead. The creation fails if the parent exists.
             let mut operations = vec![
                 Create(self.layout.parent(key), Vec::new(), persistent()),
                 Delete(self.layout.parent(key), None),
@@ -195,7 +197,8 @@ impl Session {
                 source: Error::NodeExists | Error::NoNode | Error::BadVersion,
                 ..
             }) => Ok(false),
-            // Locks don't need this right, because the server deletes their parents.
+            // The root's ACL doesn't grant `DELETE`, so fall back to replacing results under a
+            // lock. Locks work without this permission, because the server deletes their parents.
             Err(OperationFailed {
                 index: 1,
                 source: Error::NoAuth,
@@ -207,9 +210,9 @@ impl Session {
         }
     }
 
-    /// Sweeps the first of these folders that is due. Returns `true` if another sweep is likely to
-    /// find more, because this one deleted a result or saw the claim of a process that may have
-    /// died.
+    /// Sweeps the first of these folders that is due. Returns `true` if there is probably more to
+    /// sweep, either because a result was deleted or because a folder is claimed by a process that
+    /// may have died.
     pub(super) async fn sweep(&self, numbers: &[u8]) -> Result<bool, Error> {
         let folders: Vec<_> = numbers.iter().map(|&it| self.layout.folder(it)).collect();
         let stats = join_all(folders.iter().map(|it| self.client.check_stat(it))).await;
@@ -234,18 +237,19 @@ impl Session {
         folder.num_children > 0 && (folder.version == 0 || self.age(folder) >= pause)
     }
 
-    /// Deletes the expired results of a folder, if that still has this `version`. Returns whether
-    /// there were any.
+    /// Deletes a folder's expired results, provided that the folder is still at `version`. Returns
+    /// whether any results were deleted.
     async fn sweep_folder(&self, folder: &str, version: i32) -> Result<bool, Error> {
         let has_deleted = &AtomicBool::new(false);
         let client = &self.client;
         let swept = async {
-            // Claim the sweep by a compare-and-swap on the folder, which also records its time.
+            // Claim the folder with a compare-and-swap, which also records the time of the sweep.
             let claim = client.set_data(folder, UNFINISHED, Some(version)).await?;
             self.wrote(&claim);
 
             let mut names = client.list_children(folder).await?;
-            // In a fixed order, short-lived processes would all read the same live results.
+            // Shuffle the names, so that short-lived processes don't all read the same unexpired
+            // results.
             fastrand::shuffle(&mut names);
 
             let download = &Mutex::new(());
@@ -271,7 +275,7 @@ impl Session {
         };
 
         match swept.await {
-            // After `BadVersion`, another process has the claim.
+            // `BadVersion` means that another process has claimed the folder.
             Ok(_) | Err(Error::BadVersion) => Ok(has_deleted.load(Ordering::Relaxed)),
             Err(error) => Err(error),
         }
@@ -306,7 +310,7 @@ impl Session {
         let mut writer = self.client.new_multi_writer();
         writer.add_check_version(folder, claim)?;
         writer.add_delete(&path, Some(stat.version))?;
-        // If only the deletion fails, that concerns this result alone, and the sweep goes on.
+        // A failed deletion affects only this result, so it doesn't stop the sweep.
         match writer.commit().await {
             Err(
                 MultiWriteError::RequestFailed { source } | OperationFailed { index: 0, source },

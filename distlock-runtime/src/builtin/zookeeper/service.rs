@@ -43,10 +43,10 @@ const MAX_RECORD_BYTES: usize = 1_000_000;
 /// The shortest pause between the sweeps of two folders of results.
 const SWEEP_PAUSE: Duration = Duration::from_secs(5);
 
-/// The number of folders among which a sweep looks for one that is due.
+/// The number of folders that each sweep checks to find one that is due.
 const FOLDERS: usize = 16;
 
-/// How long a shutdown waits for the end of the session.
+/// How long a shutdown waits for the session to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The client of one ensemble, with one session at a time.
@@ -70,7 +70,7 @@ impl ZooKeeper {
         }
     }
 
-    /// Gets the connection, for requests with the timeout `time`.
+    /// Waits for a connection, and returns a `Call` whose requests time out after `time`.
     async fn call(&self, time: Duration) -> Result<Call<'_>> {
         Ok(Call {
             connection: self.link.get_within(time).await?,
@@ -101,8 +101,8 @@ impl ZooKeeper {
             .await
     }
 
-    /// Reconnects whenever the connection closes. A session expires without a connection, so it
-    /// needs one even while no call does.
+    /// Reconnects whenever the connection closes, even if no call is running, because the session
+    /// would expire without a connection.
     async fn stay_connected(&self) {
         loop {
             if let Ok(connection) = self.link.get().await {
@@ -159,16 +159,17 @@ impl Service for ZooKeeper {
             return;
         };
 
-        // The server would close this connection once the session is resumed below. Its client would
-        // then reconnect by itself, and could take the session back before `closeSession` arrives.
+        // Close our connection first. Otherwise, the server would close it when the session is
+        // resumed below, and the client would reconnect automatically and could take the session
+        // back before `closeSession` arrives.
         if let Some(Ok(connection)) = self.link.get().now_or_never() {
             connection.close();
         }
 
-        // The caller may have no runtime.
+        // Close the session on a new thread, because the caller may not have a Tokio runtime.
         let (ended, has_ended) = oneshot::channel::<()>();
         let ensemble = self.ensemble.clone();
-        // If there is no thread or no reply, the server ends the session after its timeout.
+        // If the thread can't start or no reply arrives, the session expires after its timeout.
         let _ = task::start("distlock-zookeeper", async move {
             let _ = timeout(CLOSE_TIMEOUT, ensemble.end_session(session)).await;
             drop(ended);
@@ -232,9 +233,9 @@ impl Service for ZooKeeper {
             }
         };
 
-        // A multi can't test that the result is missing, so look it up before and after the
-        // creation. The first lookup spares a repeated call the writes. The second finds a result
-        // that a holder has saved in between.
+        // A multi can't test that the result is missing, so look it up before and after creating
+        // the node. The first lookup lets a repeated call skip the writes. The second finds a
+        // result that a holder saved in between.
         let mut bytes = result_length(&call).await;
         if bytes.as_ref().is_err_and(StoreError::is_interrupted) {
             // The connection may have died while it was idle.
@@ -261,7 +262,8 @@ impl Service for ZooKeeper {
                 .map_err(StoreError::nothing_done);
         };
 
-        // Our node exists, so from here on an error must count as unanswered.
+        // Our node now exists. Report any error as unanswered, so that the caller releases the
+        // node.
         if result_length(&call)
             .await
             .map_err(StoreError::after_unanswered)?
@@ -292,15 +294,16 @@ impl Service for ZooKeeper {
     }
 
     async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Result<Option<Node>> {
-        // This request may have reconnected, and only then have found the session expired.
+        // Check the session after the write, because the request may have reconnected and
+        // discovered that the node's session had expired.
         Ok(self
             .change(lock, node, Some(entry))
             .await?
             .filter(|node| !self.is_orphaned(node)))
     }
 
-    /// Skips the session check of `update`: the node keeps its own session, so ours needn't outlast
-    /// it.
+    /// Skips the session check that `update` performs. The node still belongs to the session that
+    /// created it, so our session doesn't have to outlive the node's ttl.
     async fn overwrite(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Result<bool> {
         let call = self.call(lock.timeout).await?;
         Ok(call
@@ -411,8 +414,8 @@ impl Service for ZooKeeper {
         }
     }
 
-    /// Runs the watch on the connection's runtime. The client crate's watcher panics if it is
-    /// polled after that runtime has ended.
+    /// Runs the watch on the connection's runtime, because the client crate's watcher panics if it
+    /// is polled after that runtime has shut down.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
         let Ok(connection) = self.link.get_within(lock.timeout).await else {
             return;
@@ -427,8 +430,8 @@ impl Service for ZooKeeper {
         let _ = watching.await;
     }
 
-    /// Always `true`. The server applies a session's requests in order, and none from a connection
-    /// that the session has left.
+    /// Always returns `true`. The server applies a session's requests in order, and never applies a
+    /// request from an old connection once the session has moved.
     fn is_settled(&self, _: Time) -> bool {
         true
     }
@@ -480,8 +483,8 @@ impl Call<'_> {
         })
     }
 
-    /// Reads a result of `bytes`, within the limit on concurrent downloads. Sends nothing if
-    /// `bytes` is `None`, which means that the key has no result.
+    /// Reads a result that is `bytes` long, within the limit on concurrent downloads. Sends nothing
+    /// if `bytes` is `None`, which means that the key has no result.
     async fn download(
         &self,
         key: &str,
@@ -510,7 +513,8 @@ impl Call<'_> {
         }
 
         let written = self.send(request).await?;
-        // Another lock manager on this store may be ending the session.
+        // Check that the session is still current, because another lock manager that shares this
+        // store may be closing it.
         let is_current = || self.ensemble.session_id() == session.client.session_id().0;
         if ttl.is_none_or(|ttl| session.outlasts(sent, ttl) && is_current()) {
             return Ok(written);
@@ -531,11 +535,11 @@ impl Call<'_> {
             .within(self.time, request)
             .await?
             .map_err(|error| {
-                // Somebody has deleted the root. A new connection creates it.
+                // `NoNode` means that somebody deleted the root. Reconnecting recreates it.
                 let lacks_root = error == Error::NoNode;
                 let error = explain(error, &self.connection.name);
-                // The connection's thread may not have noticed its end yet, and a retry needs a new
-                // one.
+                // Close the connection so that a retry uses a new one. The connection's thread may
+                // not have noticed the interruption yet.
                 if lacks_root || error.is_interrupted() {
                     self.connection.close();
                 }

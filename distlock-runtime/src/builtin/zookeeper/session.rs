@@ -35,8 +35,8 @@ pub(super) struct Session {
     pub(super) batches: Arc<Batches>,
     pub(super) layout: Layout,
     has_login: bool,
-    /// Whether the root's ACL has turned out to lack `DELETE`. Results are then replaced under their
-    /// key's lock.
+    /// Set once we find that the root's ACL doesn't grant `DELETE`. Replacing a result then
+    /// requires acquiring its key's lock.
     pub(super) lacks_delete_on_root: AtomicBool,
     liveness: Mutex<Liveness>,
     /// A sample of the leader's clock: the `mtime` of our last write in milliseconds, and when its
@@ -113,8 +113,9 @@ impl Session {
 
     /// Creates the root and its folder of results.
     ///
-    /// The server checks the right to create a znode before it checks whether the znode exists. So
-    /// this starts at the bottom, and goes up only while parents are missing.
+    /// This starts with the deepest path, and moves up only while parents are missing. The server
+    /// checks permissions before existence, so creating an ancestor could be denied even though it
+    /// already exists.
     async fn create_root(&self) -> Result<(), Error> {
         let layout = &self.layout;
         let options = self.options(CreateMode::Persistent);
@@ -149,12 +150,13 @@ impl Session {
         })
     }
 
-    /// Sends a `sync` to the leader at each [`HEARTBEAT`], until one fails. Heartbeats are
-    /// pipelined, so on a slow server the known liveness lags only by the latency.
+    /// Sends a `sync` to the leader every [`HEARTBEAT`], until one fails. Heartbeats are pipelined,
+    /// so a slow server delays their confirmation only by its latency.
     pub(super) async fn send_heartbeats(connection: &Connection<Session>, time: Duration) {
         let heartbeat = async |()| {
             let sent = Time::now();
-            // Ignore a timeout. `within` retires a silent connection, and a busy one stays open.
+            // Ignore a timeout. `within` already retires a silent connection, and a connection that
+            // is merely busy should stay open.
             if let Ok(answer) = connection.within(time, connection.client.sync("/")).await {
                 answer?;
                 connection.liveness.lock().answered(sent, Time::now());
@@ -182,7 +184,7 @@ impl Session {
         )))
     }
 
-    /// Returns `true` if the session is certain to outlast a lease of `ttl` that has begun at
+    /// Returns `true` if the session is guaranteed to outlive a lease of `ttl` that started at
     /// `sent`.
     pub(super) fn outlasts(&self, sent: Time, ttl: Duration) -> bool {
         self.liveness.lock().until() >= sent.saturating_add(ttl)
@@ -204,11 +206,12 @@ impl Session {
 /// Sends a read at each [`HEARTBEAT`], and never returns.
 ///
 /// ZooKeeper 3.8.0 and some older versions can leave a write unanswered until they receive another
-/// request (ZOOKEEPER-4537). Once a session is open, its heartbeats end such a stall.
+/// request (ZOOKEEPER-4537). These reads wake the server while a session is being opened. After
+/// that, the heartbeats do.
 async fn wake_server(client: Client) {
     loop {
         sleep(HEARTBEAT).await;
-        // The client crate sends a request at once, without a poll.
+        // The client crate sends the request immediately, so the future doesn't need to be polled.
         drop(client.check_stat("/"));
     }
 }
