@@ -85,13 +85,13 @@ pub struct IdempotencyLayer {
     documentation: Option<Uri>,
 }
 
-/// Returns the client to which a request belongs.
+/// Identifies the client that sent a request.
 type Scope = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 /// Hashes the head and the body of a request.
 type Fingerprint = dyn Fn(&Parts, &[u8]) -> [u8; 32] + Send + Sync;
 
 impl IdempotencyLayer {
-    /// Creates a layer. Layers with the same `name` share their keys.
+    /// Creates a layer. Layers with the same `name` share one namespace of idempotency keys.
     ///
     /// `scope` identifies the client that sent a request, for example by returning the ID of the
     /// authenticated customer. Clients choose their own keys, so without a scope, one client could
@@ -183,10 +183,12 @@ impl IdempotencyLayer {
 
     /// Sets whether the handler starts at most once for each key. The default is `false`.
     ///
-    /// When this is enabled, a crash, a panic, a lost lock, or a response that is neither saved nor
-    /// [definite](Self::definite) leaves the key *in doubt*, meaning that the work may or may not
-    /// have been done. Until the [in-doubt state expires](Self::keep_doubt), retries receive the
-    /// `in-doubt` error response, and the handler doesn't run.
+    /// When this is enabled, a failed request leaves its key *in doubt*, meaning that the work may
+    /// or may not have been done. Until the [in-doubt state expires](Self::keep_doubt), retries
+    /// receive the `in-doubt` error response, and the handler doesn't run.
+    ///
+    /// A key is left in doubt by a crash, a panic, a lost lock, or a response that is neither saved
+    /// nor [definite](Self::definite).
     ///
     /// A response that leaves the key in doubt never has a `Retry-After` header. If the handler returns
     /// a retryable [`LockError`], such as `Busy`, the client receives `in-doubt` instead.
@@ -215,9 +217,11 @@ impl IdempotencyLayer {
     /// These responses are called *definite*. After a definite response, a retry runs the handler
     /// again.
     ///
-    /// By default, every 4xx response is definite, with two exceptions: the timeouts 408 and 499, and
-    /// any response made from a [`LockError`], because the handler may have done some work before it
-    /// failed to acquire the lock.
+    /// By default, every 4xx response is definite, with two exceptions:
+    ///
+    /// - The timeouts 408 and 499.
+    /// - Any response created from a [`LockError`], because the handler may have done some work
+    ///   before it failed to acquire the lock.
     pub fn definite(
         self,
         is_definite: impl Fn(&response::Parts) -> bool + Send + Sync + 'static,
@@ -329,8 +333,8 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Checks that the options are valid and that the store can save results, and returns the
-    /// layer.
+    /// Checks that the options are valid and that the store can save results. Returns the layer
+    /// unchanged if both checks pass.
     ///
     /// Call this method last, so that a misconfiguration stops your program at startup. If you
     /// don't call it, the error is logged when you add the layer to a service, and every protected
@@ -357,7 +361,8 @@ fn is_final(response: &response::Parts) -> bool {
 
 /// The default for `definite`: any 4xx response except the timeouts 408 and 499.
 fn is_refusal(response: &response::Parts) -> bool {
-    // A handler may propagate an inner lock's error with `?` after doing part of its work.
+    // A `LockError` doesn't prove that the handler had no effect. The handler may have done part of
+    // its work before it propagated an inner lock's error with `?`.
     if response.extensions.get::<Arc<LockError>>().is_some() {
         return false;
     }

@@ -41,8 +41,9 @@
 //! database therefore contains both the work and its result, or neither.
 //!
 //! With `at_most_once`, distlock also writes a *mark*, which records that the attempt has started.
-//! It watches for your commit for up to 10 minutes, and deletes the mark once it sees the result.
-//! Otherwise the mark remains, and the key is in doubt whenever it has no result.
+//! distlock watches for your commit for up to 10 minutes, and deletes the mark once the result
+//! appears. If no result appears in that time, the mark remains, and the key is in doubt whenever
+//! it has no result.
 //!
 //! If you use sqlx, call [`sqlx_hold!`] and [`sqlx_save!`] instead. They are macros so that they
 //! can use your own version of sqlx. With any other library, execute a [`Statement`].
@@ -174,7 +175,8 @@ macro_rules! __sqlx_save {
 #[macro_export]
 macro_rules! __sqlx_execute {
     ($transaction:expr, $statement:expr) => {
-        // A function call coerces its arguments, and keeps their temporaries until the `.await`.
+        // Use a function rather than inline code, because a function call coerces the macro's
+        // arguments and keeps their temporaries alive until the `.await`.
         ({
             async fn execute(
                 transaction: &mut ::sqlx::Transaction<'_, ::sqlx::Postgres>,

@@ -18,8 +18,8 @@ use crate::{FinishOnDrop, finish_on_drop};
 /// its key in doubt. See [`finish_on_drop`] for details.
 ///
 /// - **Put timeouts outside this layer.** A timeout inside the layer still drops the handler. Use
-///   one there only as a last resort for requests that hang, and make it longer than `wait` and
-///   `max_hold` combined.
+///   an inner timeout only as a last resort for requests that hang, and make it longer than `wait`
+///   and `max_hold` combined.
 /// - **Put concurrency limits inside this layer**, along with any middleware that sets task-local
 ///   values. When the client disconnects, everything outside the layer is dropped, and the request
 ///   continues in a new task.

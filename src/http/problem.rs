@@ -90,7 +90,8 @@ impl Problem {
 
 /// Converts a lock error into a response with the inner service's body type.
 pub(super) async fn of_lock_error<B: From<Bytes>>(error: LockError) -> Response<B> {
-    // The client's key is hashed, so only the layer's name can make a lock key invalid.
+    // Even `InvalidKey` is a server misconfiguration here. The client's key is hashed, so only the
+    // layer's name can make the lock key invalid.
     if let LockError::InvalidKey { .. }
     | LockError::InvalidOption { .. }
     | LockError::WouldDeadlock { .. } = error
@@ -105,8 +106,9 @@ pub(super) async fn of_lock_error<B: From<Bytes>>(error: LockError) -> Response<
     Response::from_parts(head, body.unwrap_or_default().into())
 }
 
-/// Replaces the status and the body of a retryable [`LockError`]'s response, because both ask the client
-/// to try again. Whatever middleware has added to the response stays.
+/// Turns the response for a retryable [`LockError`] into an `in-doubt` response. The status and
+/// body are replaced, because both would tell the client to retry. Anything that middleware added
+/// is preserved.
 pub(super) fn in_doubt_instead_of<B: From<Bytes>>(response: Response<B>) -> Response<B> {
     let (mut head, _) = response.into_parts();
     let (problem, body) = Problem::LeftInDoubt.response().into_parts();
@@ -119,7 +121,7 @@ pub(super) fn in_doubt_instead_of<B: From<Bytes>>(response: Response<B>) -> Resp
 
 /// Adds a link to the API's documentation to an error response.
 pub(super) fn add_link<B>(response: &mut Response<B>, documentation: &Uri) {
-    // A URI has no control characters, so it is valid in a header.
+    // This conversion always succeeds, because a URI can't contain control characters.
     if let Ok(link) = format!(r#"<{documentation}>; rel="describedby""#).try_into() {
         response.headers_mut().insert(LINK, link);
     }

@@ -41,12 +41,16 @@ use crate::{IdempotentRequest, Lease, LockError};
 /// A message from the [`Recorder`] to the client's body.
 enum Chunk {
     Frame(Result<Frame<Bytes>, Error>),
-    /// The unread rest of the stream. It is always the last message, even if it is empty.
+    /// The part of the stream that the recorder didn't read. This message is always sent last, even
+    /// if nothing is left.
     Rest(AxumBody),
 }
 
-/// Returns the record that the request's call saves, and leaves an equivalent body in `response`.
-/// `call` builds the idempotent request for the key of a stream.
+/// Builds the record to save for `response`, and replaces the response's body with an equivalent
+/// body for the client.
+///
+/// If the body is a stream, it is saved under a second key. `call` builds the idempotent request
+/// for that key.
 pub(super) async fn record<B>(
     response: &mut Response<B>,
     limit: usize,
@@ -55,8 +59,8 @@ pub(super) async fn record<B>(
 where
     B: Body<Data = Bytes, Error: Into<BoxError>> + From<Bytes> + 'static,
 {
-    // Server-sent events may never end, so a recorder would hold their key after the client has
-    // left.
+    // Don't record server-sent events. Such a stream may never end, so the recorder would keep
+    // holding its lock after the client disconnected.
     let content_type = response.headers().get(CONTENT_TYPE);
     let has_events = content_type.is_some_and(|value| {
         value
@@ -71,8 +75,8 @@ where
         && let head = SavedResponse::head_of(response)
         && let Some(body) = as_axum(response.body_mut())
     {
-        // The token makes the key unique to this run. After a `forget`, the next run doesn't find
-        // the stream of this one.
+        // Include the lock token so that the key is unique to this run. Otherwise, a new run after
+        // a `forget` would find the stream that this run saved.
         let key = format!("{}:{}", lease.key(), lease.token());
 
         let (client, chunks) = mpsc::unbounded_channel();
@@ -85,21 +89,23 @@ where
         };
         runtime.spawn(recorder.run(call(key.clone()), head.clone(), has_lock));
 
-        // From now on, a retry finds that the stream's key is either locked or has a result. If the
-        // task fails to acquire the lock, the stream is forwarded without being saved.
+        // Wait for the recorder to acquire its lock, so that a retry finds the stream's key either
+        // locked or with a result. If the acquisition fails, the stream is forwarded without being
+        // saved.
         let _ = locked.await;
         return head.continued_in(key);
     }
 
     let (saved, trailers) = SavedResponse::up_to(limit, response).await;
-    // Buffering has removed the trailers. They aren't saved, but the first client gets them.
+    // Buffering removed the trailers, so restore them for this client. They aren't saved for
+    // retries.
     if let Some((trailers, body)) = trailers.zip(as_axum(response.body_mut())) {
         *body = AxumBody::new(mem::take(body).with_trailers(ready(Some(Ok(trailers)))));
     }
     saved
 }
 
-/// Downcasts a generic body to axum's.
+/// Downcasts a generic body to axum's body type.
 fn as_axum(body: &mut dyn Any) -> Option<&mut AxumBody> {
     body.downcast_mut()
 }
@@ -128,18 +134,20 @@ impl Recorder {
             })
         };
 
-        // Both errors can be ignored: the lock manager logs its own, and the client may be gone.
+        // Both errors can be ignored. The lock manager logs lock errors, and the send fails only if
+        // the client is gone.
         let _ = call.run(record).await;
         let _ = self.client.send(Chunk::Rest(self.stream));
     }
 
-    /// Reads the stream, and sends each frame to the client. Returns all its bytes, or `None` if it
-    /// fails or exceeds the limit.
+    /// Reads the stream, and sends each frame to the client. Returns the complete body, or `None`
+    /// if the stream fails or exceeds the size limit.
     async fn read(&mut self) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         while bytes.len() <= self.limit {
             let Some(frame) = self.stream.frame().await else {
-                // The client polls the rest, and a finished stream must not be polled again.
+                // `self.stream` is passed to the client afterwards. Replace it with an empty body,
+                // because a finished stream must not be polled again.
                 self.stream = AxumBody::empty();
                 return Some(bytes);
             };
@@ -149,7 +157,8 @@ impl Recorder {
                 bytes.extend_from_slice(data);
             }
 
-            // The client may be gone. The stream is still read, so that a retry gets all of it.
+            // Keep reading even if the client has disconnected, so that the whole body is saved for
+            // a retry.
             let _ = self.client.send(Chunk::Frame(frame));
             if has_failed {
                 break;
@@ -159,7 +168,8 @@ impl Recorder {
     }
 }
 
-/// The body that the first client gets. It ends only after the response is saved.
+/// The response body for the request that ran the handler. The body doesn't end until the response
+/// is saved.
 struct Relayed {
     chunks: mpsc::UnboundedReceiver<Chunk>,
     rest: Option<AxumBody>,

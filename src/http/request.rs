@@ -35,7 +35,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Vec<u8>, Problem> {
 /// follow the IETF draft send it as an RFC 8941 quoted string.
 fn parse(value: &[u8]) -> Option<Vec<u8>> {
     let key = match value.trim_ascii() {
-        // The draft defines no parameters, so they are ignored.
+        // Ignore any parameters after the string, because the IETF draft doesn't define any.
         item @ [b'"', ..] => Parser::new(item)
             .parse::<Item>()
             .ok()?
@@ -43,7 +43,8 @@ fn parse(value: &[u8]) -> Option<Vec<u8>> {
             .as_string()?
             .as_str()
             .into(),
-        // Spaces are rejected, because a proxy joins two headers with a comma and a space.
+        // Reject spaces, because they can mean that a proxy merged two headers by joining them with
+        // a comma and a space.
         bare if bare.iter().all(u8::is_ascii_graphic) && !is_repeated(bare) => bare.to_vec(),
         _ => return None,
     };
@@ -52,9 +53,10 @@ fn parse(value: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns whether a value consists of several copies of the same header, joined by commas without
-/// spaces. Such a value would be treated as a new key, and the handler would run again.
+/// spaces. If we accepted such a value, it would look like a new key, and the handler would run
+/// again.
 fn is_repeated(value: &[u8]) -> bool {
-    // The key itself may have commas, so compare groups of parts.
+    // The key itself may contain commas, so look for a repeating group of parts of any length.
     let parts: Vec<_> = value
         .split(|byte| *byte == b',')
         .take(MAX_KEY_BYTES)
@@ -67,8 +69,8 @@ fn is_repeated(value: &[u8]) -> bool {
 
 /// Returns the lock's key: the layer's name, and a hash of the scope and the idempotency key.
 ///
-/// The hash bounds the length, and keeps a secret in the scope out of the store and the log. An
-/// idempotency key has no line break, so the input is unambiguous.
+/// Hashing limits the key's length, and keeps any secret in the scope out of the store and the
+/// logs. A line break is an unambiguous separator, because an idempotency key can't contain one.
 pub(super) fn lock_key(name: &str, scope: &str, key: &[u8]) -> String {
     let hash = Sha256::new()
         .chain_update(scope)
@@ -77,7 +79,8 @@ pub(super) fn lock_key(name: &str, scope: &str, key: &[u8]) -> String {
     format!("{name}:{}", hex(&hash.finalize()))
 }
 
-/// Buffers the body, up to `limit` bytes. A body that declares a larger size is rejected unread.
+/// Buffers the body, up to `limit` bytes. If the body declares a larger size, it is rejected
+/// without being read.
 pub(super) async fn body<B: Body<Error: Into<BoxError>>>(
     head: &Parts,
     body: B,
@@ -98,13 +101,15 @@ pub(super) async fn body<B: Body<Error: Into<BoxError>>>(
     }
 }
 
-/// Returns whether the error or one of its sources is a length limit, possibly of an outer layer.
+/// Returns whether the error was caused by a body size limit, either ours or an outer layer's.
 fn is_over_limit(error: &(dyn Error + 'static)) -> bool {
     error.is::<LengthLimitError>() || error.source().is_some_and(is_over_limit)
 }
 
 /// Hashes the query, the `Content-Type` and the body. This is the part of the fingerprint that the
-/// application can replace. Only the body can have a line break, so the input is unambiguous.
+/// application can replace.
+///
+/// Line breaks are unambiguous separators, because only the body can contain them.
 pub(super) fn content(head: &Parts, body: &[u8]) -> [u8; 32] {
     let content_type = head
         .headers

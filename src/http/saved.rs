@@ -52,9 +52,9 @@ const NOT_SAVED: &[&str] = &[
 pub struct SavedResponse {
     format: u32,
     status: u16,
-    /// Names and values. A value is in Latin-1: each character stands for one byte.
+    /// The header names and values. Values are stored as Latin-1, with one character for each byte.
     headers: Vec<(String, String)>,
-    /// The body in base64. `None` if the record only says that the handler has responded.
+    /// The body in base64, or `None` if we only recorded that the handler responded.
     body: Option<String>,
     /// The key under which the whole response is saved once its stream has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -76,8 +76,11 @@ impl SavedResponse {
         SavedResponse::up_to(MAX_RESPONSE_BYTES, response).await.0
     }
 
-    /// Buffers a body of known length up to `limit`, and puts a copy in its place. Also returns its
-    /// trailers. If the body fails or is truncated, `response` becomes an error response.
+    /// Copies `response` for saving, and returns the copy along with the body's trailers.
+    ///
+    /// The body is copied only if its length is known and at most `limit`. Reading consumes the
+    /// body, so it is replaced with the buffered bytes. If the body can't be read or is truncated,
+    /// `response` becomes an error response.
     pub(super) async fn up_to<B>(
         limit: usize,
         response: &mut Response<B>,
@@ -106,7 +109,8 @@ impl SavedResponse {
             }
         }
 
-        // The body is consumed and incomplete, so the client can't get the original response.
+        // Send an error instead of the original response, because we consumed the body and couldn't
+        // read all of it.
         *response = Problem::ResponseNotSaved.response();
         (head.without_body(limit), None)
     }

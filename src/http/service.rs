@@ -84,7 +84,8 @@ where
             };
         }
 
-        // `poll_ready` was called on this instance, so take it, and leave the clone behind.
+        // Only the instance that `poll_ready` was called on is known to be ready, so move that
+        // instance into the future and keep the clone in `self`.
         let clone = self.inner.clone();
         let ready = std::mem::replace(&mut self.inner, clone);
 
@@ -93,7 +94,8 @@ where
             let mut response = match call_once(ready, config.clone(), request).await {
                 Ok(response) | Err(NotSaved::Definite(response)) => return Ok(response),
                 Err(NotSaved::Returned(Ok(mut response))) if config.at_most_once => {
-                    // The key is now in doubt, so every retry would fail.
+                    // Remove `Retry-After`, because the key is now in doubt and every retry would
+                    // fail.
                     let has_pause = response.headers_mut().remove(RETRY_AFTER).is_some();
                     if !has_pause || response.extensions().get::<Arc<LockError>>().is_none() {
                         return Ok(response);
@@ -197,8 +199,8 @@ where
     if first.is_none()
         && let Some(key) = saved.stream.take()
     {
-        // This second call only fetches the streamed response. Its body runs if the key is free and
-        // has no result, which means that the stream was never saved.
+        // This second call only fetches the streamed response. `not_saved` runs if the stream's key
+        // is unlocked and has no result, which means that the stream was never saved.
         let not_saved = async { Err(NotSaved::from(Problem::ResponseNotSaved)) };
         saved = config.call(key).run(not_saved).await?;
     }
@@ -220,7 +222,8 @@ impl IdempotencyLayer {
             );
         }
 
-        // Base64 makes the body a third larger.
+        // The body is stored as base64, so it can use only three quarters of the store's size
+        // limit.
         let fits = self.locks.store().longest_result() / 4 * 3;
         if self.max_response > fits {
             let text = "`max_response` exceeds the store's size limit; if a response is too large \
@@ -263,20 +266,20 @@ struct Done<R> {
 
 /// The error of the idempotent call: an outcome that isn't saved.
 enum NotSaved<R, E> {
-    /// An error response of the layer itself.
+    /// An error response that the layer itself produces.
     Problem(Problem),
-    /// A failure of the layer's own call.
+    /// A lock error from the layer's idempotent call.
     Lock(LockError),
-    /// A failure of the layer's own call that has left the key in doubt, because the handler had started.
+    /// A lock error that occurred after the handler started, which leaves the key in doubt.
     Interrupted(LockError),
-    /// A response which proves that the handler has had no effect.
+    /// A response that proves that the handler had no effect.
     Definite(Response<R>),
-    /// Any other response or error of the inner service.
+    /// Any other response or error from the inner service.
     Returned(Result<Response<R>, E>),
 }
 
-/// Formats the error for storage in the key's mark. The inner service's error may not implement
-/// `Display`.
+/// Formats the error for storage in the key's mark. The inner service's error is left out, because
+/// it might not implement `Display`.
 impl<R, E> fmt::Display for NotSaved<R, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

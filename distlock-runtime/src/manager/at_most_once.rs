@@ -58,13 +58,13 @@ pub struct AtMostOnceRequest<'a, T, E> {
     definite: Option<Definite<'a, E>>,
     recover: Option<Recover<'a, T, E>>,
     describe: Option<Describe<E>>,
-    /// Set for [`OnDrop::Finish`].
+    /// Tracks whether the work has started. This is `Some` only with [`OnDrop::Finish`].
     started: Option<Started>,
 }
 
 /// # Run at most once
 impl IdempotentRequest {
-    /// Prevents the work from running again after an attempt that left no result.
+    /// Prevents the work from running again after an attempt fails or is interrupted.
     ///
     /// Before the work starts, distlock writes a *mark* to record the attempt, and waits for the
     /// store to confirm it. If the work then crashes, loses its lock, is dropped or returns an
@@ -135,8 +135,9 @@ impl<T, E> AtMostOnceRequest<'_, T, E> {
         let cell = LeaseCell::default();
         let held = cell.clone();
         let gated = async move {
-            // The lock is held by now, so the cell is set. The gate writes the mark before `future`
-            // starts. If it finds the mark of an earlier attempt, it asks for `recover` instead.
+            // This block runs after the lock is acquired, so the cell already contains the lease.
+            // The gate writes the mark before `future` starts. If the gate finds an earlier
+            // attempt's mark instead, we call `recover` to check whether that attempt did the work.
             let mut gate = Gate::new(held);
             if let Some(started) = &self.started {
                 gate = gate.finishing(started);
@@ -177,16 +178,16 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
     /// next depends on what it returns:
     ///
     /// - `Some` is saved and returned as the result. No part of the work runs.
-    /// - `None` lets the work run, but only once `settle` has passed since the last moment at which
-    ///   the earlier attempt could have been running. Until then, the call keeps retrying
+    /// - `None` lets the work run once `settle` has passed. Until then, the call keeps retrying
     ///   `recover`. If `wait` runs out first, the call fails with a transient
     ///   [`LockError::InDoubt`].
     /// - An `Err` is returned to the caller, and the key stays in doubt.
     ///
-    /// `recover` is also called if the key has a saved result that can't be read.
+    /// Set `settle` to the longest time that a request sent by the work can take to become visible
+    /// to `recover`. distlock measures `settle` from the last moment at which the interrupted
+    /// attempt could have been running. The maximum is 24 h.
     ///
-    /// `settle` is the longest time that can pass between the work sending a request and `recover`
-    /// being able to find its effect. The maximum is 24 h.
+    /// `recover` is also called if the key has a saved result that can't be read.
     pub fn recover<F>(
         mut self,
         settle: Duration,
@@ -212,7 +213,7 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
         }
     }
 
-    /// Saves the message of an error that leaves the key in doubt.
+    /// Saves the error message if the work fails and leaves the key in doubt.
     ///
     /// You can read the message from [`Doubt::error`](crate::Doubt::error). The attribute saves it
     /// automatically.

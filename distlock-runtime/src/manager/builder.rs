@@ -40,7 +40,8 @@ use crate::{Backoff, LockError, LockManager};
 /// ```
 #[must_use = "a builder does nothing until `build` is awaited"]
 pub struct LockManagerBuilder {
-    /// The store, if a method has chosen one. It takes precedence over a URL in a `Config`.
+    /// The store that was chosen with a builder method, if any. It takes precedence over a URL in a
+    /// `Config`.
     source: Option<Source>,
     /// The settings from the builder's methods.
     given: Box<Config>,
@@ -354,8 +355,9 @@ impl LockManagerBuilder {
 impl LockManagerBuilder {
     /// Sets how long to wait for a response from the store.
     ///
-    /// The default is 3 s. The timeout is capped at a third of the lock's `ttl`. Renewals wait
-    /// longer, because they can use the rest of the lease.
+    /// The default is 3 s. The timeout is capped at a third of the lock's `ttl`.
+    ///
+    /// A renewal can wait longer than this timeout, for as long as its lease is still valid.
     pub fn command_timeout(mut self, timeout: Duration) -> Self {
         self.given.command_timeout = Some(timeout);
         self
@@ -377,10 +379,11 @@ impl LockManagerBuilder {
     /// A single request covers all jobs. The default interval is 1 s. It must be a whole number of
     /// seconds, between 1 s and 30 minutes.
     ///
-    /// A longer interval is cheaper on a store that charges per request, but a trigger can take up
-    /// to one interval to be noticed. With `None`, jobs send no requests between their due times,
-    /// and can't be triggered. Pausing a job works either way. Use the same interval on all
-    /// replicas of a job.
+    /// A longer interval is cheaper on a store that charges per request, but a job can take up to
+    /// one interval to notice a trigger. Use the same interval on all replicas of a job.
+    ///
+    /// Pass `None` to turn polling off. Jobs then send no requests between their due times. You can
+    /// still pause them, but you can't trigger them.
     #[cfg(feature = "idempotent")]
     pub fn trigger_poll(mut self, interval: Option<Duration>) -> Self {
         self.given.trigger_poll = Some(interval.unwrap_or(NEVER));
@@ -390,7 +393,7 @@ impl LockManagerBuilder {
 
 /// # Logs and events
 impl LockManagerBuilder {
-    /// Sets the name that others see when this process holds a lock.
+    /// Sets the name that identifies this process as the holder of a lock.
     ///
     /// The default is `host/pid`. The name must be between 1 and 256 bytes long.
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
@@ -469,10 +472,10 @@ impl LockManagerBuilder {
     ///
     /// Use this method for settings that a URL can't express.
     ///
-    /// Add `?protocol=resp3` to the client's URL. The `redis` crate defaults to RESP2, with which
-    /// distlock can't distinguish a Redis server from a sharding proxy. In that case, distlock
-    /// doesn't batch requests, and each successful at-most-once call keeps its mark for as long as
-    /// its result.
+    /// Add `?protocol=resp3` to the client's URL. Otherwise, the `redis` crate uses RESP2, and
+    /// distlock can't tell a Redis server from a sharding proxy. With RESP2, distlock therefore
+    /// doesn't batch requests. It also stores the mark of a successful at-most-once call (the
+    /// record that the attempt started) for as long as the call's result.
     ///
     /// `rediss://` requires one of the `redis` crate's TLS features. If the client has its own
     /// certificates, choose a feature for Tokio, such as `tokio-rustls-comp`.
@@ -492,9 +495,9 @@ impl LockManagerBuilder {
     /// Use an odd number of servers, at least 3 and at most 64. They must be fully independent, so
     /// they can't be replicas of each other or form a cluster.
     ///
-    /// A server that comes back after an outage is used again. If it has lost its data, keep it
-    /// offline for the longest `ttl` that you use. Otherwise, it may grant a lock that is already
-    /// held.
+    /// distlock resumes using a server when it comes back after an outage. If a server has lost its
+    /// data, keep that server offline for the longest `ttl` that you use. Otherwise, it may grant a
+    /// lock that is already held.
     ///
     /// Redlock has no queue, so callers that use `wait` retry after random delays.
     /// [`build`](Self::build) must reach a majority of the servers, and then waits up to half a
@@ -511,7 +514,7 @@ impl LockManagerBuilder {
     }
 }
 
-// Declared here, so that the API page lists its methods after those above.
+// This module is declared here so that rustdoc lists its methods after the methods above.
 mod connection;
 
 impl fmt::Debug for LockManagerBuilder {
@@ -525,7 +528,7 @@ impl fmt::Debug for LockManagerBuilder {
 }
 
 impl Config {
-    /// Validates the defaults for locks. `others` supplies the values that aren't set.
+    /// Validates and returns the default lock options. Unset values are taken from `others`.
     fn defaults(&self, others: Defaults) -> Result<Defaults, LockError> {
         if self.max_waiters == Some(0) {
             return Err(invalid(
@@ -581,7 +584,8 @@ impl Config {
     }
 }
 
-/// Validates `trigger_poll`. The maximum is half of the window in which a triggered run may start.
+/// Validates `trigger_poll`. A triggered run must start within a limited time, and the polling
+/// interval can be at most half of that time.
 fn check_trigger_poll(interval: Option<Duration>) -> Result<(), LockError> {
     match interval {
         Some(interval)

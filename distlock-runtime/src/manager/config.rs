@@ -23,7 +23,7 @@ const VARIABLES: [(&str, &str); 9] = [
     ("DISTLOCK_CERT_KEY", "cert_key"),
 ];
 
-/// The interval that represents "off".
+/// The value of `trigger_poll` that represents "off".
 pub(super) const NEVER: Duration = Duration::MAX;
 
 /// Generates `Config` and its methods from a list of `name: type = parser`.
@@ -42,8 +42,9 @@ macro_rules! config {
             #[cfg(feature = "idempotent")]
             const NAMES: &[&str] = &[$(stringify!($name)),*];
 
-            /// Parses `value` into the setting `name`, unless that is already set. `origin` names
-            /// the variable or the setting in error messages about a file.
+            /// Parses `value` and stores it in the setting `name`, unless the setting already has a
+            /// value. `origin` is the environment variable or setting that `value` came from, which
+            /// is named in errors about a PEM file.
             fn fill(
                 &mut self,
                 name: &str,
@@ -110,14 +111,15 @@ config! {
 }
 
 impl Config {
-    /// Fills the settings that aren't set from the environment. A variable isn't validated if its
-    /// setting is already set.
+    /// Reads any unset settings from the environment. If a setting already has a value, its
+    /// environment variable is ignored without being validated.
     pub(super) fn or_env(mut self) -> Result<Config, LockError> {
         for (variable, name) in VARIABLES {
             let given = std::env::var_os(variable);
             let value = given.clone().and_then(cleaned);
 
-            // Older versions of the command don't clean the prefix, so they would use other keys.
+            // Warn if cleaning changed the prefix. Older versions of the `distlock` command use the
+            // raw value, so they wouldn't share locks with this process.
             if name == "prefix" && self.prefix.is_none() && value != given {
                 crate::events::prefix_cleaned();
                 self.empty_prefix = value.is_none().then_some(EmptyPrefix::InVariable);
@@ -131,8 +133,8 @@ impl Config {
         Ok(self)
     }
 
-    /// Warns about a suspicious prefix or schema, unless it comes only from the application's
-    /// `code`.
+    /// Warns if the prefix or schema looks like a mistake. A value that is set only in the
+    /// application's code isn't checked.
     pub(super) fn warn_of_doubtful_names(&self, code: &Config, file: &Config) {
         for (name, value, in_code, in_file) in [
             ("prefix", &self.prefix, &code.prefix, &file.prefix),
@@ -146,8 +148,9 @@ impl Config {
         }
     }
 
-    /// Warns about each environment variable that looks like a misspelling of one of ours, if the
-    /// corresponding setting is missing. `url` is empty if the store was chosen without a URL.
+    /// Warns about environment variables that look like misspelled distlock variables. There is no
+    /// warning if the intended setting already has a value. `url` is empty if the store was chosen
+    /// without a URL.
     pub(super) fn warn_of_misspellings(&self, url: Option<&str>) {
         let (has_store, url) = (url.is_some(), url.unwrap_or_default());
         let is_in_url = |name: &str| {
@@ -171,7 +174,7 @@ impl Config {
     }
 }
 
-/// Strips white space and quotes around a value. Returns `None` if the rest is empty.
+/// Strips whitespace and quotes around a value. Returns `None` if nothing is left.
 fn cleaned(value: OsString) -> Option<OsString> {
     let value = match value.into_string() {
         Ok(text) => unquoted(&text).into(),
@@ -180,7 +183,8 @@ fn cleaned(value: OsString) -> Option<OsString> {
     (!value.is_empty()).then_some(value)
 }
 
-/// The raw value of a setting. Errors never quote it, because it may be a misplaced secret.
+/// The raw value of a setting. Error messages never include the value, because the user may have
+/// put a secret in the wrong setting.
 #[derive(Clone, Copy)]
 struct Value<'a> {
     /// The name of the environment variable, or of the setting in a file.
@@ -196,7 +200,7 @@ impl Value<'_> {
             .ok_or_else(|| "expected valid UTF-8".to_owned())
     }
 
-    /// Parses a prefix or a schema, whose parameter in a URL is `name`.
+    /// Parses a prefix or a schema. `name` is the name of the equivalent URL parameter.
     fn place(self, name: &str) -> Result<String, String> {
         let text = self.text()?;
         paste::check_name(name, &text).map_err(|why| format!("the value {why}"))?;
@@ -218,8 +222,9 @@ impl Value<'_> {
     }
 
     fn duration(self) -> Result<Duration, String> {
-        // In a variable, a bare number means seconds, as for `flock`. In a file it is an error,
-        // because it might as well mean milliseconds.
+        // In an environment variable, a number without a unit means seconds, as it does for
+        // `flock`. A configuration file requires a unit, because the user could just as easily mean
+        // milliseconds.
         let is_variable = self.origin.starts_with("DISTLOCK_");
         let parse = if is_variable {
             distlock_duration::parse_or_seconds
@@ -264,8 +269,8 @@ impl<'de> serde::Deserialize<'de> for Config {
         use serde_json::Value;
 
         let mut config = Config::default();
-        // Don't deserialize a `Map` directly. If a URL is given instead of the table, the error
-        // would quote it with its password.
+        // Don't deserialize a `Map` directly. If the user wrote a URL instead of a table, serde's
+        // type error would include the URL and its password.
         let Value::Object(settings) = Value::deserialize(deserializer)? else {
             return Err(Error::custom(
                 "the distlock configuration must be a table with keys such as `url`",
@@ -287,7 +292,8 @@ impl<'de> serde::Deserialize<'de> for Config {
                 _ => return Err(wrong("expected a string or a number")),
             };
 
-            // A template leaves a setting empty if its variable isn't set.
+            // Treat an empty value as unset, because a templated configuration file contains an
+            // empty value wherever a template variable is missing.
             match cleaned(text.into()) {
                 Some(value) => config.fill(name, name, &value).map_err(|why| wrong(&why))?,
                 None if *name == "prefix" => config.empty_prefix = Some(EmptyPrefix::InFile),

@@ -30,13 +30,14 @@ impl LockManager {
 
     /// Installs this lock manager as the default for all annotated functions in this process.
     ///
-    /// A function that names another lock manager uses that one instead.
+    /// A function can override this default with the attribute's `manager` argument.
     ///
     /// # Errors
     ///
-    /// Returns [`LockError::AlreadyInstalled`] if a lock manager is already installed, and leaves
-    /// that one in place. As an exception, a forked child process can replace its parent's lock
-    /// manager.
+    /// Returns [`LockError::AlreadyInstalled`] if a lock manager is already installed. The existing
+    /// lock manager stays in place.
+    ///
+    /// As an exception, a forked child process can replace its parent's lock manager.
     pub fn install(&self) -> Result<(), LockError> {
         scope::install(self)?;
         self.engine.store.warn_if_in_memory();
@@ -48,8 +49,8 @@ impl LockManager {
     /// This method doesn't apply the other variables that the `distlock` command uses. To apply all
     /// of them, use [`LockManagerBuilder::env`].
     ///
-    /// If `DISTLOCK_STORE_PREFIX` is set to a different prefix, this method logs a warning, because
-    /// the command and this lock manager then wouldn't exclude each other.
+    /// This method logs a warning if `DISTLOCK_STORE_PREFIX` differs from the lock manager's
+    /// prefix, because the command and the lock manager then wouldn't share locks.
     ///
     /// # Errors
     ///
@@ -72,7 +73,8 @@ impl LockManager {
         };
         let of_url = url.as_ref().and_then(config_of).unwrap_or_default();
 
-        // With bare keys, an empty variable probably means that the user wants no prefix.
+        // An empty variable is normally treated as unset. With bare keys, it probably means that
+        // the user wants no prefix, so compare it like any other value.
         let is_ignored = |prefix: String| {
             let is_unset = unquoted(&prefix).is_empty() && of_url.keys != Some(KeyLayout::Bare);
             !is_unset && unquoted(&prefix) != of_url.prefix().unwrap_or(PREFIX)
@@ -129,8 +131,8 @@ impl LockManager {
 
     /// Creates a lock manager that stores its locks in memory, for use in tests.
     ///
-    /// These locks don't exclude other processes, so [`install`](Self::install) logs a warning. In
-    /// a test, use [`scope`](Self::scope) instead.
+    /// Other processes can't see these locks, so [`install`](Self::install) logs a warning. In a
+    /// test, use [`scope`](Self::scope) instead.
     pub fn in_memory() -> LockManager {
         LockManager::on_store(MemoryStore::new(), &default_owner())
     }

@@ -20,13 +20,13 @@ use crate::store::token::Token;
 use crate::store::{Acquired, Cause, Finding, Lock, LockMode, Severity, Store, StoreError};
 use crate::{FencingToken, LockManager};
 
-/// The number of pings. Their median is reported as the latency.
+/// The number of pings to send. The median round-trip time is reported as the latency.
 const PINGS: usize = 9;
 
-/// The ttl of the probe locks, and the retention of the probe result.
+/// How long the test locks and the test result last before they expire.
 const PROBE_TTL: Duration = Duration::from_secs(20);
 
-/// The checks whose errors already explain why no lock can be acquired.
+/// If one of these checks fails, its finding already explains why locks can't be acquired.
 const ROOT_CAUSES: [&str; 3] = ["version", "tables", "replicas"];
 
 /// The name of a feature, and the outcome of its probe.
@@ -82,8 +82,8 @@ impl LockManager {
                 findings.extend(features(store, lock).await);
                 findings.push(latency(store, lock, self.engine.defaults.command_timeout).await);
             }
-            // An old version, a missing table or a replica explains the failure, so don't blame the
-            // permissions.
+            // If an earlier check found an old version, a missing table or a replica, that problem
+            // explains the failure. Don't also report a permissions error.
             Err(_)
                 if findings.iter().any(|finding| {
                     ROOT_CAUSES.contains(&finding.check) && finding.severity == Severity::Error
@@ -133,7 +133,7 @@ async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Probes shared locks, the operator's requests and the queue.
+/// Probes shared locks, `status`, `revoke`, `list` and the queue.
 async fn lock_features(store: &dyn Store, lock: Lock<'_>) -> Vec<Probed> {
     let keys = ["shared", "revoked", "queue"].map(|feature| format!("{}:{feature}", lock.key));
     let [shared, revoked, queue] = keys.each_ref().map(|key| Lock { key, ..lock });
@@ -169,8 +169,8 @@ async fn lock_features(store: &dyn Store, lock: Lock<'_>) -> Vec<Probed> {
     results
 }
 
-/// Compares the fencing tokens of two acquisitions of one key. Returns `None` if the store has no
-/// fencing tokens.
+/// Checks that fencing tokens increase by acquiring the same key twice. Returns `None` if the store
+/// doesn't support fencing tokens.
 async fn fencing(store: &dyn Store, lock: Lock<'_>) -> Result<Option<Finding>, StoreError> {
     if store.check(&lock).is_err() {
         return Ok(None);
@@ -210,14 +210,14 @@ async fn fencing(store: &dyn Store, lock: Lock<'_>) -> Result<Option<Finding>, S
     )))
 }
 
-/// Acquires and renews a lock, runs `while_held`, and releases the lock. If the lock has a result,
-/// that is saved. Returns the fencing token.
+/// Acquires and renews a lock, runs `while_held`, and releases the lock. The release also saves the
+/// result in `lock.save`, if any. Returns the fencing token.
 async fn probe(
     store: &dyn Store,
     lock: Lock<'_>,
     while_held: impl Future<Output = Result<(), StoreError>>,
 ) -> Result<Option<FencingToken>, StoreError> {
-    // Only the release saves the result.
+    // Leave the result out of the acquisition and the renewal, because only the release saves it.
     let plain = [Lock { save: None, ..lock }];
     let worked = async {
         let fencing_token = granted(&store.acquire(&plain).await?)?;
@@ -231,13 +231,15 @@ async fn probe(
     }
     .await;
 
-    // Clean up after a failure, too: a request without a reply may have set the lock.
+    // Release the lock even after a failure, because the store may have granted it without our
+    // receiving the reply.
     let released = release(store, lock).await;
     let fencing_token = worked?;
     released.map(|()| fencing_token)
 }
 
-/// Acquires a free lock through the store's queue, if there is one, and releases it.
+/// Acquires a free lock through the store's queue, and then releases the lock. Does nothing if the
+/// store has no queue.
 async fn wait(store: &dyn Store, lock: Lock<'_>) -> Result<(), StoreError> {
     let Some(waiting) = store.wait(lock, &|_| ()) else {
         return Ok(());
@@ -270,7 +272,8 @@ fn keep_error<T>(failure: &OnceLock<StoreError>, answer: Result<T, StoreError>) 
     }
 }
 
-/// Returns the fencing token of a grant. Any other reply is an error, because probe keys are free.
+/// Returns the fencing token if the lock was granted. Any other reply is an error, because nobody
+/// else uses the probe's keys.
 fn granted(acquired: &Acquired) -> Result<Option<FencingToken>, StoreError> {
     match acquired {
         Acquired::Granted(grant) => Ok(grant.fencing_token),
@@ -310,7 +313,7 @@ async fn latency(store: &dyn Store, lock: Lock<'_>, command_timeout: Duration) -
     Finding::warning("latency", found, fix)
 }
 
-/// Returns the finding for a feature whose probe has failed.
+/// Returns the finding that reports a failed probe.
 fn refused(severity: Severity, what: &str, error: &StoreError) -> Finding {
     let fix = "grant the permission or change the setting named in the error; the distlock manual \
                lists the requirements for each store";

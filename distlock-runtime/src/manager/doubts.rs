@@ -16,9 +16,9 @@ impl LockManager {
     /// A key is *in doubt* when an at-most-once attempt started but ended without a result, so the
     /// work may or may not have been done.
     ///
-    /// This method sends a few requests for each in-doubt key and each running call. To find them,
-    /// most stores scan the names of all their keys. Call it from a job or manually, rather than on
-    /// every request.
+    /// This method is expensive. Most stores have to scan all their key names, and distlock then
+    /// sends a few requests for each in-doubt key and each running call. Call this method from a
+    /// job or manually, rather than on every request.
     ///
     /// # Errors
     ///
@@ -70,30 +70,34 @@ impl LockManager {
             })
     }
 
-    /// Resolves an in-doubt key as the function's own `recover` would, but never runs the function.
+    /// Resolves an in-doubt key by looking up whether its work was done.
     ///
-    /// Use this method for work that no client retries.
+    /// This method works like an annotated function's `recover` option, but never runs the
+    /// function. Use it for work that no client will retry.
     ///
     /// `lookup` searches for the effect of the interrupted attempt. It runs while the key's lock is
-    /// held, so give it a timeout. It can call [`Lease::doubt`] to find out when the attempt
-    /// started. If several functions share a key, use [`Doubt::name`] to choose the right lookup.
-    /// What happens next depends on what `lookup` returns:
+    /// held, so give it a timeout. What happens next depends on what `lookup` returns:
     ///
     /// - `Some` is saved as the function's result, so it must have the same type as the function's
     ///   `Ok` value.
     /// - `None` clears the in-doubt key, but only if `lookup` started after the attempt's `settle`
-    ///   had passed. If the attempt had no `settle`, distlock uses 24 hours. In case `lookup`
-    ///   searched for the wrong ID, a retry still calls its own `recover` once. This safeguard
-    ///   lasts for as long as a result would have been stored.
+    ///   had passed. If the attempt had no `settle`, distlock uses 24 hours.
     /// - An `Err` is returned to the caller, and the key stays in doubt.
     ///
-    /// If the key is no longer in doubt because of this particular attempt, `lookup` is never
-    /// polled. Don't start the lookup's request before you call this method, for example by
-    /// spawning it. A `None` that was obtained earlier proves nothing.
+    /// Don't start the lookup before you call this method, for example by spawning it. The work
+    /// could take effect in between, which would make the lookup's `None` out of date.
     ///
-    /// Kubernetes doesn't report the age of a mark, which is the record that an attempt has
-    /// started. On that store, the lock manager first watches the mark for `settle`, up to a limit
-    /// of 15 minutes.
+    /// `lookup` can call [`Lease::doubt`] to find out when the attempt started. If several
+    /// functions share a key, use [`Doubt::name`] to choose the right lookup.
+    ///
+    /// There are a few special cases:
+    ///
+    /// - If the attempt that `doubt` describes is no longer in doubt, `lookup` is never polled.
+    /// - After `None` clears a key, a retry still calls its own `recover` once, in case `lookup`
+    ///   searched for the wrong ID. This safeguard lasts as long as a saved result would have.
+    /// - Kubernetes doesn't report the age of an attempt's mark (the record that the attempt
+    ///   started). On that store, the lock manager first watches the mark for `settle`, up to a
+    ///   limit of 15 minutes.
     ///
     /// See `docs/recipes/reconcile.md` for a complete job.
     ///
@@ -197,12 +201,14 @@ impl LockManager {
 
     /// Clears an in-doubt key, so that the next call runs the function.
     ///
-    /// Use this method when you know that the work never happened. It deletes nothing and returns
-    /// `false` if the key is no longer in doubt because of this particular attempt. That is the
-    /// case if the key now has a result, or if another attempt has started.
+    /// Use this method when you know that the work never happened.
     ///
-    /// Unlike [`forget`](Self::forget), this method fails while the attempt's effect may still
-    /// appear. Like `forget`, it may wait for one `ttl` after a crash.
+    /// Only the attempt that `doubt` describes is cleared. If that attempt is no longer in doubt,
+    /// this method deletes nothing and returns `false`. This happens if the key now has a result,
+    /// or if another attempt has started.
+    ///
+    /// Unlike [`forget`](Self::forget), this method fails if the attempt could still take effect.
+    /// Like `forget`, it may wait for one `ttl` after a crash.
     ///
     /// Kubernetes doesn't report the age of a mark, which is the record that an attempt has
     /// started. On that store, this method also watches the mark for `settle`, up to a limit of 15
@@ -248,8 +254,8 @@ impl LockManager {
             && self.forget_marked(key, Forget::All).await?)
     }
 
-    /// Deletes `what` under the key's lock, so that it removes neither the mark of a running call
-    /// nor the result of the next call.
+    /// Deletes `what` while holding the key's lock. Without the lock, we could delete the mark of a
+    /// running call, or the result that the next call saves.
     async fn forget_marked(&self, key: &Key, what: Forget<'_>) -> Result<bool, LockError> {
         let engine = &self.engine;
         let locked = async {
@@ -258,14 +264,16 @@ impl LockManager {
         };
 
         let request = match what {
-            // If we waited for the lock, we would delete the result of the call we waited for.
+            // Don't wait for the lock, or we would delete the result that its current holder is
+            // about to save.
             Forget::All => self.lock(key.clone()).retry(0),
             Forget::Doubt(_) => self.lock(key.clone()),
         };
 
         match request.run(locked).await {
-            // A full store can't grant locks, but can still delete. Without the lock, only the
-            // key's status shows whether the call that wrote the mark is still running.
+            // A full store can't grant locks but can still delete data, so continue without the
+            // lock. This requires `status` to work, because it is then the only way to tell whether
+            // the call that wrote the mark is still running.
             Err(error) if is_refusal(&error) && self.status(key.clone()).await.is_ok() => {
                 engine.clone().forget_marked(key, what, None).await
             }

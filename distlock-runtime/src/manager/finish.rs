@@ -34,7 +34,8 @@ use crate::events;
 /// Lets `call` run to completion if it is dropped after its function has `started`.
 pub fn finish_on_drop<F>(started: Started, call: F) -> Finishing<F, F::Output>
 where
-    // The compiler quotes the line of a bound that fails, so that line has the advice.
+    // When a bound isn't met, the compiler prints its source line. The advice is on the same line
+    // as the bound so that the user sees it in the error.
     F: Future + Send + 'static, // Else write `on_drop = cancel`. `#[once]` defaults to `finish`.
 {
     Finishing {
@@ -64,13 +65,14 @@ impl<F, T> Future for Finishing<F, T> {
 /// only over the output, so that all functions with the same return type share one copy of the
 /// code.
 pub(super) struct Detachable<T> {
-    /// `None` after the call has ended, and during a poll.
+    /// The wrapped future. This is `None` while the future is being polled, and after it finishes.
     call: Option<BoxFuture<'static, T>>,
     started: Started,
-    /// The caller's context, once the function has started. It is captured in a poll, because a
-    /// drop happens outside of the caller's task-local scopes.
+    /// The caller's context, once the function has started. We capture the context during a poll,
+    /// because the caller's task-local values are no longer in scope when `drop` runs.
     caller: Option<Caller>,
-    /// `Caller::detach`. That needs `T: 'static`, a bound that the `Drop` impl can't add.
+    /// A pointer to `Caller::detach`. `drop` can't call that function directly, because it requires
+    /// `T: 'static` and a `Drop` impl can't add bounds.
     detach: fn(Caller, BoxFuture<'static, T>, Started),
 }
 
@@ -88,7 +90,8 @@ impl<T: 'static> Detachable<T> {
 impl<T> Detachable<T> {
     #[inline(never)]
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<T> {
-        // Taken out for the poll, so that a call that panics is dropped and not detached.
+        // Move the call out of `self` while polling it. If the call panics, unwinding then drops
+        // it, so our `Drop` impl can't move it to a new task.
         let mut call = self.call.take();
         let polled = poll_as_finisher(&self.started, &mut call, cx);
         if polled.is_ready() {
@@ -104,9 +107,11 @@ impl<T> Detachable<T> {
     }
 }
 
-/// Polls `call` with `started` on the stack of finishers. Once `call` is ready, it is also dropped
-/// with that stack in place. This matters because a timeout's future owns the function that timed
-/// out until that drop, and the function's warning depends on the stack.
+/// Polls `call` with `started` on the thread's stack of finishers.
+///
+/// A finished `call` is dropped before `started` is popped. If `call` is a timeout, the function
+/// that timed out is only dropped at this point, and that function checks the stack to decide
+/// whether to log a warning.
 fn poll_as_finisher<T>(
     started: &Started,
     call: &mut Option<BoxFuture<'static, T>>,
@@ -195,7 +200,8 @@ struct Interruption {
 }
 
 impl Interruption {
-    /// Records that the call is over. Its function may have been stopped, which is logged elsewhere.
+    /// Records that the call finished, so that `drop` logs nothing. If the call's function was
+    /// stopped early, other code logs the reason.
     fn disarm(self) {
         self.started.end();
     }
@@ -210,7 +216,8 @@ impl Drop for Interruption {
             return;
         }
 
-        // The body is a closure within the function.
+        // The body is named as a closure inside the function. Strip that part to get the function's
+        // name.
         let function = body.replace("::{{closure}}", "");
         with_subscriber(&self.subscriber, || events::runtime_ended(&function));
     }

@@ -7,13 +7,14 @@ use std::task::{Context, Poll};
 use super::finish::Detachable;
 use crate::call::Started;
 
-/// Lets `future` run to completion if it is dropped after a `#[once]` function has started in it.
+/// Wraps `future` so that dropping it doesn't interrupt a `#[once]` function running inside it.
 ///
 /// A function that borrows data can't outlive its caller. To let such a function finish, wrap the
 /// future that owns the data, such as the handler for one message. In an HTTP or gRPC server, use
 /// `http::FinishLayer` to wrap each request.
 ///
-/// `future` is polled in the caller's task, so nothing is spawned unless it is dropped.
+/// `future` is polled in the caller's task. If it is dropped after the work has started, it runs to
+/// completion in a new task. Otherwise, nothing is spawned.
 ///
 /// The work has *started* once a call with `at_most_once` inside `future` begins running its body
 /// or its `recover`. Replaying a saved result or waiting for a lock doesn't count, and neither does

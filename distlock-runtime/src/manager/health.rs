@@ -9,7 +9,7 @@ use crate::base::task;
 use crate::types::key::Key;
 use crate::{LockError, LockManager, events};
 
-/// The number of sample keys that `ping` maps to shards, to find the nodes of a cluster.
+/// The number of sample keys that `ping` uses to find the nodes of a cluster.
 const SAMPLES: u32 = 16;
 
 /// # Health check
@@ -75,8 +75,8 @@ impl LockManager {
             .map_err(|source| self.engine.store_error("ping the store", 1, source))
     }
 
-    /// Connects on the watchdog's runtime. After a transient failure, connects again once the
-    /// circuit breaker has seen the store recover.
+    /// Connects to the store on the watchdog's runtime. After a transient failure, waits for the
+    /// circuit breaker to report that the store is back, and then connects again.
     pub(super) fn connect_in_background(&self) -> Result<(), LockError> {
         let breaker = self.engine.admission().breaker.clone();
         let key = sample(0)?;
@@ -94,8 +94,8 @@ impl LockManager {
             breaker.record_key(&key, Some(&error));
             events::not_connected(&error);
 
-            // Connect explicitly, because `connect` is where a store checks its server and starts
-            // its maintenance.
+            // Once the store is back, call `connect` again, because that is where a store checks
+            // its server and starts its maintenance tasks.
             if breaker.recovery(&key.into()).await && !preflight.has_passed() {
                 // The error needs no handling, because the next call runs the check again.
                 let _ = preflight.run(&runtime).await;
@@ -105,7 +105,7 @@ impl LockManager {
     }
 }
 
-/// Returns a key to ping with. No lock is taken on it.
+/// Returns a sample key for a ping. The key is never locked.
 fn sample(number: u32) -> Result<Key, LockError> {
     Key::new(format!("ping:{number}"))
 }

@@ -17,7 +17,8 @@ use crate::request::Identity;
 #[must_use = "nothing runs until `run` is awaited"]
 pub struct IdempotentRequest {
     pub(super) request: LockRequest,
-    /// The name and the fingerprint. An invalid one is reported by `check` or `run`.
+    /// The request's name and fingerprint. If either is invalid, the error is stored here until
+    /// `check` or `run` can return it.
     identity: Result<Identity, LockError>,
 }
 
@@ -82,8 +83,8 @@ impl IdempotentRequest {
         self.run_with(None, future)
     }
 
-    /// Implements `run`. If `lease` is given, the call stores its lease there before `future`
-    /// starts.
+    /// Implements `run`. If a `lease` cell is provided, the call puts its lease in that cell before
+    /// `future` starts.
     pub(super) fn run_with<T, E, F>(
         self,
         lease: Option<LeaseCell>,

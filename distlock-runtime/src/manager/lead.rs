@@ -16,12 +16,12 @@ use crate::call::{Engine, LeaseCell, by_outcome, of_prepared, run};
 use crate::request::Identity;
 use crate::{Lease, LockError, LostReason};
 
-/// The pause before the next campaign, without jitter. It lets other candidates go first, and
-/// limits the load on a store that returns errors.
+/// The delay between campaigns, before jitter is added. The delay lets other candidates go first,
+/// and limits the load on a failing store.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The pause between the end of a term and the first campaign of a new `lead` call. It allows time
-/// for the release and for a standby's next poll.
+/// How long a process waits after stepping down as leader before a new `lead` call campaigns. This
+/// leaves time for the lock to be released and for a standby to poll for it.
 const STEP_DOWN_PAUSE: Duration = Duration::from_millis(1_500);
 
 /// # Leader election
@@ -36,15 +36,17 @@ impl LockRequest {
     /// immediately, it gives the other candidates a head start of 1.5 seconds.
     ///
     /// If the lock is lost or revoked, the task is cancelled at its next `.await`, and this method
-    /// campaigns again. With [`OnLost::Finish`](crate::OnLost::Finish), it first waits for the task
-    /// to return. In the meantime, the task runs **without the lock**, even past a shutdown
-    /// deadline. [`Lease::stopping`] completes when the lock is lost, and the output of that term
-    /// is discarded.
+    /// campaigns again.
     ///
     /// Make the task return once [`Lease::stopping`] completes, so that it can clean up during a
-    /// [shutdown](crate::LockManager::shutdown). It can acquire other locks while it does so. This
-    /// method returns `None` if a shutdown finds no task running, or has to cancel the task at the
-    /// deadline.
+    /// [shutdown](crate::LockManager::shutdown). The task can acquire other locks while it cleans
+    /// up. This method returns `None` if the task isn't running when the shutdown starts, or is
+    /// cancelled at the shutdown deadline.
+    ///
+    /// With [`OnLost::Finish`](crate::OnLost::Finish), losing the lock doesn't cancel the task.
+    /// [`Lease::stopping`] completes, but the task keeps running **without the lock**, even past a
+    /// shutdown deadline. When the task returns, this method discards its output and campaigns
+    /// again.
     ///
     /// On Redis, PostgreSQL, MySQL and the file store, the first campaign starts after one second.
     /// If a leader fails and its process restarts, this delay lets a standby take over first.
@@ -97,7 +99,8 @@ impl LockRequest {
         let key = self.keys.first().cloned().unwrap_or_default();
 
         if let Some(start) = first_campaign(&engine, &key) {
-            // Report an invalid key or option without the delay.
+            // Validate the request before waiting, so that an invalid key or option is reported
+            // immediately.
             request().prepare(Identity::default())?;
             engine.until(start, engine.closing()).await?;
         }
@@ -124,8 +127,8 @@ impl LockRequest {
                 by_outcome(),
             );
             match until_shutdown(&engine, &cell, pin!(campaign)).await {
-                // The output counts only if the lock wasn't lost. The lease is released by now, or
-                // still held while one of its `spawn_blocking` closures runs.
+                // Return the output only if the lock wasn't lost. In that case, the lock is either
+                // released by now, or still held for a running `spawn_blocking` closure.
                 Ok(output) if matches!(lease().check(), Ok(()) | Err(LostReason::Released)) => {
                     return Ok(Some(output));
                 }
@@ -144,7 +147,8 @@ impl LockRequest {
     }
 }
 
-/// Returns when a new call of `lead` may begin to campaign, or `None` if it needn't wait.
+/// Returns the earliest time at which a new `lead` call may campaign, or `None` if it can start
+/// immediately.
 ///
 /// Standbys that poll take up to a second to notice that the lock is free. A leader that has just
 /// stepped down or failed must not overtake them, even if it comes back in a new process. A new
@@ -162,7 +166,7 @@ fn first_campaign(engine: &Engine, key: &str) -> Option<Time> {
     last_term.max(standbys_poll.then(|| Time::after(PAUSE)))
 }
 
-/// Records the end of a leader's term when it is dropped.
+/// A guard that records, when dropped, the time at which this process stopped being the leader.
 struct Term<'a> {
     engine: &'a Engine,
     key: &'a str,
@@ -176,11 +180,11 @@ impl Drop for Term<'_> {
     }
 }
 
-/// Runs `campaign`, and cancels it if a shutdown begins before it has won.
+/// Runs `campaign`, and cancels it if a shutdown begins before the lock is acquired.
 ///
-/// This matters if the candidate holds another lock. A shutdown lets holders keep waiting for
-/// locks, so it would wait for this campaign until the deadline. For other candidates, the campaign
-/// fails without being cancelled here.
+/// Only a candidate that holds another lock needs to be cancelled here. A shutdown lets holders
+/// keep waiting for locks, so that candidate's campaign would delay the shutdown until its
+/// deadline. The shutdown itself rejects the campaigns of all other candidates.
 async fn until_shutdown<T>(
     engine: &Engine,
     won: &LeaseCell,

@@ -12,7 +12,7 @@ impl LockManager {
         self.lock_all([key])
     }
 
-    /// Creates a request for several locks, which acquires either all of them or none.
+    /// Creates a request that acquires the locks on all of `keys`, or on none of them.
     ///
     /// You can pass between 1 and 256 keys.
     ///

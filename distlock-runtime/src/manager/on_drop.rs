@@ -45,7 +45,7 @@ pub enum OnDrop {
 #[must_use = "nothing runs until `run` is awaited"]
 pub struct DetachableRequest<R> {
     pub(super) request: R,
-    /// Set for [`OnDrop::Finish`].
+    /// Tracks whether the work has started. This is `Some` only with [`OnDrop::Finish`].
     pub(super) started: Option<Started>,
 }
 
@@ -88,7 +88,7 @@ impl<R> DetachableRequest<R> {
         }
     }
 
-    /// Passes `future` to `run`, and wraps the call in `finish_on_drop` if the option asks for it.
+    /// Passes `future` to `run`. With `OnDrop::Finish`, also wraps the call in `finish_on_drop`.
     pub(super) fn run_by<F, C>(
         self,
         future: F,

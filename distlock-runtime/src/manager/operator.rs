@@ -13,8 +13,8 @@ use crate::store::{Holder, Lock, LockStatus, MARK_SUFFIX, StoreError};
 use crate::types::key::Key;
 use crate::{LockError, LockManager, events};
 
-/// The shortest timeout for these requests. They do more work than a call's requests, and no lease
-/// depends on them.
+/// The minimum timeout for operator requests. They take more work than ordinary lock requests, and
+/// a slow reply doesn't put a lease at risk.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// # Inspect locks
@@ -95,13 +95,15 @@ impl LockManager {
                 .try_flatten()
                 .map_ok(|page| stream::iter(page).map(Ok))
                 .try_flatten()
-                // Earlier versions and custom stores lock the key of a mark to replace it.
+                // Hide locks on mark keys. Older versions of distlock and custom stores acquire
+                // these locks internally while they replace a mark.
                 .try_filter(|status| ready(!status.key.ends_with(MARK_SUFFIX)))
                 .boxed(),
         )
     }
 
-    /// Implements the part of `LockManager::revoke` that is the same for every key.
+    /// Revokes the lock from its holders. This is `LockManager::revoke` without the extra handling
+    /// for jobs.
     pub(crate) async fn revoke_holders(&self, key: String) -> Result<Vec<Holder>, LockError> {
         let key = self.engine.key(key)?;
         self.engine.migrated().await?;
@@ -144,7 +146,7 @@ impl LockManager {
         self.engine.defaults.command_timeout.max(MIN_TIMEOUT)
     }
 
-    /// Describes `key` for a store request that needs no token and no ttl.
+    /// Builds the `Lock` argument for a store request that doesn't need a token or a ttl.
     fn lock_for<'a>(&self, key: &'a Key) -> Lock<'a> {
         Lock {
             timeout: self.operator_timeout(),
@@ -153,7 +155,7 @@ impl LockManager {
     }
 }
 
-/// Converts the store's error. `verb` names the operation in the message.
+/// Converts a store error into a `LockError`. `verb` describes the failed operation in the message.
 fn failed(verb: &str, key: &Key, source: StoreError) -> LockError {
     if source.is_foreign() {
         return LockError::ForeignValue {
@@ -179,7 +181,7 @@ impl LockList<'_> {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, no lock is skipped.
+    /// This method is cancel safe. Dropping the future doesn't remove a lock from the stream.
     pub async fn next_lock(&mut self) -> Result<Option<LockStatus>, LockError> {
         self.0.try_next().await
     }

@@ -24,7 +24,7 @@ impl<E> From<LockError> for Failed<E> {
     }
 }
 
-/// Passes the lock error of `call` to `or_else`.
+/// Awaits `call`, and passes any `LockError` to `or_else`. Other outcomes are returned unchanged.
 pub(super) fn converted<T, E>(
     call: impl Future<Output = Result<T, Failed<E>>>,
     or_else: impl FnOnce(LockError) -> Result<T, E>,

@@ -69,8 +69,8 @@ impl LockRequest {
 
     /// Acquires the lock, and returns a guard that holds it until the guard is released or dropped.
     ///
-    /// While you hold the guard, don't call a function that locks the same key, because it would
-    /// wait for your own guard.
+    /// While you hold the guard, don't call a function that locks the same key. That function can't
+    /// acquire the lock until you release the guard.
     ///
     /// # Errors
     ///
@@ -84,8 +84,8 @@ impl LockRequest {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, nothing stays locked. If a request is already in flight, distlock
-    /// undoes it once it reaches the store.
+    /// If the future is dropped, nothing stays locked. If a request is already in flight and the
+    /// store grants it, distlock releases the lock.
     #[doc(alias("try_lock", "try_acquire", "obtain"))]
     pub async fn acquire(self) -> Result<LockGuard, LockError> {
         let Prepared {
@@ -141,8 +141,8 @@ impl LockRequest {
     /// Callers wait in a queue, and acquire the lock in the order in which they arrived, across all
     /// processes. The maximum is 24 h. With zero, the call doesn't wait.
     ///
-    /// If you also set [`retry`](Self::retry), the call waits no longer than that number of
-    /// attempts would take.
+    /// If you also set [`retry`](Self::retry), the wait is limited to the time that those retries
+    /// would take.
     ///
     /// Redlock ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)) has no queue,
     /// so the call retries after random delays instead.
@@ -174,10 +174,12 @@ impl LockRequest {
     /// This option isn't supported with Redlock
     /// ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)).
     ///
-    /// A writer that uses `retry` blocks new readers until its next attempt, for up to 1.5 s, and
-    /// then lets them in for a while. It doesn't block other writers. If the writer requests
-    /// several keys, Redis and PostgreSQL block new readers on all of them. The other stores block
-    /// new readers only on the keys that currently have readers.
+    /// A writer that uses `retry` blocks new readers until its next attempt, but doesn't block
+    /// other writers. After blocking readers for up to 1.5 s, the writer lets them in again for a
+    /// while.
+    ///
+    /// If such a writer requests several keys, Redis and PostgreSQL block new readers on all of
+    /// those keys. The other stores block new readers only on the keys that currently have readers.
     ///
     /// # Examples
     ///
@@ -319,7 +321,8 @@ impl LockRequest {
         self
     }
 
-    /// Validates the keys and options, and fills in the lock manager's defaults. Sends nothing.
+    /// Validates the keys and options, and fills in the lock manager's defaults, without contacting
+    /// the store.
     pub(crate) fn prepare(self, identity: Identity) -> Result<Prepared, LockError> {
         let validate = if self.options.origin().uses_own_record() {
             Key::of_own_record

@@ -9,8 +9,9 @@ use crate::call::Engine;
 use crate::types::error::record_use_of_scope;
 use crate::{Lease, LockError, LockManager};
 
-/// The head of an append-only list: the installed lock manager, then the one that each forked child
-/// has installed. This isn't a mutex, because a fork could copy a mutex while it is locked.
+/// An append-only list of installed lock managers. The first entry belongs to the original process,
+/// and each forked child appends its own. We avoid a mutex, because a child that was forked while
+/// the mutex was locked could never unlock it.
 static INSTALLED: OnceLock<Box<Installed>> = OnceLock::new();
 
 /// A node of the list in `INSTALLED`.
@@ -30,11 +31,11 @@ tokio::task_local! {
     static SCOPED: LockManager;
 }
 
-/// Lets a test tool see the lock manager of each call, and replace it.
+/// A hook that lets a test utility inspect or replace the lock manager of each call.
 #[cfg(all(feature = "test-util", feature = "idempotent"))]
 #[derive(Clone)]
 pub(crate) struct Interceptor {
-    /// The lock manager that the tool has put in scope.
+    /// The lock manager that the test utility put in scope.
     pub(crate) own: LockManager,
     pub(crate) replace: Arc<dyn Fn(Arc<Engine>) -> Arc<Engine> + Send + Sync>,
 }
@@ -44,8 +45,8 @@ tokio::task_local! {
     pub(crate) static INTERCEPTOR: Interceptor;
 }
 
-/// Installs `manager`, unless this process has installed one. A lock manager that was inherited
-/// through a fork is superseded.
+/// Installs `manager`, or fails if this process already installed a lock manager. In a forked
+/// child, `manager` replaces the lock manager inherited from the parent.
 pub(crate) fn install(manager: &LockManager) -> Result<(), LockError> {
     let slot = match latest() {
         None => &INSTALLED,
@@ -60,7 +61,7 @@ pub(crate) fn install(manager: &LockManager) -> Result<(), LockError> {
         of_child: OnceLock::new(),
     };
 
-    // Another thread may have installed a lock manager since `latest`.
+    // `set` fails if another thread installed a lock manager after we called `latest`.
     slot.set(Box::new(installed))
         .map_err(|_| LockError::AlreadyInstalled)
 }
@@ -70,7 +71,7 @@ pub(crate) fn scope<F: Future>(manager: LockManager, future: F) -> impl Future<O
     SCOPED.scope(manager, future)
 }
 
-/// Runs `work` with `manager` in scope, if there is one.
+/// Runs `work` with `manager` in scope. If `manager` is `None`, just runs `work`.
 pub(crate) fn sync_scope<T>(manager: Option<LockManager>, work: impl FnOnce() -> T) -> T {
     match manager {
         Some(manager) => SCOPED.sync_scope(manager, work),
@@ -84,13 +85,13 @@ pub(crate) fn manager() -> Option<LockManager> {
     scoped.or_else(|| Some(latest()?.manager.clone()))
 }
 
-/// Returns the engine for an annotated function. `named` is its argument `manager`.
+/// Returns the engine for an annotated function. `named` is the attribute's `manager` argument.
 pub(crate) fn engine_for(named: Option<LockManager>) -> Result<Arc<Engine>, LockError> {
     let engine = match named {
         Some(named) => named.engine,
         None => match manager() {
-            // In production, the test tool's scope wouldn't exist, and the call would use its
-            // caller's lock manager.
+            // Prefer the calling function's lock manager to the test utility's. This matches
+            // production, where the test utility's scope doesn't exist.
             Some(scoped) if is_of_test_tool(&scoped) => of_caller().unwrap_or(scoped.engine),
             Some(found) => found.engine,
             None => of_caller().ok_or(LockError::NotInstalled)?,
@@ -114,7 +115,7 @@ fn is_of_test_tool(_: &LockManager) -> bool {
     false
 }
 
-/// Returns `engine`, unless a test tool puts another one in its place.
+/// Returns `engine`, or its replacement if a test utility is intercepting calls.
 pub(crate) fn intercepted(engine: Arc<Engine>) -> Arc<Engine> {
     #[cfg(all(feature = "test-util", feature = "idempotent"))]
     if let Ok(replace) = INTERCEPTOR.try_with(|tool| tool.replace.clone()) {

@@ -33,8 +33,9 @@ impl LockManager {
     ///   move the guard to another task, that task can't acquire more locks.
     /// - A task that has called [`delay_shutdown`](Self::delay_shutdown).
     ///
-    /// The deadline doesn't stop closures, code that holds a guard, code outside locked functions,
-    /// or functions with `on_lost = finish`. Their locks are still released.
+    /// Some code can't be stopped at the deadline: `spawn_blocking` closures, code that holds a
+    /// guard, code outside locked functions, and functions with `on_lost = finish`. This code keeps
+    /// running, but its locks are still released.
     ///
     /// If the store is unreachable, this method returns at most three seconds after the deadline,
     /// and leaves the locks to expire.
@@ -59,8 +60,8 @@ impl LockManager {
     /// This is the blocking version of [`shutdown`](Self::shutdown). At the deadline, a `blocking`
     /// function loses its lock but keeps running, because it can't be stopped.
     pub fn shutdown_blocking(&self, deadline: Duration) {
-        // `block_on` fails if this lock manager has no thread for blocking calls. Then there are no
-        // such calls to wait for.
+        // The error can be ignored. `block_on` fails if this lock manager has no thread for
+        // blocking calls, in which case there are no blocking calls to wait for.
         let _ = self.engine.block_on(self.shutdown(deadline));
     }
 

@@ -16,11 +16,13 @@ use crate::{LockError, LostReason};
 impl Lease {
     /// Runs `work` on Tokio's blocking thread pool, and holds the lock until it finishes.
     ///
-    /// A thread can't be cancelled, so with `tokio::task::spawn_blocking`, a dropped call releases
-    /// its lock while the closure is still running. This method keeps holding and renewing the
-    /// lock, even if the call is dropped or returns first. The same applies to the locks of any
-    /// enclosing functions. If `work` calls a `blocking` function, that function can reenter all of
-    /// these locks, and uses the caller's lock manager.
+    /// Use this method instead of `tokio::task::spawn_blocking` inside a locked function. A thread
+    /// can't be cancelled, so with Tokio's function, a dropped call would release its lock while
+    /// the closure was still running. This method holds and renews the lock until `work` finishes,
+    /// even if the call is dropped or returns first.
+    ///
+    /// The locks of any enclosing functions also stay held. If `work` calls a `blocking` function,
+    /// that function can reenter all of these locks, and uses the caller's lock manager.
     ///
     /// The lock can still be lost, and `max_hold` and the shutdown deadline still apply. None of
     /// these stops the closure. If the work takes a long time, give it a clone of the lease, and
@@ -69,7 +71,8 @@ impl Lease {
         let (sender, receiver) = oneshot::channel();
         let mut locks = HeldLocks::of_this_task();
 
-        // Retain the locks before spawning, so that a call that ends first doesn't release them.
+        // Retain the locks before spawning. Otherwise, the call could finish and release them
+        // before the closure starts.
         let own = self.retain();
         let outer = locks.retain();
         locks.add(self);
@@ -93,8 +96,8 @@ impl Lease {
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn_blocking(job);
         } else {
-            // There is no runtime here, so start one for its blocking pool. If that fails, the
-            // sender is dropped, and the caller gets `ShuttingDown`.
+            // We are outside a Tokio runtime, so start a runtime to use its blocking pool. If the
+            // runtime can't start, `sender` is dropped and the future returns `ShuttingDown`.
             let _ = task::start("distlock-blocking", async {
                 let _ = tokio::task::spawn_blocking(job).await;
             });

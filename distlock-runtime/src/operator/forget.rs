@@ -17,14 +17,16 @@ impl LockManager {
     /// wait for one `ttl` to be sure that the work has stopped. It ignores `settle`, so use
     /// `forget_doubt` instead to clear a key that is in doubt.
     ///
-    /// **Use a new key for a second payment.** A process that gets no reply when it saves a result
-    /// sends the request again, so a deleted result can reappear. The next call then returns that
-    /// result instead of running.
+    /// **To repeat work such as a payment, use a new key instead.** A deleted result can reappear,
+    /// because a process retries a save if it receives no reply. The next call would then return
+    /// the old result instead of running.
     ///
     /// If `key` belongs to a [scheduled job](crate::LockRequest::schedule), this method removes the
-    /// job from [`jobs`](Self::jobs). If you deploy the job again, it doesn't catch up on missed
-    /// runs. A replica that still has the job keeps running it until that replica calls `stop_job`.
-    /// In both cases, a paused job stays paused.
+    /// job from [`jobs`](Self::jobs):
+    ///
+    /// - If you deploy the job again, it doesn't catch up on missed runs.
+    /// - A replica that is still running the job continues until that replica calls `stop_job`.
+    /// - In both cases, a paused job stays paused.
     ///
     /// The attribute percent-encodes some characters when it puts a function's arguments into a
     /// key. Use `distlock::key!("order:<id>")` to build the same key.
@@ -53,8 +55,8 @@ impl LockManager {
     pub async fn forget(&self, key: impl Into<String>) -> Result<bool, LockError> {
         let key = self.engine.key(key.into())?;
 
-        // A key such as `report:acme@status` may hold another job's state, which must not be
-        // deleted.
+        // A key such as `report:acme@status` may hold the state of the job `report:acme`. Don't
+        // delete that state as if it were a saved result.
         #[cfg(feature = "idempotent")]
         if boxed(self.has_job_record(&key)).await? {
             return boxed(self.forget_job(key.as_str())).await;

@@ -89,7 +89,7 @@ impl TestStore {
         };
         let call = INTERCEPTOR.sync_scope(interceptor.clone(), || call(locks.clone()));
 
-        // A crash runs no destructors.
+        // Never drop the call, because a real crash wouldn't run its destructors.
         let mut call =
             ManuallyDrop::new(Box::pin(INTERCEPTOR.scope(interceptor, locks.scope(call))));
         let is_tested = if let Some(round) = round {
@@ -117,7 +117,7 @@ impl TestStore {
     }
 }
 
-/// Polls `call` until it reaches the point at which `round` crashes it, or its end.
+/// Polls `call` until it finishes or reaches the crash point that `round` chose.
 async fn run_to_point(mut call: Pin<&mut impl Future>, round: &Round) {
     poll_fn(|cx| {
         if call.as_mut().poll(cx).is_ready() || round.reach_point() {
@@ -133,13 +133,14 @@ async fn run_to_point(mut call: Pin<&mut impl Future>, round: &Round) {
 struct Managers {
     store: TestStore,
     owner: String,
-    /// The stand-in for each lock manager of the application, by that one's number.
+    /// The stand-ins for the application's lock managers, keyed by the original engine's `number`.
     replaced: Mutex<HashMap<u64, Arc<Engine>>>,
     has_seen_other_store: AtomicBool,
 }
 
 impl Managers {
-    /// Returns the process's stand-in for a lock manager on the same store.
+    /// Returns the engine that the simulated process uses instead of `engine`. An engine that uses
+    /// a different store is returned unchanged.
     fn in_place_of(&self, engine: Arc<Engine>) -> Arc<Engine> {
         if !self.store.is(&*engine.store) {
             self.has_seen_other_store.store(true, Ordering::Relaxed);
@@ -158,7 +159,7 @@ impl Managers {
     }
 }
 
-/// The simulated process. Dropping it crashes it, and frees the locks of its `owner`.
+/// The simulated process. Dropping this value crashes the process and releases its locks.
 struct Process(Arc<Managers>);
 
 impl Drop for Process {
@@ -168,7 +169,8 @@ impl Drop for Process {
             has_crashed.send_replace(true);
         }
 
-        // The memory store replies without waiting, in one page.
+        // One poll is enough, because the memory store immediately returns all locks in a single
+        // page.
         let Some(Some(Ok(locks))) = store.memory.list("", Duration::ZERO).next().now_or_never()
         else {
             return;

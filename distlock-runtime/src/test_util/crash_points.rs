@@ -1,8 +1,8 @@
 //! Counts the points at which a simulated process can crash, and describes the chosen point.
 //!
-//! A *point* is a poll of the process's call that returns `Pending`. The memory store never makes a
-//! call wait, so the process's store adds a point before and after each request that the call
-//! sends.
+//! A call reaches a *point* each time it returns `Pending`. The memory store replies immediately,
+//! so its requests wouldn't produce any points. The test store therefore yields before and after
+//! each request that the call sends.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -15,17 +15,17 @@ pub(super) struct Round(Mutex<CrashPlan>);
 
 #[derive(Debug, Default)]
 struct CrashPlan {
-    /// The points that the call still passes before it crashes.
+    /// The number of points that the call must still pass before it crashes.
     to_pass: u32,
-    /// Whether a process has claimed this round's crash.
+    /// Whether a simulated process was already chosen to crash in this round.
     is_claimed: bool,
     /// The description of the point at which the store is pausing the call.
     pause: Option<String>,
-    /// The description of the last request that the store has carried out.
+    /// The description of the last request that the store executed.
     last_request: Option<String>,
-    /// The number of other points since that request.
+    /// The number of points since `last_request`, excluding the points that the store adds.
     awaits: u32,
-    /// The description of the point at which the process has crashed.
+    /// The description of the point at which the process crashed.
     crash: Option<String>,
 }
 
@@ -37,7 +37,8 @@ impl Round {
         }))
     }
 
-    /// Returns `true` for the scenario's first process, which gets this round's crash.
+    /// Returns `true` only the first time it is called, so that this round's crash point applies to
+    /// the scenario's first process.
     pub(super) fn claim(&self) -> bool {
         !std::mem::replace(&mut self.0.lock().is_claimed, true)
     }
@@ -50,12 +51,12 @@ impl Round {
         self.0.lock().last_request.is_some()
     }
 
-    /// Describes the point at which the process has crashed, if it has.
+    /// Describes the point at which the process crashed, or returns `None` if it hasn't crashed.
     pub(super) fn crash(&self) -> Option<String> {
         self.0.lock().crash.clone()
     }
 
-    /// Carries out `request` between two points.
+    /// Executes `request`, with one crash point before it and another after it.
     pub(super) async fn around<F: Future>(&self, name: String, request: F) -> F::Output {
         self.pause(format!("before {name}")).await;
         let reply = request.await;
@@ -81,7 +82,7 @@ impl Round {
         .await;
     }
 
-    /// Counts a point that the call has reached. Returns whether the process crashes here.
+    /// Records that the call reached a point. Returns `true` if the process should crash here.
     pub(super) fn reach_point(&self) -> bool {
         let mut progress = self.0.lock();
         let description = progress.pause.take().unwrap_or_else(|| {

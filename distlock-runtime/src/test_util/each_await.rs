@@ -14,11 +14,11 @@ use super::TestStore;
 use super::crash_points::Round;
 use crate::events::panic_text;
 
-/// A call with more points than this is probably endless.
+/// A call with more crash points than this is probably in an infinite loop.
 const MAX_POINTS: u32 = 2_000;
 
-/// While distlock waits for `settle`, it wakes the call every second. Any longer wait must come
-/// from the function under test.
+/// The longest gap between polls that distlock itself causes. While distlock waits for `settle`, it
+/// wakes the call every second, so any longer gap must come from the function under test.
 const MAX_OWN_WAIT: Duration = Duration::from_millis(1_100);
 
 const SOCKET_ADVICE: &str = "\nTokio's paused clock jumped forward while the scenario was \
@@ -133,7 +133,8 @@ async fn measure_waits(scenario: impl Future<Output = ()>, longest: &mut Duratio
     .await;
 }
 
-/// Returns whether Tokio's clock stands still while real time passes. Tokio has no method for that.
+/// Returns whether Tokio's clock is paused. Tokio has no API to query this, so we sleep briefly in
+/// real time and check whether the clock moved.
 fn is_clock_paused() -> bool {
     let before = Instant::now();
     std::thread::sleep(Duration::from_millis(1));

@@ -13,8 +13,8 @@ use crate::base::clock;
 use crate::manager::scope::{INTERCEPTOR, Interceptor};
 use crate::{JobStatus, LockManager};
 
-/// How long to wait for a job's first write after it has used another store, which may wrap this
-/// one.
+/// How long to wait for the first write of a job that appears to use a different store. That store
+/// may be a wrapper that forwards its writes to the `TestStore`.
 const MAX_START_TIME: Duration = Duration::from_secs(60);
 
 impl TestStore {
@@ -67,7 +67,8 @@ impl TestStore {
         let interceptor = self.noticing_other_stores(&locks, other_store.clone());
 
         let next_run = async {
-            // Another store may be a wrapper around this one. Then the job's first write arrives.
+            // Don't fail as soon as the job uses a different store. That store may wrap this
+            // `TestStore`, in which case the job's first write still arrives here.
             let is_elsewhere = async {
                 other_store.notified().await;
                 tokio::time::sleep(MAX_START_TIME).await;
@@ -83,7 +84,8 @@ impl TestStore {
 
             loop {
                 let status = locks.job_status(key).await;
-                // A job's first write is its state, so a job with this key has one by now.
+                // A job writes its state before anything else, so if `key` has no status by now,
+                // the job must have a different key.
                 assert!(
                     !matches!(status, Ok(None)),
                     "no job found with key `{key}`; pass the job's own key to `fire`"
@@ -105,7 +107,8 @@ impl TestStore {
         }
     }
 
-    /// Returns an interceptor that reports each lock manager on another store.
+    /// Returns an interceptor that notifies `noticed` whenever a call's lock manager uses a
+    /// different store.
     fn noticing_other_stores(&self, own: &LockManager, noticed: Arc<Notify>) -> Interceptor {
         let store = self.clone();
         Interceptor {

@@ -77,9 +77,9 @@ pub fn follow_tokio_clock(start: SystemTime) {
 
 /// Returns the keys of all the locks that the calling code is running under.
 ///
-/// This includes the locks of annotated functions and of [`run`](crate::LockRequest::run). It
-/// doesn't include locks that have been lost. It also excludes locks that are held by a guard,
-/// because a guard can be held anywhere.
+/// This includes the locks of annotated functions and of [`run`](crate::LockRequest::run), unless
+/// they were lost. It doesn't include locks held by a guard, because a guard isn't tied to any
+/// particular block of code.
 pub fn held_keys() -> Vec<String> {
     call::held().into_iter().map(|(key, _)| key).collect()
 }
@@ -101,10 +101,13 @@ pub fn exclusively_held_keys() -> Vec<String> {
 /// The check covers the functions that `locks` has run so far. A deadlock doesn't have to occur for
 /// the check to detect it, as long as each code path has run once.
 ///
-/// The check compares key templates, ignoring their placeholders. A key that has no literal text,
-/// such as an expression, is treated as a separate template. Only calls with `wait` are considered.
-/// These include readers, because readers queue behind writers. The check doesn't cover guards,
-/// `run`, spawned tasks or other lock managers.
+/// The check has these limits:
+///
+/// - It compares key templates and ignores their placeholders. A key that has no literal text, such
+///   as an expression, is treated as a separate template.
+/// - It considers only calls with `wait`. These include readers, because readers queue behind
+///   writers.
+/// - It doesn't cover guards, `run`, spawned tasks or other lock managers.
 ///
 /// # Panics
 ///

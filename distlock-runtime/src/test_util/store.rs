@@ -20,10 +20,10 @@ use crate::store::{
     Released, Renewed, Reply, Store, StoreError, Unsupported, WaitEvent,
 };
 
-/// The pause after a failed or refused attempt of a waiting caller.
+/// How long a waiting caller sleeps after an attempt fails or is rejected.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How the description of a crash point names an acquisition.
+/// The phrase that describes an acquisition in messages about a crash point.
 const ACQUISITION: &str = "the acquisition of";
 
 /// An in-memory store that can be made to fail on demand.
@@ -38,16 +38,18 @@ pub struct TestStore {
     faults: Arc<Mutex<Faults>>,
     /// Notifies its subscribers whenever a result is saved.
     pub(super) saves: watch::Sender<()>,
-    /// Whether the simulated process has crashed. Only the clone that `crash` makes has this.
+    /// Whether the simulated process has crashed. This is `Some` only in the clone that `crash`
+    /// creates.
     pub(super) has_crashed: Option<watch::Sender<bool>>,
-    /// The point at which `crash` kills its process, if `crash_at_each_await` has made this store.
+    /// Decides where `crash` kills its process. This is `Some` only if `crash_at_each_await`
+    /// created the store.
     #[cfg(feature = "idempotent")]
     pub(super) round: Option<Arc<Round>>,
 }
 
 type LostFn = dyn Fn(&str) + Send + Sync;
 
-/// The pending faults. Each counter is the number of requests that are still to be affected.
+/// The faults to inject. Each counter is the number of upcoming requests that the fault applies to.
 #[derive(Debug, Default)]
 struct Faults {
     refused: u32,
@@ -106,10 +108,10 @@ impl TestStore {
             .iter()
             .map(|token| Lock::new(key, token, Duration::ZERO))
             .collect();
-        // The memory store replies without waiting.
+        // The memory store replies immediately, so one poll completes the release.
         let _ = self.memory.release(&locks, &|_, _| ()).now_or_never();
 
-        // Collect the callbacks first, so that they run without the mutex.
+        // Collect the callbacks first, so that we don't hold the mutex while they run.
         let managers: Vec<Lost> = self
             .faults
             .lock()
@@ -135,8 +137,8 @@ impl TestStore {
         other.is_some_and(|other| Arc::ptr_eq(&self.memory, &other.memory))
     }
 
-    /// Carries out `request`. In `crash_at_each_await`, the process may crash before and after it.
-    /// `action` and `key` describe the request.
+    /// Executes `request`. In `crash_at_each_await`, this adds a crash point before and after the
+    /// request. `action` and `key` are used to describe those points.
     #[cfg_attr(not(feature = "idempotent"), allow(unused_variables))]
     async fn carry_out<F: Future>(&self, action: &str, key: &str, request: F) -> F::Output {
         // The watchdog's requests aren't part of the call, so they aren't crash points.
@@ -149,7 +151,8 @@ impl TestStore {
         request.await
     }
 
-    /// Crashes the simulated process before a save, unless another point was chosen for it.
+    /// Crashes the simulated process before a save, unless `crash_at_each_await` is choosing the
+    /// crash point.
     fn crash_before_save(&self) {
         #[cfg(feature = "idempotent")]
         if let (None, Some(has_crashed)) = (&self.round, &self.has_crashed) {
@@ -157,7 +160,7 @@ impl TestStore {
         }
     }
 
-    /// Applies the pending faults to a request. Returns whether the request gets a reply.
+    /// Applies the pending faults to a request. Returns `false` if the reply should be dropped.
     async fn begin(&self, timeout: Duration) -> Result<bool, StoreError> {
         if let Some(has_crashed) = &self.has_crashed
             && *has_crashed.borrow()
@@ -182,12 +185,12 @@ impl TestStore {
         Ok(true)
     }
 
-    /// Uses up one pending refusal. Returns whether there was one.
+    /// Consumes one of the rejections that `refuse` set up. Returns `false` if none are left.
     fn refuses(&self) -> bool {
         take(&mut self.faults.lock().refused)
     }
 
-    /// Sends a request about one lock to the memory store, subject to the faults.
+    /// Forwards a request for one lock to the memory store, applying any pending faults.
     fn request<'a, T: Send + 'a>(
         &'a self,
         lock: Lock<'a>,
@@ -207,7 +210,7 @@ impl TestStore {
         })
     }
 
-    /// Sends a batch of renewals or releases to the memory store, subject to the faults.
+    /// Forwards a batch of renewals or releases to the memory store, applying any pending faults.
     async fn batch<'a, T>(
         &'a self,
         locks: &'a [Lock<'a>],
@@ -219,7 +222,8 @@ impl TestStore {
             .iter()
             .any(|lock| lock.save.is_some() && !lock.replaces_result);
 
-        // Crash before `begin`, which then hangs. So the result is never saved.
+        // `begin` hangs once the process has crashed, so crashing here ensures that the result is
+        // never saved.
         if saves {
             self.crash_before_save();
         }
@@ -399,8 +403,8 @@ impl Store for TestStore {
         faults.managers.push(Arc::downgrade(&lost));
 
         Box::pin(async move {
-            // The future owns the callback, so the weak reference lives as long as the lock
-            // manager.
+            // Keep the callback alive in this future, so that the weak reference in `managers`
+            // stays valid for as long as the lock manager exists.
             pending::<()>().await;
             drop(lost);
         })

@@ -89,8 +89,8 @@ impl Backoff {
         }
     }
 
-    /// Returns the upper bound of the pause after an attempt, including jitter. Attempts count
-    /// from 1.
+    /// Returns the longest possible delay after `attempt`, including jitter. The first attempt is
+    /// number 1.
     pub(crate) fn max_pause_after(&self, attempt: u32) -> Duration {
         let doubled = attempt.saturating_sub(1);
         let pause = self.first.saturating_mul(2_u32.saturating_pow(doubled));
@@ -124,7 +124,7 @@ impl Default for Backoff {
     }
 }
 
-/// The endless sequence of pauses of one call.
+/// The infinite sequence of retry delays for one call.
 pub(crate) struct Pauses {
     base: ExponentialBackoff,
     longest: Duration,
@@ -133,15 +133,15 @@ pub(crate) struct Pauses {
 }
 
 impl Pauses {
-    /// Returns the next pause. Before jitter is added, it is capped at `remaining`, the rest of the
-    /// holder's lease.
+    /// Returns the next delay. Before jitter is added, the delay is capped at `remaining`, the time
+    /// left on the holder's lease.
     pub(crate) fn next(&mut self, remaining: Option<Duration>) -> Duration {
         let pause = self.base.next().unwrap_or(self.longest);
         let pause = remaining.map_or(pause, |remaining| pause.min(remaining));
         pause + self.jitter.mul_f64(self.random.f64())
     }
 
-    /// Returns a random jitter alone, without advancing the sequence.
+    /// Returns a random amount of jitter, without advancing to the next delay.
     pub(crate) fn jitter(&self) -> Duration {
         self.jitter.mul_f64(fastrand::f64())
     }

@@ -35,7 +35,7 @@ pub struct Doubt {
     /// The message is at most 256 bytes long. It is `None` after a crash, or if the error has no
     /// message.
     pub error: Option<String>,
-    /// The attempt's lock token, which also appears in its log.
+    /// The attempt's lock token, which you can use to find the attempt in the logs.
     pub token: String,
     /// The call's `name`, or the path of its function if `name` isn't set.
     pub name: Option<String>,
@@ -88,7 +88,7 @@ pub enum Recovery<T> {
     /// The lookup found nothing, but it started before `settle` had passed. The key is still in
     /// doubt.
     TooEarly {
-        /// The time until a lookup can clear the in-doubt key.
+        /// How long to wait before another lookup can clear the key.
         retry_after: Duration,
     },
     /// The key's state has changed since it was listed, so distlock left it alone.

@@ -39,10 +39,12 @@ pub enum LockError {
         /// The name of the lock's holder. This is `host/pid`, unless the holder's process has set
         /// its own name.
         ///
-        /// If there are several holders, only one is named, as in `web-1/3121 and 4 others`. If the
-        /// lock is free but another caller is next in line, that caller is named, as in
-        /// `web-1/3121, which waits for it`. If `wait` ran out before the store named anyone, the
-        /// value is `another caller`.
+        /// There are three special cases:
+        ///
+        /// - If there are several holders, only one is named, as in `web-1/3121 and 4 others`.
+        /// - If the lock is free but another caller is next in line, that caller is named, as in
+        ///   `web-1/3121, which waits for it`.
+        /// - If `wait` ran out before the store reported a holder, the value is `another caller`.
         holder: String,
         /// The time until the lock expires if its holder has crashed.
         ///
@@ -55,7 +57,8 @@ pub enum LockError {
         remaining: Duration,
         /// The number of times that distlock tried to acquire the lock.
         attempts: u32,
-        /// The time from the first attempt to the last refusal.
+        /// How long the call spent trying, from its first attempt until its last attempt was
+        /// rejected.
         waited: Duration,
         /// The keys held by the locked functions that enclose this call. If the holder was waiting
         /// for one of these keys, the two calls were deadlocked.
@@ -104,7 +107,7 @@ pub enum LockError {
     /// The key is invalid, for example because an argument is empty. No request was sent.
     #[non_exhaustive]
     InvalidKey {
-        /// The key, or its first part if the key is long.
+        /// The invalid key, truncated if it is long.
         key: String,
         /// The reason why the key is invalid.
         reason: String,
@@ -250,11 +253,12 @@ pub enum LostReason {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BusyHints {
     pub(crate) holder: HolderHint,
-    /// Whether the call gave up without queueing, although it hadn't asked to fail immediately.
+    /// Whether the message should suggest setting `wait`. This is `true` if the call didn't wait,
+    /// unless it explicitly chose to fail immediately.
     pub(crate) could_wait: bool,
 }
 
-/// The most helpful fact about the holder of a busy lock.
+/// Extra information about the holder of a busy lock, for the error message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum HolderHint {
     #[default]
@@ -270,12 +274,15 @@ pub struct RetryPause(u8);
 impl RetryPause {
     pub(crate) const MIN: RetryPause = RetryPause(1);
 
-    /// Some clients give up at once if the pause exceeds their own timeout.
+    /// The delay is capped because some clients give up immediately if it exceeds their own
+    /// timeout.
     const MAX: RetryPause = RetryPause(10);
 
-    /// Returns the delay for a problem that has lasted for `age`. `Retry-After` replaces a client's
-    /// own backoff, so the delay has to grow. Using the age as the delay doubles it with each
-    /// retry.
+    /// Returns the retry delay for a problem that has lasted for `age`.
+    ///
+    /// Clients follow `Retry-After` instead of their own backoff, so we have to provide the
+    /// backoff. A client that waits for `age` finds the problem twice as old, so the delay doubles
+    /// with each retry.
     pub(crate) fn for_age(age: Duration) -> RetryPause {
         let seconds = u8::try_from(age.as_secs()).unwrap_or(u8::MAX);
         RetryPause(seconds.clamp(RetryPause::MIN.0, RetryPause::MAX.0))
@@ -302,7 +309,8 @@ impl LockError {
         }
     }
 
-    /// Returns the error for a thread that couldn't be started. `user` names what needed it.
+    /// Returns the error for a thread that couldn't be started. `user` describes what the thread
+    /// was for.
     pub(crate) fn no_thread(user: &str, error: &std::io::Error) -> LockError {
         LockError::store(
             format!("start a thread for {user}"),
@@ -443,7 +451,8 @@ pub(crate) const IN_DOUBT: &str = "there is no result yet, but an attempt in dou
 impl Error for LockError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         match self {
-            // The store's error is part of the text already; its cause is not.
+            // Skip to the store error's own source, because our message already includes the store
+            // error.
             LockError::Store { source, .. } => source.source(),
             _ => None,
         }

@@ -18,11 +18,11 @@ use crate::base::erased::sort_by;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(String);
 
-/// A key that an attribute has built from a template or an expression.
+/// A key that an attribute built from a template or an expression.
 #[derive(Debug)]
 pub struct RenderedKey {
     key: Key,
-    /// Whether the template has percent-encoded a value.
+    /// Whether any part of the key had to be percent-encoded.
     is_escaped: bool,
 }
 
@@ -63,7 +63,8 @@ impl Key {
         Key::of_own_record(text)
     }
 
-    /// Validates the key of one of distlock's own records, which may be reserved.
+    /// Validates the key of one of distlock's own records. Unlike `new`, this allows reserved
+    /// suffixes.
     pub(crate) fn of_own_record(text: String) -> Result<Key, LockError> {
         if text.is_empty() {
             return Err(invalid(text, "the key is empty"));
@@ -191,7 +192,7 @@ impl KeyBuilder {
         };
 
         // Writing to a `String` can't fail, so an error must come from the value's `Display`
-        // implementation. Its partial output can't be trusted.
+        // implementation. The output may be incomplete, so reject it like a blank value.
         if encoder.write_fmt(value).is_err() || encoder.blank {
             self.empty.get_or_insert(name);
         }
@@ -225,9 +226,10 @@ impl KeyBuilder {
 /// Percent-encodes one value while it is formatted.
 struct Encoder<'a> {
     text: &'a mut String,
-    /// The template's character after the value, which has to be encoded.
+    /// The character that follows the placeholder in the template. It must be encoded wherever it
+    /// appears in the value.
     next: Option<char>,
-    /// Whether the value has had only white space so far.
+    /// Whether everything written so far is whitespace.
     blank: bool,
     is_escaped: &'a mut bool,
 }
@@ -258,10 +260,12 @@ impl fmt::Write for Encoder<'_> {
     }
 }
 
-/// Percent-encodes `%` and `}`, so that a key can be used as a Redis hash tag. The tag then ends
-/// where the key ends. So no key collides with another key, or with another key's auxiliary keys.
+/// Percent-encodes `%` and `}`, so that a key can be used as a Redis hash tag. An unescaped `}`
+/// would end the tag early, and the key could then collide with another lock's key or auxiliary
+/// keys.
 pub(crate) fn encode_hash_tag(key: &str) -> Cow<'_, str> {
-    // Bytes suffice, and are faster: neither occurs within a multi-byte character.
+    // Searching bytes is faster than searching characters. It is also safe, because `%` and `}`
+    // never occur inside a multi-byte character.
     let find = |text: &str| text.bytes().position(|byte| matches!(byte, b'%' | b'}'));
     let mut tag = String::new();
     let mut rest = key;
@@ -301,25 +305,26 @@ pub(crate) fn invalid(mut key: String, reason: impl Into<String>) -> LockError {
 /// The keys of one call, sorted and without duplicates. There is always at least one key.
 #[derive(Clone, Debug)]
 pub struct Keys {
-    /// The smallest key. It is kept apart, so that a single key needs no `Vec`.
+    /// The first key in sorted order. It is stored separately so that a call with one key doesn't
+    /// allocate a `Vec`.
     first: Key,
     others: Vec<Key>,
-    /// The keys in the caller's order. Empty if the caller gave only one.
+    /// The keys in the order in which the caller passed them. Empty if there was only one key.
     given: Vec<Key>,
-    /// The first key whose template has percent-encoded a value.
+    /// The first key that contains a percent-encoded value, if any.
     pub(crate) escaped: Option<Box<Key>>,
 }
 
 impl Keys {
-    /// The maximum number of keys in one call. All the keys are sent in a single request, and the
-    /// server doesn't handle other requests until it has finished.
+    /// The maximum number of keys in one call. The number is limited because all the keys are sent
+    /// in a single request, which blocks the server's other requests while it runs.
     pub const MAX: usize = 256;
 
     /// Sorts `keys`, and removes duplicates.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidKey`] if there are none, or too many.
+    /// Returns [`LockError::InvalidKey`] if there are no keys or too many keys.
     pub(crate) fn new(mut keys: Vec<Key>) -> Result<Keys, LockError> {
         let given = if keys.len() > 1 {
             keys.clone()
@@ -348,7 +353,7 @@ impl Keys {
         })
     }
 
-    /// Does what [`new`](Self::new) does, for the keys of an attribute.
+    /// Like [`new`](Self::new), but for keys that an attribute built.
     pub(crate) fn of_rendered(keys: Vec<RenderedKey>) -> Result<Keys, LockError> {
         let escaped = keys
             .iter()
@@ -365,18 +370,20 @@ impl Keys {
         &self.first
     }
 
-    /// Returns the key at `index`. The index comes from a store, so one that is out of range gives
-    /// the first key.
+    /// Returns the key at `index`. The index comes from a store and may be out of range, in which
+    /// case this returns the first key.
     pub(crate) fn at(&self, index: usize) -> &Key {
         self.iter().nth(index).unwrap_or(&self.first)
     }
 
-    /// Returns the key that the caller gave first. An idempotent call saves its result under it.
+    /// Returns the first key that the caller passed. An idempotent call saves its result under this
+    /// key.
     pub(crate) fn given_first(&self) -> &Key {
         self.given.first().unwrap_or(&self.first)
     }
 
-    /// Returns the keys in the caller's order, or an empty slice if the caller gave only one.
+    /// Returns the keys in the order in which the caller passed them, or an empty slice if there
+    /// was only one key.
     pub(crate) fn given(&self) -> &[Key] {
         &self.given
     }

@@ -1,6 +1,6 @@
 //! The types that all layers share: a call's options, keys and errors.
 
-// From the top down. A test checks the imports against this order.
+// Each module may import only the modules listed after it. A test enforces this order.
 pub(crate) mod options;
 pub(crate) mod backoff;
 #[cfg(feature = "idempotent")]

@@ -66,13 +66,14 @@ pub struct Options {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Mode {
-    /// A single holder.
+    /// Only one caller can hold the lock at a time.
     #[default]
     Exclusive,
-    /// Any number of readers. While a writer is waiting for the lock, new readers also have to
-    /// wait.
+    /// Any number of readers can hold the lock at the same time. While a writer is waiting for the
+    /// lock, new readers also have to wait.
     Read,
-    /// A single writer and no readers. The store treats this the same as [`Mode::Exclusive`].
+    /// One writer holds the lock, and excludes readers and other writers. The store treats this the
+    /// same as [`Mode::Exclusive`].
     Write,
 }
 
@@ -262,8 +263,8 @@ impl Options {
         self
     }
 
-    /// Sets how long the effect of an earlier attempt can take to become visible. Only calls that
-    /// can recover have this option.
+    /// Sets how long the effect of an earlier attempt can take to become visible. This option
+    /// applies only to calls with `recover`.
     pub const fn settle(mut self, settle: Duration) -> Options {
         self.settle = Some(settle);
         self

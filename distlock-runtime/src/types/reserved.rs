@@ -27,7 +27,7 @@ pub(crate) fn job_of(key: &str) -> Option<&str> {
     let (job, record) = key.rsplit_once('@')?;
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
 
-    // A run is named by its time since 1970, which has 10 digits in seconds or 13 in milliseconds.
+    // A run's key contains a Unix timestamp, which has 10 digits in seconds or 13 in milliseconds.
     let (time, attempt) = record.split_once('/').unwrap_or((record, "1"));
     let is_run = matches!(time.len(), 10 | 13) && is_number(time) && is_number(attempt);
 

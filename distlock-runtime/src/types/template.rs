@@ -24,16 +24,18 @@ struct Placeholder<'a> {
     name: &'a str,
     /// The format spec, such as `08`. It is empty if there is none.
     format: &'a str,
-    /// The literal up to the next placeholder.
+    /// The literal text between this placeholder and the next.
     suffix: String,
 }
 
-/// Returns the value that the placeholder `name` had when `template` made `key`.
+/// Extracts the value of the placeholder `name` from a `key` that was built from `template`.
 pub(super) fn value_in<T: FromStr + Display>(key: &str, template: &str, name: &str) -> Option<T> {
     let (text, format) = Template::parse(template)?.find(key, name)?;
     let value: T = text.parse().ok()?;
 
-    // A misread ID could wrongly clear an in-doubt key. For example, `{id:x}` writes 16 as `10`.
+    // Accept the value only if we can reproduce its text exactly, because a misread ID could
+    // wrongly clear an in-doubt key. For example, `{id:x}` writes 16 as `10`, which would parse as
+    // ten.
     let is_exact = match format.parse::<u8>().map(usize::from) {
         _ if type_name::<T>() == type_name::<String>() => true,
         Ok(width) if format.starts_with('0') => format!("{value:0width$}") == text,
@@ -43,7 +45,7 @@ pub(super) fn value_in<T: FromStr + Display>(key: &str, template: &str, name: &s
 }
 
 impl<'a> Template<'a> {
-    /// Parses the attribute's syntax. Returns `None` if a bracket has no partner.
+    /// Parses a template in the attribute's syntax. Returns `None` if a bracket is unmatched.
     fn parse(mut rest: &'a str) -> Option<Template<'a>> {
         let mut template = Template::default();
         while let Some(first) = rest.chars().next() {
@@ -69,9 +71,11 @@ impl<'a> Template<'a> {
         }
     }
 
-    /// Adds the placeholder at the beginning of `text`, and returns what follows its closing bracket.
+    /// Parses and adds the placeholder at the start of `text`. Returns the text after its closing
+    /// bracket.
     fn push_placeholder(&mut self, text: &'a str, open: char, close: char) -> Option<&'a str> {
-        // The expression may have brackets of its own, as `<order.id::<u8>()>` does.
+        // Track the nesting depth, because the expression can contain brackets, as in
+        // `<order.id::<u8>()>`.
         let mut depth = 1;
         let (inside, rest) = text.split_once(|character| {
             depth += i32::from(character == open) - i32::from(character == close);
@@ -117,7 +121,8 @@ impl<'a> Template<'a> {
     }
 }
 
-/// Splits `text` into an encoded value, and what follows the literal `suffix` after that value.
+/// Splits `text` at the literal `suffix`. Returns the encoded value before the literal, and the
+/// remaining text after it.
 fn split_value<'a>(text: &'a str, suffix: &str) -> Option<(&'a str, &'a str)> {
     let Some(separator) = suffix.chars().next() else {
         return Some((text, ""));
@@ -128,8 +133,8 @@ fn split_value<'a>(text: &'a str, suffix: &str) -> Option<(&'a str, &'a str)> {
         let (index, character) = characters.next()?;
         let (value, mut rest) = text.split_at(index);
 
-        // A literal's leading `%` is doubled. Any other `%` is followed by two hex digits, which
-        // may look like the separator.
+        // `%%` stands for a `%` at the start of a literal. Any other `%` starts an escape, so skip
+        // its two hex digits to avoid mistaking one of them for the separator.
         if rest.starts_with("%%") {
             rest = rest.strip_prefix('%')?;
         } else if character == '%' {

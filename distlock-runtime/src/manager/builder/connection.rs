@@ -77,12 +77,12 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how many PostgreSQL connections the calls on one Tokio runtime can use.
+    /// Sets the size of the PostgreSQL connection pool for each Tokio runtime.
     ///
     /// The default is 2. The value must be between 1 and 1,000. Requires the `postgres` feature.
     ///
-    /// Concurrent calls share statements, so they need only a few connections. The total number of
-    /// connections is made up as follows:
+    /// Concurrent calls are batched into shared statements, so a small pool is enough. In total,
+    /// distlock can open these connections:
     ///
     /// - The first two runtimes each get a pool of this size.
     /// - All other runtimes share a pool of twice this size.
@@ -106,10 +106,13 @@ impl LockManagerBuilder {
     /// Vault. Open connections aren't affected. Connections to sentinels still use the credentials
     /// in the URL.
     ///
-    /// The callback must not block its thread, because it also runs on the watchdog's runtime. It
-    /// must finish within three quarters of the [connect timeout](Self::connect_timeout). During an
-    /// outage, it runs several times a second, so cache anything expensive. If it returns an error,
-    /// distlock treats that as a store outage and logs the error message.
+    /// The callback must finish within three quarters of the
+    /// [connect timeout](Self::connect_timeout). It must not block its thread, because it also runs
+    /// on the runtime that renews locks.
+    ///
+    /// If the callback returns an error, distlock logs the message and treats the failure as a
+    /// store outage. During an outage, the callback runs several times a second, so cache anything
+    /// expensive.
     ///
     /// # Examples
     ///
@@ -248,13 +251,16 @@ impl LockManagerBuilder {
     ///
     /// A failover can still lose a lock:
     ///
-    /// - A replica that doesn't have the lock can be promoted, unless you require all replicas to
-    ///   confirm it.
+    /// - A replica that hasn't received the lock can be promoted, unless you require confirmation
+    ///   from all replicas.
     /// - Replicas don't normally confirm renewals, so a lock may expire early on a replica that
-    ///   lags behind. With Sentinel, renewals do need confirmation while a majority of the
-    ///   sentinels aren't responding. This stops a holder that is cut off from the network together
-    ///   with the old primary.
-    /// - A replica confirms that it has the lock in memory, not that it has written it to disk.
+    ///   lags behind.
+    /// - A confirmation means that the lock is in the replica's memory. The lock may not be on disk
+    ///   yet.
+    ///
+    /// With Sentinel, renewals also need confirmation whenever a majority of the sentinels aren't
+    /// responding. This stops the holder if a network partition isolates both the holder and the
+    /// old primary.
     ///
     /// # Errors
     ///

@@ -3,7 +3,8 @@
 /// The variables that the `distlock` command sets for the program that it runs.
 const OUTPUTS: [&str; 3] = ["DISTLOCK_KEY", "DISTLOCK_FENCING_TOKEN", "DISTLOCK_DUE"];
 
-/// Returns the `known` variable that `given` resembles, unless `given` is known itself.
+/// Returns the variable in `known` that most closely resembles `given`. Returns `None` if there is
+/// no close match, or if `given` is already a valid name.
 pub(super) fn closest<const N: usize>(
     given: &str,
     known: [&'static str; N],
@@ -13,14 +14,16 @@ pub(super) fn closest<const N: usize>(
     }
 
     let given = match stem(given)? {
-        // The prefix names PostgreSQL's schema, too.
+        // Suggest the prefix variable for these names, because the prefix also selects the
+        // PostgreSQL schema.
         other if ["SCHEMA", "NAMESPACE"].contains(&other.as_str()) => "PREFIX".to_owned(),
         given => given,
     };
 
     let distance = |known: &str| {
         let known = stem(known)?;
-        // As in `PREFIX` for `STORE_PREFIX`, and `CERT_FILE` for `CERT`.
+        // Also match shortened and extended names, such as `PREFIX` for `STORE_PREFIX`, or
+        // `CERT_FILE` for `CERT`.
         let is_part = given.len() > 2 && (known.ends_with(&given) || given.contains(&known));
         let edits = edit_distance(given.as_bytes(), known.as_bytes());
         let limit = if known.len() > 4 { 2 } else { 1 };
@@ -33,7 +36,7 @@ pub(super) fn closest<const N: usize>(
     found.min().map(|(_, known)| known)
 }
 
-/// Returns the letters and digits of a name after `DISTLOCK`, in upper case.
+/// Normalizes `name` to uppercase letters and digits, and returns the part after `DISTLOCK`.
 fn stem(name: &str) -> Option<String> {
     let name: String = name.chars().filter(char::is_ascii_alphanumeric).collect();
     let name = name.to_ascii_uppercase();

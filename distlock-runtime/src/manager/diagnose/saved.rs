@@ -14,7 +14,7 @@ const RESULT: &str = "{}";
 #[derive(Default)]
 pub(super) struct Saved {
     pub(super) results: Vec<Probed>,
-    /// Set if the store lets an idempotent function start, but doesn't keep its result.
+    /// The error to report if the store grants an idempotent call's lock but can't save its result.
     pub(super) unsafe_finding: Option<Finding>,
 }
 
@@ -46,7 +46,8 @@ pub(super) async fn features(store: &dyn Store, lock: Lock<'_>) -> Saved {
         probed => saved.results.push(("idempotent calls", probed)),
     }
 
-    // A user who may not delete a result can still save one, so that is only a warning.
+    // Probe `forget` separately, and report a failure only as a warning. A user without permission
+    // to delete results can still save them.
     let forgotten = store.forget(result).await;
     if matches!(saved.results[..], [(_, Ok(()))]) {
         saved
@@ -55,7 +56,8 @@ pub(super) async fn features(store: &dyn Store, lock: Lock<'_>) -> Saved {
     }
 
     for (feature, lock, texts) in [
-        // With any other mark, a concurrent `status` would report the key as in doubt.
+        // Write only cleared marks. Any other mark would make a concurrent `status` report the test
+        // key as in doubt.
         ("at-most-once calls", mark, [CLEARED_MARK; 2]),
         ("scheduled jobs", state, ["{}", "[]"]),
     ] {
@@ -67,7 +69,7 @@ pub(super) async fn features(store: &dyn Store, lock: Lock<'_>) -> Saved {
     saved
 }
 
-/// Saves a result with the release of its lock, and reads it back.
+/// Saves a result while releasing its lock, and then reads the result back.
 async fn save(
     store: &dyn Store,
     lock: Lock<'_>,
@@ -79,7 +81,8 @@ async fn save(
     };
     let probed = probe(store, lock, while_held).await;
     if probed.is_err() {
-        // A store keeps the lock if it can't save the result.
+        // If the save failed, the store didn't release the lock either, so release it again without
+        // the result.
         let _ = release(store, Lock { save: None, ..lock }).await;
     }
     probed?;
@@ -109,7 +112,8 @@ async fn replace(
     }
     .await;
 
-    // A failed replacement may leave its lock, and a deletion may leave a placeholder.
+    // Clean up, because a failed replacement may leave the key locked, and a deletion may leave a
+    // placeholder behind.
     if replaced.is_err() {
         let _ = release(store, lock).await;
     }

@@ -50,8 +50,8 @@ pub fn hold_statement(lease: &Lease) -> Result<Statement, LockError> {
 
 /// Returns a statement that has the same effect as [`save`](super::save).
 ///
-/// Once you have called this function, the statement is the only way for the call to save its
-/// result.
+/// After you call this function, distlock no longer saves the result when it releases the lock. You
+/// must execute the statement to save the result.
 ///
 /// # Errors
 ///
@@ -104,8 +104,9 @@ impl Statement {
     pub fn explain(&self, error: impl Into<Box<dyn Error + Send + Sync>>) -> LockError {
         let error = error.into();
 
-        // Match on the message, because Diesel drops an SQLSTATE that it doesn't know. No server
-        // translates the messages of distlock's own SQL functions.
+        // Identify the error by its message, because Diesel discards SQLSTATE codes that it doesn't
+        // recognize. This works in any locale, because the server doesn't translate messages from
+        // distlock's own SQL functions.
         let causes = successors(Some(&*error as &(dyn Error + 'static)), |error| {
             (*error).source()
         });
@@ -135,8 +136,8 @@ impl Statement {
             "the request to the transaction's database failed: {}",
             OneLine(&error.to_string())
         );
-        // The last two are PostgreSQL's own messages. On a server with another locale they don't
-        // match, and the error counts as transient.
+        // The last two messages come from PostgreSQL itself. A server with a non-English locale
+        // translates them, so they don't match and the error is treated as transient.
         let needs_fix = [
             "already has a result",
             "does not exist",
@@ -166,7 +167,7 @@ impl Statement {
     }
 }
 
-/// Leaves out the parameter, because it contains the result, which may have secrets.
+/// Omits the parameter, because the result in it may contain secrets.
 impl fmt::Debug for Statement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Statement")
@@ -200,7 +201,8 @@ fn sql(function: Function, lease: &Lease) -> Result<&'static str, LockError> {
         )
     })?;
 
-    // A snapshot that shows the newest lock also shows the others, so the SQL looks up only that.
+    // The SQL only checks that the newest lock is visible to the transaction. A snapshot that
+    // includes the newest lock also includes the older locks.
     let newest = newest_first(lease).into_iter().next().unwrap_or(lease);
     let table = if newest.settings().mode.is_shared() {
         "callers"
@@ -249,7 +251,7 @@ pub fn save_parameter<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<
     Ok(saving_call(lease, result)?.to_string())
 }
 
-/// Returns the argument of `distlock_save`, and leaves the saving to the transaction.
+/// Builds the argument for `distlock_save`, and records that the transaction will save the result.
 #[cfg(feature = "idempotent")]
 fn saving_call<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<Value, LockError> {
     let request = lease.request();
@@ -281,8 +283,9 @@ fn locks(lease: &Lease) -> Value {
         );
     }
 
-    // If the lease has ended, the lock may have been passed to another call of this process, with
-    // the same token. An empty token makes the statement fail.
+    // If the lease is no longer valid, send an empty token so that the statement fails. The real
+    // token might still match, because a lock keeps its token when it is handed over to another
+    // call in this process.
     let is_held = lease.check().is_ok();
     locks
         .iter()
@@ -290,7 +293,7 @@ fn locks(lease: &Lease) -> Value {
         .collect()
 }
 
-/// Returns the leases that hold the locks of `lease`, with the one that was acquired last in front.
+/// Returns the root leases that hold the locks of `lease`, most recently acquired first.
 fn newest_first(lease: &Lease) -> Vec<&Lease> {
     let mut roots = lease.roots();
     sort_by_key(&mut roots, |root| Reverse(root.acquired()));

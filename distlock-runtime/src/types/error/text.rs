@@ -13,12 +13,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::{LockError, LostReason};
 use crate::base::text::OneLine;
 
-/// Whether the process has called `LockManager::scope`. That changes the likely cause of
-/// [`LockError::NotInstalled`], which has no field to record it in.
+/// Whether this process has called `LockManager::scope`. If so, [`LockError::NotInstalled`]
+/// probably comes from a task outside the scope, and its message gives different advice. This is a
+/// global because that variant has no fields.
 static USES_SCOPE: AtomicBool = AtomicBool::new(false);
 
 pub(crate) fn record_use_of_scope() {
-    // Reading first keeps threads from contending for the cache line.
+    // Write only if the flag isn't set yet, so that threads don't contend for its cache line.
     if !USES_SCOPE.load(Ordering::Relaxed) {
         USES_SCOPE.store(true, Ordering::Relaxed);
     }
@@ -139,8 +140,8 @@ fn not_installed() -> &'static str {
     }
 }
 
-/// Formats the variant's name followed by the error message. Rust uses `Debug` to display errors
-/// from `main`, `unwrap` and `assert`.
+/// Formats the variant's name followed by the error message. This keeps the error readable when it
+/// is printed by `main`, `unwrap` or `assert`, which all use `Debug`.
 impl fmt::Debug for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {self}", self.names().0)

@@ -12,7 +12,7 @@ use crate::types::error::invalid;
 /// The default interval at which a lock manager with jobs polls for triggers.
 pub(crate) const TRIGGER_POLL: Duration = Duration::from_secs(1);
 
-/// The `wait` of a leader: a century.
+/// The `wait` that a leader candidate uses. A century is effectively no deadline.
 pub(super) const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// The part of the program that makes a call.
@@ -21,29 +21,30 @@ pub(super) const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 60
 pub(crate) enum Origin {
     #[default]
     Application,
-    /// A campaign of `LockRequest::lead`.
+    /// `LockRequest::lead`, campaigning for leadership.
     Leader,
-    /// A scheduled job, for the lock on its own keys.
+    /// A scheduled job, locking the job's own keys.
     Job,
-    /// A scheduled job, for the idempotent call around one of its runs.
+    /// A scheduled job, making the idempotent call that wraps one run.
     JobRun,
-    /// A scheduled job or an operator, for the job's state or another of its records.
+    /// A scheduled job or an operator, accessing one of the job's records, such as its state.
     JobRecord,
 }
 
 impl Origin {
-    /// Returns whether refusals, long waits and long holds are normal, and so aren't reported.
+    /// Returns whether to skip reporting busy locks, long waits and long holds, which are all
+    /// normal for leaders and job runs.
     pub(crate) fn is_quiet(self) -> bool {
         matches!(self, Origin::Leader | Origin::JobRun)
     }
 
-    /// Returns whether the call belongs to its caller's trace. Some of a job's calls last as long as the
-    /// job, and would keep the caller's span open.
+    /// Returns whether the call is part of its caller's trace. A job's calls aren't, because some
+    /// of them last as long as the job and would keep the caller's span open.
     pub(crate) fn is_traced(self) -> bool {
         matches!(self, Origin::Application | Origin::Leader)
     }
 
-    /// Returns whether the call's key is that of one of distlock's own records.
+    /// Returns whether the call's key refers to one of distlock's own records.
     pub(crate) fn uses_own_record(self) -> bool {
         matches!(self, Origin::JobRun | Origin::JobRecord)
     }
@@ -69,8 +70,9 @@ impl Options {
         ))
     }
 
-    /// Rejects the options that a scheduled job can't have. Returns the options for all of the
-    /// job's locks, and separately `max_hold`, which doesn't apply to its records.
+    /// Validates the options for a scheduled job, and returns the options that all of the job's
+    /// locks share. `max_hold` is returned separately, because it doesn't apply to the locks on the
+    /// job's records.
     #[cfg(feature = "idempotent")]
     pub(crate) fn of_job(self) -> Result<(Options, Option<Duration>), LockError> {
         let given = [
@@ -120,7 +122,8 @@ impl Options {
             }
         }
 
-        // A job may have a `max_hold` below its ttl, and a lock may not.
+        // A job accepts a `max_hold` that is shorter than its ttl, but a lock doesn't. Adjust both
+        // values so that they are valid for the job's lock.
         let max_hold = self.max_hold.map(|max_hold| max_hold.max(Options::MIN_TTL));
         let ttl = self.ttl.map(|ttl| ttl.min(max_hold.unwrap_or(ttl)));
         Ok((

@@ -32,8 +32,8 @@ pub enum Release {
     ///
     /// Over a network, this halves the duration of a short call. It has these consequences:
     ///
-    /// - If only the release detects that the lock was lost, it is too late for the call to return
-    ///   that error. distlock still logs and counts the loss like any other.
+    /// - If the release reveals that the lock was lost, the call has already returned and can't
+    ///   report the error. The loss still appears in the logs and metrics.
     /// - The next call from this process can acquire the lock as usual. A call from another process
     ///   may briefly find the lock busy, so give that call a `wait`.
     /// - If your code blocks the runtime immediately after the call, the lock may stay held for

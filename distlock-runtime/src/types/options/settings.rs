@@ -64,7 +64,7 @@ pub(crate) struct Settings {
     pub(crate) max_hold: Option<Duration>,
     pub(crate) on_lost: OnLost,
     pub(crate) release: Release,
-    /// The retention of the result, if the call is idempotent.
+    /// How long the result is stored, if the call is idempotent.
     pub(crate) idempotent: Option<Duration>,
     pub(crate) at_most_once: bool,
     /// Whether the body starts immediately after the lock is acquired, so that the acquisition can
@@ -77,8 +77,8 @@ pub(crate) struct Settings {
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) settle: Option<Duration>,
     pub(crate) origin: Origin,
-    /// Whether the call only waits to take over from a leader or a job's run. That may take for ever,
-    /// and needs no FIFO order.
+    /// Whether the call is a standby, which only waits to take over from a leader or a running job.
+    /// A standby may wait indefinitely, and doesn't need to be served in FIFO order.
     pub(crate) is_standby: bool,
     /// The address of the transaction that the function borrows from its caller.
     pub(crate) transaction: Option<NonZeroUsize>,
@@ -96,8 +96,8 @@ impl Settings {
         }
     }
 
-    /// Returns how long to wait for another call of the same task: as long as `wait` or `retry`
-    /// would wait for any other holder.
+    /// Returns how long to wait for a lock held by another call in the same task. This is the same
+    /// time that `wait` or `retry` would allow for any other holder.
     pub(crate) fn nested_wait_budget(&self) -> Duration {
         match self.wait {
             Some(wait) => self.wait_budget(wait),
@@ -109,15 +109,16 @@ impl Settings {
         }
     }
 
-    /// Returns how long to wait in the queue: at most `wait`, and no longer than the pauses of the
-    /// call's own `retry` would take.
+    /// Returns how long to wait in the queue. This is `wait`, capped at the sum of the retry delays
+    /// if the call sets its own `retry`.
     pub(crate) fn wait_budget(&self, wait: Duration) -> Duration {
         let Some(retry) = self.wait_retry else {
             return wait;
         };
 
         let mut pauses = self.backoff.pauses();
-        // After 1,000 pauses the backoff has reached its maximum, so multiply for the rest.
+        // Add up at most 1,000 delays individually. By then, the backoff has reached its maximum,
+        // so the total of the remaining delays can be computed by multiplying.
         let single = retry.min(1_000);
         let sum = (0..single)
             .map(|_| pauses.next(None))

@@ -20,8 +20,8 @@ pub(super) fn busy(
     write!(f, "lock `{}` is {state}", OneLine(key))
 }
 
-/// Describes the holder of a busy lock and the rest of its lease, or the waiter for which the lock
-/// is reserved.
+/// Describes who holds a busy lock and when the lease expires. If the lock is reserved for a
+/// waiter, names that waiter instead.
 fn held_by(holder: &str, hint: HolderHint, remaining: Duration) -> String {
     let name = OneLine(holder);
     match HolderKind::parse(holder) {
@@ -67,7 +67,7 @@ pub(super) fn gave_up(
     Ok(())
 }
 
-/// Writes the keys that the caller of a busy lock holds, if there are any.
+/// If the caller holds other locks, lists their keys and warns about a possible deadlock.
 fn warn_of_deadlock(f: &mut Formatter<'_>, held: &[String]) -> fmt::Result {
     let Some((first, others)) = held.split_first() else {
         return Ok(());

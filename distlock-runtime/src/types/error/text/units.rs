@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Formats a duration for people: `21.4s`, `512ms`.
+/// Formats a duration in a human-readable form, such as `21.4s` or `512ms`.
 pub(super) fn brief(duration: Duration) -> String {
     let millis = duration.as_millis();
     if millis < 1_000 {
