@@ -221,7 +221,7 @@ impl StoreError {
     }
 
     /// Converts an unanswered error to a transient error. Use this when the request is known to
-    /// have had no effect.
+    /// have left nothing to undo.
     pub(crate) fn nothing_done(mut self) -> StoreError {
         if self.is_unanswered() {
             self.kind = Kind::Transient;
