@@ -58,8 +58,8 @@ pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn 
     let info = configure(own.get_connection_info().clone());
     #[cfg(feature = "tls-no-provider")]
     if is_tls(&info) {
-        // A client that uses native TLS doesn't need a provider, so a missing one isn't an error
-        // here.
+        // A client that uses native TLS doesn't need a rustls crypto provider, so it isn't an error
+        // if no provider can be installed.
         let _ = super::net::tls::install_provider();
     }
 
@@ -89,7 +89,7 @@ pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn 
     ))
 }
 
-/// Creates the store that fits a deployment.
+/// Creates the right kind of store for a deployment.
 fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     let has_tls = match &servers {
         Deployment::One(info)
@@ -111,8 +111,9 @@ fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, Loc
 
     let in_cluster = matches!(servers, Deployment::Cluster { .. });
     let setup = Arc::new(Setup {
-        // In Redlock, a request to a slow server outlives its caller. If a failed batch resent that
-        // request, it could arrive after its own release.
+        // Redlock doesn't use batches, because a request to a slow server outlives its caller. If a
+        // batch failed and resent an acquisition, the acquisition could arrive after the lock's
+        // release.
         has_batches: !matches!(servers, Deployment::Redlock(_)),
         in_cluster,
         may_be_sharded: in_cluster.into(),

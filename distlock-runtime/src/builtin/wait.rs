@@ -29,11 +29,10 @@ use crate::store::{Acquired, OnWaitEvent, Refusal, WaitEvent};
 /// The range of the random pause after a transient error.
 const BACKOFF_MILLIS: std::ops::Range<u64> = 50..150;
 
-/// Calls `ask` until the lock is granted, the key has a saved result, or an error is final.
+/// Calls `ask` until the lock is granted, the key has a saved result, or an error can't be retried.
 ///
-/// After a refusal, this awaits `pause`, which gets the hint `H` that `ask` has returned. After a
-/// transient error, it backs off briefly, or until `woken` completes. Each step is passed to
-/// `report`.
+/// After a refusal, awaits `pause` with the hint `H` that `ask` returned. After a transient error,
+/// backs off briefly, but retries early if `woken` completes. Each step is passed to `report`.
 pub(crate) async fn ask_until_granted<H, A, P, W>(
     report: OnWaitEvent<'_>,
     ask: impl Fn() -> A,
@@ -54,8 +53,8 @@ where
                 report(WaitEvent::Refused(&refusal));
                 pause(refusal, hint).await;
             }
-            // After an unsettled error, the next attempt needs a new token, so the caller has to
-            // start over.
+            // Don't retry an unsettled error here. The next attempt needs a new token, so the
+            // caller has to start over.
             Err(error) if error.is_transient() && !error.is_unsettled() => {
                 report(WaitEvent::Failed(&error));
                 let _ = timeout(

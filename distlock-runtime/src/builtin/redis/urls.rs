@@ -128,7 +128,7 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
             template: first()?,
             seeds: hosts,
         }),
-        // A standalone server has returned above.
+        // `Standalone` can't occur here, because it was handled above.
         SchemeTopology::Redlock | SchemeTopology::Standalone => quorum(
             hosts
                 .iter()
@@ -138,7 +138,8 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
     }
 }
 
-/// Encodes the characters that would end a login when the `redis` crate parses it, and adds the `@`.
+/// Percent-encodes the characters that the `redis` crate would read as the end of the login, and
+/// appends `@`.
 fn encode_login(login: &str) -> String {
     login
         .replace('/', "%2F")
@@ -166,7 +167,7 @@ fn several_hosts(hosts: &str, login: &str, default_port: u16) -> Result<Vec<Host
     Ok(hosts)
 }
 
-/// Parses the URLs of independent servers, one for each.
+/// Parses the URLs of a Redlock, with one URL for each server.
 pub(super) fn redlock(urls: &[String]) -> Result<Deployment, LockError> {
     let server = |(url, number): (&String, usize)| {
         let url = unquoted(url);
@@ -219,7 +220,7 @@ fn scheme(given: &str) -> Result<String, LockError> {
     Ok(scheme)
 }
 
-/// Splits a scheme that [`scheme`] has returned into its transport and its topology.
+/// Splits the output of [`scheme`] into a transport and a topology.
 fn split_scheme(scheme: &str) -> (&str, SchemeTopology) {
     match scheme.split_once('-') {
         None => (scheme, SchemeTopology::Standalone),
@@ -229,7 +230,7 @@ fn split_scheme(scheme: &str) -> (&str, SchemeTopology) {
     }
 }
 
-/// Removes the service name, which follows a `#`, from the URL, and returns it.
+/// Removes the `#service` part from the URL, and returns the service name.
 fn split_off_service<'a>(
     url: &mut Url<'a>,
     topology: SchemeTopology,
@@ -269,7 +270,7 @@ fn service_name(name: &str) -> Result<String, LockError> {
         ));
     }
 
-    // Redis documents these characters for `sentinel monitor`.
+    // These are the characters that the Redis documentation allows in a `sentinel monitor` name.
     if !name
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
@@ -284,10 +285,11 @@ fn service_name(name: &str) -> Result<String, LockError> {
     Ok(name.to_owned())
 }
 
-/// Parses the URL of one server. Adds the name of our library, and RESP3 unless the URL names a
-/// protocol.
+/// Parses the URL of one server. Sets our library name, and selects RESP3 unless the URL specifies
+/// a protocol.
 fn info(url: &str, has_protocol: bool) -> Result<ConnectionInfo, LockError> {
-    // The `redis` crate refuses `rediss://` unless the application has turned on its TLS.
+    // The `redis` crate rejects `rediss://` unless the application enabled that crate's TLS
+    // support. Parse the URL as `redis://`, and switch to TLS afterwards.
     let plain = url
         .strip_prefix("rediss:")
         .map(|rest| format!("redis:{rest}"));
@@ -330,7 +332,7 @@ trait SetLibName: Sized {
 
 impl SetLibName for redis::RedisConnectionInfo {}
 
-/// Returns the position, from 1, of the first item that equals an earlier item.
+/// Returns the 1-based position of the first item that equals an earlier item.
 fn repeated<T: PartialEq>(items: &[T]) -> Option<usize> {
     let is_repeated = |(index, item)| items.iter().take(index).any(|earlier| earlier == item);
     Some(items.iter().enumerate().position(is_repeated)? + 1)

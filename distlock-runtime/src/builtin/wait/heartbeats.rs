@@ -41,7 +41,7 @@ use crate::base::gauge::Gauge;
 use crate::base::sync::Mutex;
 use crate::store::{Lock, OnWaitEvent, OwnedLock, Refusal, StoreError, WaitEvent};
 
-/// The limit on the waiters in one request.
+/// The maximum number of waiters in one request.
 const MAX_BATCH_LEN: usize = 500;
 /// The interval at which due heartbeats are collected.
 const TICK: Duration = Duration::from_millis(25);
@@ -50,27 +50,28 @@ const TICK: Duration = Duration::from_millis(25);
 /// with the number of waiters limits the writes to the store.
 const SPACING: Duration = Duration::from_micros(100);
 
-/// The longest heartbeat interval. Redis treats a heartbeat that is dated further ahead as the sign
-/// of a wrong clock.
+/// The longest heartbeat interval. If a heartbeat is dated further ahead than this, the Redis store
+/// assumes that the clock is wrong.
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a waiter gets heartbeats without being polled. A lock manager polls each live waiter
-/// more often than this.
+/// How long heartbeats continue for a waiter whose future isn't being polled. A lock manager polls
+/// each live waiter more often than this.
 const MAX_SILENCE: Duration = Duration::from_secs(15);
 
 /// The reply to a batch: for each waiter, the refusal that still applies, or `None` if the waiter
 /// must send its own request.
 pub(crate) type Refusals = Vec<Option<Refusal>>;
 
-/// A store that can take the heartbeats of several waiters in one request.
+/// A store that can send the heartbeats of several waiters in one request.
 pub(crate) trait SendHeartbeats: Sync {
-    /// Returns an id of the server that has `key`. A batch has only the keys of one server.
+    /// Returns an ID for the server that stores `key`. All keys in a batch belong to the same
+    /// server.
     fn node(&self, _key: &str) -> u64 {
         0
     }
 
-    /// Keeps these waiters in their queues for `extra` longer than their own requests would. Must
-    /// never add a waiter to a queue.
+    /// Sends a heartbeat for each waiter. The heartbeat holds the waiter's position for as long as
+    /// the waiter's own request would, plus `extra`. It must never add a waiter to a queue.
     fn send(
         &self,
         locks: &[Lock<'_>],
@@ -100,7 +101,8 @@ struct IdleWaiter {
 struct Mailbox {
     /// When the waiter's future was last polled.
     polled: Time,
-    /// The refusal from the last heartbeat and its time, until the waiter has reported it.
+    /// The refusal from the last heartbeat, and when it arrived. Cleared when the waiter reports
+    /// it.
     refusal: Option<(Refusal, Time)>,
 }
 
@@ -111,8 +113,8 @@ impl Heartbeats {
         self.senders.get() > 0
     }
 
-    /// Has the background task send a waiter's heartbeats, the first one after `pause`. Returns
-    /// when the waiter is woken.
+    /// Hands a waiter's heartbeats to the background task, and waits until the waiter is woken. The
+    /// first heartbeat is sent after `pause`.
     pub(crate) async fn keep(
         &self,
         lock: &Lock<'_>,
@@ -138,7 +140,8 @@ impl Heartbeats {
         self.added.notify_one();
 
         let mut woken = pin!(wakeup.woken());
-        // A heartbeat doesn't wake the waiter. Its refusal is reported at the next poll.
+        // A heartbeat that returns a refusal doesn't wake the waiter, so report the refusal
+        // whenever this future is next polled.
         poll_fn(|cx| {
             if let Some(refusal) = idle.take_refusal() {
                 report(WaitEvent::Refused(&refusal));
@@ -148,8 +151,8 @@ impl Heartbeats {
         .await;
     }
 
-    /// Runs the background task. Each server has its own rounds, so that a silent server delays no
-    /// other.
+    /// Runs the background task. Each server has its own rounds, so that a silent server doesn't
+    /// delay heartbeats to other servers.
     pub(crate) async fn run(&self, store: &impl SendHeartbeats, wakeups: &Wakeups) {
         let _sender = (self.senders.count(), WakeAllOnDrop(wakeups));
         let mut rounds = FuturesUnordered::new();
@@ -165,7 +168,8 @@ impl Heartbeats {
             while let Ok(Some(node)) = timeout_at(tick, rounds.next()).await {
                 busy.remove(&node);
             }
-            // The loop above ends before the tick if no round is left.
+            // Wait for the rest of the tick, because the loop above exits early if no rounds are
+            // left.
             sleep_until(tick).await;
 
             for idle in self.take_due() {
@@ -175,7 +179,8 @@ impl Heartbeats {
                     .push(idle);
             }
 
-            // The waiters of a server with a round in flight stay in `by_node` for a later tick.
+            // If a server already has a round in flight, its waiters stay in `by_node` until a
+            // later tick.
             for (node, due) in by_node.extract_if(|node, _| busy.insert(*node)) {
                 rounds.push(boxed(async move {
                     self.round(store, due, wakeups).await;
@@ -223,8 +228,9 @@ impl Heartbeats {
             .collect()
     }
 
-    /// Schedules a waiter's next heartbeat. Wakes the waiter instead if the heartbeat has found no
-    /// `obstacle`, if too few waiters are left for batching, or if the waiter isn't being polled.
+    /// Schedules a waiter's next heartbeat. Wakes the waiter instead if the last heartbeat returned
+    /// no refusal (`obstacle` is `None`), if too few waiters are left for batching, or if the
+    /// waiter isn't being polled.
     fn reschedule(
         &self,
         idle: &Arc<IdleWaiter>,
@@ -271,8 +277,8 @@ impl Drop for WakeAllOnDrop<'_> {
     }
 }
 
-/// Sends one batch, with the longest timeout among its waiters. Returns `None` after two failures.
-/// It retries once, because a pause of this process makes the request in flight time out.
+/// Sends one batch, using the longest timeout among its waiters. Retries once, in case the request
+/// timed out while this process was paused. Returns `None` if both attempts fail.
 async fn send(
     store: &impl SendHeartbeats,
     batch: &[Arc<IdleWaiter>],
@@ -294,8 +300,8 @@ async fn send(
 }
 
 impl IdleWaiter {
-    /// Records a poll, and takes the last heartbeat's refusal, with its remaining time brought up
-    /// to date.
+    /// Records that the waiter was polled, and takes the last heartbeat's refusal. The time since
+    /// that heartbeat is subtracted from the refusal's `remaining`.
     fn take_refusal(&self) -> Option<Refusal> {
         let now = Time::now();
         let mut mailbox = self.mailbox.lock();

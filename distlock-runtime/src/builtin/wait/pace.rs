@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::base::clock::Time;
 use crate::store::Lock;
 
-/// Up to this many waiters poll individually instead of using batched heartbeats. Polling finds a
-/// free lock one request sooner.
+/// Heartbeats are batched only if there are more waiters than this. Otherwise, each waiter polls
+/// individually, which acquires a free lock with one less request.
 pub(crate) const BATCH_THRESHOLD: usize = 16;
 
 /// The longest pause, and the heartbeat interval. It is less than a third of any
@@ -41,8 +41,8 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// Returns the pause before the next request. Without notifications, it grows with the
-    /// position, and with the time since the queue has moved.
+    /// Returns the pause before the next request. Without notifications, the pause grows with the
+    /// number of waiters ahead, and with the time since the queue last moved.
     pub(crate) fn pause(self, is_notified: bool, now: Time) -> Duration {
         if is_notified {
             return MAX_PAUSE;

@@ -19,7 +19,8 @@ use crate::base::clock::Time;
 use crate::base::gauge::Gauge;
 use crate::store::{Acquired, Grant, Lock, OnWaitEvent, Refusal, Reply, StoreError};
 
-/// A server's reply to a request for a lock. Unlike [`Acquired`], a refusal can have a position.
+/// A server's reply to a request for a lock. Unlike [`Acquired`], it can include a refused caller's
+/// position in the queue.
 #[derive(Debug)]
 pub(crate) enum AcquireReply {
     Granted(Grant),
@@ -55,15 +56,16 @@ pub(crate) struct Waiters {
 }
 
 impl Waiters {
-    /// Calls `ask` until the lock is granted, the key has a saved result, or an error is final.
+    /// Calls `ask` until the lock is granted, the key has a saved result, or an error can't be
+    /// retried.
     pub(crate) async fn ask_until_granted<'a>(
         &self,
         lock: &Lock<'_>,
         ask: &(dyn Fn() -> Reply<'a, AcquireReply> + Sync),
         report: OnWaitEvent<'_>,
     ) -> Result<Acquired, StoreError> {
-        // Register before the first request, so that a notification that overtakes its reply is
-        // kept.
+        // Register before sending the first request, so that we don't miss a notification that
+        // arrives before the reply.
         let wakeup = &self.wakeups.register(lock.token);
 
         let mut seen = None;
@@ -81,7 +83,7 @@ impl Waiters {
         let wait = |refusal: Refusal, ahead| {
             self.wakeups.need();
 
-            // The queue has moved if the position or the holder differs from the last refusal's.
+            // The queue has moved if our position or the holder changed since the last refusal.
             if seen.replace((ahead, refusal.holder)) != seen {
                 moved = Time::now();
             }
@@ -94,8 +96,8 @@ impl Waiters {
             let pause = pace.before_expiry(pause, refusal.remaining);
 
             async move {
-                // A batch is sent only every 25 ms. A limited number of waiters with a shorter
-                // pause go on polling by themselves.
+                // Batches are sent only every 25 ms, so let a limited number of waiters with a
+                // shorter pause keep polling individually.
                 let hurried = (pause < MAX_FIRST_PAUSE / 2 && self.hurried.get() < BATCH_THRESHOLD)
                     .then(|| self.hurried.count());
                 if hurried.is_none()
@@ -106,7 +108,8 @@ impl Waiters {
                         .keep(lock, pace, pause, wakeup, report)
                         .await;
                 } else {
-                    // After a notification and after the timeout, the next step is the same.
+                    // Ignore the result, because the waiter retries whether it was notified or
+                    // timed out.
                     let _ = timeout(pause, wakeup.woken()).await;
                 }
             }
@@ -115,7 +118,7 @@ impl Waiters {
         ask_until_granted(report, ask_for_position, wait, || wakeup.woken()).await
     }
 
-    /// Sends the batched heartbeats. Never returns, and belongs in the store's background task.
+    /// Sends the batched heartbeats, and never returns. Call this from the store's background task.
     pub(crate) async fn send_heartbeats(&self, store: &impl SendHeartbeats) {
         self.heartbeats.run(store, &self.wakeups).await;
     }

@@ -33,15 +33,17 @@ const IDLE_CHECK: Duration = Duration::from_secs(4);
 #[derive(Default)]
 pub(crate) struct Wakeups {
     by_token: Mutex<HashMap<String, Arc<Notify>>>,
-    /// Counts the calls of [`need`](Self::need), so that a short wait between two checks is seen.
+    /// Counts calls to [`need`](Self::need), so that we notice a wait that starts and finishes
+    /// between two idle checks.
     waits: AtomicUsize,
     /// Whether the store needs a subscription.
     needed: AtomicBool,
     /// Wakes [`keep`](Self::keep) when `needed` is set.
     begin: Notify,
-    /// Whether the server can't send notifications, so that the first waiter has to poll fast.
+    /// Set if the server can't send notifications. The first waiter then has to poll frequently.
     never_come: AtomicBool,
-    /// Whether the last subscription has failed. Only the first failure in a row logs a warning.
+    /// Whether the last subscription failed. Only the first of several consecutive failures logs a
+    /// warning.
     failed: AtomicBool,
 }
 
@@ -67,7 +69,7 @@ impl Wakeups {
         }
     }
 
-    /// Returns whether a caller has waited in the last seconds.
+    /// Returns whether any caller has waited in the last few seconds.
     #[cfg(feature = "postgres")]
     pub(crate) fn is_needed(&self) -> bool {
         self.needed.load(Ordering::Relaxed)
@@ -183,7 +185,7 @@ pub(crate) struct Wakeup<'a> {
 }
 
 impl Wakeup<'_> {
-    /// Waits for a notification. Returns at once if one has arrived since the last call.
+    /// Waits for a notification. Returns immediately if one has arrived since the last call.
     pub(crate) async fn woken(&self) {
         self.notify.notified().await;
     }
@@ -192,8 +194,8 @@ impl Wakeup<'_> {
 impl Drop for Wakeup<'_> {
     fn drop(&mut self) {
         let mut by_token = self.wakeups.by_token.lock();
-        // Remove only our own entry. The next caller of this process may have taken over the token,
-        // and have registered already.
+        // Remove only our own entry. The next caller in this process may already have taken over
+        // the token and registered under it.
         if by_token
             .get(&self.token)
             .is_some_and(|notify| Arc::ptr_eq(notify, &self.notify))

@@ -30,16 +30,16 @@ use crate::builtin::wait::waiters::AcquireReply;
 use crate::store::{Boxed, Grant, HolderKind, Lock, LockMode, Refusal, StoreError, WILL_QUEUE};
 use crate::types::options::Options;
 
-/// The status of an acquiring script that has refused the lock.
+/// The status that an acquisition script returns when it refuses the lock.
 const REFUSED: i64 = 0;
 
-/// The status of an acquiring script that has granted the lock.
+/// The status that an acquisition script returns when it grants the lock.
 const GRANTED: i64 = 1;
 
-/// The status of an acquiring script that has found a saved result.
+/// The status that an acquisition script returns when it finds a saved result.
 const HAS_RESULT: i64 = 2;
 
-/// The status of an acquiring script that has granted the lock, and created its mark.
+/// The status that an acquisition script returns when it grants the lock and creates its mark.
 const GRANTED_WITH_MARK: i64 = 3;
 
 /// The `PTTL` of a key without an expiry.
@@ -48,7 +48,7 @@ const NO_EXPIRY: i64 = -1;
 /// The kind of acquisition, which determines the command to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AcquireKind {
-    /// No earlier request with these tokens is unanswered.
+    /// There are no earlier, unanswered requests with these tokens.
     First,
     /// An earlier request may have set the locks.
     Retry,
@@ -60,7 +60,7 @@ pub(crate) enum AcquireKind {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum QueuePosition {
     First,
-    /// The caller is behind others, or not in the queue.
+    /// The caller is behind other waiters, or isn't in the queue.
     Unknown,
 }
 
@@ -115,13 +115,14 @@ impl Connection {
 
         Ok(match lock.mode {
             LockMode::Exclusive => number.try_into().ok().map(Duration::from_millis),
-            // The set contains a counter in addition to the holders.
+            // The set contains a counter as well as the holders, so all permits are taken once it
+            // has more than `permits` members.
             LockMode::Permits(permits) if number > permits.into() => Some(Duration::ZERO),
             LockMode::Permits(_) | LockMode::Read => None,
         })
     }
 
-    /// Acquires a lock by a plain `SET`, which costs as much as in hand-written code.
+    /// Acquires a lock with a plain `SET`, so that it costs no more than a hand-written Redis lock.
     async fn set(&self, lock: &Lock<'_>) -> Result<AcquireReply> {
         let name = self.identity().name_of(lock);
         let mut set = Command::new("SET")
@@ -148,11 +149,11 @@ impl Connection {
 
     /// Reads the holder and the remaining ttl of a lock whose `SET` was refused.
     ///
-    /// The holder may have changed since the `SET`. A stale refusal is harmless: it only serves
-    /// messages and the backoff before the next attempt.
+    /// The holder may have changed since the `SET`. This is harmless, because the details are only
+    /// used in messages and to choose the backoff before the next attempt.
     async fn query_holder(&self, name: &Name<'_>, lock: &Lock<'_>) -> Result<AcquireReply> {
         let begin = Time::now();
-        // Read only the start, because another program's value may be megabytes long.
+        // Read only the start of the value, because another program's value may be megabytes long.
         let holder = Command::new("GETRANGE")
             .name(name, "")
             .number(0)
@@ -169,15 +170,16 @@ impl Connection {
         if let Some(Err(error)) = replies.first()
             && is_wrong_type(error)
         {
-            // A bare key of another type is another program's lock, such as Redisson's hash.
+            // A bare key that isn't a string is another program's lock. Redisson uses a hash, for
+            // example.
             if self.identity().is_bare()
                 && let Some(Ok(remaining)) = replies.get(1)
             {
                 return self.refused("", remaining, 0, QueuePosition::Unknown);
             }
 
-            // A shared lock is a sorted set. The script checks whether all of its leases have
-            // expired.
+            // The key may be a shared lock, which is stored as a sorted set. Retry with the script,
+            // which checks whether all leases in the set have expired.
             return self
                 .acquire_by_script(&since(begin, lock), AcquireKind::Retry)
                 .await;
@@ -208,7 +210,7 @@ impl Connection {
         }
     }
 
-    /// Acquires one lock with the script for its mode and for `kind`.
+    /// Acquires one lock with a script, which is chosen by the lock's mode and by `kind`.
     async fn acquire_by_script(&self, lock: &Lock<'_>, kind: AcquireKind) -> Result<AcquireReply> {
         let script = match kind {
             AcquireKind::Wait => &WAIT,
@@ -253,7 +255,8 @@ impl Connection {
         let has_result = locks.iter().any(|lock| lock.idempotent);
         let command = |eval| {
             let command = acquire_all(eval, first, locks, self.identity());
-            // The batch script doesn't look for saved results.
+            // Don't batch an idempotent request, because the batch script doesn't look for saved
+            // results.
             if has_result {
                 command
             } else {
@@ -265,8 +268,8 @@ impl Connection {
         self.parse_reply(&reply, locks, AcquireKind::Retry).await
     }
 
-    /// Parses the reply of an acquiring script: an array that begins with the status. A grant may
-    /// also be the status alone.
+    /// Parses the reply of an acquisition script, which is an array that begins with the status.
+    /// For a granted lock, the reply may also be just the status.
     async fn parse_reply(
         &self,
         reply: &Value,
@@ -293,7 +296,8 @@ impl Connection {
                     contended: *others > 0,
                 }))
             }
-            // A script answers with the length in place of a long result.
+            // For a long result, the script returns only the length, and we download the result
+            // separately.
             [Value::Int(HAS_RESULT), Value::Int(bytes @ 0..), _] => {
                 self.replay(locks, usize::try_from(*bytes).unwrap_or(usize::MAX), kind)
                     .await
@@ -358,8 +362,8 @@ impl Connection {
                 let found = "an empty string or a value that is not a string";
                 return Err(StoreError::foreign(found).at(index));
             }
-            // Many other libraries' locks have no expiry, like redis-py's by default, or receive it
-            // from a second command. Their holder deletes them.
+            // Many other libraries set no expiry on their locks (redis-py's default), or set it
+            // with a second command. Treat the key as a held lock, which its holder will delete.
             Value::Int(NO_EXPIRY) if is_foreign => {
                 name.push_str(HolderKind::WithoutExpiry.suffix());
                 Options::MAX_TTL

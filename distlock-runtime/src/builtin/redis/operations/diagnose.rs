@@ -19,7 +19,7 @@ pub(crate) enum Replication {
 }
 
 impl Connection {
-    /// Returns findings about the server's `INFO`, and about our user's right to publish.
+    /// Checks the server's `INFO` and our user's permission to publish, and returns the findings.
     pub(crate) async fn diagnose(
         &self,
         replication: Replication,
@@ -72,7 +72,8 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
         (None, version) => format!("Redis {}", version.unwrap_or("(unknown version)")),
     };
 
-    // Without a memory limit, no policy evicts anything yet.
+    // Redis evicts nothing until a memory limit is set, so without a limit an unsafe policy is only
+    // a warning.
     let eviction = if info.field("maxmemory") == Some("0") {
         Severity::Warning
     } else {
@@ -83,7 +84,8 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
     } else {
         Severity::Warning
     };
-    // Replicas that confirm each lock keep it if the server fails, unless all fail together.
+    // If replicas confirm each lock, missing persistence is only a warning. The lock survives
+    // unless the server and its replicas all fail together.
     let persistence = match replication {
         Replication::Acks(1..) => Severity::Warning,
         _ => Severity::Error,
@@ -111,7 +113,8 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
         },
     ];
 
-    // Managed services omit fields. Report a missing field as unknown, not as good.
+    // Managed services omit some `INFO` fields. If a field is missing, report its check as unknown
+    // rather than passed.
     for (finding, field) in findings.iter_mut().zip([
         "redis_version",
         "maxmemory_policy",

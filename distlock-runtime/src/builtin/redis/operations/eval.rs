@@ -26,9 +26,11 @@ pub(crate) enum RequestSize {
 }
 
 impl Connection {
-    /// Releases a lock, ordered after every command that was sent over this connection before.
+    /// Releases a lock, and ensures that the release runs after every earlier command on this
+    /// connection.
     pub(crate) async fn release_behind(&self, lock: &Lock<'_>) -> Result<Freed> {
-        // A batched release would overtake an acquisition that is deferred, or in an open batch.
+        // Close the batches first. Otherwise, a batched release would overtake an acquisition that
+        // is deferred or still in an open batch.
         self.link.close_batches();
         match &self.endpoint.primary {
             // Writes to a former primary are lost, so there is nothing to release.
@@ -40,9 +42,9 @@ impl Connection {
         }
     }
 
-    /// Releases a lock that others may wait for.
+    /// Releases a lock that may have waiters.
     pub(crate) async fn release(&self, lock: &Lock<'_>) -> Result<Freed> {
-        // Without scripts there are no queues.
+        // Queues need scripts, so on a server without scripts the lock can't have waiters.
         if !self.link.capabilities.has_scripts {
             return self.free_unwaited(lock).await;
         }
@@ -102,8 +104,8 @@ impl Connection {
                 .collect();
             let mut replies = self.send_all(&commands, left()).await?;
 
-            // Resend only the commands that got `NOSCRIPT`. A batch may have run the others, and a
-            // second release would report the lock as lost.
+            // Resend only the commands that failed with `NOSCRIPT`. The other commands may have run
+            // in a batch, and repeating a release would wrongly report the lock as lost.
             let (missing, commands): (Vec<_>, Vec<_>) = replies
                 .iter_mut()
                 .zip(locks)
@@ -177,9 +179,10 @@ impl Connection {
         self.call(&script.source, &command, lock.timeout).await
     }
 
-    /// Runs a script for one lock that also changes the lock's mark. `command` adds the keys and
-    /// arguments. Returns `None`, with nothing done, if the lock has no mark, or if the mark may be
-    /// on another server.
+    /// Runs a script that changes both a lock and its mark. `command` adds the keys and arguments.
+    ///
+    /// Returns `None` without changing anything if the lock has no mark, or if the mark may be on
+    /// another server.
     pub(crate) async fn eval_with_mark(
         &self,
         script: &'static Script,
@@ -196,7 +199,8 @@ impl Connection {
             self.batchable(command, &script.source, lock, RequestSize::OneLock)
         };
 
-        // The caller may be cancelled during the request, so the mark is noted as sent first.
+        // Record the mark as sent before sending it, because the caller may be cancelled during the
+        // request.
         mark.note_sent();
         match self.call(&script.source, &command, lock.timeout).await {
             Err(error) if is_cross_slot(&error) => None,
@@ -219,15 +223,16 @@ impl Connection {
             reply = self.send(&command(script.by_text()), left).await;
         }
 
-        // A single endpoint may have shards behind it, whatever its `HELLO` says.
+        // A `CROSSSLOT` error shows that there are several shards behind this endpoint, regardless
+        // of what `HELLO` reported.
         if reply.as_ref().is_err_and(has_several_slots) {
             self.endpoint.setup.assume_shards();
         }
         reply.map_err(|error| self.endpoint.explain(error, Some(script)))
     }
 
-    /// Marks a script's command as batchable if the server allows batches, which contain keys from
-    /// several slots.
+    /// Marks a script's command as batchable if this store can use batches. A batch contains keys
+    /// from several slots, so the server must have only one shard.
     pub(crate) fn batchable(
         &self,
         mut command: Command,

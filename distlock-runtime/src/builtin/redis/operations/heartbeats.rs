@@ -25,7 +25,8 @@ impl Connection {
                 .call(&HEARTBEAT, &|eval| command(eval, locks), timeout)
                 .await
             {
-                // The server may refuse the command because of one lock, or because of their slots.
+                // The server may have rejected the whole command because of one lock, or because
+                // the locks are in different slots. Fall back to one command per lock.
                 Err(error) if !error.is_transient() => {}
                 reply => return Ok(self.refusals(&reply?)),
             }
@@ -56,8 +57,9 @@ impl Connection {
             .collect())
     }
 
-    /// Parses the pairs of holder and remaining milliseconds that `HEARTBEAT` returns. -1 becomes
-    /// `None`: that waiter has to run `WAIT` itself.
+    /// Parses the reply of `HEARTBEAT`, which gives the holder and the remaining milliseconds for
+    /// each waiter. A time of -1 becomes `None`, which means that the waiter must run the `WAIT`
+    /// script itself.
     fn refusals(&self, reply: &Value) -> Refusals {
         let obstacle = |pair: &[Value]| {
             let [holder, Value::Int(remaining)] = pair else {

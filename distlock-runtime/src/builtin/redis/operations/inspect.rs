@@ -69,7 +69,7 @@ impl Connection {
     }
 
     /// Runs one `SCAN`. Returns the next cursor, which is 0 at the end, and the keys for each
-    /// pattern. Several patterns must all be within [`Pattern::shared_glob`].
+    /// pattern. If there are several patterns, [`Pattern::shared_glob`] must cover all of them.
     pub(crate) async fn scan(
         &self,
         patterns: &[Pattern<'_>],
@@ -103,7 +103,9 @@ impl Connection {
             _ => Pattern::shared_glob(*layout, prefix, has_locks),
         };
 
-        // A bare lock can have any name, and a proxy would run the script on only one shard.
+        // Use a script to filter out saved results on the server if possible. This doesn't work for
+        // bare locks, which can have any name, or behind a proxy, which would run the script on
+        // only one shard.
         let setup = &self.endpoint.setup;
         let can_filter = self.link.capabilities.has_scripts
             && !self.identity().is_bare()
@@ -116,7 +118,7 @@ impl Connection {
                 .arg(&glob)
                 .number(COUNT);
             match self.request(&script, timeout).await {
-                // Not every server lets a script scan.
+                // Some servers don't allow `SCAN` in scripts, so fall back to a plain `SCAN`.
                 Err(error) if !error.is_unanswered() => {}
                 reply => return reply,
             }

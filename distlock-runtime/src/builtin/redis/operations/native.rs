@@ -23,7 +23,8 @@ impl Connection {
             && let Some(delete) = self.link.capabilities.delete(&name, lock)
         {
             match self.send(&delete, lock.timeout).await {
-                // Our user may not have permission, or a proxy may not know the command.
+                // Our user may not have permission, or a proxy may not support the command. Use the
+                // script on this connection from now on.
                 Err(error) if is_unsupported(&error) => {
                     self.refuses_native.store(true, Ordering::Relaxed);
                 }
@@ -40,8 +41,8 @@ impl Connection {
             .map(Freed::from_unwaited)
     }
 
-    /// Renews exclusive locks by `SET .. IFEQ`, on a server without scripts. Such a server has no
-    /// queues, so no waiter has changed our values.
+    /// Renews exclusive locks with `SET .. IFEQ` on a server without scripts. An exact comparison
+    /// is enough, because such a server has no queues, so no waiter can have flagged our values.
     pub(crate) async fn renew_without_scripts(
         &self,
         locks: &[Lock<'_>],

@@ -17,7 +17,8 @@ use crate::store::{Lock, StoreError};
 type Replies = Vec<Result<i64>>;
 
 impl Connection {
-    /// Renews locks. If the connection stays silent meanwhile, the next try gets a new one.
+    /// Renews locks. If the connection stays silent during the request, retires it so that the next
+    /// attempt uses a new connection.
     pub(crate) async fn renew(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
         let replies = self.send_renewals(locks, begin).await;
 
@@ -70,8 +71,8 @@ impl Connection {
         replies.map(|reply| reply.unwrap_or_else(too_few)).collect()
     }
 
-    /// Renews exclusive locks by `RENEW_ALL`. Falls back to single commands if the server rejects
-    /// it.
+    /// Renews exclusive locks with `RENEW_ALL`. Falls back to one command per lock if the server
+    /// rejects the script.
     async fn renew_together(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
         let command = |eval| renew_all(eval, locks, self.identity());
         let left = left(timeout_of(locks), begin);
@@ -79,7 +80,8 @@ impl Connection {
             Ok(lost) => self
                 .renewed_except(&lost, locks.len())
                 .ok_or_else(|| self.unexpected(&lost)),
-            // The server may refuse the command because of one lock, or because there are so many.
+            // The server may have rejected the whole command because of one lock, or because there
+            // are too many locks.
             Err(error) if !error.is_transient() => {
                 return self.run_all(&renewal, locks, begin).await;
             }

@@ -52,7 +52,7 @@ type Write = fn(&Lock<'_>) -> &'static Script;
 /// The connection for `WAIT`, which is opened before the write that it confirms.
 pub(crate) struct AckRoute {
     connection: Arc<Connection>,
-    /// The start of the timeout that the write and its confirmation share.
+    /// When the timeout started. The write and its confirmation share one timeout.
     pub(crate) sent: Time,
 }
 
@@ -88,12 +88,12 @@ impl Replicas {
         }
     }
 
-    /// Fails if a Sentinel primary appears to be isolated, so that the renewals just sent over
-    /// `connection` don't count. A new primary may be granting the same locks.
+    /// Fails if a Sentinel primary appears to be isolated. The renewals just sent over `connection`
+    /// can't be trusted in that case, because a new primary may be granting the same locks.
     ///
     /// Replicas are checked only while most sentinels are silent, so a dead replica alone never
-    /// causes a lost lock. `WAIT` runs on the renewals' own connection, because opening a new one
-    /// would need a sentinel.
+    /// causes a lost lock. `WAIT` runs on the renewals' own connection, because opening a new
+    /// connection would need a sentinel.
     pub(crate) async fn check_isolation(
         &self,
         connection: &Connection,
@@ -110,8 +110,8 @@ impl Replicas {
             .number(millis(MAX_RENEWAL_WAIT.min(timeout / 4)));
         let confirmed = connection.number(&connection.request(&wait, timeout).await?)?;
 
-        // Check again, because the watcher may just have been late, and has now had time for
-        // another poll.
+        // Check the sentinels' majority again. The watcher's poll may simply have been late, and
+        // could have finished during the `WAIT`.
         if confirmed >= i64::from(self.count) || has_majority() {
             return Ok(());
         }
@@ -123,7 +123,8 @@ impl Replicas {
         )))
     }
 
-    /// Joins the connection's batch, and sends it unless an earlier leader has settled this member.
+    /// Joins the connection's batch, and then sends the batch unless an earlier leader has already
+    /// stored this member's result.
     async fn join_batch(
         &self,
         write: Write,
@@ -133,7 +134,8 @@ impl Replicas {
     ) -> Result<()> {
         let begin = Time::now();
 
-        // Send the script's text. After a `NOSCRIPT`, `WAIT` would have no write to wait for.
+        // Send the script's text rather than its hash. If the renewal failed with `NOSCRIPT`,
+        // `WAIT` would have no write to wait for.
         let renewals = locks.iter().map(|lock| {
             let script = write(lock);
             (
@@ -148,7 +150,7 @@ impl Replicas {
             return Err(self.timed_out(connection, wait));
         };
 
-        // An earlier leader has sent our renewals while we waited for the mutex.
+        // An earlier leader may have sent our renewals while we waited for the mutex.
         if let Some(reply) = member.take_result() {
             return reply;
         }
@@ -157,8 +159,8 @@ impl Replicas {
         member.take_result().unwrap_or(sent)
     }
 
-    /// Pipelines the renewals of all members and one `WAIT`, and settles the members (step 4).
-    /// Returns an error if too few replicas have acknowledged.
+    /// Pipelines the renewals of all members and one `WAIT`, and stores the members' results (step
+    /// 4). Returns an error if too few replicas acknowledge the renewals.
     async fn send_batch(&self, connection: &Connection, timeout: Duration) -> Result<()> {
         let (wait_time, timeout) = split_timeout(timeout);
         let members = connection.acks.members();
@@ -193,7 +195,7 @@ impl Replicas {
         let mut replies = replies.into_iter();
         for member in members {
             match are_held(connection, &member.renewals, replies.by_ref()) {
-                // Leave the member unsettled: it may have time left for another `WAIT`.
+                // Don't fail this member yet, because it may have time left for another `WAIT`.
                 Ok(()) if enough.is_err() => {}
                 reply => member.complete(reply),
             }
@@ -220,7 +222,8 @@ fn are_held(
     renewals: &[Renewal],
     replies: &mut impl Iterator<Item = Result<Value, RedisError>>,
 ) -> Result<()> {
-    // Consume all of them before an early return, so that the next member reads its own.
+    // Consume all of this member's replies up front. Otherwise, an early return would leave some of
+    // them for the next member to read.
     let replies: Vec<_> = renewals.iter().zip(replies).collect();
 
     for ((script, _), renewed) in replies {
@@ -237,7 +240,7 @@ fn are_held(
 }
 
 /// Returns the timeout to pass to `WAIT`, and the timeout for its reply. The last sixteenth of
-/// `time` is left for releasing the lock again.
+/// `time` is reserved for releasing the lock if the replicas don't confirm it.
 fn split_timeout(time: Duration) -> (Duration, Duration) {
     let limit = time * 15 / 16;
     // Redis checks the timeouts of `WAIT` ten times a second, so the reply may be 100 ms late.

@@ -14,8 +14,8 @@ use crate::builtin::redis::transport::connection::Connection;
 use crate::store::{Lock, MAX_RESULT_BYTES, Replacement, SHORT_RESULT, key_is_busy};
 
 impl Connection {
-    /// Reads the saved result of a lock. Reads the start first, so that only a long result counts
-    /// against the limit on downloads.
+    /// Reads a lock's saved result. The first request reads only the start of the result, so that
+    /// short results aren't subject to the download limit.
     pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>> {
         let range = [0, SHORT_RESULT as u64];
         match self.on_result("GETRANGE", &range, lock).await? {
@@ -56,8 +56,8 @@ impl Connection {
         Ok(self.number(&removed)? == 1)
     }
 
-    /// Replaces the saved result of a lock if it is the expected one. Returns the one that was
-    /// found.
+    /// Replaces a lock's saved result if it matches the expected value. Returns the result that was
+    /// stored before the call.
     pub(crate) async fn replace_result(
         &self,
         lock: &Lock<'_>,
@@ -74,7 +74,8 @@ impl Connection {
     /// Runs a command on the saved result of a lock, on the server that the scripts write to.
     async fn on_result(&self, name: &str, arguments: &[u64], lock: &Lock<'_>) -> Result<Value> {
         let with_arguments = |command| arguments.iter().copied().fold(command, Command::number);
-        // A cluster has no proxy, and refuses a script with two keys while their slot migrates.
+        // Use a plain command in a cluster. There is no proxy to misroute it, and the cluster would
+        // reject a script with two keys while their slot is migrating.
         if self.endpoint.setup.in_cluster || !self.link.capabilities.has_scripts {
             let command = with_arguments(plain_on_result(name, lock, self.identity()));
             return self.request(&command, lock.timeout).await;

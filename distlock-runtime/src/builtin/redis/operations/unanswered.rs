@@ -40,8 +40,8 @@ use crate::builtin::redis::transport::connection::{Connection, since};
 use crate::builtin::wait::waiters::AcquireReply;
 use crate::store::{Lock, Released, StoreError};
 
-/// The limit on the connections that an entry keeps open. At the limit, each new request makes the
-/// entry drop the connection of its oldest request.
+/// The maximum number of connections that an entry keeps open. At the limit, adding a request drops
+/// the connection of the oldest request.
 const MAX_CONNECTIONS: usize = 4;
 
 /// The unanswered requests of a store.
@@ -50,14 +50,15 @@ pub(crate) struct Unanswered(ExpiringMap<PendingRequests>);
 /// The unanswered requests for one lock.
 #[derive(Default)]
 struct PendingRequests {
-    /// The connection of each request. `None` if the connection has failed or was dropped for
-    /// [`MAX_CONNECTIONS`], so that no reply can resolve the request.
+    /// The connection of each request, or `None` if the connection failed or was dropped to stay
+    /// within [`MAX_CONNECTIONS`]. Without its connection, a request can't be resolved by a reply.
     requests: Vec<Option<Arc<Connection>>>,
     /// Whether another request for the lock was granted, and the lock wasn't released since.
     granted: bool,
 }
 
-/// A guard for an acquisition in flight. Dropping it without a reply records it as unanswered.
+/// A guard for an acquisition in flight. If the guard is dropped before a reply arrives, it records
+/// the acquisition as unanswered.
 pub(crate) struct InFlight<'a> {
     unanswered: &'a Unanswered,
     locks: &'a [Lock<'a>],
@@ -87,7 +88,8 @@ impl Unanswered {
         }
     }
 
-    /// Awaits `release`, and then releases the lock behind its unanswered requests (steps 3 to 5).
+    /// Awaits `release`, and then repeats the release on the connections of the lock's unanswered
+    /// requests if necessary (steps 3 to 5).
     pub(crate) async fn release(
         &self,
         lock: &Lock<'_>,
@@ -104,8 +106,8 @@ impl Unanswered {
             None => (Vec::new(), Origin::Unknown),
         });
 
-        // If the lock's origin is known, the caller needn't wait for old connections, which may
-        // hang.
+        // Skip the old connections if we released the lock and know which request set it. They may
+        // hang, which would delay the caller.
         if !held || origin == Origin::Unknown {
             held |= self.release_behind(&since(begin, lock), &connections).await;
         }
@@ -144,7 +146,7 @@ impl Unanswered {
     }
 }
 
-/// The request that has set a lock which a release finds held.
+/// Which request set the lock, given that a release found the lock held.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
     /// A request that was granted. The unanswered requests may still arrive.
@@ -156,8 +158,9 @@ enum Origin {
 }
 
 impl InFlight<'_> {
-    /// Records the outcome of the request. Unless it is an unanswered error, this disarms the
-    /// guard, and resolves earlier requests on the same connection.
+    /// Records the outcome of the request. If the server replied, this disarms the guard and
+    /// resolves earlier requests on the same connection. After an unanswered error, it does
+    /// nothing.
     pub(crate) fn finish(&mut self, reply: &Result<AcquireReply>) {
         if reply.as_ref().is_err_and(StoreError::is_unanswered) {
             return;
@@ -221,8 +224,8 @@ impl PendingRequests {
         connections
     }
 
-    /// Removes the requests on `connection`, which has replied. Removes the entry with its last
-    /// request.
+    /// Removes the requests that were sent on `connection`, after a reply on that connection.
+    /// Removes the whole entry if no requests are left.
     fn resolve(entry: &mut Option<PendingRequests>, connection: &Arc<Connection>) {
         let Some(PendingRequests { requests, .. }) = entry else {
             return;
@@ -247,7 +250,8 @@ impl PendingRequests {
     fn origin(&self, lock: &Lock<'_>) -> Origin {
         match self.requests.as_slice() {
             _ if self.granted => Origin::Grant,
-            // A waiter may have been handed the lock, while its request is still in flight.
+            // For a waiter, holding the lock doesn't prove that the request arrived. The queue may
+            // have handed over the lock while the request was still in flight.
             [_] if !lock.waits => Origin::OnlyRequest,
             _ => Origin::Unknown,
         }

@@ -18,7 +18,7 @@ impl Host {
         })
     }
 
-    /// Returns `template` with this address in place of its own.
+    /// Returns a copy of the settings in `template` that connects to this address.
     pub(crate) fn with_settings(&self, template: &ConnectionInfo) -> ConnectionInfo {
         let Host { name: host, port } = self.clone();
         let at = match template.addr().clone() {

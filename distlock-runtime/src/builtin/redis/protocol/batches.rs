@@ -65,14 +65,15 @@ static RELEASING_SHARES: Lazy = Lazy::new(|| {
     )
 });
 
-/// Returns `true` for the indexes of the lock, the result and the mark among the keys of `ACQUIRE`
-/// and `RELEASE`.
+/// Returns `true` if the key at `index` in an `ACQUIRE` or `RELEASE` command belongs to the lock
+/// itself, its result or its mark.
 fn is_lock_or_result(index: usize) -> bool {
     index == 0 || index >= 3
 }
 
-/// Builds a batch script that gets all keys of its members, which differ only in their first
-/// argument. The text of `single` replaces the line `-- include script`.
+/// Builds a batch script with the default settings: it receives every key of each member, and only
+/// the first argument may differ between members. The line `-- include script` in `text` is
+/// replaced with the source of `single`.
 fn script(text: &str, single: &'static Source) -> BatchScript {
     let text = text.replace("-- include script", single.text());
     BatchScript {
@@ -84,8 +85,8 @@ fn script(text: &str, single: &'static Source) -> BatchScript {
     }
 }
 
-/// Returns the batch script that may run `script` for this lock, if any. `is_only` says that the
-/// request has no other lock.
+/// Returns the batch script that can replace `script` for this lock, if any. `is_only` is `true` if
+/// this is the only lock in the request.
 pub(crate) fn of(
     script: &'static Source,
     lock: &Lock<'_>,
@@ -98,13 +99,15 @@ pub(crate) fn of(
     } else if is(&RELEASE.source) && lock.mode.is_shared() {
         (&RELEASING_SHARES, lock.save.is_none())
     } else if is(&RELEASE.source) {
-        // A single lock without a result reaches this point only when it has waiters.
+        // Don't batch a single lock that has no result to save. Such a lock only reaches this point
+        // when it has waiters.
         (
             &RELEASING,
             has_wait_flag(lock) && (lock.save.is_some() || !is_only),
         )
     } else if is(&ACQUIRE.source) {
-        // A caller that has asked before may have a reservation to use up.
+        // Don't batch a retry. An earlier attempt may have left a reservation, which the batch
+        // script wouldn't consume.
         (
             if lock.mark.is_some() {
                 &ACQUIRING_MARKED
@@ -114,8 +117,8 @@ pub(crate) fn of(
             is_plain && lock.idempotent && !lock.asked_before,
         )
     } else if is(&ACQUIRE_ALL) {
-        // If the caller pauses before its next attempt, the command also includes the reservation
-        // keys.
+        // Don't batch if the caller will pause before its next attempt, because the command then
+        // also includes the reservation keys.
         (
             &ACQUIRING_ALL,
             is_plain && lock.next_try.is_none_or(|pause| pause.is_zero()),

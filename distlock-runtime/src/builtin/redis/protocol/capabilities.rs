@@ -12,20 +12,20 @@ pub(crate) struct Capabilities {
     deletes: Deletes,
     /// Whether the server runs Lua scripts. Valkey may run without its Lua module.
     pub(crate) has_scripts: bool,
-    /// Whether the server is Redis or Valkey in `standalone` mode, and therefore has all keys. A
-    /// proxy may send a whole script to the shard of its first key. Envoy does this, even though it
-    /// also reports that mode.
+    /// Whether the server is Redis or Valkey in `standalone` mode, and therefore stores all keys
+    /// itself. The mode alone isn't enough, because a proxy such as Envoy also reports
+    /// `standalone`, but sends each script to the shard of its first key.
     pub(crate) is_standalone: bool,
-    /// Whether the server was a replica at the login.
+    /// Whether the server was a replica when we logged in.
     pub(crate) is_replica: bool,
 }
 
 /// The server's command for compare-and-delete.
 #[derive(Clone, Copy)]
 enum Deletes {
-    /// By `DELIFEQ`.
+    /// Valkey's `DELIFEQ`.
     Valkey,
-    /// By `DELEX .. IFEQ`.
+    /// Redis's `DELEX .. IFEQ`.
     Redis,
     ByScript,
 }
@@ -69,8 +69,8 @@ impl Capabilities {
         }
     }
 
-    /// Returns the command that deletes a lock if it has our value, or `None` if that needs a
-    /// script.
+    /// Returns the native command that deletes a lock if it contains our value, or `None` if the
+    /// server has no such command and needs a script.
     pub(crate) fn delete(self, name: &Name<'_>, lock: &Lock<'_>) -> Option<Command> {
         match self.deletes {
             Deletes::ByScript => None,
@@ -100,7 +100,8 @@ fn text(fields: &Value, name: &str) -> Option<String> {
     }
 }
 
-/// Returns `true` if `version` is below `(major, minor)`. An unreadable version is not older.
+/// Returns `true` if `version` is below `limit`, given as `(major, minor)`. Returns `false` if
+/// `version` can't be parsed.
 pub(crate) fn older_than(version: &str, limit: (u32, u32)) -> bool {
     let mut parts = version
         .split('.')

@@ -4,8 +4,8 @@ use redis::Cmd;
 
 /// A command for a server.
 ///
-/// It is cheaper than `redis::Cmd`, because each argument is written only once, in the protocol's
-/// form.
+/// This is cheaper than `redis::Cmd`, because each argument is written only once, directly in the
+/// wire format.
 #[derive(Clone)]
 pub(crate) struct Command {
     /// The number of arguments, including the command's name.
@@ -24,9 +24,9 @@ pub(crate) struct BatchScript {
     pub(crate) hash: String,
     /// Whether the script releases locks. Such a batch is written before other open batches.
     pub(crate) is_release: bool,
-    /// Says whether the batch needs the key at this index of a member's keys.
+    /// Returns whether the batch script needs a member's key at this index.
     pub(crate) has_key: fn(usize) -> bool,
-    /// Says whether the argument at this index may differ between members.
+    /// Returns whether the argument at this index may differ between members.
     pub(crate) is_own: fn(usize) -> bool,
 }
 
@@ -52,7 +52,7 @@ impl<'a> Iterator for Arguments<'a> {
     }
 }
 
-/// Returns the bytes of an encoded argument, without its length and its line ends.
+/// Returns the bytes of an encoded argument, without the length prefix and line endings.
 fn content(argument: &[u8]) -> Option<&[u8]> {
     argument
         .splitn(2, |byte| *byte == b'\n')
@@ -70,7 +70,7 @@ fn decimal(text: &[u8]) -> (usize, usize) {
 
 impl Command {
     pub(crate) fn new(name: &str) -> Command {
-        // This is usually enough for one lock, also with a mark or a short result.
+        // This capacity is usually enough for one lock, even with a mark or a short result.
         Command::with_capacity(name, 1_000)
     }
 
@@ -121,8 +121,8 @@ impl Command {
         self.text.len()
     }
 
-    /// Splits an `EVAL` or `EVALSHA`. Returns its number of keys, and its keys followed by its
-    /// other arguments.
+    /// Splits an `EVAL` or `EVALSHA` command. Returns the number of keys, and an iterator over the
+    /// keys followed by the script's arguments.
     pub(crate) fn of_script(&self) -> (usize, Arguments<'_>) {
         let mut arguments = Arguments(&self.text);
         let count = arguments.nth(2).and_then(content);
@@ -135,7 +135,7 @@ impl Command {
         out.extend_from_slice(&self.text);
     }
 
-    /// Converts the command for a connection of the `redis` crate.
+    /// Converts the command to the `redis` crate's command type.
     pub(crate) fn for_redis(&self) -> Cmd {
         let mut command = Cmd::new();
         for argument in Arguments(&self.text) {
@@ -148,7 +148,8 @@ impl Command {
 /// Appends the header of an array (`*`) or of a bulk string (`$`).
 #[inline]
 fn write_count(kind: u8, count: usize, out: &mut Vec<u8>) {
-    // Nearly all counts are short, and a copy of a fixed length needs no call to `memcpy`.
+    // Nearly all counts have one or two digits. Write these as fixed-size arrays, which avoids a
+    // call to `memcpy`.
     match u8::try_from(count) {
         Ok(count @ ..10) => out.extend_from_slice(&[kind, b'0' + count, b'\r', b'\n']),
         Ok(count @ ..100) => {

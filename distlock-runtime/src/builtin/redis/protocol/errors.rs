@@ -24,13 +24,16 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
             StoreError::unanswered(text)
         }
         _ if is_wrong_type(&error) => StoreError::foreign("a value that is not a string"),
-        // A cluster follows `MOVED` before the error reaches a caller.
+        // `MOVED` is permanent here, because the cluster store follows redirects before the error
+        // reaches a caller.
         ErrorKind::Server(
             ServerErrorKind::NoPerm | ServerErrorKind::CrossSlot | ServerErrorKind::Moved,
         ) => StoreError::permanent(text),
-        // The script may have written something before it reached the key on another node.
+        // Treat the outcome as unknown, because the script may have written something before it
+        // reached the key on another node.
         ErrorKind::Server(_) if is_non_local(&error) => StoreError::unanswered(text),
-        // `ERR` usually means that our request is wrong. The exception is a server that is full.
+        // `ERR` usually means that our request is wrong, so a retry won't help. The exception is a
+        // server that has reached its client limit.
         ErrorKind::Server(ServerErrorKind::ResponseError)
             if !mentions(&error, "max number of clients") =>
         {
@@ -44,13 +47,13 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
         _ if matches!(error.code(), Some("WRONGPASS" | "NOAUTH" | "DENIED")) => {
             StoreError::permanent(text)
         }
-        // BUSY, MISCONF, OOM, NOREPLICAS and codes of later versions describe the state of the
-        // server, not our request.
+        // `BUSY`, `MISCONF`, `OOM`, `NOREPLICAS` and codes added in later versions describe the
+        // server's state rather than our request, so a retry may succeed.
         ErrorKind::Server(_) | ErrorKind::Extension => StoreError::transient(text),
         _ => StoreError::permanent(text),
     };
 
-    // Omit a source that quotes the request, which may contain the password.
+    // Don't attach the original error if it quotes the request, which may contain the password.
     if mentions(&error, QUOTED) {
         explained
     } else {
@@ -66,7 +69,7 @@ const QUOTED: &str = ", with args beginning with";
 pub(crate) const CLOSING_PROXY: &str = "so it may be a proxy that doesn't support a required \
     command; see docs/stores/redis.md for the commands that a proxy must forward";
 
-/// The description of an error that [`with_hint_at_start`] has made.
+/// The description that identifies errors created by [`with_hint_at_start`].
 const CLOSED_AT_START: &str = "the server closed the new connection";
 
 /// Returns the server's message without the quoted arguments.
@@ -112,8 +115,8 @@ pub(crate) fn explain_with(
     StoreError::permanent(text).with_source(error)
 }
 
-/// Returns the command in the line of the script that has failed. Redis names the line from version
-/// 7.0 on.
+/// Returns the command on the line where the script failed. Redis 7.0 and later include the line
+/// number in the error.
 fn failed_command<'a>(error: &RedisError, script: Option<&'a Source>) -> Option<&'a str> {
     let line = error
         .detail()?
@@ -124,8 +127,8 @@ fn failed_command<'a>(error: &RedisError, script: Option<&'a Source>) -> Option<
     script?.command_of_line(line.parse().ok()?)
 }
 
-/// Describes the right that our user lacks, in the syntax of an ACL rule. Returns `None` for other
-/// errors, and if the server names the right itself.
+/// Describes the permission that our user is missing, in the syntax of an ACL rule. Returns `None`
+/// if the error isn't about permissions, or if the server's message already names the permission.
 fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> Option<String> {
     let detail = error.detail()?;
     if detail.contains("can't run this command") {
@@ -159,7 +162,8 @@ impl DialError for RedisError {
 
 /// Returns the error for a connect timeout.
 pub(crate) fn not_connected_within(time: Duration, address: &str) -> StoreError {
-    // A port without TLS mistakes the handshake for the start of a command, and waits for the rest.
+    // Connecting with TLS to a plain port also times out, because the server mistakes the handshake
+    // for the start of a command and waits for the rest.
     let hint = if address.ends_with("(TLS)") {
         "; the server may be down, or TLS may not be enabled on this port"
     } else {
@@ -178,7 +182,7 @@ pub(crate) fn spoils_connection(error: &RedisError) -> bool {
     ) || error.code() == Some("NOAUTH")
 }
 
-/// Returns `true` if the server replies as a replica.
+/// Returns `true` if the error shows that the server is a replica.
 pub(crate) fn is_demoted(error: &RedisError) -> bool {
     matches!(
         error.kind(),
@@ -252,7 +256,7 @@ fn describe(error: &RedisError, address: &str) -> String {
     }
 }
 
-/// Describes an error that another kind of server would cause. Returns `None` for other errors.
+/// Describes an error that suggests that the server isn't Redis. Returns `None` for other errors.
 fn describe_stranger(error: &RedisError, address: &str) -> Option<String> {
     match error.kind() {
         ErrorKind::Parse => Some(format!(
@@ -267,8 +271,8 @@ fn describe_stranger(error: &RedisError, address: &str) -> Option<String> {
     }
 }
 
-/// Returns `true` if the server doesn't speak RESP3: it is too old, or a proxy. The `redis` crate
-/// recognizes only some of the messages.
+/// Returns `true` if the server doesn't support RESP3, because it is too old or is a proxy. This
+/// also checks the error's text, because the `redis` crate recognizes only some of these errors.
 fn lacks_hello(error: &RedisError) -> bool {
     let unknown = |detail: &str| {
         detail
@@ -278,8 +282,8 @@ fn lacks_hello(error: &RedisError) -> bool {
     error.kind() == ErrorKind::RESP3NotSupported || error.detail().is_some_and(unknown)
 }
 
-/// Returns `true` if the `redis` crate was built without TLS for Tokio. It has no error kind for
-/// that.
+/// Returns `true` if the `redis` crate was built without TLS support for Tokio. The crate has no
+/// dedicated error kind for this, so we check the message.
 pub(crate) fn lacks_tls(error: &RedisError) -> bool {
     error.kind() == ErrorKind::InvalidClientConfig
         && error.to_string().contains("Cannot connect to TCP with TLS")
@@ -295,8 +299,8 @@ fn is_about_certificates(error: &RedisError) -> bool {
     io_error(error).is_some_and(tls::is_about_certificates)
 }
 
-/// Adds a likely reason to the error if the server closed a connection at once. The server says
-/// why, but the `redis` crate may see the end of the connection first.
+/// Adds the likely causes to the error if the server closed a new connection immediately. The
+/// server sends its own explanation, but the `redis` crate may notice the closed connection first.
 pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) -> RedisError {
     let ended = |error: &io::Error| {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
@@ -312,7 +316,8 @@ pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) ->
     let causes = "it may have reached its `maxclients` limit, require TLS, or be twemproxy, which \
                   distlock doesn't support";
     let hint = match (usual_server(&address.to_string()), address) {
-        // `describe` names the other kind of server.
+        // The port usually belongs to another kind of server, and `describe` already points that
+        // out.
         (Some((_, server)), _) if server != "Redis" => String::new(),
         (_, ConnectionAddr::TcpTls { .. }) => {
             "; the server may require a client certificate or may not trust the configured \
@@ -348,7 +353,7 @@ pub(crate) fn is_cross_slot(error: &StoreError) -> bool {
     error.is_some_and(has_several_slots)
 }
 
-/// Like [`is_cross_slot`], for an error that hasn't been explained yet.
+/// Like [`is_cross_slot`], but for an error that hasn't been converted to a `StoreError` yet.
 pub(crate) fn has_several_slots(error: &RedisError) -> bool {
     error.kind() == ErrorKind::Server(ServerErrorKind::CrossSlot) || mentions(error, "CROSSSLOT")
 }

@@ -15,11 +15,11 @@ pub(crate) struct Identity {
     /// The prefix of the store's keys and of its channel.
     pub(crate) prefix: String,
     pub(crate) layout: KeyLayout,
-    /// The store's random id in queues, in 32 characters. It is part of the name of its
-    /// [`channel`](Self::channel).
+    /// A random 32-character ID that identifies this store in queues. It is also part of the
+    /// store's [`channel`](Self::channel) name.
     pub(crate) name: String,
-    /// The highest fencing token that this store has seen. The next one will be above it, even if
-    /// the server forgets its last token.
+    /// The highest fencing token that this store has seen. The next token will be higher, even if
+    /// the server loses its own record of the last token.
     highest_fence: AtomicU64,
 }
 
@@ -72,7 +72,7 @@ impl Identity {
         })
     }
 
-    /// Returns the finding that shows where the locks are.
+    /// Returns a finding that shows which Redis keys the locks are stored in.
     pub(crate) fn layout_finding(&self) -> Finding {
         let prefix = OneLine(&self.prefix);
         let found = match self.layout {

@@ -30,15 +30,15 @@ pub(crate) const SLOTS: u16 = 16_384;
 /// The text after the prefix in each helper key of a bare lock.
 pub(crate) const BARE_HELPERS: &str = "distlock:{";
 
-/// The suffix of the helper key that has a saved result.
+/// The suffix of the helper key that stores a saved result.
 pub(crate) const RESULT: &str = ":result";
 
 /// The name of a lock in Redis.
 pub(crate) struct Name<'a> {
     layout: KeyLayout,
-    /// Has no braces.
+    /// The store's prefix, which never contains braces.
     prefix: &'a str,
-    /// Encoded by `encode_hash_tag` in the tagged layout.
+    /// The lock's key. In the tagged layout, it is encoded with `encode_hash_tag`.
     key: Cow<'a, str>,
 }
 
@@ -60,8 +60,8 @@ impl<'a> Name<'a> {
         slot_of(self.hashed())
     }
 
-    /// Returns the text from which Redis computes the lock's slot, in two parts: the name's hash
-    /// tag, or the whole name if it has none.
+    /// Returns the text that Redis hashes to find the lock's slot, as two strings to be
+    /// concatenated. This is the name's hash tag, or the whole name if there is no tag.
     fn hashed(&self) -> [&str; 2] {
         if self.layout == KeyLayout::Tagged {
             return ["", &self.key];
@@ -76,7 +76,8 @@ impl<'a> Name<'a> {
 }
 
 impl Command {
-    /// Adds the name of a lock if `suffix` is empty, or else that of its helper key.
+    /// Adds the name of the helper key with this `suffix`, or the name of the lock itself if
+    /// `suffix` is empty.
     pub(crate) fn name(self, name: &Name<'_>, suffix: &str) -> Command {
         let Name { prefix, key, .. } = name;
         match name.layout {
@@ -85,7 +86,7 @@ impl Command {
             KeyLayout::Bare => {
                 let mut digits = itoa::Buffer::new();
                 let [head, tail] = match name.hashed() {
-                    // No hash tag can contain this text, so use another one with the same slot.
+                    // A hash tag can't contain `}`, so use a number that hashes to the same slot.
                     [_, tail] if tail.contains('}') => ["", digits.format(tag_in(name.slot()))],
                     hashed => hashed,
                 };
@@ -106,11 +107,11 @@ fn slot_of(parts: [&str; 2]) -> u16 {
 
 /// Returns the smallest number whose decimal digits hash to `slot`.
 fn tag_in(slot: u16) -> u32 {
-    /// Each slot has a number below this one.
+    /// The numbers below this limit are enough to cover every slot.
     const LIMIT: u32 = 110_000;
     static BY_SLOT: LazyLock<Vec<u32>> = LazyLock::new(|| {
         let mut by_slot = vec![0; SLOTS.into()];
-        // The numbers descend, so the smallest one of each slot is written last.
+        // Count down, so that the smallest number for each slot is written last.
         for number in (0..LIMIT).rev() {
             let slot = slot_of(["", itoa::Buffer::new().format(number)]);
             if let Some(smallest) = by_slot.get_mut(usize::from(slot)) {
@@ -182,7 +183,7 @@ impl Pattern<'_> {
     }
 }
 
-/// Escapes a text for use in a glob pattern.
+/// Escapes a string for use in a glob pattern.
 fn literal(text: &str) -> String {
     let mut pattern = String::new();
     for c in text.chars() {

@@ -6,13 +6,14 @@ pub(crate) enum Freed {
     Released,
     /// Nothing was released, because we don't hold the lock.
     NotOurs,
-    /// Nothing was released, because others wait. Only `FREE_UNWAITED` reports this.
+    /// Nothing was released, because the lock has waiters. Only `FREE_UNWAITED` reports this.
     HasWaiters,
 }
 
 impl Freed {
-    /// Parses the reply of `FREE_UNWAITED`, or of a compare-and-delete command. Such a command
-    /// can't tell a value that waiters have flagged from another holder's.
+    /// Parses the reply of `FREE_UNWAITED` or of a native compare-and-delete command. The native
+    /// commands never report `HasWaiters`, because to them a flagged value looks like another
+    /// holder's value.
     pub(crate) fn from_unwaited(reply: i64) -> Freed {
         match reply {
             1 => Freed::Released,
@@ -21,8 +22,8 @@ impl Freed {
         }
     }
 
-    /// Parses the reply of `RELEASE` or `FREE`. A caller that has only left the queue gets 2, and
-    /// didn't hold the lock.
+    /// Parses the reply of `RELEASE` or `FREE`. A reply of 2 means that the caller only left the
+    /// queue and didn't hold the lock, so it becomes `NotOurs`.
     pub(crate) fn from_release(reply: i64) -> Freed {
         if reply == 1 {
             Freed::Released

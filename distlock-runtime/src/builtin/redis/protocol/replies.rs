@@ -4,10 +4,11 @@ use std::str::FromStr;
 
 use redis::{RedisError, Value, parse_redis_value};
 
-/// An incremental scanner for the end of a reply that may arrive in parts. It needs no stack: an
-/// aggregate just adds its elements to the number of missing values.
+/// Finds the end of a reply that may arrive in several parts. Nested values don't need a stack,
+/// because each array or map just adds its elements to the number of values left to scan.
 pub(crate) struct End {
-    /// The number of bytes scanned or skipped. A bulk string is skipped before it has arrived.
+    /// The number of bytes scanned or skipped. This includes the full length of a bulk string, even
+    /// if its contents haven't arrived yet.
     length: usize,
     /// The number of values still to scan, including nested ones.
     values: usize,
@@ -19,8 +20,10 @@ impl End {
         values: 1,
     };
 
-    /// Returns the length of the first reply in `bytes`, and resets the scanner. Returns `None` if
-    /// the reply is incomplete. The next call must then pass the same start, and resumes the scan.
+    /// Returns the length of the first reply in `bytes`, and resets the scanner.
+    ///
+    /// Returns `None` if the reply is incomplete. The next call resumes the scan, so its `bytes`
+    /// must start at the same position.
     pub(crate) fn find(&mut self, bytes: &[u8]) -> Option<usize> {
         while self.values > 0 {
             let rest = bytes.get(self.length..)?;
@@ -30,7 +33,7 @@ impl End {
             self.length += line.len() + 1;
             self.values -= 1;
 
-            // A value that is nil has a length of -1.
+            // Nil has a length of -1, which doesn't parse as a `usize` and is treated as 0.
             let count = || number::<usize>(line).unwrap_or(0);
             match kind {
                 b'$' | b'=' | b'!' if !line.starts_with(b"-") => {
@@ -53,8 +56,8 @@ impl End {
     }
 }
 
-/// Parses a complete reply. The frequent replies have a fast path, and the `redis` crate parses the
-/// others.
+/// Parses a complete reply. Common replies take a fast path, and all other replies are parsed by
+/// the `redis` crate.
 pub(crate) fn parse(reply: &[u8]) -> Result<Value, RedisError> {
     let frequent = match reply {
         // A batch replies with an array of scalars.

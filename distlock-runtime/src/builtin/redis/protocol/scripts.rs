@@ -10,11 +10,11 @@ use super::name::RESULT;
 use crate::FencingToken;
 use crate::store::{Lock, LockMode, MarkChange, Replacement, Save};
 
-/// The time that a waiter may be silent before others overtake it. The scripts have the same
-/// constant.
+/// How long a waiter may be silent before other waiters overtake it. This must match `PATIENCE` in
+/// the Lua scripts.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The time that a waiter may be silent before it is removed from the queue.
+/// How long a waiter may be silent before it is removed from the queue.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
 
 /// Acquires an exclusive lock where a plain `SET` isn't enough.
@@ -174,8 +174,9 @@ const RESERVATION: &str = ":reserved";
 /// The text of a script.
 pub(crate) struct Source {
     text: &'static str,
-    /// The text with its parts included, and its hash. `redis::Script` could also load the script,
-    /// but that takes three round trips and the right `SCRIPT LOAD`, which nothing else needs.
+    /// The full text with its includes expanded, and its hash. We use `redis::Script` only for the
+    /// hash. Letting it load the script would take three round trips, and would require the
+    /// `SCRIPT LOAD` permission, which nothing else needs.
     whole: OnceLock<(String, redis::Script)>,
 }
 
@@ -189,7 +190,7 @@ impl Source {
 
     fn whole(&self) -> &(String, redis::Script) {
         self.whole.get_or_init(|| {
-            // A copy of the sources may have CRLF line endings.
+            // Normalize line endings, because the source files may have been checked out with CRLF.
             let with_lf = |text: &str| text.replace("\r\n", "\n");
             let mut whole = with_lf(self.text);
             for (name, part) in PARTS {
@@ -215,7 +216,7 @@ impl Source {
         Command::new("EVAL").arg(self.text())
     }
 
-    /// Returns the Redis command in a line of the script, counted from 1.
+    /// Returns the Redis command that the script calls on `line`. Line numbers start at 1.
     pub(crate) fn command_of_line(&self, line: usize) -> Option<&str> {
         let line = self.text().lines().nth(line.checked_sub(1)?)?;
         line.split_once("redis.call('")?
@@ -244,7 +245,8 @@ impl Script {
         (self.arguments)(command.value(lock), lock, identity)
     }
 
-    /// Adds `numkeys`, and the keys for a lock. The caller adds `further` keys after them.
+    /// Adds `numkeys` and the keys for a lock. `further` is the number of additional keys that the
+    /// caller will append.
     fn keys(&self, eval: Command, lock: &Lock<'_>, identity: &Identity, further: usize) -> Command {
         let name = &identity.name_of(lock);
         let has_result = (self.has_result)(lock);
@@ -310,7 +312,8 @@ pub(crate) fn replace(
     }
 }
 
-/// Adds the keys of `FORGET`. A cluster refuses a script with two keys while their slot migrates.
+/// Adds the keys of `FORGET`. In a cluster, only the result's key is passed, because a script with
+/// two keys is rejected while their slot is migrating.
 pub(crate) fn forget(
     eval: Command,
     lock: &Lock<'_>,
@@ -463,7 +466,7 @@ impl Command {
         self.arg(save.result).number(millis(save.keep))
     }
 
-    /// Adds a mode as the scripts know it.
+    /// Adds a lock mode in the format that the scripts expect.
     fn mode(self, mode: LockMode) -> Command {
         match mode {
             LockMode::Exclusive => self.arg(""),

@@ -29,7 +29,8 @@ fn parts<'a>(lock: &Lock<'a>, digits: &'a mut itoa::Buffer) -> [&'a str; 6] {
     ]
 }
 
-/// Returns `true` if waiters flag this lock's value with a `+`. See [`parts`].
+/// Returns `true` if this lock's value supports the wait flag, the `+` that waiters append. See
+/// [`parts`].
 pub(crate) fn has_wait_flag(lock: &Lock<'_>) -> bool {
     lock.mode == LockMode::Exclusive && !lock.waits
 }
@@ -48,13 +49,13 @@ impl Command {
     }
 }
 
-/// The holder's name for a bare key that distlock hasn't set. Its value may be the application's
-/// data, so no message quotes it.
+/// The holder name that is reported for a bare key that distlock didn't set. Messages never quote
+/// such a key's value, because it may be application data.
 pub(crate) const OTHER_PROGRAM: &str = "another program";
 
-/// Returns `true` if distlock wrote this value of a bare key. The application's own data may also
-/// begin with a UUID, so the time and the final slash are required too. `revoke.lua` applies the
-/// same rule.
+/// Returns `true` if a bare key's value was written by distlock. Application data may also begin
+/// with a UUID, so the value must also contain the time and end with a slash. `revoke.lua` applies
+/// the same rule.
 pub(crate) fn is_bare_lock(value: &str) -> bool {
     let Holder { token, since, .. } = holder(value, LockMode::Exclusive);
     token.is_some() && since.is_some() && value.ends_with('/')
@@ -107,7 +108,8 @@ pub(crate) fn holder(value: &str, mode: LockMode) -> Holder {
     }
 }
 
-/// Returns the token in a notification, whose payload is a value up to its first slash.
+/// Extracts the token from a notification. The payload is the part of the lock's value before the
+/// first slash.
 pub(crate) fn token(head: &str) -> &str {
     head.split_once("--").map_or(head, |(token, _)| token)
 }

@@ -38,9 +38,11 @@ use crate::builtin::wait::wakeups::Wakeups;
 use crate::store::{Answer, Boxed, Cause, Finding, Lock, Released, Renewed, StoreError};
 
 impl Cluster {
-    /// Calls `all` concurrently to send each node one request for its locks, so that a failing node
-    /// doesn't delay the replies from other nodes. A lock that is redirected, or whose node is
-    /// unknown, is sent individually with `one`, which follows redirects.
+    /// Groups the locks by node, and calls `all` once for each node. The calls run concurrently, so
+    /// that a failing node doesn't delay the replies from other nodes.
+    ///
+    /// A lock that is redirected, or whose node is unknown, is sent individually with `one`, which
+    /// follows redirects.
     async fn fan_out<T: Send>(
         &self,
         locks: &[Lock<'_>],
@@ -92,9 +94,9 @@ impl Cluster {
         join_all(parts).await;
     }
 
-    /// Pings all nodes that own slots, and returns the reply from `owner`. Connections often go
-    /// silent at the same time, and discovering that one by one would take so long that the leases
-    /// expire.
+    /// Pings all nodes that own slots, and returns the reply from `owner`. Several connections
+    /// often go silent at the same time, and finding them one by one would take so long that the
+    /// leases would expire.
     async fn ping_with_other_owners(&self, owner: &Arc<Server>, lock: &Lock<'_>) -> Result<()> {
         let mut others = self.owners();
         others.retain(|node| !Arc::ptr_eq(node, owner));
@@ -102,7 +104,8 @@ impl Cluster {
 
         match select(boxed(owner.ping(lock)), other_pings).await {
             Either::Left((answer, other_pings)) => {
-                // A silent connection is replaced only if its ping runs until the timeout.
+                // If the owner didn't reply, let the other pings finish. A silent connection is
+                // replaced only when its ping times out.
                 if answer.as_ref().is_err_and(StoreError::is_unanswered) {
                     other_pings.await;
                 }
@@ -127,7 +130,8 @@ impl Cluster {
 }
 
 impl SendHeartbeats for Cluster {
-    /// Identifies the node of a key by the address of its `Server` in memory. 0 if it is unknown.
+    /// Returns an ID for the node that owns `key`, or 0 if the owner is unknown. The ID is the
+    /// memory address of the node's `Server`.
     fn node(&self, key: &str) -> u64 {
         self.known_owner(self.slot(key))
             .map_or(0, |node| Arc::as_ptr(&node).addr() as u64)
@@ -146,7 +150,7 @@ impl SendHeartbeats for Cluster {
 
 impl Servers for Cluster {
     /// Discovers the nodes and connects to those that own slots. One working node is enough,
-    /// because the locks may not be on a failed node, and a replica may soon replace it.
+    /// because a failed node may not own any of our locks, and may soon be replaced by a replica.
     async fn connect(&self) -> Result<()> {
         self.discover().await?;
 
@@ -169,9 +173,9 @@ impl Servers for Cluster {
         // Let slow nodes finish connecting in the background.
         tries.detach_all();
 
-        // A missing permission sorts last and fails the call. A node that is down grants no locks,
-        // but a node where we are missing a permission would grant locks that we can't renew or
-        // release.
+        // Fail if any node reports a missing permission, by sorting those errors last. A node that
+        // is down grants no locks, but a node where we are missing a permission would grant locks
+        // that we can't renew or release.
         sort_by_key(&mut failures, |error| error.is(Cause::IncompleteRights));
         match failures.pop() {
             Some(error) if connected.is_empty() || error.is(Cause::IncompleteRights) => Err(error),
@@ -197,8 +201,8 @@ impl Servers for Cluster {
                     .on_owner(lock, |node, lock| boxed(node.result(lock)))
                     .await
             {
-                // The script's keys are split between two nodes, but a read of the result names
-                // only one key, and so works during the migration.
+                // The script can't run while a migration has split its keys between two nodes.
+                // Reading the result still works, because it needs only one key.
                 return Ok(AcquireReply::Done(result));
             }
 
@@ -220,8 +224,8 @@ impl Servers for Cluster {
     }
 
     async fn ping_owner(&self, lock: &Lock<'_>) -> Result<()> {
-        // A holder pings to find silent connections. It uses even a stale map, because a refresh
-        // would wait on those same connections.
+        // A holder pings in order to find silent connections. Use the slot map even if it is stale,
+        // because a refresh would wait on those same connections.
         if lock.is_of_holder
             && let Some(owner) = self.known_owner(self.slot(lock.key))
         {
@@ -259,8 +263,9 @@ impl Servers for Cluster {
         loop {
             let mut answer = redirects.node().release_one(&redirects.in_time(lock)).await;
 
-            // The lock and its queue are on different nodes, so release the lock alone. With a
-            // result to save, retry until one node has all keys.
+            // `TRYAGAIN` means that the lock and its queue are on different nodes, so release the
+            // lock without its queue. If there is a result to save, keep retrying instead until all
+            // the keys are on one node.
             if lock.save.is_none()
                 && let Some(Redirect::TryAgain) = answer.as_ref().err().and_then(Redirect::of)
             {
@@ -311,9 +316,10 @@ impl Servers for Cluster {
         }
     }
 
-    /// Subscribes on a single node, because the cluster forwards messages to all nodes. Switches to
-    /// another node if that one loses its slots or stops replying, neither of which the
-    /// subscription's own connection would reveal.
+    /// Subscribes on a single node, because the cluster forwards messages to all nodes.
+    ///
+    /// Switches to another node if the current node loses its slots or stops replying. This needs a
+    /// separate check, because the subscription's connection reveals neither problem.
     async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
         loop {
             let node = match self.answering().await {

@@ -10,8 +10,8 @@ use crate::builtin::Result;
 use crate::builtin::redis::protocol::errors::is_forbidden_key;
 use crate::store::{Lock, LockStatus, Pages, paged};
 
-/// The maximum number of status scripts in flight. This limits how many a renewal on the same
-/// server may have to wait behind.
+/// The maximum number of status scripts in flight. The limit keeps a renewal on the same server
+/// from queuing behind too many of them.
 const PIPELINE: usize = 64;
 
 /// Lists the `status` of each lock that `scan` finds, skipping keys that contain something other
@@ -37,7 +37,8 @@ where
         let locks = found.filter(|found| {
             std::future::ready(match found {
                 Ok(lock) => !is_bare || lock.holders.iter().any(|it| it.token.is_some()),
-                // `SCAN` also returns the application's keys that our user may not read.
+                // `SCAN` also returns application keys that our user isn't allowed to read, so skip
+                // those.
                 Err(error) if is_bare && is_forbidden_key(error) => false,
                 Err(error) => !error.is_foreign(),
             })

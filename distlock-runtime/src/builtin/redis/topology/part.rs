@@ -13,7 +13,7 @@ pub(crate) struct Part<'a> {
 }
 
 impl<'a> Part<'a> {
-    /// Groups locks by `key`. The groups are sorted by it.
+    /// Groups locks by `key`, and returns the groups in key order.
     pub(crate) fn by<K: Ord>(locks: &[Lock<'a>], key: impl Fn(&Lock<'a>) -> K) -> Vec<Part<'a>> {
         let mut parts: BTreeMap<K, Part<'a>> = BTreeMap::new();
         for (index, lock) in locks.iter().enumerate() {

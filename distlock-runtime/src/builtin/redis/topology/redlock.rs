@@ -63,7 +63,7 @@ use crate::store::{
     Refusal, Released, Renewed, Shard, Store, StoreError, Unsupported,
 };
 
-/// The time that `connect` waits for the other servers once a majority is connected.
+/// How long `connect` waits for the remaining servers once a majority is connected.
 const GRACE: Duration = Duration::from_millis(250);
 
 /// The maximum number of servers in a Redlock.
@@ -108,8 +108,8 @@ impl Store for Redlock {
         })
     }
 
-    /// Connects to all servers, and succeeds if a majority is reachable. The others get an extra
-    /// [`GRACE`] to connect, and join later if they come back.
+    /// Connects to all servers, and succeeds if a majority is reachable. The remaining servers have
+    /// an extra [`GRACE`] to connect. A server that is down joins later, when it comes back.
     fn connect(&self) -> Boxed<'_, Result<()>> {
         boxed(async move {
             let mut round = Round::with_all(&self.nodes, |_| true, |node, _| rpc::connect(node));
@@ -122,7 +122,7 @@ impl Store for Redlock {
             }
 
             let rest = async { while round.next().await.is_some() {} };
-            // A majority is connected, so a timeout here is no error.
+            // A majority is already connected, so ignore a timeout.
             let _ = tokio::time::timeout(GRACE, rest).await;
             Ok(())
         })
@@ -170,8 +170,8 @@ impl Store for Redlock {
             let mut round = Round::begin(&self.nodes, |_| true, ask);
 
             let mut votes = AcquireVotes::new(self.votes());
-            // `round.next()` turns to the deferred servers once the others have replied. Stop
-            // before that if a server has refused the lock.
+            // Once the ready servers have replied, `round.next()` sends the request to the deferred
+            // servers. If any server refused the lock, stop before this happens.
             while votes.count.verdict() == Verdict::Open
                 && (round.is_waiting() || votes.wants_more())
                 && let Some((node, answer)) = round.next().await
@@ -184,7 +184,8 @@ impl Store for Redlock {
             round.drain_ready();
 
             let outcome = if votes.count.verdict() == Verdict::Yes {
-                // Without a queue, we can't tell whether others wait.
+                // Without a queue, we can't tell whether other callers are waiting, so assume that
+                // they are.
                 let grant = |fencing_token| {
                     Acquired::Granted(Grant {
                         fencing_token,
@@ -210,7 +211,8 @@ impl Store for Redlock {
             let is_last = outcome.as_ref().is_err_and(|error| !error.is_transient());
             self.roll_back(&requests, is_last).await;
 
-            // Check every lock, because `is_settled` also forgets a settled lock.
+            // Don't stop at the first unsettled lock, because `is_settled` also removes the entry
+            // of each settled lock.
             let mut settled = true;
             for lock in locks {
                 settled &= self.placements.is_settled(lock);
@@ -227,11 +229,12 @@ impl Store for Redlock {
         })
     }
 
-    /// Renews each lock that a majority still has.
+    /// Renews each lock that is still held on a majority of the servers.
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
         boxed(async move {
-            // A quorum hides a dead connection to one server. The request on that connection must
-            // time out before the next renewal, or the server's copy expires.
+            // Cap the timeout at a quarter of the ttl. If one server's connection is dead, the
+            // renewal still reaches a quorum, so only a timeout reveals the problem. That must
+            // happen before the next renewal, or the server's copy of the lock will expire.
             let locks: &Vec<_> = &locks
                 .iter()
                 .map(|lock| Lock {
@@ -246,8 +249,8 @@ impl Store for Redlock {
 
             let mut extended = Vec::new();
             let renewed = |index: usize, held: Result<bool>| {
-                // One revoked copy is enough: `set_missing` may have written an unrevoked one just
-                // after the revocation.
+                // Treat the lock as revoked if any copy is revoked, because `set_missing` may have
+                // written a fresh copy just after the revocation.
                 if requests
                     .iter()
                     .any(|request| request.index == index && request.value.is_revoked())
@@ -292,7 +295,7 @@ impl Store for Redlock {
         })
     }
 
-    /// Issues a fencing token for a lock that a majority still has.
+    /// Issues a fencing token for a lock that is still held on a majority of the servers.
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>>> {
         boxed(async move {
             let requests = Request::about(&[lock], |lock| self.placements.holding(lock));
@@ -343,7 +346,8 @@ impl Store for Redlock {
                 prefix,
                 suffix: None,
             };
-            // Redlock has no results, and so no other listings to share a scan with.
+            // Redlock doesn't save results, so there are no result listings to share this scan
+            // with.
             let scan = Scans::default()
                 .begin(servers, spare, pattern, timeout)
                 .await?;
@@ -403,11 +407,12 @@ impl Redlock {
         Votes::new(self.nodes.len())
     }
 
-    /// Sends releases for a failed attempt to the connected servers, behind its acquisitions. Waits
-    /// for the replies only if `is_last` says that the caller won't retry.
+    /// Rolls back a failed attempt by sending a release to the connected servers, where it runs
+    /// after the acquisition. Waits for the replies only if `is_last` is set, which means that the
+    /// caller won't retry.
     async fn roll_back(&self, requests: &Arc<[Request]>, is_last: bool) {
-        // Close the values before looking where they may exist, so that no `SET` starts unseen in
-        // between.
+        // Close the values before checking which servers may have them. Otherwise, a `SET` could
+        // start after the check, and the rollback would miss it.
         for request in requests.iter() {
             request.value.close();
         }
@@ -423,9 +428,11 @@ impl Redlock {
         while is_last && round.next().await.is_some() {}
     }
 
-    /// Stores the highest of the `minted` tokens on a majority, and returns it. If a server's clock
-    /// is more than a day ahead, the others reject its token, and the next lower one is tried.
-    /// Returns `None` if no token was minted.
+    /// Stores the highest of the `minted` tokens on a majority of the servers, and returns that
+    /// token. Returns `None` if `minted` is empty.
+    ///
+    /// If a server's clock is more than a day ahead, the other servers reject its token, and the
+    /// next highest token is tried.
     async fn raise(
         &self,
         requests: &Arc<[Request]>,
@@ -457,8 +464,8 @@ impl Redlock {
         ))
     }
 
-    /// Counts the replies of a round for each of `locks` locks. Calls `answer` once per lock: as
-    /// soon as a majority agrees, or with an error at the end of the round.
+    /// Counts a round's replies for each lock, where `locks` is the number of locks. Calls `answer`
+    /// once per lock, either as soon as a majority agrees or with an error at the end of the round.
     async fn decide<A, F>(
         &self,
         requests: &[Request],
@@ -470,7 +477,8 @@ impl Redlock {
         F: Future<Output = Vec<Result<bool>>> + Send + 'static,
     {
         let mut tally = Tally::new(locks, self.nodes.len());
-        // A server that certainly has none of the values gets no request, and counts as a no.
+        // No request is sent to a server that is known to have none of the values, so count that
+        // server as voting no.
         for node in self.nodes.iter().filter(|node| !may_exist(requests, node)) {
             let absent = vec![Ok(false); locks];
             for (index, held) in tally.add(node.index, absent) {
@@ -483,8 +491,8 @@ impl Redlock {
         {
             let decided = tally.add(node, by_lock(locks, requests, answers));
             if tally.is_over() {
-                // If all servers have answered by now, a release is settled, and the watchdog
-                // needn't repeat it.
+                // Record any other replies that have arrived. If every server has replied, a
+                // release is settled, and the watchdog doesn't have to repeat it.
                 round.drain_ready();
             }
             for (index, held) in decided {
@@ -497,9 +505,10 @@ impl Redlock {
         }
     }
 
-    /// Sets held locks on the servers that are known not to have them, because they were
-    /// unreachable during the acquisition or have restarted without their data. Doesn't wait for
-    /// the replies. The new copies count from the next renewal.
+    /// Copies held locks to the servers that are known to be missing them. Such a server was
+    /// unreachable during the acquisition, or restarted without its data.
+    ///
+    /// Doesn't wait for the replies. The new copies count toward the quorum from the next renewal.
     async fn set_missing(&self, locks: &[Lock<'_>]) {
         let requests = Request::about(locks, |lock| self.placements.holding(lock));
         let is_missing = |node: &Node| {

@@ -33,17 +33,19 @@ use crate::store::{Reply, is_listed};
 /// A listing with at least this many unread keys is left behind.
 const MAX_INBOX_LEN: usize = 10_000;
 
-/// The longest wait for a turn. After that, a listing takes no more turns, and just scans.
+/// How long a listing waits for its turn. After one such timeout, the listing scans without waiting
+/// for turns.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// The latest group of a store.
+/// A store's most recent group of listings.
 #[derive(Default)]
 pub(super) struct Scans(Mutex<Weak<Group>>);
 
-/// Listings that have begun together.
+/// Listings that started together.
 #[derive(Default)]
 struct Group {
-    /// Set before the first request. From then on, new listings form another group.
+    /// The servers to scan. This is set before the first request, after which new listings form
+    /// another group.
     servers: OnceLock<Vec<Arc<Pool>>>,
     members: Mutex<Vec<Weak<Member>>>,
     turn: tokio::sync::Mutex<()>,
@@ -75,14 +77,15 @@ pub(super) struct Scan<'a> {
     prefix: &'a str,
     timeout: Duration,
     takes_turns: bool,
-    /// The number of further servers that may fail.
+    /// How many more servers may fail before the scan returns an error.
     spare: usize,
-    /// The keys returned so far. `SCAN` may repeat a key, and several servers may have it.
+    /// The keys returned so far, for removing duplicates. `SCAN` may repeat a key, and a key may
+    /// exist on several servers.
     seen: HashSet<String>,
 }
 
 impl Scans {
-    /// Begins a scan of `servers`, of which `spare` may fail.
+    /// Begins a scan of `servers` that tolerates up to `spare` failed servers.
     pub(super) async fn begin<'a>(
         &self,
         servers: Reply<'_, Vec<Arc<Pool>>>,
@@ -97,7 +100,7 @@ impl Scans {
         });
         group.add(&member);
 
-        // Let the other listings of this task join.
+        // Yield so that other listings in this task can join the group.
         yield_now().await;
         let servers = servers.await?;
         group.servers.get_or_init(|| servers);
@@ -150,7 +153,8 @@ impl Group {
 }
 
 impl Member {
-    /// Takes the reply for the page at `position`, unless another listing has delivered that.
+    /// Adds the page at `position` to the inbox and advances the position, unless another listing
+    /// already delivered that page.
     fn deliver(&self, position: Position, cursor: u64, keys: Vec<String>) {
         let mut progress = self.progress.lock();
         if progress.position == position {
@@ -166,7 +170,7 @@ impl Scan<'_> {
         self.group.servers.get().map_or(&[], Vec::as_slice)
     }
 
-    /// Runs at most one `SCAN`. Returns the new keys, and the scan unless this was its last page.
+    /// Runs at most one `SCAN`. Returns the new keys, along with `self` if there are more pages.
     pub(super) async fn next_page(mut self) -> Result<(Vec<String>, Option<Self>)> {
         let group = self.group.clone();
         let mut turn = group.turn.try_lock().ok();

@@ -49,11 +49,11 @@ pub(crate) struct Server {
     pub(super) pool: Arc<Pool>,
     /// Whether the first connection's checks have passed.
     is_checked: Arc<AtomicBool>,
-    /// Whether the right to publish has been probed.
+    /// Whether we have checked our user's permission to publish.
     tried_to_publish: Arc<AtomicBool>,
     /// Set if replicas must confirm a lock.
     replicas: Option<Arc<Replicas>>,
-    /// Whether `ASKING` goes before each command.
+    /// Whether to send `ASKING` before each command.
     asking: bool,
 }
 
@@ -87,7 +87,8 @@ impl Servers for Server {
         match locks {
             [] => {}
             [lock] => answer(0, self.release_one(lock).await),
-            // Only `release_one` waits for replicas to confirm a result.
+            // Release the locks one at a time, because only `release_one` waits for replicas to
+            // confirm a result.
             _ if self.replicas.is_some() && locks.iter().any(|lock| lock.save.is_some()) => {
                 for (index, lock) in locks.iter().enumerate() {
                     answer(index, self.release_one(lock).await);
@@ -97,10 +98,11 @@ impl Servers for Server {
         }
     }
 
-    /// Releases a lock as cheaply as hand-written code does, if nobody waits for it.
+    /// Releases a lock. If there are no waiters, this costs no more than releasing a hand-written
+    /// Redis lock.
     async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
         let begin = Time::now();
-        // Keep the lock until enough replicas have the result.
+        // Hold the lock until enough replicas have confirmed the result.
         if let (Some(_), Some(replicas)) = (&lock.save, &self.replicas) {
             return match boxed(self.save_confirmed(replicas, lock)).await? {
                 RenewReply::Extended => {
@@ -111,13 +113,13 @@ impl Servers for Server {
                     boxed(self.release_by_script(&lock, Ok(()), begin)).await
                 }
                 RenewReply::Lost => Ok(released(Freed::NotOurs)),
-                // An earlier request has saved the result and released the lock.
+                // An earlier request already saved the result and released the lock.
                 RenewReply::OnlySaved | RenewReply::Revoked => Ok(released(Freed::Released)),
             };
         }
 
-        // Try a plain compare-and-delete first. It finds nothing if waiters have flagged the value,
-        // and the script then serves the queue.
+        // Try a plain compare-and-delete first. If waiters have flagged the value, the comparison
+        // fails, and we fall back to the script that hands the lock to the next waiter.
         let mut fast_path = Ok(());
         if has_wait_flag(lock) && lock.save.is_none() {
             let connection = self.connection(lock.timeout).await?;
@@ -187,7 +189,8 @@ impl Server {
         }
     }
 
-    /// Connects. The first call also checks the server's settings, and our user's rights to `key`.
+    /// Connects to the server. The first call also checks the server's settings and our user's
+    /// permissions for `key`.
     pub(super) async fn connect_and_check(&self, key: &str) -> Result<()> {
         let connection = self.connected().await?;
         if !self.is_checked.load(Ordering::Relaxed) {
@@ -195,7 +198,7 @@ impl Server {
             connection.check_topology().await?;
             connection.check_rights(key).await?;
 
-            // The flag is set last, so that the next call repeats a check that has failed.
+            // Set the flag last, so that the next call repeats the checks if any of them failed.
             self.is_checked.store(true, Ordering::Relaxed);
         }
         Ok(())
@@ -304,7 +307,8 @@ impl Server {
         };
         let mut replies = connection.renew(locks, begin).await;
 
-        // A result is confirmed separately, with the whole timeout.
+        // Skip the isolation check when saving a result, because the replicas confirm the result
+        // separately, with the full timeout.
         let is_saving = matches!(locks, [lock] if lock.save.is_some());
         let is_extended = |reply: &Result<i64>| matches!(reply, Ok(it) if RenewReply::parse(*it) == RenewReply::Extended);
         if let Some(replicas) = &self.replicas
@@ -346,7 +350,7 @@ impl Server {
         Ok(token)
     }
 
-    /// Reads a lock's saved result, and waits until enough replicas have it.
+    /// Reads a lock's saved result, and waits for enough replicas to confirm it.
     pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>> {
         let connection = self.connected().await?;
         let replicas = match &self.replicas {
@@ -369,7 +373,8 @@ impl Server {
         self.connected().await?.forget(lock).await
     }
 
-    /// Compares and swaps a lock's saved result, and waits until enough replicas have the new one.
+    /// Compares and swaps a lock's saved result, and waits for enough replicas to confirm the new
+    /// result.
     pub(crate) async fn replace_result(
         &self,
         lock: &Lock<'_>,
@@ -402,8 +407,8 @@ impl Server {
         self.connected().await?.inspect(script, lock).await
     }
 
-    /// Probes once whether our user may publish, and logs a warning if not. The scripts ignore a
-    /// failed notification, so nothing else would show it.
+    /// Checks once whether our user may publish, and logs a warning if not. The scripts ignore
+    /// failed notifications, so the missing permission would otherwise go unnoticed.
     async fn try_to_publish(&self) {
         if self.tried_to_publish.swap(true, Ordering::Relaxed) {
             return;

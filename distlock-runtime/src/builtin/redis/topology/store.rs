@@ -71,7 +71,8 @@ impl<S: Servers> RedisStore<S> {
                 } else {
                     AcquireKind::Retry
                 };
-                // Even if the retry fails cleanly, the first request may have set the lock.
+                // Report any error as unanswered. Even if the retry had no effect, the first
+                // request may have set the lock.
                 boxed(self.acquire_once(locks, again))
                     .await
                     .map_err(StoreError::after_unanswered)
@@ -80,7 +81,8 @@ impl<S: Servers> RedisStore<S> {
         }
     }
 
-    /// Sends one acquisition. It is unanswered if it gets no reply, or if the future is dropped.
+    /// Sends one acquisition, and records it as unanswered if there is no reply or the future is
+    /// dropped.
     async fn acquire_once(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<AcquireReply> {
         let mut request = self.unanswered.begin(locks);
         let reply = self
@@ -107,8 +109,8 @@ impl<S: Servers> RedisStore<S> {
         self.acquire_by_slot(locks, kind).await
     }
 
-    /// Acquires locks slot by slot, in ascending order, which is the same for all callers. If a
-    /// slot isn't granted, releases the slots before it.
+    /// Acquires locks one slot at a time, in ascending order so that all callers use the same
+    /// order. If a slot's locks aren't granted, releases the locks acquired so far.
     async fn acquire_by_slot<'a>(
         &self,
         locks: &[Lock<'a>],
@@ -144,8 +146,8 @@ impl<S: Servers> RedisStore<S> {
                 .await;
         }
 
-        // Use the highest token. Store it in all slots before returning it, so that the next token
-        // of each lock is above it.
+        // Return the highest of the slots' fencing tokens. Store it in every slot first, so that
+        // each lock's next token will be higher.
         let highest = grants
             .iter()
             .map(|grant| grant.fencing_token)
@@ -171,8 +173,9 @@ impl<S: Servers> RedisStore<S> {
         }))
     }
 
-    /// Releases the slots `taken` by a failed acquisition, and returns its outcome, `refused`.
-    /// Returns an unsettled error instead if a release is unconfirmed.
+    /// Releases the locks that a failed acquisition had already `taken`, and returns `refused`, the
+    /// acquisition's outcome. If any release can't be confirmed, returns an unsettled error
+    /// instead.
     async fn roll_back<'a>(
         &self,
         taken: impl Iterator<Item = &'a Part<'a>>,
@@ -226,8 +229,9 @@ impl<S: Servers> RedisStore<S> {
             .await
     }
 
-    /// Releases locks of which some have unanswered requests. Those go through
-    /// [`Unanswered::release`], concurrently with the others.
+    /// Releases locks when some of them have unanswered requests. The affected locks go through
+    /// [`Unanswered::release`], while the remaining locks are released concurrently in the usual
+    /// way.
     async fn release_unanswered(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         let mut certain = Part::default();
         let mut with_unanswered = Part::default();
@@ -280,7 +284,8 @@ impl<S: Servers> Store for RedisStore<S> {
     fn shard(&self, key: &str) -> Option<Shard> {
         let node = self.servers.node(key);
         let stream = if self.setup.config.replica_acks > 0 {
-            // No node loses a write that its replicas have confirmed.
+            // No node loses a write that its replicas have confirmed, so all nodes can be treated
+            // as one replication stream.
             Some(0)
         } else {
             (self.setup.in_cluster || self.setup.has_one_shard()).then_some(node)
@@ -326,8 +331,8 @@ impl<S: Servers> Store for RedisStore<S> {
             return None;
         }
 
-        // A queue hands the lock from waiter to waiter, so the key would never be free for the
-        // programs that share it.
+        // Bare keys have no queue. A queue hands the lock directly from waiter to waiter, so other
+        // programs that share the key would never find it free.
         if self.setup.identity.is_bare() {
             return None;
         }

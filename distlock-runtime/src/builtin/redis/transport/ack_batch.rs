@@ -14,15 +14,15 @@ use crate::builtin::redis::protocol::scripts::Script;
 /// The callers whose locks are to be confirmed over one connection.
 #[derive(Default)]
 pub(crate) struct AckBatch {
-    /// Held by the member that sends the batch. The others wait for this mutex, and usually find
-    /// their results when they get it. Nobody depends on the leader: if it is cancelled, the next
-    /// leader sends the batch again.
+    /// Held by the leader, which is the member that sends the batch. The other members wait for
+    /// this mutex, and their results are usually ready by the time they acquire it. If the leader
+    /// is cancelled, the next leader sends the batch again.
     pub(crate) leader: tokio::sync::Mutex<()>,
     /// The members. The references are weak, so a cancelled caller leaves the batch.
     waiting: Mutex<Vec<Weak<AckWaiter>>>,
 }
 
-/// The script that renews a lock, and the command.
+/// The script that renews a lock, and the command that runs it.
 pub(crate) type Renewal = (&'static Script, Command);
 
 /// One member of the batch: a caller that waits for the replicas to confirm its locks.
@@ -46,8 +46,8 @@ impl AckBatch {
         member
     }
 
-    /// Returns all members. Drop them before unlocking `leader`: these references keep members in
-    /// the batch whose callers have gone.
+    /// Returns all members. Drop the returned references before unlocking `leader`, or members
+    /// whose callers have left will remain in the next batch.
     pub(crate) fn members(&self) -> Vec<Arc<AckWaiter>> {
         self.waiting
             .lock()

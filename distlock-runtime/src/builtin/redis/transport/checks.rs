@@ -21,7 +21,7 @@ const MIN_VERSION: (u32, u32) = (6, 0);
 /// The oldest version that distlock is tested with.
 const TESTED: (u32, u32) = (7, 0);
 
-/// The number of keys that show whether a server has all slots.
+/// The number of sample keys to read when checking whether a server owns all slots.
 const SAMPLE_KEYS: u32 = 16;
 
 /// The checks that need `INFO`.
@@ -57,7 +57,7 @@ impl Connection {
         {
             Ok(Value::BulkString(text)) => String::from_utf8_lossy(&text).into_owned(),
             Ok(Value::VerbatimString { text, .. }) => text,
-            // The next connection tries again.
+            // Don't warn about a connection error, because the next connection repeats the check.
             Err(error) if error.is_io_error() => {
                 return debug!(target: "distlock", address, %error, "server check failed");
             }
@@ -75,7 +75,8 @@ impl Connection {
     }
 
     /// Fails if the URL is for a single server but that server is a cluster node, where only some
-    /// keys would work. A proxy may also claim to be a cluster, so this check reads sample keys.
+    /// keys would work. A proxy may also claim to be a cluster, so the check reads sample keys and
+    /// looks for a `MOVED` reply.
     pub(crate) async fn check_topology(&self) -> Result<(), StoreError> {
         if self.endpoint.setup.in_cluster || self.link.capabilities.is_standalone {
             return Ok(());
@@ -122,9 +123,9 @@ impl Connection {
 
         let errors = self.probe(&commands).await?;
 
-        // An ACL written for the code that shares bare keys allows those keys, but not the helper
-        // keys that a release may use. A user who can at least read the helper keys can inspect
-        // locks.
+        // With bare keys, an ACL that was written for another program may allow the locks
+        // themselves, but not the helper keys that a release may use. Require only read access
+        // here, so that a read-only user can still inspect locks.
         let of_read = errors.get(1).and_then(Option::as_ref);
         if self.identity().is_bare() && of_read.is_some_and(is_forbidden_key) {
             return Err(StoreError::permanent(format!(
@@ -135,11 +136,13 @@ impl Connection {
             .because(Cause::IncompleteRights));
         }
 
-        // A user may be limited to other keys than ours. Redis checks the command before the key.
+        // Ignore errors about the probe's key, because the user may be limited to other keys. Redis
+        // checks the command before the key, so such an error means that the command is allowed.
         let is_refused = |error: &RedisError| is_unsupported(error) && !is_forbidden_key(error);
         let mut refusals = errors.into_iter().map(|error| error.filter(is_refused));
         match (refusals.next().flatten(), refusals.flatten().next()) {
-            // A user who may not even `SET` is read-only, and can still inspect locks.
+            // Accept a user who isn't allowed to run `SET`. Such a user is read-only, and can still
+            // inspect locks.
             (Some(error), _) if error.code() == Some("NOPERM") => Ok(()),
             (Some(_), _) => Err(StoreError::permanent(format!(
                 "{} doesn't support the SET command; if it is a sentinel, use \
@@ -155,8 +158,8 @@ impl Connection {
         }
     }
 
-    /// Sends commands as a pipeline, and returns the error reply of each, if it has one. Fails if
-    /// there are no replies, because nothing is proved then.
+    /// Sends commands as a pipeline, and returns each command's error, if any. Fails if the server
+    /// doesn't reply, because the check is then inconclusive.
     async fn probe(&self, commands: &[Command]) -> Result<Vec<Option<RedisError>>, StoreError> {
         let time = self.endpoint.setup.config.connect_timeout();
         match self.send_all(commands, time).await {

@@ -15,17 +15,20 @@ use crate::builtin::{Credentials, StoreConfig};
 /// The configuration and state that all servers of one store share.
 pub(crate) struct Setup {
     pub(crate) config: StoreConfig,
-    /// `None` if the application's own client has certificates, which it doesn't expose.
+    /// The TLS settings, or `None` if the application's own client has certificates, which we can't
+    /// read from the client.
     pub(crate) tls: Option<Tls>,
-    /// Whether the settings are those of the application's own client.
+    /// Whether the connection settings come from the application's own client.
     pub(crate) has_own_client: bool,
     /// Whether scripts may be combined into batches.
     pub(crate) has_batches: bool,
     /// Whether the servers are the nodes of a cluster.
     pub(crate) in_cluster: bool,
-    /// Whether the keys may be on several shards, so that one command must not name the keys of
-    /// unrelated locks. Set in a cluster, after a `CROSSSLOT` error, and by a connection to a server
-    /// that may be a proxy. It is never cleared.
+    /// Whether the keys may be on several shards. If so, a command must not combine the keys of
+    /// unrelated locks.
+    ///
+    /// This is set in a cluster, after a `CROSSSLOT` error, and after connecting to a server that
+    /// may be a proxy. It is never cleared.
     pub(crate) may_be_sharded: AtomicBool,
     pub(crate) identity: Identity,
     pub(crate) names: Names,
@@ -34,7 +37,8 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
-    /// Returns whether one command may name the keys of any locks.
+    /// Returns whether all keys are on one shard, so that a command can combine the keys of any
+    /// locks.
     pub(crate) fn has_one_shard(&self) -> bool {
         !self.may_be_sharded.load(Ordering::Relaxed)
     }
@@ -48,8 +52,8 @@ pub(crate) fn is_tls(info: &ConnectionInfo) -> bool {
     matches!(info.addr(), ConnectionAddr::TcpTls { .. })
 }
 
-/// Makes connections send without delay and notice their end. The defaults of the `redis` crate
-/// leave Nagle's algorithm on, and notice a dead server only after minutes.
+/// Configures TCP to send without delay and to detect dead connections. By default, the `redis`
+/// crate leaves Nagle's algorithm on, and takes minutes to notice a dead server.
 pub(crate) fn configure(info: ConnectionInfo) -> ConnectionInfo {
     let mut tcp = info.tcp_settings().clone().set_nodelay(true);
     if tcp.keepalive().is_none() {

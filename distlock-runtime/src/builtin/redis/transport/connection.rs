@@ -33,7 +33,7 @@ use crate::store::{Lock, StoreError, WILL_QUEUE};
 /// renewal with a shorter timeout retires it sooner, because its lease is short.
 const MAX_RENEWAL_SILENCE: Duration = Duration::from_millis(500);
 
-/// The age that a connection must have before it is retired because its server is a replica.
+/// The minimum age at which a connection is retired for leading to a replica.
 const MIN_DEMOTED_AGE: Duration = Duration::from_millis(500);
 
 /// The description of one server, which its connections share.
@@ -46,7 +46,8 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Converts the error of a command, which may have run a `script`.
+    /// Converts a command's error to a `StoreError`. `script` is the script that the command ran,
+    /// if any.
     pub(crate) fn explain(&self, error: RedisError, script: Option<&Source>) -> StoreError {
         explain_with(error, &self.address, &self.setup.identity.prefix, script)
     }
@@ -55,13 +56,13 @@ impl Endpoint {
 /// A connection that worked when it was last used.
 pub(crate) struct Connection {
     pub(crate) link: Link,
-    /// Whether the server has rejected its compare-and-delete command, so that releases use a
-    /// script.
+    /// Whether the server rejected the native compare-and-delete command. If so, releases use a
+    /// script instead.
     pub(crate) refuses_native: AtomicBool,
     tolerance: Tolerance,
     opened: Time,
     pub(crate) endpoint: Arc<Endpoint>,
-    /// Whether `ASKING` goes before each command.
+    /// Whether to send `ASKING` before each command.
     asking: bool,
     /// The callers that wait for replicas over this connection.
     pub(crate) acks: AckBatch,
@@ -70,7 +71,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Wraps a link whose opening has taken `handshake`.
+    /// Wraps a link. `handshake` is how long the link took to open.
     pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>, handshake: Duration) -> Connection {
         if !link.capabilities.is_standalone {
             endpoint.setup.assume_shards();
@@ -210,8 +211,8 @@ impl Connection {
         Ok(replies.collect())
     }
 
-    /// Marks the connection as broken if the outcome of a command calls for that. A connection that
-    /// has been silent for long may be dead, although the kernel hasn't noticed.
+    /// Marks the connection as broken if a command's outcome shows that it is no longer usable.
+    /// This includes a long silence, because a connection can be dead before the kernel notices.
     fn update_health(&self, error: Option<&RedisError>, timeout: Duration) {
         let broken = match error {
             Some(error) if error.is_timeout() => {
@@ -220,8 +221,8 @@ impl Connection {
                 silence.is_too_long(self.tolerance, timeout)
             }
             Some(error) if spoils_connection(error) => true,
-            // After a failover, a new connection may reach the new primary. Until there is one, the
-            // minimum age prevents a tight loop of reconnects.
+            // The server is a replica, but a new connection may reach the new primary. The minimum
+            // age prevents a tight reconnect loop while there is no new primary yet.
             Some(error) if is_demoted(error) => self.opened.age() >= MIN_DEMOTED_AGE,
             _ => false,
         };
@@ -252,13 +253,13 @@ impl Usable for Connection {
     }
 }
 
-/// Returns the timeout of a request for several locks. All of them have the same.
+/// Returns the timeout of a request. All locks in a request have the same timeout.
 pub(crate) fn timeout_of(locks: &[Lock<'_>]) -> Duration {
     locks.first().map_or(Duration::ZERO, |lock| lock.timeout)
 }
 
-/// Returns how long an acquisition may take to connect. A caller that joins the queue next gets at
-/// most its own timeout, because it can go on connecting while it waits.
+/// Returns how long an acquisition may take to connect. If the caller will join the queue next,
+/// this is capped at the lock's timeout, because connecting can continue while the caller waits.
 pub(crate) fn time_to_connect(locks: &[Lock<'_>], connect_timeout: Duration) -> Duration {
     match locks.first() {
         Some(lock) if lock.next_try == WILL_QUEUE => lock.timeout.min(connect_timeout),

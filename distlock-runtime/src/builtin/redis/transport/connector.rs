@@ -33,17 +33,18 @@ use crate::store::{Finding, StoreError};
 #[derive(Clone)]
 pub(crate) enum Target {
     Server(Arc<ConnectionInfo>),
-    /// The primary of a service. Sentinels are asked for it before each connection.
+    /// The primary of a Sentinel service. Its address is queried from the sentinels for each new
+    /// connection.
     Service(Arc<Service>),
 }
 
-/// A factory of connections to one [`Target`].
+/// Opens connections to one [`Target`].
 #[derive(Clone)]
 pub(crate) struct Connector {
     target: Target,
     pub(crate) endpoint: Arc<Endpoint>,
-    /// Whether to check the server again after a reconnect. It may have restarted, or another
-    /// server may have its address.
+    /// Whether to check the server again after a reconnect. The server may have restarted, or
+    /// another server may have taken over its address.
     has_checks: bool,
 }
 
@@ -65,7 +66,8 @@ impl Connector {
         }
     }
 
-    /// Returns a connector for further connections to a server that is checked already.
+    /// Returns a connector that skips the checks, for additional connections to an already checked
+    /// server.
     pub(crate) fn without_checks(&self) -> Connector {
         Connector {
             has_checks: false,
@@ -77,7 +79,8 @@ impl Connector {
         self.endpoint.setup.config.connect_timeout()
     }
 
-    /// Returns the finding on whether the connections are encrypted, and the server verified.
+    /// Returns a finding that reports whether connections are encrypted and the server's
+    /// certificate is verified.
     pub(crate) fn transport(&self) -> Finding {
         let servers = match &self.target {
             Target::Server(info) => std::slice::from_ref(&**info),
@@ -152,7 +155,7 @@ impl Connector {
                 .ok_or_else(|| self.timed_out())??;
 
             if again && self.has_checks {
-                // Callers wait for the connection, so the check runs in the background.
+                // Run the check in the background, because callers are waiting for this connection.
                 let connection = connection.clone();
                 task::spawn(async move { connection.check().await });
             }
@@ -190,8 +193,8 @@ impl Connector {
         ))
     }
 
-    /// Returns the findings that need a further connection or a lookup. `subscribes` says whether
-    /// the store uses notifications.
+    /// Runs the diagnostics that need an extra connection or a DNS lookup. `subscribes` is `true`
+    /// if the store uses notifications.
     pub(crate) async fn diagnose(&self, subscribes: bool) -> Vec<Finding> {
         let mut findings = Vec::new();
         if subscribes && let Err(error) = self.subscription().await {
@@ -275,7 +278,7 @@ impl Connector {
     }
 }
 
-/// Logs in and subscribes. Without a `stream`, the `redis` crate connects by itself.
+/// Logs in and subscribes. If `stream` is `None`, the `redis` crate opens its own connection.
 async fn subscribe(
     stream: Option<Stream>,
     info: &ConnectionInfo,
@@ -292,7 +295,8 @@ async fn subscribe(
     Ok(subscription)
 }
 
-/// Formats an address for messages. Mentions TLS, because a server without TLS just doesn't reply.
+/// Formats an address for messages. TLS is mentioned as a hint, because a server without TLS simply
+/// doesn't reply to the handshake.
 fn describe(info: &ConnectionInfo) -> String {
     format!(
         "{}{}",
@@ -301,7 +305,7 @@ fn describe(info: &ConnectionInfo) -> String {
     )
 }
 
-/// Returns when sentinels name another server as the primary.
+/// Waits until the sentinels name another server as the primary.
 async fn moved(endpoint: &Endpoint) {
     match &endpoint.primary {
         Some(primary) => primary.moved().await,

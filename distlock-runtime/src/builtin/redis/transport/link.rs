@@ -22,8 +22,8 @@ use crate::builtin::redis::protocol::command::Command;
 #[derive(Clone)]
 pub(crate) struct Link {
     transport: Transport,
-    /// Whether new commands have to go over another connection: this one has failed, or its host
-    /// name has moved.
+    /// Set when this connection fails or its host name moves to another address. New commands must
+    /// then use another connection.
     pub(crate) broken: Arc<AtomicBool>,
     pub(crate) capabilities: Capabilities,
 }
@@ -32,19 +32,19 @@ pub(crate) struct Link {
 #[derive(Clone)]
 enum Transport {
     Socket(Socket),
-    /// For TLS whose certificates only the `redis` crate knows: those of the application's client,
-    /// or the roots that are compiled in.
+    /// A connection from the `redis` crate. It is used for TLS when only that crate has the
+    /// certificates, either from the application's client or as compiled-in roots.
     Tls {
         redis: MultiplexedConnection,
         silence: Arc<Silence>,
-        /// The `redis` crate resolves the name itself, so even if this watch outlives the socket,
-        /// it can't send a new connection to the old address.
+        /// Watches the host name. It is harmless if this outlives the socket: the `redis` crate
+        /// resolves the name itself, so the watch can't direct a new connection to the old address.
         _peer: NameWatch,
     },
 }
 
-/// Logs in over `stream`, and detects the server's capabilities. Without a stream, the `redis`
-/// crate connects by itself.
+/// Logs in over `stream`, and detects the server's capabilities. If `stream` is `None`, the `redis`
+/// crate opens its own connection.
 pub(super) async fn establish(
     stream: Option<Stream>,
     peer: NameWatch,
@@ -86,12 +86,13 @@ pub(super) async fn establish(
         capabilities: Capabilities::BASELINE,
     };
 
-    // `HELLO` needs no ACL right. But only RESP3 guarantees that the server knows the command: a
-    // proxy might close the connection instead.
+    // Send `HELLO` only with RESP3, which guarantees that the server supports it. A RESP2 proxy
+    // might close the connection instead. The command needs no ACL permission.
     if settings.protocol().supports_resp3() {
         match link.send(&Command::new("HELLO"), MAX_TIMER).await {
             Ok(hello) => link.capabilities = Capabilities::of(&hello),
-            // Losing this reply must not cause the server to be treated as a proxy from now on.
+            // Fail if the reply is lost. With only the baseline capabilities, the store would treat
+            // the server as a proxy from now on.
             Err(error) if error.is_io_error() => return Err(error),
             Err(_) => {}
         }

@@ -35,11 +35,11 @@ pub(crate) struct Pool {
 
 /// One runtime's connection.
 struct Slot {
-    /// A unique id. Two threads of a runtime may create slots at once, and the loser's remover must
-    /// not remove the winner's slot.
+    /// A unique ID for this slot. Two threads of a runtime may race to create its slot, and the
+    /// losing slot's `SlotRemover` must not remove the winning slot.
     number: u64,
     id: runtime::Id,
-    /// The runtime, if it is a watchdog's.
+    /// A handle to the runtime, if it belongs to a watchdog.
     watchdog: Option<Handle>,
     attempt: Reconnect<Connection>,
     /// The task that watches for failovers, and removes the slot when its runtime shuts down.
@@ -57,17 +57,19 @@ impl Pool {
         })
     }
 
-    /// Returns the current runtime's connection. If there is no usable one, opens one within
-    /// `timeout`. If `timeout` is at least the connect timeout, waits for as long as the handshake
-    /// makes progress.
+    /// Returns the current runtime's connection, connecting within `timeout` if it has no usable
+    /// connection.
+    ///
+    /// If `timeout` is at least the connect timeout, waits for as long as the handshake makes
+    /// progress.
     ///
     /// # Errors
     ///
-    /// After an error, no command has been sent.
+    /// Fails if no connection can be opened. In that case, no command was sent.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the attempt to connect goes on, and the next caller joins it.
+    /// If the future is dropped, the connection attempt continues, and the next caller joins it.
     pub(crate) async fn get(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>> {
         match self.with_attempt(Reconnect::connection) {
             Some(connection) => Ok(connection),
@@ -77,8 +79,8 @@ impl Pool {
     }
 
     /// Reopens the watchdog's connection if it was closed, as can happen after an idle period.
-    /// Otherwise, work could start on the last connection that the server allows, and its lock
-    /// couldn't be renewed.
+    /// Otherwise, a caller could take the last connection that the server allows and start its
+    /// work, leaving the watchdog unable to renew the lock.
     pub(crate) async fn reconnect_watchdog(self: &Arc<Self>, timeout: Duration) -> Result<()> {
         let if_disconnected = |slot: &Slot| {
             let runtime = slot.watchdog.as_ref()?;
@@ -92,10 +94,12 @@ impl Pool {
             .collect();
 
         for watchdog in watchdogs {
-            // The caller's own connection was probably closed, too, so both handshakes run together.
+            // The caller's own connection was probably closed too, so start reopening it in
+            // parallel.
             self.begin();
 
-            // Lock managers may share a store. One whose watchdog ends meanwhile needs no connection.
+            // Ignore `None`. It means that a lock manager sharing this store stopped its watchdog
+            // in the meantime, so the connection is no longer needed.
             boxed(self.connect_on(watchdog, timeout)).await?;
         }
         Ok(())
@@ -150,8 +154,8 @@ impl Pool {
             return Ok(None);
         };
 
-        // The attempt applies the connect timeout itself, and knows whether the server is silent or
-        // just slow.
+        // Add our own timeout only if it is shorter than the connect timeout. The attempt enforces
+        // the connect timeout itself, and can tell a silent server from a slow one.
         let limit = if timeout < self.connector.connect_timeout() {
             timeout
         } else {
@@ -236,8 +240,8 @@ impl Drop for Slot {
     }
 }
 
-/// A guard that removes a slot when it is dropped. A runtime drops all its tasks when it shuts
-/// down.
+/// Removes a slot when dropped. This happens when the slot's runtime shuts down and drops the task
+/// that owns this guard.
 struct SlotRemover {
     pool: Weak<Pool>,
     number: u64,

@@ -53,18 +53,19 @@ pub(crate) struct Service {
     setup: Arc<Setup>,
     /// The winner of the latest search. Receivers are notified only if the address changes.
     known: latest::Sender<Option<KnownPrimary>>,
-    /// The start time, in nanoseconds, of the latest search or poll that upheld the known primary.
+    /// The start time, in nanoseconds, of the latest search or poll that confirmed the known
+    /// primary.
     confirmed: AtomicU64,
     /// The start of the latest search or poll in which a majority of the sentinels named the known
     /// primary, in nanoseconds.
     backed: AtomicU64,
 }
 
-/// The primary that was found last.
+/// The most recently found primary.
 #[derive(Clone)]
 struct KnownPrimary {
     address: Host,
-    /// The epoch of the failover that has promoted it.
+    /// The epoch of the failover that promoted this server.
     epoch: u64,
     /// The time at which the search ended.
     since: Time,
@@ -81,7 +82,8 @@ pub(crate) struct Primary {
 enum Event {
     /// The vote of the sentinel at this index.
     Sentinel(usize, Vote),
-    /// A connection to a named server that is a primary, or the reason for rejecting the server.
+    /// The result of checking a server that a sentinel named: a connection if the server is a
+    /// primary, or the reason why it was rejected.
     Server(Host, Result<Link>),
 }
 
@@ -119,8 +121,8 @@ impl Service {
         )
     }
 
-    /// Searches for the primary, and returns it with a connection to it. A query is abandoned once
-    /// its peer has been silent for `time`.
+    /// Searches for the primary, and returns it along with an open connection. Gives up on any
+    /// sentinel or server that is silent for `time`.
     pub(crate) async fn find(
         self: &Arc<Self>,
         time: Duration,
@@ -183,7 +185,7 @@ impl Service {
         }
     }
 
-    /// Queries one sentinel over a new connection. A failure becomes a vote, too.
+    /// Queries one sentinel over a new connection. An error is returned as `Vote::Failed`.
     async fn vote_of(&self, sentinel: &ConnectionInfo) -> Vote {
         match query::sentinel(self, sentinel).await {
             Ok((vote, _)) => vote,
@@ -191,8 +193,8 @@ impl Service {
         }
     }
 
-    /// Returns the known primary, as seen by a search that began at `begin`. A concurrent search
-    /// may have found it after that.
+    /// Returns the known primary's epoch, and whether that primary was found before this search
+    /// started at `begin`. A concurrent search may have found it later.
     fn predecessor(&self, begin: Time) -> Option<Predecessor> {
         let known = self.known.borrow();
         known.as_ref().map(|known| Predecessor {
@@ -215,7 +217,7 @@ impl Service {
         });
     }
 
-    /// Records that the known primary stood unchallenged at the time `at`.
+    /// Records that the known primary was confirmed as of `at`.
     fn mark_fresh(&self, at: Time) {
         self.confirmed.fetch_max(at.as_nanos(), Ordering::Relaxed);
     }

@@ -76,7 +76,8 @@ struct Shared {
     state: Mutex<SocketState>,
     /// Set when the connection ends.
     broken: Arc<AtomicBool>,
-    /// The reader records each reply here, so a reply counts even if its caller has given up.
+    /// Tracks how long the server has been silent. The reader records every reply here, even if the
+    /// caller has stopped waiting.
     silence: Silence,
 }
 
@@ -85,8 +86,9 @@ struct SocketState {
     queue: Queue,
     /// `None` while a task is writing, and after the connection has ended.
     writer: Option<Writer>,
-    /// Whether the last write returned `Pending`: the socket is full, or the task has used up its
-    /// Tokio budget. Only the reader writes then, because callers write with a no-op waker.
+    /// Whether the last write returned `Pending`, because the socket is full or the task used up
+    /// its Tokio budget. While this is set, only the reader writes. Callers use a no-op waker, so
+    /// they would never be woken to finish the write.
     is_full: bool,
     /// The waker of the reader's task.
     reader: Waker,
@@ -155,7 +157,8 @@ impl Socket {
         let reply = {
             let mut state = self.shared.state.lock();
             let is_alone = state.queue.is_idle();
-            // A command that is written at once needs no batch.
+            // On an idle connection the command is written immediately, so there is nothing to
+            // batch it with.
             let reply = state.add(command, !is_alone);
             self.shared.send(state, is_alone);
             reply
@@ -202,7 +205,7 @@ impl Socket {
     }
 }
 
-/// Waits for `reply`. Converts a timeout and the end of the connection to I/O errors.
+/// Waits for `reply`. Returns an I/O error after a timeout, or if the connection closes.
 async fn in_time<T>(
     timeout: Duration,
     reply: impl Future<Output = Result<T, RecvError>>,
@@ -220,7 +223,7 @@ impl SocketState {
     fn add(&mut self, command: &Command, may_batch: bool) -> oneshot::Receiver<Value> {
         let (caller, reply) = oneshot::channel();
         if self.has_ended {
-            // The sender is dropped here, so the caller fails at once.
+            // Returning drops the sender, so the caller fails immediately.
             return reply;
         }
 
@@ -235,7 +238,7 @@ impl SocketState {
 
 impl Shared {
     /// Writes the unsent commands now (step 2), or leaves them to the reader (step 3). `is_alone`
-    /// says that the connection was idle.
+    /// is `true` if the connection was idle.
     fn send(&self, mut state: MutexGuard<'_, SocketState>, is_alone: bool) {
         if !state.is_full && (is_alone || state.queue.encoded_bytes() >= FLUSH_BYTES) {
             self.write(state, &mut Context::from_waker(Waker::noop()));
@@ -260,12 +263,13 @@ impl Shared {
         drop(state);
         let written = writer.write(cx);
         if matches!(written, Poll::Ready(Err(_))) {
-            // Some commands are lost, so later replies would go to the wrong callers.
+            // Close the connection. Some commands were lost, so later replies would go to the wrong
+            // callers.
             return self.end();
         }
 
         let mut state = self.state.lock();
-        // The reader has ended the connection while the mutex was unlocked.
+        // The reader may have closed the connection while the mutex was unlocked.
         if state.has_ended {
             return;
         }
@@ -273,8 +277,8 @@ impl Shared {
         state.writer = Some(writer);
         let was_full = mem::replace(&mut state.is_full, written.is_pending());
 
-        // Another thread may have queued commands and found the writer taken. And if the socket has
-        // just become full, the reader has to retry the write with its own waker.
+        // Wake the reader if another thread queued commands while we held the writer. Also wake it
+        // if the socket just became full, so that it retries the write with its own waker.
         let has_more = state.queue.has_unsent() && !mem::replace(&mut state.reader_writes, true);
         if has_more || state.is_full && !was_full {
             let reader = state.reader.clone();
@@ -283,7 +287,7 @@ impl Shared {
         }
     }
 
-    /// Ends the connection. All callers get an error.
+    /// Closes the connection, which fails all waiting callers.
     fn end(&self) {
         self.broken.store(true, Ordering::Release);
 
@@ -308,7 +312,7 @@ impl Writer {
             self.bytes.drain(..written);
         }
 
-        // TLS has a buffer of its own.
+        // Flush, because a TLS stream has its own buffer.
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 }
@@ -342,7 +346,8 @@ impl Future for Reader {
             this.received.extend_from_slice(chunk.filled());
             this.shared.silence.end();
 
-            // Dispatch first, so that replies which arrived before the end reach their callers.
+            // Dispatch before checking `has_ended`, so that callers still receive the replies that
+            // arrived before the connection closed.
             if this.dispatch().is_err() || has_ended {
                 return Poll::Ready(());
             }
@@ -351,8 +356,8 @@ impl Future for Reader {
 }
 
 impl Reader {
-    /// Writes the unsent commands, after yielding once (step 3). Retries at once if the socket was
-    /// full (step 4).
+    /// Writes the unsent commands after yielding once (step 3). If the socket was full, retries the
+    /// write without yielding (step 4).
     fn write_for_all(&mut self, cx: &mut Context<'_>) {
         let mut state = self.shared.state.lock();
         state.reader.clone_from(cx.waker());
@@ -362,13 +367,13 @@ impl Reader {
             self.others_have_run = false;
             self.shared.write(state, cx);
         } else if state.reader_writes {
-            // Yield: Tokio schedules a task that wakes itself behind all ready tasks.
+            // Yield. When a task wakes itself, Tokio schedules it after all other ready tasks.
             cx.waker().wake_by_ref();
         }
     }
 
-    /// Passes all complete replies to their callers, and resends the members of batches that got
-    /// none. Fails on a malformed reply, and on a reply without a command.
+    /// Passes all complete replies to their callers, and resends any batch member that didn't
+    /// receive its own reply. Fails if a reply is malformed, or if no command is waiting for it.
     fn dispatch(&mut self) -> Result<(), RedisError> {
         let mut rest = self.received.as_slice();
         while let Some((reply, next)) = self

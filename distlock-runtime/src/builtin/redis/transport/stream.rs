@@ -41,8 +41,8 @@ impl Stream {
 /// Opens a stream, and runs the handshake `greet` on it. Returns the result for the first of the
 /// host's addresses that works. The caller applies the timeout.
 ///
-/// `greet` gets `None` if the `redis` crate has to connect, because only the crate knows the
-/// certificates: those of the application's client, or compiled-in roots.
+/// `greet` receives `None` if the `redis` crate must open the connection. This happens when only
+/// that crate has the certificates, either from the application's client or as compiled-in roots.
 pub(super) async fn connect<T: Send, F: Future<Output = Result<T, RedisError>> + Send>(
     info: &ConnectionInfo,
     setup: &Setup,
@@ -65,7 +65,8 @@ async fn connect_once<T: Send, F: Future<Output = Result<T, RedisError>> + Send>
     trial: &Trial,
     greet: &(impl Fn(Option<Stream>, NameWatch) -> F + Sync),
 ) -> Result<T, RedisError> {
-    // If the host name moves, `trial` tests whether its new address takes our login and writes.
+    // If the host name moves, `trial` checks that the new address accepts both our login and
+    // writes.
     let with_hint = |error| with_hint_at_start(error, info.addr());
     let (host, port) = match info.addr() {
         ConnectionAddr::TcpTls { host, port, .. } if own_tls(setup).is_none() => {
@@ -88,7 +89,8 @@ async fn connect_once<T: Send, F: Future<Output = Result<T, RedisError>> + Send>
     let greet_address = |tcp: TcpStream| async move {
         let address = tcp.peer_addr()?;
 
-        // A replica also passes the handshake, so test a new address if another one is in use.
+        // If we already use another address for this host, the new address must pass a trial first.
+        // The handshake isn't enough, because it also succeeds on a replica.
         let admitted = boxed(setup.names.admit(host, address)).await;
         admitted.map_err(|error| std::io::Error::other(error.to_string()))?;
 
@@ -102,8 +104,8 @@ async fn connect_once<T: Send, F: Future<Output = Result<T, RedisError>> + Send>
 
     let dialed = dial(addresses, time, RedisError::from, greet_address).await;
     dialed.map_err(|errors| {
-        // Report the most telling error. A server's reply says more than a refused connection, such
-        // as that to the `::1` of `localhost`.
+        // Report the most informative error. A reply from the server is more useful than a refused
+        // connection, which may just come from trying `::1` for `localhost`.
         let error = errors
             .into_iter()
             .min_by_key(|error| (error.is_connection_refusal(), error.is_io_error()));
@@ -113,8 +115,8 @@ async fn connect_once<T: Send, F: Future<Output = Result<T, RedisError>> + Send>
     })
 }
 
-/// Applies the settings of `info` to a connection, and runs the TLS handshake if it has one.
-/// Returns `None` if the `redis` crate has to connect.
+/// Applies the TCP settings in `info` to a connection, and runs the TLS handshake if `info` uses
+/// TLS. Returns `None` if the `redis` crate must open the connection instead.
 pub(super) async fn over_tcp(
     tcp: TcpStream,
     info: &ConnectionInfo,
@@ -133,15 +135,19 @@ pub(super) async fn over_tcp(
     }
 }
 
-/// Returns our own TLS settings, unless the `redis` crate has to connect. The application's client
-/// keeps the TLS that the application has chosen for that crate, if there is any.
+/// Returns our own TLS settings, or `None` if the `redis` crate must open the connection. If the
+/// application passed its own client, we use the TLS implementation that it enabled in that crate,
+/// if any.
 fn own_tls(setup: &Setup) -> Option<&Tls> {
     let is_ours = !setup.has_own_client || CRATE_LACKS_TLS.load(Ordering::Relaxed);
     if is_ours { setup.tls.as_ref() } else { None }
 }
 
-/// Runs the TLS handshake. Returns `None` if the `redis` crate should try with its own roots: no
-/// certificates are configured, and TLS can't be set up or the issuer is unknown.
+/// Runs the TLS handshake.
+///
+/// Returns `None` if the `redis` crate should try with its own root certificates instead. This
+/// happens when TLS can't be set up or the issuer is unknown, but only if no certificates are
+/// configured.
 #[cfg(feature = "tls-no-provider")]
 async fn secure(tls: &Tls, host: &str, tcp: TcpStream) -> std::io::Result<Option<Stream>> {
     use std::io::Error;

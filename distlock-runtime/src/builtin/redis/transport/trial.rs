@@ -33,7 +33,7 @@ pub(crate) async fn open(
     .await
 }
 
-/// Returns the trial for a server with locks.
+/// Returns the trial for a server that stores locks, which must accept our login and writes.
 pub(super) fn of_server(info: &ConnectionInfo, setup: &Arc<Setup>) -> Trial {
     let (info, setup) = (info.clone(), setup.clone());
     Arc::new(move |address| boxed(try_to_write(info.clone(), setup.clone(), address)))
@@ -49,7 +49,8 @@ pub(super) fn of_sentinel(info: &ConnectionInfo, setup: &Arc<Setup>, service: &s
             let failed = |error| explain_connect(error, &address.to_string());
             let link = open_at(&info, &setup, address).await.map_err(failed)?;
             match link.send(&query, MAX_TIMER).await {
-                // A proxy that imitates a sentinel may lack this command.
+                // Tolerate an unsupported command, because a proxy that imitates a sentinel may not
+                // implement it.
                 Err(error) if !is_unsupported(&error) => Err(failed(error)),
                 _ => Ok(()),
             }
@@ -66,7 +67,8 @@ async fn try_to_write(info: ConnectionInfo, setup: Arc<Setup>, address: SocketAd
     let lock = Lock::new("ping", "", Duration::ZERO);
     let name = setup.identity.name_of(&lock);
 
-    // A server at `maxmemory` refuses a `SET`, but renews and releases the locks that it has.
+    // Don't test with `SET`. A server at `maxmemory` rejects `SET`, but can still renew and release
+    // its existing locks.
     let write = if link.capabilities.has_scripts {
         Command::new("PEXPIRE").name(&name, ":ping").number(1)
     } else {
@@ -75,9 +77,11 @@ async fn try_to_write(info: ConnectionInfo, setup: Arc<Setup>, address: SocketAd
 
     match link.send(&write, MAX_TIMER).await {
         Ok(_) => Ok(()),
-        // Any node of a working cluster leads to the others.
+        // A redirect passes the trial, because any node of a working cluster lets us find the other
+        // nodes.
         Err(error) if setup.in_cluster && error.redirect_node().is_some() => Ok(()),
-        // Redis checks our rights before its own role.
+        // Redis checks permissions before it checks whether it is a replica, so this error doesn't
+        // reveal the server's role. Use the role from `HELLO` instead.
         Err(error) if is_unsupported(&error) => {
             let may_take_writes = setup.in_cluster || !link.capabilities.is_replica;
             Err(failed(error).because(may_take_writes.then_some(Cause::Forbidden)))

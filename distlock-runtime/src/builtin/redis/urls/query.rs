@@ -23,8 +23,8 @@ const USED: &[&str] = &[
 /// The parameters that have an effect on a Unix socket. The `redis` crate reads all but `keys`.
 const USED_BY_SOCKET: &[&str] = &["keys", "protocol", "db", "user", "pass"];
 
-/// The parameters that tune other clients, and are ignored. None changes the server, the login or
-/// the encryption.
+/// Tuning parameters for other clients, which we ignore. None of them affects the choice of server,
+/// the login or the encryption.
 const HARMLESS: &[&str] = &[
     "client_name",
     "decode_responses",
@@ -82,7 +82,7 @@ pub(super) struct Query {
 }
 
 impl Query {
-    /// Parses the parameters. Fails on an unknown one, and on one that contradicts the scheme.
+    /// Parses the parameters. Fails if a parameter is unknown or contradicts the scheme.
     pub(super) fn read(
         url: &Url<'_>,
         has_tls: bool,

@@ -24,8 +24,8 @@ use crate::builtin::net::url::Host;
 use crate::builtin::redis::protocol::errors::is_non_local;
 use crate::store::{Lock, StoreError};
 
-/// The number of redirects that are followed without a backoff. Usually one is enough, but two
-/// nodes may name each other for a moment.
+/// The number of redirects that are followed without a backoff. One redirect is usually enough, but
+/// two nodes may briefly redirect to each other.
 const MAX_INSTANT_REDIRECTS: u32 = 4;
 
 /// The most consecutive `MOVED` and `ASK` redirects that a command follows.
@@ -37,7 +37,7 @@ pub(super) struct Redirects<'a> {
     slot: u16,
     node: Arc<Server>,
     followed: u32,
-    /// Whether an earlier attempt may have run, although it has returned an error.
+    /// Whether an earlier attempt may have run even though it returned an error.
     may_be_done: bool,
     /// Whether the last redirect said that the slot is migrating.
     is_migrating: bool,
@@ -47,13 +47,13 @@ pub(super) struct Redirects<'a> {
 
 /// An error reply that says where or when to resend a command.
 pub(super) enum Redirect {
-    /// Another node has the slot now.
+    /// Another node now owns the slot.
     Moved(Host),
-    /// The slot is being moved to another node, which may have the keys of the command already.
+    /// The slot is migrating to another node, which may already have the command's keys.
     Ask(Host),
-    /// The slot is being moved, and each of the two nodes has some keys of the command.
+    /// The slot is migrating, and the command's keys are split between the two nodes.
     TryAgain,
-    /// No node has the slot, or the cluster has no majority.
+    /// No node owns the slot, or the cluster has lost its majority.
     Down,
 }
 
@@ -80,8 +80,8 @@ impl Redirect {
 }
 
 impl<'a> Redirects<'a> {
-    /// Finds the owner of the first lock's slot, within `search`. The lock's timeout starts after
-    /// that.
+    /// Finds the owner of the first lock's slot, with `search` as the timeout. The lock's own
+    /// timeout starts once the owner is found.
     pub(super) async fn begin(
         cluster: &'a Cluster,
         locks: &[Lock<'_>],
@@ -117,7 +117,7 @@ impl<'a> Redirects<'a> {
         &self.node
     }
 
-    /// Returns the lock with the time until the deadline as its timeout.
+    /// Returns a copy of the lock whose timeout is the time left until the deadline.
     pub(super) fn in_time<'l>(&self, lock: &Lock<'l>) -> Lock<'l> {
         Lock {
             timeout: self.left(),
@@ -167,10 +167,11 @@ impl<'a> Redirects<'a> {
         self.followed <= MAX_REDIRECTS && !self.left().is_zero()
     }
 
-    /// Returns a redirect's address if it belongs to our cluster, after a refresh if necessary. A
-    /// node that has joined another cluster redirects to the nodes of that cluster.
+    /// Returns a redirect's address if it belongs to our cluster, refreshing the topology if
+    /// necessary. Without this check, a node that has joined another cluster would redirect us to
+    /// that cluster.
     async fn known(&self, mut address: Host) -> Option<Host> {
-        // An empty host means the host of the node that has replied.
+        // An empty host name refers to the host that sent the redirect.
         if address.name.is_empty() {
             address.name = Host::parse(self.node.address())
                 .map(|own| own.name)
@@ -202,7 +203,8 @@ impl<'a> Redirects<'a> {
             };
             let error = match Redirect::of(&error) {
                 Some(Redirect::Ask(_) | Redirect::TryAgain) => StoreError::transient(migrating()),
-                // The retries have used up the time, and left too little for the last answer.
+                // Report the migration as the cause of this timeout, because its retries left too
+                // little time for the last reply.
                 None if self.is_migrating
                     && error.is_unanswered()
                     && !error.is_interrupted()

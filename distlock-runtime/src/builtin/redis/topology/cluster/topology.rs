@@ -40,14 +40,16 @@ use crate::base::sync::RwLock;
 use crate::builtin::redis::transport::client::Setup;
 use crate::builtin::redis::transport::connector::Target;
 
-/// The age at which the slot map is stale. The process may have been paused during a failover.
+/// The age at which the slot map becomes stale. An older map may have missed a failover, for
+/// example while this process was paused.
 const MAX_AGE: Duration = Duration::from_secs(3);
 
 /// How long to wait for the other nodes once one has replied. The full time elapses only if a node
 /// is silent.
 const GRACE: Duration = Duration::from_millis(250);
 
-/// The time after which a node that no view names is dropped. Its requests have ended by then.
+/// How long a node is kept after the last view that mentioned it. This is long enough for its
+/// requests to finish.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 /// A cluster, with its cached topology.
@@ -73,11 +75,11 @@ pub(crate) struct Cluster {
 #[derive(Default)]
 struct Topology {
     map: SlotMap,
-    /// The nodes that we may talk to: owners of slots, seeds, and targets of redirects.
+    /// The nodes that we may send requests to: slot owners, seeds and redirect targets.
     nodes: HashMap<Host, Node>,
     /// The ids of all nodes, which distinguish this cluster from others.
     ids: BTreeSet<String>,
-    /// The addresses of all nodes, also of those without slots.
+    /// The addresses of all nodes, including those without slots.
     addresses: HashSet<Host>,
     /// The start of the last successful refresh.
     updated: Time,
@@ -85,7 +87,7 @@ struct Topology {
 
 struct Node {
     server: Arc<Server>,
-    /// The time at which a view last named the node.
+    /// When the node last appeared in a view.
     seen: Time,
 }
 
@@ -137,7 +139,7 @@ impl Cluster {
         self.setup.identity.slot(key)
     }
 
-    /// Returns `true` if the last refresh has found a node with this address.
+    /// Returns `true` if the last refresh found a node with this address.
     pub(super) fn knows(&self, address: &Host) -> bool {
         self.state.read().addresses.contains(address)
     }
@@ -167,8 +169,9 @@ impl Cluster {
         self.wakeup.notify_one();
     }
 
-    /// Merges the views of a refresh that began at `updated`. `is_new` says that they describe
-    /// another cluster than before, whose epochs aren't comparable with the cached ones.
+    /// Merges the views from a refresh that began at `updated`. If `is_new` is set, the views
+    /// describe a different cluster, so their epochs can't be compared with the cached epochs and
+    /// the slot map is reset.
     fn merge(&self, views: &[View], is_new: bool, updated: Time) {
         let now = Time::now();
         let mut state = self.state.write();
@@ -178,7 +181,8 @@ impl Cluster {
         }
         state.map.merge(views);
 
-        // Two refreshes may overlap after a takeover, and the older one may end last.
+        // Never move this time backward. Two refreshes may overlap after a takeover, and the older
+        // refresh may finish last.
         state.updated = state.updated.max(updated);
         state.ids = ids_of(views);
         state.addresses = views.iter().flat_map(|view| view.nodes.clone()).collect();
@@ -197,9 +201,10 @@ impl Cluster {
             .retain(|_, node| now.saturating_since(node.seen) < FORGET_AFTER);
     }
 
-    /// Keeps the background task refreshing.
+    /// Records that the cluster is in use, so that the background task keeps refreshing.
     fn record_use(&self) {
-        // Most requests only read, so that their threads don't contend for the cache line.
+        // Check before writing, so that most requests only read the counter and their threads don't
+        // contend for its cache line.
         if self.idle_periods.load(Ordering::Relaxed) > 0 {
             self.idle_periods.store(0, Ordering::Relaxed);
         }

@@ -38,17 +38,18 @@ pub(super) struct Claim {
     /// The primary's config epoch, which failovers and migrations raise. Of two claims to a slot,
     /// the one with the higher epoch wins.
     pub(super) epoch: u64,
-    /// Ranges, each with its first and its last slot.
+    /// Inclusive ranges of slots, as `(first, last)`.
     pub(super) slots: Vec<(u16, u16)>,
 }
 
 impl View {
-    /// Parses the replies of the node at `asked`, and skips malformed lines.
+    /// Parses the replies from the node at `asked`, skipping malformed lines.
     ///
-    /// `text` is the reply to `CLUSTER NODES`, with a line for each node: its id, its address, its
-    /// flags, the id of its primary, two times of the last contact, its epoch, the state of its
-    /// link, and its slots. `slots` is the reply to `CLUSTER SLOTS`, with the addresses that
-    /// clients should use (`cluster-preferred-endpoint-type`).
+    /// `text` is the reply to `CLUSTER NODES`. Each line gives a node's ID, address, flags,
+    /// primary's ID, last ping and pong times, epoch, link state and slots.
+    ///
+    /// `slots` is the reply to `CLUSTER SLOTS`, which contains the addresses that clients should
+    /// use (`cluster-preferred-endpoint-type`).
     pub(super) fn read(text: &str, slots: &Value, asked: &Host) -> View {
         let mut view = View::default();
         let preferred = endpoints(slots);
@@ -67,15 +68,15 @@ impl View {
                 continue;
             }
 
-            // A node that doesn't know its own address leaves it out.
+            // A node that doesn't know its own address omits it, so use the host that we queried.
             if address.name.is_empty() {
                 address.name.clone_from(&asked.name);
             }
             view.nodes.push(address.clone());
             view.ids.insert((*id).to_owned());
 
-            // Skip the markers of migrating slots, which are in brackets. `ASK` replies route the
-            // commands for those.
+            // Skip the entries in brackets, which mark migrating slots. Commands for those slots
+            // are routed by `ASK` replies.
             let slots: Vec<_> = slots
                 .iter()
                 .filter(|slot| !slot.starts_with('['))
@@ -99,9 +100,9 @@ fn address(at: &str) -> Option<Host> {
     Host::parse(at.split(['@', ',']).next()?)
 }
 
-/// Returns the addresses in the reply to `CLUSTER SLOTS`, by node id. Each element of the reply has
-/// a first and a last slot, and then nodes with host, port and id. An empty host stands for that of
-/// the reporting node.
+/// Returns the addresses in the reply to `CLUSTER SLOTS`, by node ID. Each element of the reply
+/// contains the first and last slot of a range, followed by the host, port and ID of each node. An
+/// empty host means the reporting node's host.
 fn endpoints(slots: &Value) -> HashMap<String, Host> {
     let mut endpoints = HashMap::new();
     for node in elements(slots)
@@ -113,7 +114,7 @@ fn endpoints(slots: &Value) -> HashMap<String, Host> {
         };
 
         let host = text(host).unwrap_or_default();
-        // A question mark means that the node should have a name, but has none.
+        // Redis reports `?` for a node that should announce a host name but doesn't have one.
         if host != "?"
             && let Some(id) = text(id)
             && let Ok(port) = u16::try_from(*port)
@@ -124,9 +125,11 @@ fn endpoints(slots: &Value) -> HashMap<String, Host> {
     endpoints
 }
 
-/// Keeps the views that describe our cluster: those that know more than half of the ids in `known`.
-/// A node may have joined another cluster, or a node of another cluster may have taken its address.
-/// If `known` is empty, our cluster is the one that most views describe.
+/// Returns the views that describe our cluster, meaning that they contain more than half of the IDs
+/// in `known`. If `known` is empty, picks the cluster that most views describe.
+///
+/// This filter is needed because a node may have joined another cluster, or a node from another
+/// cluster may have taken over its address.
 pub(super) fn of_one_cluster(views: Vec<View>, known: &BTreeSet<String>) -> Vec<View> {
     let is_of =
         |view: &View, ids: &BTreeSet<String>| view.ids.intersection(ids).count() * 2 > ids.len();
@@ -194,7 +197,8 @@ impl SlotMap {
     pub(super) fn owners(&self) -> Vec<&Host> {
         let mut owners: Vec<&Host> = Vec::new();
         for owner in self.owners.iter().flatten() {
-            // Most slots of a node are neighbours, so the last node is usually the same.
+            // Adjacent slots usually have the same owner, so check the last owner before searching
+            // the list.
             if owners.last() != Some(&&*owner.address) && !owners.contains(&&*owner.address) {
                 owners.push(&owner.address);
             }
@@ -202,7 +206,8 @@ impl SlotMap {
         owners
     }
 
-    /// Records a `MOVED` reply. The reply has no epoch, so the slot keeps its old one.
+    /// Records a `MOVED` reply. The reply doesn't include an epoch, so the slot's epoch is
+    /// unchanged.
     pub(super) fn move_slot(&mut self, slot: u16, address: &Host) {
         if let Some(owner) = self.owners.get_mut(usize::from(slot)) {
             let epoch = owner.as_ref().map_or(0, |owner| owner.epoch);

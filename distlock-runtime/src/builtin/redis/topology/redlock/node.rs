@@ -18,11 +18,11 @@ use crate::store::StoreError;
 
 use crate::base::sync::Mutex;
 
-/// The time without a reply, while requests are in flight, after which a server is deferred. It
-/// then gets requests only if the others can't decide.
+/// How long a server with requests in flight may be silent before it is deferred. A deferred server
+/// receives a request only if the other servers can't decide the outcome.
 const MAX_SILENCE: Duration = Duration::from_millis(50);
-/// The time that a server may fail before that is logged. A closed idle connection isn't worth a
-/// message.
+/// How long a server must keep failing before a warning is logged. This avoids a warning when the
+/// server merely closes an idle connection.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// One of the servers.
@@ -30,8 +30,8 @@ pub(super) struct Node {
     pub(super) server: Server,
     /// The server's index in the Redlock.
     pub(super) index: usize,
-    /// The requests in flight, by runtime. A blocked runtime reads no replies, which says nothing
-    /// about the server.
+    /// The requests in flight, tracked separately for each runtime. A blocked runtime reads no
+    /// replies, and must not make the server look silent to other runtimes.
     pending: Mutex<Vec<Pending>>,
     /// The time at which the server began to fail, in nanoseconds. 0 while it works.
     fails_since: AtomicU64,
@@ -63,7 +63,7 @@ impl Node {
     }
 
     /// Returns `true` if the server is connected and responsive. If there is no connection, starts
-    /// to open one in the background, so that a server that comes back is found.
+    /// connecting in the background, so that we notice when the server comes back.
     pub(super) fn is_ready(&self) -> bool {
         if self.server.pool.is_ready() {
             let silent = self.is_silent();
@@ -80,8 +80,9 @@ impl Node {
         false
     }
 
-    /// Returns `true` if this runtime has requests in flight, and no reply for [`MAX_SILENCE`].
-    /// Further requests to a frozen server would pile up until they time out.
+    /// Returns `true` if this runtime has requests in flight and has received no reply for
+    /// [`MAX_SILENCE`]. The server may be frozen, in which case more requests would only pile up
+    /// until they time out.
     fn is_silent(&self) -> bool {
         let pending = self.pending.lock();
         if pending.is_empty() {
@@ -141,11 +142,10 @@ impl Node {
         }
     }
 
-    /// Logs that the server is failing, once until it recovers.
+    /// Logs that the server is failing. The warning isn't repeated until the server has recovered.
     pub(super) fn log_failure(&self, error: &StoreError) {
         if !self.logged.swap(true, Ordering::Relaxed) {
-            // The exchange fails if the failure's start time is already recorded, which preserves
-            // that time.
+            // Record when the failure began, unless a start time is already recorded.
             let _ = self.fails_since.compare_exchange(
                 0,
                 Time::now().as_nanos(),

@@ -11,8 +11,8 @@ use crate::builtin::redis::protocol::scripts::{STATUS, Script};
 use crate::store::{Holder, Lock, LockStatus};
 
 impl Redlock {
-    /// Runs `STATUS` or `REVOKE` on all servers. A majority must reply, so that a revoked holder
-    /// has no majority left to renew on.
+    /// Runs `STATUS` or `REVOKE` on all servers. A majority must reply, which ensures that a
+    /// revoked holder can't renew its lock on the remaining servers.
     pub(super) async fn inspect(
         &self,
         script: &'static Script,
@@ -37,7 +37,8 @@ impl Redlock {
                     copies.extend(status.holders);
                     count.add(node, Ok(true));
                 }
-                // The server has answered, and has no copy of a lock.
+                // The key contains something other than a lock, so this server is known to have no
+                // copy.
                 Err(error) if error.is_foreign() => {
                     unknown -= 1;
                     foreign.push(error);
@@ -73,8 +74,8 @@ impl Redlock {
         })
     }
 
-    /// Returns the holder with the most copies, if these would be a majority together with
-    /// `unknown` further servers.
+    /// Returns the holder with the most copies, provided that it could have a majority. `unknown`
+    /// is the number of additional servers that may also have a copy.
     fn holder(&self, copies: &[Holder], unknown: usize) -> Option<Holder> {
         let of = |one: &Holder| -> Vec<_> {
             copies

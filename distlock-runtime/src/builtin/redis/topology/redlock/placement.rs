@@ -63,21 +63,25 @@ pub(super) struct LockValue {
     granted: AtomicBool,
 }
 
-/// Our knowledge about a value on one server.
+/// What we know about a value on one server.
 #[derive(Clone, Default)]
 struct CopyState {
     /// Whether the value is on the server, or may still get there.
     may_exist: bool,
-    /// Whether a `SET` has had no reply.
+    /// Whether a `SET` is still unanswered.
     in_flight: bool,
-    /// Whether a `SET` was resent after a closed connection, so that the first may still arrive.
+    /// Whether a `SET` was resent after its connection closed. If so, the original `SET` may still
+    /// arrive.
     resent: bool,
-    /// The number of `SET`s begun, without resends. A [`Probe`] uses it as a version.
+    /// The number of `SET`s started, not counting resends. A [`Probe`] uses this to detect a
+    /// concurrent `SET`.
     sets: u64,
 }
 
-/// A snapshot from before a request that may find the value absent. That request may overtake a
-/// concurrent `SET`, so its reply counts only if no `SET` was in flight or has begun since.
+/// A snapshot taken before sending a request that may find the value absent.
+///
+/// The request may overtake a concurrent `SET`. Its reply therefore proves that the value is absent
+/// only if no `SET` was in flight at the snapshot, and none has started since.
 pub(super) struct Probe<'a> {
     value: &'a LockValue,
     server: usize,
@@ -116,7 +120,7 @@ impl Placements {
     }
 
     /// Returns all values of a lock. An unknown lock may have been acquired through another store,
-    /// so it gets one granted value that may exist on all servers.
+    /// so we assume that it has one granted value, which may exist on every server.
     fn of(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
         self.locks.change(lock, |placement| {
             let unknown = || {
@@ -145,8 +149,8 @@ impl Placements {
         values
     }
 
-    /// Returns the values under which a lock may be held: the granted values and the latest one.
-    /// These differ while a lock that is already held is being acquired again.
+    /// Returns the values under which a lock may be held: the granted values and the latest value.
+    /// The latest value isn't granted yet while a held lock is being acquired again.
     pub(super) fn holding(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
         let mut values = self.of(lock);
         let last = values.last().cloned();
@@ -157,7 +161,8 @@ impl Placements {
         values
     }
 
-    /// Returns `true` if no value of the lock may exist anywhere, and then forgets the lock.
+    /// Returns `true` if none of the lock's values can exist on any server. In that case, also
+    /// removes the lock's entry.
     pub(super) fn is_settled(&self, lock: &Lock<'_>) -> bool {
         self.locks.change(lock, |placement| {
             if let Some(Placement { values, .. }) = placement
@@ -257,7 +262,8 @@ impl LockValue {
         self.with(server, |copy| copy.may_exist)
     }
 
-    /// Returns `true` if the lock is held by this value, and the server certainly doesn't have it.
+    /// Returns `true` if we hold the lock under this value, and the server is known to be missing
+    /// the value.
     pub(super) fn lacks(&self, server: usize) -> bool {
         let is_held = self.granted.load(Ordering::SeqCst) && !self.closed.load(Ordering::SeqCst);
         is_held && !self.may_exist(server)

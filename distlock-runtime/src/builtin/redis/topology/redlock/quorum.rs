@@ -28,7 +28,7 @@ pub(super) enum Verdict {
 /// The replies of the servers to one request.
 #[derive(Default)]
 pub(super) struct Votes {
-    /// The number of all servers.
+    /// The total number of servers.
     nodes: usize,
     yes: usize,
     no: usize,
@@ -64,7 +64,7 @@ impl Votes {
         self.no + self.foreign.len()
     }
 
-    /// Returns `true` if a quorum is impossible without this many `nodes`.
+    /// Returns `true` if losing the votes of this many servers makes a quorum impossible.
     fn blocks_quorum(&self, nodes: usize) -> bool {
         nodes > self.nodes - self.quorum()
     }
@@ -77,7 +77,7 @@ impl Votes {
         ));
     }
 
-    /// Returns whether a quorum has said yes, or still can. Failures count against it.
+    /// Returns whether a quorum has voted yes, or still can. Failures are treated as votes against.
     pub(super) fn verdict(&self) -> Verdict {
         if self.yes >= self.quorum() {
             Verdict::Yes
@@ -88,7 +88,8 @@ impl Votes {
         }
     }
 
-    /// Returns `true` if a quorum has said yes, or if the noes alone rule one out.
+    /// Returns `true` if a quorum voted yes, or if enough servers voted no to make that impossible.
+    /// Failures are ignored.
     pub(super) fn is_decided(&self) -> bool {
         self.yes >= self.quorum() || self.blocks_quorum(self.against())
     }
@@ -171,7 +172,8 @@ impl AcquireVotes {
                 Ok(true)
             }
             Ok(AcquireReply::Refused { refusal, .. }) => {
-                // Leases of several holders may be in the way. The shortest is a safe guess.
+                // The servers may report different holders. Keep the shortest lease, which is a
+                // safe estimate of when the lock may be free.
                 if self
                     .refusal
                     .as_ref()
@@ -189,14 +191,16 @@ impl AcquireVotes {
         self.count.add(node, answer);
     }
 
-    /// Returns `true` if the deferred servers are worth waiting for. They aren't once a server has
-    /// refused the lock: then it is better to roll back quickly, so that the other caller can win.
+    /// Returns `true` if the deferred servers are worth waiting for. Once any server refuses the
+    /// lock, it is better to roll back quickly so that the competing caller can win.
     pub(super) fn wants_more(&self) -> bool {
         self.count.verdict() == Verdict::Open && self.count.no == 0
     }
 
-    /// Returns the outcome of a failed acquisition: a refusal, unless failures alone rule out a
-    /// quorum. A foreign value is the error only if it is on too many servers for a quorum.
+    /// Returns the outcome of a failed acquisition, which is normally a refusal.
+    ///
+    /// Returns an error if failed servers alone rule out a quorum. A key that contains something
+    /// other than a lock is reported as the error only if the affected servers rule out a quorum.
     pub(super) fn refusal(mut self, nodes: &[impl fmt::Debug]) -> Result<Acquired> {
         if self.count.blocks_quorum(self.count.foreign.len())
             && let Some((_, foreign)) = self.count.foreign.pop()

@@ -43,8 +43,8 @@ impl Request {
 
     /// Begins an attempt for each lock.
     ///
-    /// A server gets at most a tenth of the ttl, or 50 ms if that is more, so that a frozen server
-    /// doesn't use up the lease.
+    /// Each server's timeout is capped at a tenth of the ttl or 50 ms, whichever is longer, so that
+    /// a frozen server doesn't use up the lease.
     pub(super) fn begin(placements: &Placements, locks: &[Lock<'_>]) -> Arc<[Request]> {
         let of_one = |(index, lock): (usize, &Lock<'_>)| {
             let timeout = lock
@@ -98,8 +98,8 @@ pub(super) fn timeout_of(requests: &[Request]) -> Duration {
         .map_or(Duration::ZERO, |request| request.timeout)
 }
 
-/// Reduces one server's replies per value to a reply per lock. A lock is held if any of its values
-/// is. Otherwise an error takes precedence over "not held".
+/// Combines one server's replies for individual values into one reply per lock. A lock is held if
+/// any of its values is held. Otherwise, an error takes precedence over "not held".
 pub(super) fn by_lock(
     locks: usize,
     requests: &[Request],

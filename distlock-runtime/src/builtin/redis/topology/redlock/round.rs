@@ -21,7 +21,7 @@ use crate::store::Boxed;
 /// an acquisition. Dropping the round moves the unfinished requests to a task, so that their
 /// replies are still recorded.
 pub(super) struct Round<A, T: Send + 'static> {
-    /// Creates the request for a server. Its second argument says that the server is known to be
+    /// Creates the request for a server. The second argument is `true` if the server is known to be
     /// connected.
     ask: A,
     /// The requests in flight, each with the index of its server. The futures are boxed, because
@@ -36,8 +36,8 @@ where
     A: Fn(Arc<Node>, bool) -> F,
     F: Future<Output = T> + Send + 'static,
 {
-    /// Starts a round with the `wanted` servers that are ready, and defers the others. Defers none
-    /// if the ready servers are too few for a majority.
+    /// Starts a round with the `wanted` servers, deferring any that aren't ready. If too few are
+    /// ready to form a majority, no server is deferred.
     pub(super) fn begin(
         nodes: &[Arc<Node>],
         wanted: impl Fn(&Node) -> bool,
@@ -91,8 +91,8 @@ where
             .push(boxed(async move { (index, request.await) }));
     }
 
-    /// Returns the next reply with the index of its server, or `None` after the last. Once all
-    /// requests in flight have ended, turns to the deferred servers.
+    /// Returns the next reply with the index of its server, or `None` if there are no more. Once
+    /// all requests in flight have finished, sends the request to the deferred servers.
     ///
     /// # Cancel safety
     ///
@@ -117,7 +117,7 @@ where
 
     /// Polls the requests once to send them, and doesn't wait for the replies.
     pub(super) async fn send(&mut self) {
-        // A result can be discarded, because the request has recorded its reply.
+        // It is safe to discard a result here, because each request records its own reply.
         poll_immediate(self.pending.next()).await;
     }
 }

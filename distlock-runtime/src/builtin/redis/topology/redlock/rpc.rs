@@ -22,7 +22,7 @@ use crate::store::{Lock, OwnedLock, Renewed, StoreError};
 
 type Requests = Arc<[Request]>;
 
-/// Connects to the server. A failure is logged at once.
+/// Connects to the server. A failure is logged immediately.
 pub(super) async fn connect(node: Arc<Node>) -> Result<()> {
     let connected = node.server.connect().await;
     match &connected {
@@ -32,7 +32,7 @@ pub(super) async fn connect(node: Arc<Node>) -> Result<()> {
     connected
 }
 
-/// Returns the rest of the lease on the server, or `None` if the lock may be free there.
+/// Returns the time left on the lease on this server, or `None` if the lock may be free there.
 pub(super) async fn busy_for(node: Arc<Node>, lock: OwnedLock) -> Option<Duration> {
     let lock = lock.get();
     let connection = node.server.pool.get(lock.timeout).await.ok()?;
@@ -43,8 +43,8 @@ pub(super) async fn busy_for(node: Arc<Node>, lock: OwnedLock) -> Option<Duratio
     answer.ok()?
 }
 
-/// Acquires all locks, or none. If values of earlier attempts may exist on the server, the script
-/// replaces them. `ready` says that the server is connected already.
+/// Acquires all locks, or none. If values from earlier attempts may exist on the server, uses a
+/// script that replaces them. `ready` is `true` if the server is already connected.
 pub(super) async fn acquire(
     node: Arc<Node>,
     requests: Requests,
@@ -53,7 +53,8 @@ pub(super) async fn acquire(
     let index = node.index;
     let timeout = timeout_of(&requests);
 
-    // Limit connecting to the timeout of a command.
+    // Connect first, so that connecting is limited by the request's timeout rather than the connect
+    // timeout.
     if !ready && let Err(error) = node.server.pool.get(timeout).await {
         node.failed(&error);
         return Err(error);
@@ -97,7 +98,7 @@ pub(super) async fn acquire(
         record_set(&request.value, index, &answer);
     }
 
-    // The server has our value, so it has none of the earlier ones.
+    // The key now contains this attempt's value, so it can't contain an earlier attempt's value.
     if let Ok(AcquireReply::Granted(_)) = answer {
         for probe in probes {
             probe.found_nothing();
@@ -107,8 +108,10 @@ pub(super) async fn acquire(
     answer
 }
 
-/// Calls `begin` for each value, and returns `true` if all may be sent. If one is closed, undoes
-/// the calls before it: nobody would release what the request sets.
+/// Calls `begin` for each value, and returns `true` if the request may be sent.
+///
+/// If any value is closed, undoes the earlier `begin` calls and returns `false`, because nothing
+/// would release the locks that the request sets.
 fn begin_all(requests: &[Request], index: usize, begin: fn(&LockValue, usize) -> bool) -> bool {
     for (done, request) in requests.iter().enumerate() {
         if !begin(&request.value, index) {
@@ -131,7 +134,8 @@ fn record_set(value: &LockValue, index: usize, answer: &Result<AcquireReply>) {
     }
 }
 
-/// Sets each held lock that the server certainly lacks, unless the key has another holder there.
+/// Sets each held lock that the server is known to be missing, unless another caller holds the key
+/// on that server.
 pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
     let set_one = async |request: &Request| {
         if !request.value.lacks(node.index) || !request.value.begin_set(node.index) {
@@ -179,8 +183,8 @@ pub(super) async fn raise(
     answer
 }
 
-/// Deletes the values that may exist on the server. Returns for each request whether the server had
-/// its value.
+/// Deletes the values that may exist on the server. For each request, returns whether its value was
+/// found.
 pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Result<bool>> {
     let call = node.track(timeout_of(&requests));
     let probes: Vec<_> = requests
@@ -203,7 +207,8 @@ pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Result<b
         call.finish(&answer);
         match &answer {
             Ok(Freed::Released) => request.value.mark_absent(node.index),
-            // Finding nothing proves less than a deletion: the release may have overtaken a `SET`.
+            // Finding nothing doesn't prove that the value is gone, because the release may have
+            // overtaken a `SET`. The probe checks for this.
             Ok(_) => probe.found_nothing(),
             Err(_) => {}
         }
@@ -225,7 +230,7 @@ pub(super) async fn renew(node: Arc<Node>, requests: Requests) -> Vec<Result<boo
     let mut held = Vec::with_capacity(answers.len());
     for ((answer, probe), request) in answers.into_iter().zip(probes).zip(&*requests) {
         if answer.as_ref().is_err_and(StoreError::is_revoked) {
-            // The value is still there, and has to be released.
+            // A revoked value still exists and must be released, so don't record it as absent.
             call.finish(&Ok(()));
             request.value.revoke();
             held.push(Ok(false));

@@ -43,8 +43,8 @@ impl Server {
             if let (AcquireReply::Done(_), Some(asked)) =
                 (&reply, locks.iter().find(|lock| lock.idempotent))
             {
-                // Confirm the result, too. If a failover lost it, the work would run again, and later
-                // callers would get another result than this one.
+                // Wait for the replicas to confirm the result too. If a failover lost it, the work
+                // would run again, and later callers would receive a different result.
                 return match self.confirm_result(replicas, &route, asked).await {
                     Ok(true) => Ok(reply),
                     // The result has expired since the script read it.
@@ -61,8 +61,8 @@ impl Server {
             };
 
             if kind != AcquireKind::Wait && locks.iter().all(|lock| lock.waits) {
-                // The caller has waited for each of these locks, and holds them already. It releases
-                // them itself.
+                // Don't release the locks here. The caller already acquired each of them by
+                // waiting, and will release them itself.
                 return Err(unconfirmed.nothing_done());
             }
 
@@ -87,8 +87,8 @@ impl Server {
         })
     }
 
-    /// Waits until enough replicas have a saved result that was just read. Returns `false` if the
-    /// result has expired since.
+    /// Waits for enough replicas to confirm a saved result that was just read. Returns `false` if
+    /// the result expired in the meantime.
     pub(super) async fn confirm_result(
         &self,
         replicas: &Replicas,
@@ -102,15 +102,15 @@ impl Server {
             Err(unconfirmed) => unconfirmed,
         };
 
-        // Tell an expired result from too few replicas.
+        // Read the result again to find out whether it expired, or too few replicas confirmed it.
         match self.connected().await?.result(lock).await? {
             None => Ok(false),
             Some(_) => Err(unconfirmed),
         }
     }
 
-    /// Saves a result by a renewal, which keeps the lock, and waits until enough replicas have it.
-    /// Returns the renewal's reply.
+    /// Saves a result as part of a renewal, so that the lock stays held, and waits for enough
+    /// replicas to confirm the result. Returns the renewal's reply.
     pub(super) async fn save_confirmed(
         &self,
         replicas: &Replicas,

@@ -21,8 +21,8 @@ use crate::store::{Answer, Boxed, Finding, Lock, Released, Renewed, StoreError};
 pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
     fn connect(&self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Acquires all locks, or none. They are in one slot. Stores the connection in `sent_on` before
-    /// sending, so that the caller can track an unanswered request.
+    /// Acquires all locks, or none. The locks must be in the same slot. Stores the connection in
+    /// `sent_on` before sending, so that the caller can track an unanswered request.
     fn acquire(
         &self,
         locks: &[Lock<'_>],
@@ -44,14 +44,15 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
 
     fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Released>> + Send;
 
-    /// Runs `request` on the server that has the lock. A cluster repeats it after each redirect.
+    /// Runs `request` on the server that owns the lock's key. A cluster repeats the request after
+    /// each redirect.
     fn on_owner<T: Send>(
         &self,
         lock: &Lock<'_>,
         request: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
     ) -> impl Future<Output = Result<T>> + Send;
 
-    /// Pings the server that has the lock.
+    /// Pings the server that owns the lock's key.
     fn ping_owner(&self, lock: &Lock<'_>) -> impl Future<Output = Result<()>> + Send {
         self.on_owner(lock, |server, lock| boxed(server.ping(lock)))
     }
@@ -68,7 +69,8 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
         token: FencingToken,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Wakes waiters for as long as the subscription lasts. Returns why it has ended.
+    /// Subscribes to notifications and wakes waiters. Returns the error that ended the
+    /// subscription.
     fn subscribe(&self, wakeups: &Wakeups) -> impl Future<Output = StoreError> + Send;
 
     /// Runs in the background for as long as the store is in use.

@@ -51,8 +51,11 @@ impl Server {
         }
     }
 
-    /// Releases a lock that others may wait for. `fast_path` is `Ok` if the fast path has released
-    /// nothing, or was skipped. After an error there, only the retry remains.
+    /// Releases a lock that may have waiters.
+    ///
+    /// `fast_path` is `Ok` if the compare-and-delete was skipped or released nothing. If it is an
+    /// error, it is treated as the first attempt, so the script only runs as the retry after a
+    /// closed connection.
     pub(super) async fn release_by_script(
         &self,
         lock: &Lock<'_>,

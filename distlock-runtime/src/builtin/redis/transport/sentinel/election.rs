@@ -46,7 +46,7 @@ pub(super) enum Vote {
 /// The result of asking a candidate for its role.
 enum RoleCheck<C> {
     Pending,
-    /// The server has reported the role of a primary, over this connection.
+    /// The server confirmed over this connection that it is a primary.
     Primary(C),
     /// The server is unreachable or isn't a primary.
     Rejected(StoreError),
@@ -141,15 +141,15 @@ impl<C: Clone> PrimaryElection<C> {
         candidate.map_or(0, |candidate| candidate.support.votes)
     }
 
-    /// Returns `true` if any candidate has reported the role of a primary.
+    /// Returns `true` if any candidate has confirmed that it is a primary.
     pub(super) fn has_primary(&self) -> bool {
         self.servers
             .iter()
             .any(|server| matches!(&server.role, RoleCheck::Primary(_)))
     }
 
-    /// Returns the winner with its epoch and its connection, if the rules name one by now.
-    /// `is_over` says that missing replies no longer count.
+    /// Returns the winner's address, epoch and connection, or `None` if there is no winner yet. If
+    /// `is_over` is set, decides without waiting for the missing replies.
     pub(super) fn winner(
         &self,
         before: Option<&Predecessor>,
@@ -230,8 +230,9 @@ impl<C: Clone> PrimaryElection<C> {
         }
     }
 
-    /// Returns `true` if a retry is useless: all candidates have failed permanently. Without
-    /// candidates, a sentinel must have failed permanently, or none may know the service.
+    /// Returns `true` if retrying won't help, because every candidate failed permanently. If there
+    /// are no candidates, returns `true` if a sentinel failed permanently, or if every sentinel
+    /// replied that it doesn't know the service.
     fn is_permanent(&self) -> bool {
         let servers = self
             .servers

@@ -25,16 +25,18 @@ use crate::base::task;
 use crate::builtin::net::url::Host;
 use crate::builtin::redis::protocol::address::{elements, text};
 
-/// How long a majority's answer counts. It allows for one poll that is late.
+/// How long a confirmation by a majority of the sentinels stays valid. This allows for one late
+/// poll.
 const MAX_MAJORITY_AGE: Duration = PERIOD.saturating_mul(2);
 
-/// How long the replicas get to acknowledge a write. They do so once a second.
+/// How long to wait for replicas to acknowledge a write. Replicas send acknowledgements once a
+/// second.
 const MAX_ACK_DELAY: Duration = Duration::from_secs(3);
 
 /// The interval at which the error is logged again.
 const REPORT_PERIOD: Duration = Duration::from_secs(30);
 
-/// The positions in a primary's stream of writes.
+/// The offsets in a primary's replication stream.
 struct Offsets {
     written: i64,
     /// The furthest position that any replica has acknowledged. `None` without replicas.
@@ -60,10 +62,11 @@ impl Service {
         Time::from_nanos(self.backed.load(Ordering::Relaxed)).age() < MAX_MAJORITY_AGE
     }
 
-    /// Logs an error while the known primary shows both symptoms. This sends nothing
-    /// as long as a majority of the sentinels answers.
+    /// Logs an error periodically while the known primary shows both symptoms of isolation. Sends
+    /// no requests as long as a majority of the sentinels replies.
     pub(super) async fn report_isolation(&self) {
-        // Each runtime has a watcher, but only the watchdog's is never blocked.
+        // Each runtime has a watcher. Report only from the watchdog's runtime, which is the only
+        // one that is never blocked.
         if !task::is_watchdog() {
             return;
         }
@@ -94,7 +97,7 @@ impl Service {
         }
     }
 
-    /// Reads a primary's offsets from its `ROLE`, which needs no further ACL right.
+    /// Reads a primary's offsets with `ROLE`, which needs no additional ACL permission.
     async fn offsets(&self, address: &Host) -> Option<Offsets> {
         let login = self.setup.config.credentials().await.ok()?;
         let (_, role) = query::primary(self, address, login.as_ref()).await.ok()?;

@@ -31,7 +31,8 @@ pub(super) async fn sentinel(
 }
 
 /// Queries the primary's address and epoch in one pipeline, so that both belong to the same
-/// failover. `SENTINEL MASTER` also names an address, but that one is stale during a failover.
+/// failover. The address needs its own query, because the address in `SENTINEL MASTER` is stale
+/// during a failover.
 pub(super) async fn vote(sentinel: &Link, service: &str) -> Result<Vote, RedisError> {
     let queries = ["GET-MASTER-ADDR-BY-NAME", "MASTER"]
         .map(|name| Command::new("SENTINEL").arg(name).arg(service));
@@ -54,7 +55,8 @@ pub(super) async fn vote(sentinel: &Link, service: &str) -> Result<Vote, RedisEr
     Ok(Vote::For(address, epoch_in(&next()?)))
 }
 
-/// Converts a sentinel's error. A sentinel has its own login, so `NOAUTH` needs another fix.
+/// Converts a sentinel's error. Sentinels have separate credentials, so the message for `NOAUTH`
+/// points to those instead of the server's password.
 pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) -> StoreError {
     let address = format!("the sentinel {}", sentinel.addr());
     if error.code() == Some("NOAUTH") {
@@ -68,7 +70,8 @@ pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) 
     explain_connect(error, &address)
 }
 
-/// Connects to a server, and fails unless its `ROLE` is `master`. Also returns that reply.
+/// Connects to a server, and returns the connection and the server's reply to `ROLE`. Fails unless
+/// the role is `master`.
 pub(super) async fn primary(
     service: &Service,
     address: &Host,

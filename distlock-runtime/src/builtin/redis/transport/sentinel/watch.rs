@@ -25,8 +25,8 @@ use crate::builtin::net::url::Host;
 /// The interval between polls. Sentinels notice a promotion within a second.
 pub(super) const PERIOD: Duration = Duration::from_millis(500);
 
-/// The time after which an unconfirmed primary is no longer trusted. The process may have been
-/// paused during a failover.
+/// How long a primary is trusted after it was last confirmed. After that, we may have missed a
+/// failover, for example while this process was paused.
 const MAX_AGE: Duration = Duration::from_secs(2);
 
 /// The timeout for each reply in a search that the watcher starts.
@@ -73,10 +73,10 @@ impl Service {
     }
 
     /// Polls the sentinels, and never returns. Each runtime has a watcher, which skips its poll if
-    /// another has just polled.
+    /// another runtime's watcher has just polled.
     async fn keep_polling(self: &Arc<Self>) {
         let mut connections = vec![None; self.sentinels.len()];
-        // The dissenting votes that the last search has overruled, and when.
+        // The dissenting votes that the last search overruled, and the time of that search.
         let mut settled: Option<(Vec<Nomination>, Instant)> = None;
         let mut next = Instant::now() + PERIOD;
 
@@ -120,8 +120,8 @@ impl Service {
         }
     }
 
-    /// Queries all sentinels concurrently, and returns their nominations in the order of the list.
-    /// Keeps the connections that have worked for the next poll.
+    /// Queries all sentinels concurrently, and returns their nominations in the order of the
+    /// sentinels. Working connections are left in `connections` for the next poll to reuse.
     async fn poll(&self, connections: &mut [Option<Link>], known: &Host) -> Vec<Nomination> {
         let begin = Time::now();
         let backers = &AtomicUsize::new(0);
@@ -144,7 +144,8 @@ impl Service {
                         .ok()?,
                 };
 
-                // Any failure above has dropped the connection, so the next poll opens a new one.
+                // Put the connection back only after a success. A failure above drops it, so that
+                // the next poll reconnects.
                 *connection = Some(link);
 
                 let Vote::For(address, epoch) = vote else {

@@ -38,14 +38,15 @@ use crate::base::clock::Time;
 use crate::builtin::redis::protocol::command::{BatchScript, Command};
 use crate::builtin::redis::protocol::errors::{has_several_slots, is_noscript};
 
-/// The most members in a batch. With more, the server would idle while a batch fills.
+/// The maximum number of members in a batch. Larger batches would leave the server idle while they
+/// fill.
 const MAX_BATCH_LEN: usize = 16;
 
-/// The size of the largest command that joins a batch. A larger one gains nothing.
+/// The maximum size of a command in a batch. Larger commands gain nothing from batching.
 const MAX_MEMBER_BYTES: usize = 4 << 10;
 
-/// The time without batches after the server has rejected one. A proxy may reject keys of several
-/// shards.
+/// How long batching is turned off after the server rejects a batch. For example, a proxy may
+/// reject a batch whose keys are on several shards.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// The commands of a socket, from their submission to their reply.
@@ -61,7 +62,7 @@ pub(super) struct Queue {
     deferred: Vec<u8>,
     /// The caller of each deferred command.
     deferred_callers: Vec<Sender<Value>>,
-    /// The batch scripts that were sent by `EVAL`, so that `EVALSHA` should work.
+    /// The batch scripts that were already sent with `EVAL`, and should now work with `EVALSHA`.
     loaded: Vec<&'static BatchScript>,
     /// When a whole batch last failed with an error other than `NOSCRIPT`.
     refused_at: Option<Time>,
@@ -69,14 +70,16 @@ pub(super) struct Queue {
 
 /// The recipients of one reply. Dropping a sender gives its caller an error.
 pub(super) enum Callers {
-    /// A single caller. For a resent release, the value is the error of its batch, which may have
-    /// run anyway. If the resent release finds no lock, the caller receives that error instead of a
-    /// false report that the lock was lost.
+    /// A single caller.
+    ///
+    /// If the command is a release that was resent after its batch failed, the second field is the
+    /// batch's error. The batch may have released the lock anyway, so if the resent release finds
+    /// no lock, the caller receives that error instead of a false report that the lock was lost.
     One(Sender<Value>, Option<Value>),
     Batch(Batch),
 }
 
-/// Commands that differ only in their keys and their own arguments.
+/// Commands that differ only in their keys and their per-member arguments.
 pub(super) struct Batch {
     script: &'static BatchScript,
     /// The number of keys of each member.
@@ -92,7 +95,7 @@ pub(super) struct BatchedCommand {
     caller: Sender<Value>,
 }
 
-/// The members of a batch that have to be resent alone.
+/// The members of a batch that must be resent individually.
 #[derive(Default)]
 pub(super) struct Retries {
     pub(super) members: Vec<BatchedCommand>,
@@ -131,7 +134,7 @@ impl Queue {
         }
 
         let (keys, mut arguments) = command.of_script();
-        // Skip the keys now, and not again for each open batch.
+        // Skip the keys once here, instead of once for each open batch below.
         arguments.by_ref().take(keys).for_each(drop);
         let common = arguments
             .enumerate()
@@ -179,7 +182,7 @@ impl Queue {
         self.add_alone(command, caller, None);
     }
 
-    /// Encodes a command by itself. For `batch_error`, see [`Callers::One`].
+    /// Encodes a command without batching it. For `batch_error`, see [`Callers::One`].
     fn add_alone(&mut self, command: &Command, caller: Sender<Value>, batch_error: Option<Value>) {
         command.write_to(&mut self.unsent);
         self.callers.push_back(Callers::One(caller, batch_error));
@@ -189,7 +192,7 @@ impl Queue {
         self.refused_at.is_some_and(|time| time.age() < PAUSE)
     }
 
-    /// Encodes all open batches, and appends them and the deferred commands to the unsent ones.
+    /// Encodes all open batches into `unsent`, followed by the deferred commands.
     pub(super) fn close_batches(&mut self) {
         for mut batch in std::mem::take(&mut self.open) {
             if batch.members.len() > 1 {
@@ -219,15 +222,17 @@ impl Queue {
         self.callers.pop_front()
     }
 
-    /// Queues the members of a failed batch again, each by itself.
+    /// Queues each member of a failed batch again as an individual command.
     pub(super) fn resend(&mut self, failed: Retries) {
         let mut batch_error = None;
         match failed.refusal.clone().map(Value::extract_error) {
-            // The server has lost its scripts. The batch hasn't run, and the next one uses `EVAL`.
+            // The server lost its script cache, so the batch didn't run. Send the next batch with
+            // `EVAL`.
             Some(Err(error)) if is_noscript(&error) => self.loaded.clear(),
             Some(refusal) => {
                 self.refused_at = Some(Time::now());
-                // A server checks the slots before it runs a script, so that batch has freed nothing.
+                // The server checks slots before it runs a script, so a batch that failed with
+                // `CROSSSLOT` can't have released anything.
                 let may_have_run = !refusal.is_err_and(|error| has_several_slots(&error));
                 if failed.are_releases && may_have_run {
                     batch_error = failed.refusal;
@@ -292,7 +297,7 @@ impl Batch {
     }
 }
 
-/// Adds the arguments whose index is wanted to `command`.
+/// Appends to `command` each argument whose index satisfies `is_wanted`.
 fn pick<'a>(
     command: &mut Command,
     arguments: impl Iterator<Item = &'a [u8]>,
@@ -306,7 +311,7 @@ fn pick<'a>(
 }
 
 impl Callers {
-    /// Passes a reply to its callers, who may have gone. Returns the members to resend.
+    /// Passes a reply to the callers that are still waiting for it. Returns the members to resend.
     pub(super) fn deliver(self, reply: Value) -> Retries {
         let mut failed = Retries::default();
         match (self, reply) {

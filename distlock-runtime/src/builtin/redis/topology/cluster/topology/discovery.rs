@@ -40,8 +40,8 @@ use crate::store::StoreError;
 /// The interval between background refreshes.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The number of periods without a request after which the background task pauses. Together they
-/// last longer than the interval between renewals at the default ttl.
+/// The number of periods without a request after which the background task pauses. This adds up to
+/// more than the interval between renewals at the default ttl.
 const MAX_IDLE_PERIODS: u32 = 12;
 
 /// The interval between queries to the seeds that are host names.
@@ -53,7 +53,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of nodes that a periodic refresh queries.
 const SAMPLE: usize = 5;
 
-/// The longest wait for another caller's refresh, before taking over.
+/// How long a caller waits for another caller's refresh before taking over.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
 impl Cluster {
@@ -63,11 +63,12 @@ impl Cluster {
         boxed(self.refresh(usize::MAX, MIN_INTERVAL, self.connect_timeout())).await
     }
 
-    /// Returns the owner of a slot. If it is unknown or stale, refreshes first, within `timeout`.
+    /// Returns the owner of a slot. If the owner is unknown or the map is stale, first refreshes
+    /// the topology within `timeout`.
     ///
     /// # Errors
     ///
-    /// Fails if the refresh fails, or finds no owner. No command for a lock has been sent then.
+    /// Fails if the refresh fails or finds no owner. In either case, no lock command was sent.
     pub(crate) async fn owner(&self, slot: u16, timeout: Duration) -> Result<Arc<Server>> {
         if let Some(owner) = self.trusted_owner(slot) {
             return Ok(owner);
@@ -88,7 +89,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the first owner of slots that replies.
+    /// Queries all nodes that own slots, and returns the first node to reply.
     pub(crate) async fn answering(&self) -> Result<Arc<Server>> {
         self.record_use();
         let owners = self.owners();
@@ -109,7 +110,8 @@ impl Cluster {
     pub(crate) async fn lost(&self, node: &Arc<Server>) {
         loop {
             tokio::time::sleep(PERIOD).await;
-            // A waiter may send nothing for a long time, but still relies on the subscription.
+            // Keep the background refresh running. A waiter may send nothing for a long time, but
+            // still relies on the subscription.
             self.record_use();
 
             let has_slots = self.owners().iter().any(|owner| Arc::ptr_eq(owner, node));
@@ -128,7 +130,8 @@ impl Cluster {
         .await;
     }
 
-    /// Adopts another cluster if all seeds that reply belong to it, as new processes do.
+    /// Polls the seeds, and switches to another cluster if every seed that replies belongs to it. A
+    /// newly started process would connect to that cluster too.
     async fn follow_seeds(&self) {
         while self.has_named_seeds() {
             tokio::time::sleep(SEED_PERIOD).await;
@@ -144,8 +147,8 @@ impl Cluster {
         }
     }
 
-    /// Adopts the cluster in the seeds' views, if none of them describes ours. Returns whether it
-    /// did.
+    /// Switches to the cluster that the seeds' views describe, unless any view describes our
+    /// current cluster. Returns `true` if it switched.
     fn adopt_if_other(&self, all: Vec<View>, begin: Time) -> bool {
         let ids = self.state.read().ids.clone();
         if !of_one_cluster(all.clone(), &ids).is_empty() {
@@ -159,13 +162,14 @@ impl Cluster {
         has_claims(&views)
     }
 
-    /// Returns the seeds' views if their names may have moved while the background task rested.
+    /// Queries the seeds for their views if their host names may have moved while the background
+    /// task was paused.
     async fn views_of_unwatched_seeds(&self, within: Duration) -> Vec<View> {
         if !self.is_stale() || !self.has_named_seeds() || self.state.read().ids.is_empty() {
             return Vec::new();
         }
 
-        // Silent seeds must not fail the request.
+        // Use at most half of the timeout, so that silent seeds can't make the request time out.
         let limit = PERIOD.min(within / 2);
         let replies = timeout(limit, boxed(query(self.seed_nodes(), within))).await;
         replies.map(|(views, _)| views).unwrap_or_default()
@@ -192,7 +196,7 @@ impl Cluster {
             if is_urgent {
                 tokio::time::sleep(MIN_INTERVAL.saturating_sub(self.updated().age())).await;
             } else if self.updated().age() < PERIOD * 3 / 4 {
-                // Another caller has refreshed recently.
+                // Another caller refreshed the topology recently.
                 continue;
             }
 
@@ -201,8 +205,8 @@ impl Cluster {
                 .await
                 .is_err()
             {
-                // Callers that need a node get the error themselves. Back off, because each failing
-                // command requests another refresh.
+                // Ignore the error, because callers that need a node will run into it themselves.
+                // Back off, because each failing command requests another refresh.
                 tokio::time::sleep(MIN_INTERVAL).await;
             }
         }
@@ -227,8 +231,8 @@ impl Cluster {
             return Ok(());
         }
 
-        // The holder of the mutex may be on a blocked runtime. So after `MAX_WAIT`, one of the
-        // waiting callers takes over.
+        // The mutex may be held by a task on a blocked runtime, so one of the waiting callers takes
+        // over after `MAX_WAIT`.
         let turn = timeout(MAX_WAIT, self.refreshing.lock()).await;
         let _takeover = if turn.is_err() && !is_done() {
             Some(self.takeover.lock().await)
@@ -236,7 +240,7 @@ impl Cluster {
             None
         };
 
-        // Another caller has refreshed while we waited for a mutex.
+        // Another caller may have refreshed the topology while we waited for a mutex.
         if is_done() {
             return Ok(());
         }
